@@ -10,8 +10,9 @@ use mesh_core::credential::{Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, DeliverySubject, StreamName};
+use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
-use mesh_transport_nats::{Endpoint, NatsOptions, connect};
+use mesh_transport_nats::{NatsOptions, connect};
 use tokio::runtime::Runtime;
 
 use crate::envelope::EVENT;
@@ -69,8 +70,7 @@ impl Fixture {
         let login = Login::new(USER, Secret::new(PASSWORD)).unwrap();
         let principal =
             Principal::Module { node: "n1".parse().unwrap(), module: module.parse().unwrap() };
-        let endpoint =
-            Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
+        let endpoint = plain_endpoint(self.server.address(), login, principal);
         self.run(connect(endpoint, NatsOptions::default())).unwrap()
     }
 

@@ -47,25 +47,25 @@ ENVELOPES = {
         "error": {"code": "MX.EDGE.RATE_LIMITED", "message": "too many", "details": '{"retryMs": 250}'},
     },
     "legacy command with all fields": {
-        "profile": mx.LEGACY, "kind": "Cmd", "fromRealm": PEER, "toRealm": HOME,
+        "profile": mx.MATRIX3, "kind": "Cmd", "fromRealm": PEER, "toRealm": HOME,
         "fromPath": "desk.accepts.answer", "toPath": "shop/desk.accepts.greet", "replyRealm": PEER,
         "replyPath": "desk.accepts.answer", "correlationId": "c-8", "timestamp": TIME, "ttlMs": 5000,
         "msgId": "m-8", "principal": '"ada"', "body": BODY,
     },
     "legacy command with required fields only": {
-        "profile": mx.LEGACY, "kind": "Cmd", "fromRealm": "matrix-3", "toPath": "desk.accepts.greet",
+        "profile": mx.MATRIX3, "kind": "Cmd", "fromRealm": "matrix-3", "toPath": "desk.accepts.greet",
         "correlationId": "c-9",
     },
     "legacy event": {
-        "profile": mx.LEGACY, "kind": "Evt", "fromRealm": "matrix-3", "toPath": "desk.emits.greeted",
+        "profile": mx.MATRIX3, "kind": "Evt", "fromRealm": "matrix-3", "toPath": "desk.emits.greeted",
         "correlationId": "c-10", "body": "[]",
     },
     "legacy reply": {
-        "profile": mx.LEGACY, "kind": "Result", "correlationId": "c-8", "fromRealm": HOME, "body": BODY,
+        "profile": mx.MATRIX3, "kind": "Result", "correlationId": "c-8", "fromRealm": HOME, "body": BODY,
         "timestamp": TIME,
     },
     "legacy error reply": {
-        "profile": mx.LEGACY, "kind": "Nack", "correlationId": "c-8", "fromRealm": HOME,
+        "profile": mx.MATRIX3, "kind": "Nack", "correlationId": "c-8", "fromRealm": HOME,
         "error": {"code": "desk.CLOSED", "message": "come back tomorrow"},
     },
 }  # fmt: skip
@@ -74,17 +74,17 @@ ENVELOPES = {
 VARIANTS = {
     "params is an alias of body": (
         '{"fromRealm":"matrix-3","toPath":"desk.accepts.greet","correlationId":"c","params":{"a":1}}',
-        {"profile": mx.LEGACY, "kind": "Cmd", "toPath": "desk.accepts.greet", "fromRealm": "matrix-3",
+        {"profile": mx.MATRIX3, "kind": "Cmd", "toPath": "desk.accepts.greet", "fromRealm": "matrix-3",
          "correlationId": "c", "body": '{"a":1}'},
     ),
     "payload is an alias of body": (
         ' {"payload": 7 , "toPath":"desk.accepts.greet","fromRealm":"matrix-3","correlationId":"c"} ',
-        {"profile": mx.LEGACY, "kind": "Cmd", "toPath": "desk.accepts.greet", "fromRealm": "matrix-3",
+        {"profile": mx.MATRIX3, "kind": "Cmd", "toPath": "desk.accepts.greet", "fromRealm": "matrix-3",
          "correlationId": "c", "body": "7"},
     ),
     "result is an alias of body": (
         '{"correlationId":"c","ok":true,"result":null}',
-        {"profile": mx.LEGACY, "kind": "Result", "correlationId": "c", "body": "null"},
+        {"profile": mx.MATRIX3, "kind": "Result", "correlationId": "c", "body": "null"},
     ),
     "unknown fields are ignored": (
         '{"x9":1,"msgType":"Evt","to":{"realm":"acme.com","path":"a.emits.b","x9":2},'
@@ -160,7 +160,7 @@ def build_vectors():
         "envelopes": envelopes,
         "refused": [{"name": name, "bytes": text} for name, text in INVALID_ENVELOPES.items()],
         "mailboxes": [
-            {"realm": r, "legacy": mx.mailbox(r, mx.LEGACY), "mxenv1": mx.mailbox(r, mx.MXENV1)} for r in REALMS
+            {"realm": r, "legacy": mx.mailbox(r, mx.MATRIX3), "mxenv1": mx.mailbox(r, mx.MXENV1)} for r in REALMS
         ],
         "addresses": [address(text) for text in ADDRESSES],
         "noAddresses": INVALID_ADDRESSES,

@@ -36,7 +36,7 @@ class Realm:
             self.config["url"], user=self.config["user"], password=self.config["password"],
             tls=context, allow_reconnect=False, error_cb=self.on_error,
         )  # fmt: skip
-        for profile in (mx.LEGACY, mx.MXENV1):
+        for profile in (mx.MATRIX3, mx.MXENV1):
             await self.nats.subscribe(mx.mailbox(self.name, profile), cb=self.handler_for(profile))
         await self.nats.flush(10)
 

@@ -6,7 +6,7 @@ It shares no code with the Rust crates, so interoperability shows that both foll
 import json
 import re
 
-LEGACY = "legacy"
+MATRIX3 = "matrix3"
 MXENV1 = "mxenv1"
 KINDS = ("Cmd", "Evt", "Result", "Sub", "Unsub", "Nack")
 MAX_DEPTH = 128
@@ -44,7 +44,7 @@ def unescape(text):
 
 def mailbox(realm, profile):
     """Returns the topic of a realm's mailbox for a profile."""
-    if profile == LEGACY:
+    if profile == MATRIX3:
         return f"public.ingress.{escape(realm)}"
     return f"mx/in/1/{realm}/00"
 
@@ -259,7 +259,7 @@ def read_mxenv1(top):
 
 def read_reply(top):
     return without_none(
-        profile=LEGACY, kind="Result" if top.value("ok", bool) else "Nack",
+        profile=MATRIX3, kind="Result" if top.value("ok", bool) else "Nack",
         correlationId=top.text("correlationId"), fromRealm=top.text("fromRealm"),
         timestamp=top.value("timestamp", int), body=top.body("body", "result"), error=read_error(top),
     )  # fmt: skip
@@ -272,7 +272,7 @@ def read_request(top):
     if not top.has("correlationId"):
         raise DecodeError("correlationId is missing")
     return without_none(
-        profile=LEGACY, kind="Evt" if event else "Cmd", toRealm=top.text("toRealm"), toPath=path,
+        profile=MATRIX3, kind="Evt" if event else "Cmd", toRealm=top.text("toRealm"), toPath=path,
         fromRealm=top.text("fromRealm"), fromPath=top.text("fromPath"),
         replyRealm=top.text("replyToRealm"), replyPath=top.text("replyToPath"),
         msgId=top.text("msgId"), correlationId=top.text("correlationId"),

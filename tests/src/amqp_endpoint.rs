@@ -28,7 +28,7 @@ pub fn from_url(
     document["fingerprint"] = fingerprint.into();
     let credential = Credential::parse(document.to_string());
     let credential = credential.map_err(|error| invalid(error.to_string()))?;
-    Ok(Endpoint::from_credential(&credential)?)
+    Endpoint::from_credential(&credential)
 }
 
 fn invalid(detail: impl Into<std::borrow::Cow<'static, str>>) -> TransportError {

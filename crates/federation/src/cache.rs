@@ -3,7 +3,7 @@
 //! Realm names are untrusted. Failures are therefore cached separately, so that they cannot evict
 //! values, and the numbers of concurrent fetches and waiting callers are limited.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -32,6 +32,8 @@ pub(crate) struct Cache<V, E> {
     clock: Arc<dyn Clock>,
     max_waiters: usize,
     max_waiters_per_realm: usize,
+    /// The realms to which only `max_waiters_per_realm` applies.
+    pub(crate) listed: HashSet<RealmName>,
     state: Mutex<State<V, E>>,
 }
 
@@ -55,10 +57,11 @@ impl<V: Send + Sync, E: Clone + PartialEq + From<Busy> + Send> Cache<V, E> {
         clock: Arc<dyn Clock>,
         max_waiters: usize,
         max_waiters_per_realm: usize,
+        listed: HashSet<RealmName>,
     ) -> Self {
         let (values, failures) = (LruCache::new(CAPACITY), LruCache::new(CAPACITY));
         let state = Mutex::new(State { values, failures, fetches: HashMap::new(), waiters: 0 });
-        Self { clock, max_waiters, max_waiters_per_realm, state }
+        Self { clock, max_waiters, max_waiters_per_realm, listed, state }
     }
 
     /// Returns the cached result for `realm`, or awaits `fetch` for a value and its TTL.
@@ -101,11 +104,12 @@ impl<V: Send + Sync, E: Clone + PartialEq + From<Busy> + Send> Cache<V, E> {
 
     fn join_fetch(&self, realm: &RealmName) -> Result<Waiter<'_, V, E>, Busy> {
         let mut state = self.state.lock();
+        let is_shared = !self.listed.contains(realm);
         let is_full = match state.fetches.get(realm) {
             Some(lock) => Arc::strong_count(lock) > self.max_waiters_per_realm,
-            None => state.fetches.len() >= MAX_CONCURRENT_FETCHES,
+            None => is_shared && state.fetches.len() >= MAX_CONCURRENT_FETCHES,
         };
-        if is_full || state.waiters >= self.max_waiters {
+        if is_full || (is_shared && state.waiters >= self.max_waiters) {
             return Err(Busy);
         }
         state.waiters += 1;
@@ -180,7 +184,7 @@ mod tests {
 
     fn cache() -> (Cache<u32, DiscoveryError>, ManualClock) {
         let clock = ManualClock::new();
-        (Cache::new(Arc::new(clock.clone()), 3, 2), clock)
+        (Cache::new(Arc::new(clock.clone()), 3, 2, [realm("listed")].into()), clock)
     }
 
     /// Gets `name` with a fetch that returns `value` and a TTL of 100 s.
@@ -238,6 +242,12 @@ mod tests {
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         assert_eq!(get(&cache, "a", Cached, Ok(1)), Err(Busy.into()));
         assert_eq!(get(&cache, "b", Cached, Ok(2)), Ok(2));
+        // At the total limit, only a listed realm can still be fetched.
+        let c = realm("c");
+        let mut third = Box::pin(cache.get(&c, Cached, pending()));
+        assert!((&mut third).now_or_never().is_none());
+        assert_eq!(get(&cache, "d", Cached, Ok(3)), Err(Busy.into()));
+        assert_eq!(get(&cache, "listed", Cached, Ok(4)), Ok(4));
         send.send(Ok((7, SECOND))).unwrap();
         assert_eq!((*first.await.unwrap(), *second.await.unwrap()), (7, 7));
     }

@@ -6,6 +6,7 @@ use mesh_core::mx::{Address, EncodeError, Envelope, MailboxKind, MsgType, MxPath
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 
+use crate::lease::via;
 use crate::{Sign, SignError};
 
 /// An error from building the envelope of an event.
@@ -28,14 +29,16 @@ pub(crate) struct Event<'a> {
     pub(crate) to: &'a RealmName,
     pub(crate) to_path: &'a MxPath<'a>,
     pub(crate) profile: Profile,
-    /// Omitted in the legacy profile, which has no such field.
+    /// Omitted in the `matrix3` profile, which has no such field.
     pub(crate) trace_id: Option<&'a str>,
+    /// The realms that forwarded the event to `from`.
+    pub(crate) via: &'a [String],
     pub(crate) body: &'a RawJson<'a>,
 }
 
 impl Event<'_> {
     /// Encodes the event for the destination's mailbox: shard 00 for MXENV/1, or the mailbox with
-    /// the escaped realm name for the legacy profile.
+    /// the escaped realm name for the `matrix3` profile.
     pub(crate) fn to_message(
         self,
         msg_id: &str,
@@ -48,9 +51,14 @@ impl Event<'_> {
         envelope.msg_id = Some(msg_id.into());
         envelope.timestamp = u64::try_from(now.as_millis()).ok();
         envelope.body = Some(self.body.borrowed());
+        if !self.via.is_empty() {
+            // Serialising strings cannot fail.
+            let realms = RawJson::from_serialize(self.via).unwrap_or(RawJson::NULL);
+            envelope.unknown.insert(via::FIELD, realms);
+        }
         let mailbox = match self.profile {
-            Profile::Legacy => {
-                // The legacy profile requires a `correlationId`, even for events.
+            Profile::Matrix3 => {
+                // The `matrix3` profile requires a `correlationId`, even for events.
                 envelope.correlation_id = Some(msg_id.into());
                 MailboxKind::Legacy
             }

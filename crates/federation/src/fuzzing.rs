@@ -40,10 +40,13 @@ fn check_subscribe(body: &RawJson<'_>, remote: &Remote) {
     let (source, sink) = (&request.source, &request.sink_path);
     assert_eq!((&request.sink_realm, request.profile), (&remote.realm, remote.profile));
     assert_eq!([source.plane(), sink.plane()], [Plane::Emits; 2]);
-    let mut segments = source.mounts().chain(source.component().split('.'));
+    let mut segments = source.mount_segments().chain(source.component_path().split('.'));
     assert!(!segments.any(|segment| segment.starts_with('_')), "{source}");
     let notices = notice_path(sink).expect("every sink has a notice path");
-    assert!(notices.component() == sink.component() && notices.mounts().eq(sink.mounts()));
+    assert!(
+        notices.component_path() == sink.component_path()
+            && notices.mount_segments().eq(sink.mount_segments())
+    );
     let encoded = json!({
         "sourceTopic": Topic::internal(&realm, source).expect("a valid topic").to_string(),
         "sinkPath": sink.as_str(),

@@ -41,6 +41,7 @@ pub use direct::{DirectError, DirectErrorKind, DirectRoute};
 pub use event::EventError;
 #[cfg(any(feature = "discovery", feature = "security"))]
 pub use freshness::Freshness;
+pub use limiter::ListedRealms;
 pub use local::{
     Call, ComponentHost, Handler, HostCounts, HostError, HostOptions, HostReport, LocalError,
     LocalOptions, LocalRequestReplyClient, Registration, Remote,

@@ -1,16 +1,36 @@
 //! A concurrency limit that applies both in total and to each realm.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use mesh_core::name::RealmName;
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
-/// Issues at most `total` permits at a time, and at most `per_realm` of them to one realm.
+/// The realms that are exempt from the limits that all other realms share. The default is none.
+///
+/// See [`EdgeConfig::listed_realms`](crate::edge::EdgeConfig::listed_realms).
+#[derive(Debug, Clone, Default)]
+pub struct ListedRealms(Arc<RwLock<HashSet<RealmName>>>);
+
+impl ListedRealms {
+    pub(crate) fn contains(&self, realm: &str) -> bool {
+        self.0.read().contains(realm)
+    }
+
+    /// Replaces the realms in all clones.
+    pub(crate) fn replace(&self, realms: impl IntoIterator<Item = RealmName>) {
+        *self.0.write() = realms.into_iter().collect();
+    }
+}
+
+/// Issues at most `total` permits at a time, and at most `per_realm` of them to one realm. The
+/// permits of listed realms do not count towards `total`.
 #[derive(Debug)]
 pub(crate) struct RealmLimiter {
     total: usize,
     per_realm: usize,
+    listed: ListedRealms,
     /// Receivers are notified only when the last permit is returned.
     usage: Arc<watch::Sender<Usage>>,
 }
@@ -18,6 +38,7 @@ pub(crate) struct RealmLimiter {
 #[derive(Debug, Default)]
 struct Usage {
     total: usize,
+    unlisted: usize,
     realms: HashMap<RealmName, usize>,
 }
 
@@ -26,6 +47,7 @@ struct Usage {
 pub(crate) struct Permit {
     usage: Arc<watch::Sender<Usage>>,
     realm: RealmName,
+    listed: bool,
 }
 
 /// The limit that was reached, with its value.
@@ -37,23 +59,29 @@ pub(crate) enum LimitReached {
 
 impl RealmLimiter {
     pub(crate) fn new(total: usize, per_realm: usize) -> Self {
-        Self { total, per_realm, usage: Arc::default() }
+        Self { total, per_realm, listed: ListedRealms::default(), usage: Arc::default() }
+    }
+
+    pub(crate) fn with_listed(self, listed: &ListedRealms) -> Self {
+        Self { listed: listed.clone(), ..self }
     }
 
     pub(crate) fn try_acquire(&self, realm: &RealmName) -> Result<Permit, LimitReached> {
+        let listed = self.listed.contains(realm.as_str());
         let mut result = Ok(());
         self.usage.send_if_modified(|usage| {
             if usage.realms.get(realm).copied().unwrap_or(0) >= self.per_realm {
                 result = Err(LimitReached::Realm(self.per_realm));
-            } else if usage.total >= self.total {
+            } else if !listed && usage.unlisted >= self.total {
                 result = Err(LimitReached::Total(self.total));
             } else {
                 usage.total += 1;
+                usage.unlisted += usize::from(!listed);
                 *usage.realms.entry(realm.clone()).or_default() += 1;
             }
             false
         });
-        result.map(|()| Permit { usage: Arc::clone(&self.usage), realm: realm.clone() })
+        result.map(|()| Permit { usage: Arc::clone(&self.usage), realm: realm.clone(), listed })
     }
 
     /// Returns the number of permits in use and the number of realms that hold them.
@@ -73,6 +101,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.usage.send_if_modified(|usage| {
             usage.total -= 1;
+            usage.unlisted -= usize::from(!self.listed);
             match usage.realms.get_mut(&self.realm) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => drop(usage.realms.remove(&self.realm)),

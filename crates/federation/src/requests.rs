@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use mesh_core::json::RawJson;
-use mesh_core::mx::{ErrorBody, Profile, RemoteReply};
+use mesh_core::mx::{Envelope, ErrorBody, MsgType, Profile, RemoteReply};
 use mesh_core::name::RealmName;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
@@ -24,7 +24,7 @@ pub type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 /// the realm that was called, in either profile.
 ///
 /// A legacy reply may omit its realm. It then matches by `correlationId` alone, provided that the
-/// request was sent in the legacy profile. Only the called realm knows that random ID, so this is
+/// request was sent in the `matrix3` profile. Only the called realm knows that random ID, so this is
 /// no less secure than checking an unauthenticated `fromRealm`.
 ///
 /// ```
@@ -34,7 +34,7 @@ pub type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 ///
 /// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
 /// let requests = PendingRequests::new(RequestLimits::default());
-/// let response = requests.register(&"shop".parse()?, "c-1", Profile::Legacy)?;
+/// let response = requests.register(&"shop".parse()?, "c-1", Profile::Matrix3)?;
 ///
 /// let bytes = br#"{"correlationId":"c-1","ok":true,"fromRealm":"shop","body":[1]}"#;
 /// let reply = decode(bytes, DEFAULT_MAX_BYTES)?.as_reply().expect("a reply");
@@ -50,10 +50,10 @@ pub struct PendingRequests(Arc<Inner>);
 struct Inner {
     limiter: RealmLimiter,
     state: Mutex<State>,
-    /// The sink path of each active [`Watch`](crate::Watch), with a channel for reporting lost
-    /// events to it. They are kept here because this table is the only state that a client shares
-    /// with its gateway.
-    sinks: Mutex<BTreeMap<String, watch::Sender<Gaps>>>,
+    /// The sink path of each active [`Watch`](crate::Watch), with the watched realm and a channel
+    /// for reporting lost events. They are kept here because this table is the only state that a
+    /// client shares with its gateway.
+    sinks: Mutex<BTreeMap<String, (RealmName, watch::Sender<Gaps>)>>,
 }
 
 #[derive(Default)]
@@ -237,20 +237,40 @@ impl PendingRequests {
         RequestCounts { pending: state.requests.len(), ..state.counts }
     }
 
-    /// Reports lost events for the sink `path` to `gaps` until the guard is dropped.
-    pub(crate) fn register_sink(&self, path: &str, gaps: watch::Sender<Gaps>) -> SinkGuard {
-        self.0.sinks.lock().insert(path.to_owned(), gaps);
+    /// Registers a watch on `realm` with the sink `path`, until the guard is dropped.
+    pub(crate) fn register_sink(
+        &self,
+        realm: RealmName,
+        path: &str,
+        gaps: watch::Sender<Gaps>,
+    ) -> SinkGuard {
+        self.0.sinks.lock().insert(path.to_owned(), (realm, gaps));
         SinkGuard { table: self.clone(), path: path.to_owned() }
     }
 
-    /// Reports lost events to the watch at `path`. Returns `false` if there is none.
-    pub(crate) fn report_loss(&self, path: &str, at_least: u64) -> bool {
-        self.0.sinks.lock().get(path).map(|gaps| Gaps::record(gaps, at_least)).is_some()
+    /// Returns whether `event` is an event or notice from a watched realm to the sink of that watch.
+    pub(crate) fn is_watched(&self, event: &Envelope<'_>) -> bool {
+        if event.kind != MsgType::Evt {
+            return false;
+        }
+        let path = event.to.path.as_str();
+        let sink = path.strip_suffix(".lease-notice").map(|prefix| format!("{prefix}.event"));
+        let sinks = self.0.sinks.lock();
+        sinks
+            .get(sink.as_deref().unwrap_or(path))
+            .is_some_and(|(realm, _)| event.from.realm == *realm)
+    }
+
+    /// Reports lost events to the watch on `realm` at `path`. Returns `false` if there is none.
+    pub(crate) fn report_loss(&self, realm: &str, path: &str, at_least: u64) -> bool {
+        let sinks = self.0.sinks.lock();
+        let sink = sinks.get(path).filter(|(watched, _)| watched.as_str() == realm);
+        sink.map(|(_, gaps)| Gaps::record(gaps, at_least)).is_some()
     }
 
     /// Reports to every watch that a mailbox may have lost messages.
     pub(crate) fn report_mailbox_gap(&self) {
-        self.0.sinks.lock().values().for_each(|gaps| Gaps::record(gaps, 0));
+        self.0.sinks.lock().values().for_each(|(_, gaps)| Gaps::record(gaps, 0));
     }
 }
 
@@ -262,7 +282,7 @@ impl fmt::Debug for PendingRequests {
 
 impl Request {
     fn accepts(&self, realm: Option<&str>) -> bool {
-        realm.map_or(self.profile == Profile::Legacy, |realm| realm == self.realm.as_str())
+        realm.map_or(self.profile == Profile::Matrix3, |realm| realm == self.realm.as_str())
     }
 }
 
@@ -360,16 +380,16 @@ mod tests {
     #[test]
     fn reply_without_realm_matches_legacy_request() {
         let table = PendingRequests::new(RequestLimits::default());
-        let _reply = table.register(&realm("shop"), "c", Profile::Legacy).unwrap();
+        let _reply = table.register(&realm("shop"), "c", Profile::Matrix3).unwrap();
         assert_eq!(complete(&table, None, "1"), ReplyMatch::Matched);
     }
 
     #[test]
     fn dropping_completed_request_keeps_newer_request_with_same_id() {
         let table = PendingRequests::new(RequestLimits::default());
-        let old = table.register(&realm("shop"), "c", Profile::Legacy).unwrap();
+        let old = table.register(&realm("shop"), "c", Profile::Matrix3).unwrap();
         assert_eq!(complete(&table, None, "1"), ReplyMatch::Matched);
-        let new = table.register(&realm("shop"), "c", Profile::Legacy).unwrap();
+        let new = table.register(&realm("shop"), "c", Profile::Matrix3).unwrap();
         drop(old);
         assert_eq!(complete(&table, None, "2"), ReplyMatch::Matched);
         assert_eq!(new.now_or_never(), Some(Ok(Ok(json("2")))));
@@ -378,7 +398,7 @@ mod tests {
     #[test]
     fn limits_apply_per_realm_and_in_total() {
         let table = PendingRequests::new(RequestLimits { per_realm: 2, total: 3 });
-        let register = |to: &str, id: &str| table.register(&realm(to), id, Profile::Legacy);
+        let register = |to: &str, id: &str| table.register(&realm(to), id, Profile::Matrix3);
         let first = [register("a", "1").unwrap(), register("a", "2").unwrap()];
         assert_eq!(register("a", "3").unwrap_err(), RegisterError::RealmFull { limit: 2 });
         assert_eq!(register("b", "1").unwrap_err(), RegisterError::Duplicate);

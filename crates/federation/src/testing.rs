@@ -18,7 +18,7 @@ use mesh_core::mx::{
 use mesh_core::name::{InstanceName, RealmName};
 use mesh_core::port::{
     Capabilities, CloseReport, Connection, ConnectionStates, ErrorKind, Operation, PublishOptions,
-    ReceiveError, SubscribeOptions, Subscription, Transport, TransportError,
+    ReceiveError, RefusalReason, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::store::{
     Changes, Entry, KeyValue, Precondition, RemoveOutcome, Revision, StoreError, StoreErrorKind,
@@ -45,6 +45,12 @@ pub(crate) fn now_at(millis: u32) -> Now {
 
 pub(crate) fn realm(name: &str) -> RealmName {
     RealmName::new(name).unwrap()
+}
+
+pub(crate) fn listed(name: &str) -> crate::ListedRealms {
+    let listed = crate::ListedRealms::default();
+    listed.replace([realm(name)]);
+    listed
 }
 
 pub(crate) fn path(text: &str) -> MxPath<'static> {
@@ -81,7 +87,7 @@ pub(crate) fn mx(realm: &str) -> Caller<'_> {
 }
 
 pub(crate) fn legacy(realm: &str) -> Caller<'_> {
-    Caller { realm, profile: Profile::Legacy, principal: None }
+    Caller { realm, profile: Profile::Matrix3, principal: None }
 }
 
 impl<'a> Caller<'a> {
@@ -237,13 +243,14 @@ pub(crate) async fn run_until_idle() {
 
 pub(crate) fn mailbox(name: &str, profile: Profile) -> Subject {
     let kind = match profile {
-        Profile::Legacy => MailboxKind::Legacy,
+        Profile::Matrix3 => MailboxKind::Legacy,
         Profile::MxEnv1 => MailboxKind::default(),
     };
     kind.subject(&realm(name))
 }
 
-/// A transport decorator that blocks or fails publishes and ends subscriptions on demand.
+/// A transport decorator that blocks or fails publishes and ends subscriptions on demand. Its
+/// subscriptions refuse the payload `refuse`.
 #[derive(Debug, Clone)]
 pub(crate) struct FaultyTransport {
     inner: Connection,
@@ -270,6 +277,11 @@ impl FaultyTransport {
     pub(crate) fn fail(&self, subject: Subject, kind: ErrorKind) -> &Self {
         self.faults.send_modify(|faults| faults.push((subject, Some(kind))));
         self
+    }
+
+    /// Returns the number of publishes in progress.
+    pub(crate) fn publishing(&self) -> usize {
+        self.faults.receiver_count()
     }
 
     pub(crate) fn unblock(&self) {
@@ -310,6 +322,13 @@ impl Transport for FaultyTransport {
         options: SubscribeOptions,
     ) -> Result<Subscription, TransportError> {
         let messages = self.inner.transport().subscribe(filter, options).await?;
+        let messages = messages.map(|item| match item {
+            Ok(message) if message.payload() == "refuse" => {
+                let (subject, reason) = (message.subject().clone(), RefusalReason::Malformed);
+                Err(ReceiveError::Refused { subject, reason })
+            }
+            item => item,
+        });
         let mut disconnect = self.disconnect.subscribe();
         let disconnected = Box::pin(async move { disconnect.changed().await.is_ok() });
         let error = TransportError::new(ErrorKind::Disconnected, Operation::Subscribe);

@@ -15,6 +15,7 @@ use serde::Serialize;
 
 use crate::bus::genesis::{genesis_for, write_drift};
 use crate::bus::run::check_stopped;
+use crate::credential::certificate::pending_step;
 use crate::credential::compose::IssuedFile;
 use crate::credential::{local, write_deactivated};
 use crate::mesh_files::MeshArgs;
@@ -83,6 +84,9 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     shell.print(&changes)?;
     for note in notes(&old, &new) {
         shell.print_note(&note);
+    }
+    if let Some(step) = pending_step(&bus, &new.mesh.bus().tls) {
+        shell.print_note(step);
     }
 
     let mut running = None;

@@ -35,6 +35,9 @@ use cli::{Cli, Command};
 use shell::{Shell, usage};
 
 fn main() -> ExitCode {
+    if let Some(exit) = usage::reject_logins() {
+        return exit;
+    }
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => return usage::report(&error),

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::future::Future;
 use std::path::Path;
 
+use mesh_core::credential::redact_url;
 use mesh_core::port::{Connection, ErrorKind};
 use tokio::runtime::Runtime;
 
@@ -76,7 +77,7 @@ pub(crate) fn connect_failure(error: &mesh_sdk::ConnectError, credential: &Path)
                  credential's fingerprint and password are current"
         }
     };
-    let (message, path) = (error_chain(error), credential.display().to_string());
+    let (message, path) = (error_chain(error), redact_url(&credential.to_string_lossy()));
     let names_file = message.contains(&path);
     let failure = Failure::new(message, hint);
     if names_file { failure } else { failure.with_location(path) }

@@ -18,6 +18,7 @@ use mesh_core::topology::StreamName;
 use serde::Serialize;
 
 use crate::bus::genesis::{genesis_for, layout_warning, write_notes};
+use crate::credential::certificate::pending_step;
 use crate::perm::files::LoadedMesh;
 use crate::project::{ControllerArgs, is_same_file, require_controller};
 use crate::runtime::{connect_broker, until_interrupted};
@@ -92,6 +93,7 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     let own_dir = Some(project.bus_dir()).filter(|dir| is_local && dir.is_dir());
     let dir = args.dir.clone().or(own_dir).map(BusDir::new);
 
+    let certificate = dir.as_ref().and_then(|dir| pending_step(dir, &loaded.mesh.bus().tls));
     let mut alarms = Vec::new();
     let server = Server::inspect(args, dir.as_ref(), loaded.mesh.bus(), &mut alarms).await?;
     let controller = connect_broker(&credential).await.map_err(|failure| {
@@ -112,7 +114,7 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     alarms.extend(loaded.manifest_errors().iter().map(invalid));
     status.alarms.splice(..0, alarms);
     let (ok, warning) = (status.alarms.is_empty(), layout_warning(&loaded.mesh));
-    Ok(Output { ok, server, status, unapplied, warning })
+    Ok(Output { ok, server, status, unapplied, certificate, warning })
 }
 
 #[derive(Debug, Serialize)]
@@ -233,6 +235,8 @@ struct Output {
     status: Status,
     /// Whether the mesh files differ from those last applied.
     unapplied: bool,
+    /// The next step of a certificate rotation.
+    certificate: Option<&'static str>,
     warning: Option<&'static str>,
 }
 
@@ -278,6 +282,7 @@ impl fmt::Display for Output {
         if self.unapplied {
             writeln!(f, "{HINT}note{HINT:#}: the mesh files have changed; run `mesh apply`")?;
         }
+        self.certificate.iter().try_for_each(|step| writeln!(f, "{HINT}note{HINT:#}: {step}"))?;
         for Alarm { message, hint } in &status.alarms {
             writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(message))?;
             writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;

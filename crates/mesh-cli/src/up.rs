@@ -17,6 +17,7 @@ use serde::Serialize;
 use crate::bus::genesis::{genesis_for, layout_warning};
 use crate::bus::run::{self, Stopped};
 use crate::bus::{certificate, maintain};
+use crate::credential::certificate::pending_step;
 use crate::credential::local;
 use crate::mesh_files::MeshArgs;
 use crate::perm::files::LoadedMesh;
@@ -28,8 +29,7 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
 The server is the executable in MESH_NATS_SERVER, or else nats-server in PATH. Its warnings and
-errors are logged; MESH_LOG=info,nats_server=debug adds the rest of its log. SIGHUP reloads the
-certificate.
+errors are logged; MESH_LOG=info,nats_server=debug adds the rest of its log.
 
 Exit codes:
   0    stopped by SIGTERM
@@ -118,14 +118,16 @@ fn prepare(
     mut store: SecretStore,
 ) -> Result<SecretStore, Failure> {
     let bus = loaded.mesh.bus();
-    if certificate::create_default(&project.bus_dir(), &bus.tls)? {
+    if certificate::create_default(&project.bus_dir(), &bus.tls, false)? {
         tracing::info!("generated a self-signed certificate");
     }
-    let updated = local::update_endpoint(project, bus)?;
+    if let Some(step) = pending_step(&BusDir::new(project.bus_dir()), &bus.tls) {
+        tracing::warn!("{step}");
+    }
+    let updated = local::update_address(project, bus)?;
     if updated > 0 {
         tracing::warn!(
-            "the address or certificate has changed; updated {updated} credential files, so \
-             replace any copies of them"
+            "the address has changed; replace any copies of the {updated} updated credentials"
         );
     }
     let report = local::compose(project, &loaded.files, &mut store)?;

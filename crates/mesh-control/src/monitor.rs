@@ -130,6 +130,17 @@ impl Monitor {
         Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
     }
 
+    /// Fetches the subjects that have a subscription in `account`, including its service imports.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn subscriptions(&self, account: &str) -> Result<Vec<String>, MonitorError> {
+        let subsz: Value =
+            self.get(&format!("/subsz?subs=true&acc={account}&limit=100000")).await?;
+        let list = subsz["subscriptions_list"].as_array().into_iter().flatten();
+        Ok(list.filter_map(|entry| Some(entry["subject"].as_str()?.to_owned())).collect())
+    }
+
     /// Fetches and parses a JSON document, such as `/jsz?accounts=true`.
     ///
     /// # Errors
@@ -192,6 +203,8 @@ pub struct Varz {
     pub connections: u64,
     pub(crate) auth_required: bool,
     pub(crate) tls_required: bool,
+    pub(crate) tls_verify: bool,
+    pub(crate) port: u16,
     pub(crate) max_payload: u64,
     pub(crate) trusted_operators_jwt: Vec<Value>,
     pub(crate) trusted_operators_claim: Vec<Value>,

@@ -102,7 +102,8 @@ pub enum TimestampError {
 impl FromStr for Timestamp {
     type Err = TimestampError;
 
-    /// Parses RFC 3339 text, truncating to milliseconds. A leap second (`:60`) becomes `:59`.
+    /// Parses RFC 3339 text, truncating to milliseconds. A leap second (`:60`) becomes `:59`, a
+    /// space may replace the `T`, and a time that its offset moves out of range is clamped.
     fn from_str(text: &str) -> Result<Self, TimestampError> {
         // jiff accepts more than RFC 3339 does, so the shape is checked first.
         let seconds_end = expect_shape(text, 0, "0000-00-00T00:00:00")?;
@@ -129,7 +130,7 @@ impl FromStr for Timestamp {
         }
         let local: DateTime = text[..seconds_end].parse().map_err(|_| TimestampError::Range)?;
         let seconds = local.duration_since(EPOCH).as_secs() - offset_minutes * 60;
-        Self::try_from(seconds * 1000 + millis)
+        Ok(Self::from_millis(seconds * 1000 + millis))
     }
 }
 
@@ -137,7 +138,7 @@ impl FromStr for Timestamp {
 fn expect_shape(text: &str, start: usize, shape: &str) -> Result<usize, TimestampError> {
     for (offset, symbol) in (start..).zip(shape.bytes()) {
         let expected = match (symbol, text.as_bytes().get(offset)) {
-            (b'0', Some(b'0'..=b'9')) => continue,
+            (b'0', Some(b'0'..=b'9')) | (b'T', Some(b' ')) => continue,
             (_, Some(found)) if found.eq_ignore_ascii_case(&symbol) => continue,
             (b'-', _) => "`-`",
             (b':', _) => "`:`",
@@ -240,6 +241,9 @@ mod tests {
         for (text, millis) in [
             ("1970-01-01T00:00:00Z", 0),
             ("1970-01-01t00:00:00z", 0),
+            ("1970-01-01 00:00:00+00:00", 0),
+            ("9999-12-31T23:59:59-01:00", Timestamp::MAX.0),
+            ("0000-01-01T00:00:00+01:00", Timestamp::MIN.0),
             ("1970-01-01T01:00:00+01:00", 0),
             ("1969-12-31T19:00:00-05:00", 0),
             ("1970-01-01T00:00:00-00:00", 0),
@@ -260,7 +264,6 @@ mod tests {
         for (text, error) in [
             ("", syntax("a digit", 0)),
             ("2026-03-01", syntax("`T`", 10)),
-            ("2026-03-01 10:00:00Z", syntax("`T`", 10)),
             ("2026-03-01T10:00:00", syntax("`Z` or an offset", 19)),
             ("2026-03-01T10:00:00.Z", syntax("a digit", 20)),
             ("2026-03-01T10:00:00Z\n", syntax("end of input", 20)),
@@ -268,8 +271,6 @@ mod tests {
             ("2025-02-29T10:00:00Z", Range),
             ("2026-03-01T24:00:00Z", Range),
             ("2026-03-01T10:00:00+24:00", Range),
-            ("9999-12-31T23:59:59-01:00", Range),
-            ("0000-01-01T00:00:00+01:00", Range),
             ("٢026-03-01T10:00:00Z", syntax("a digit", 0)),
         ] {
             assert_eq!(parse_millis(text), Err(error), "{text}");

@@ -32,11 +32,11 @@ pub enum ConnectError {
         /// The path of the credential file.
         path: PathBuf,
     },
-    /// The transport for the credential's URL is not compiled in.
-    #[error("the credential uses {scheme}, which requires the `{feature}` feature of mesh-sdk")]
+    /// The transport for the URL is not compiled in.
+    #[error("connecting to {broker} requires the `{feature}` feature of mesh-sdk")]
     FeatureDisabled {
-        /// The URL scheme.
-        scheme: &'static str,
+        /// The kind of broker.
+        broker: &'static str,
         /// The Cargo feature that enables the transport.
         feature: &'static str,
     },
@@ -125,15 +125,9 @@ pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError>
     let connection = match credential.url() {
         #[cfg(feature = "memory")]
         BrokerUrl::Memory { .. } => mesh_transport_mem::connect(&credential)?,
-        #[cfg(feature = "nats")]
-        BrokerUrl::Nats { .. } => {
-            use mesh_transport_nats::{CredentialProvider, NatsOptions, connect};
-            connect(CredentialProvider::from_file(path), NatsOptions::default()).await?
-        }
-        #[cfg(feature = "amqp")]
-        BrokerUrl::Amqps { .. } => {
-            use mesh_transport_amqp::{AmqpOptions, CredentialProvider, connect};
-            connect(CredentialProvider::from_file(path), AmqpOptions::default()).await?
+        #[cfg(any(feature = "nats", feature = "amqp"))]
+        BrokerUrl::Nats { .. } | BrokerUrl::Amqps { .. } => {
+            connect_endpoint(crate::CredentialProvider::from_file(path)).await?
         }
         other => return Err(feature_disabled_error(other)),
     };
@@ -152,15 +146,58 @@ pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError>
     Ok(connection)
 }
 
+/// Connects to any NATS server or RabbitMQ broker, given a URL, a comma-separated list of URLs, an
+/// [`Endpoint`](crate::Endpoint) or a [`CredentialProvider`](crate::CredentialProvider). The URL's
+/// scheme selects the transport.
+///
+/// ```no_run
+/// # async fn run() -> Result<(), mesh_sdk::ConnectError> {
+/// let nats = mesh_sdk::connect_endpoint("nats://localhost:4222").await?;
+/// let rabbitmq = mesh_sdk::connect_endpoint("amqp://guest:guest@localhost").await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// The connection needs no mesh file, and suits publish/subscribe and federation. A module that
+/// handles durable events uses [`connect`] with its credential instead.
+///
+/// # Errors
+/// Returns a [`ConnectError`] if the endpoint is invalid, its transport is not compiled in, or the
+/// connection fails.
+#[cfg(any(feature = "nats", feature = "amqp"))]
+pub async fn connect_endpoint(
+    endpoint: impl Into<crate::CredentialProvider>,
+) -> Result<Connection, ConnectError> {
+    use mesh_core::credential::Protocol;
+
+    let provider = endpoint.into();
+    Ok(match provider.read()?.protocol {
+        #[cfg(feature = "nats")]
+        Protocol::Nats => mesh_transport_nats::connect(provider, Default::default()).await?,
+        #[cfg(not(feature = "nats"))]
+        Protocol::Nats => return Err(NATS_DISABLED),
+        #[cfg(feature = "amqp")]
+        Protocol::Amqp { .. } => mesh_transport_amqp::connect(provider, Default::default()).await?,
+        #[cfg(not(feature = "amqp"))]
+        Protocol::Amqp { .. } => return Err(AMQP_DISABLED),
+    })
+}
+
+const NATS_DISABLED: ConnectError =
+    ConnectError::FeatureDisabled { broker: "NATS", feature: "nats" };
+const AMQP_DISABLED: ConnectError =
+    ConnectError::FeatureDisabled { broker: "AMQP", feature: "amqp" };
+
 /// Returns the error for a URL whose transport is not compiled in.
 fn feature_disabled_error(url: &BrokerUrl) -> ConnectError {
-    let (scheme, feature) = match url {
-        BrokerUrl::Memory { .. } => ("mem:", "memory"),
-        BrokerUrl::Nats { .. } => ("tls://", "nats"),
-        BrokerUrl::Amqps { .. } => ("amqps://", "amqp"),
-        _ => return TransportError::new(ErrorKind::Unsupported, Operation::Connect).into(),
-    };
-    ConnectError::FeatureDisabled { scheme, feature }
+    match url {
+        BrokerUrl::Memory { .. } => {
+            ConnectError::FeatureDisabled { broker: "mem:", feature: "memory" }
+        }
+        BrokerUrl::Nats { .. } => NATS_DISABLED,
+        BrokerUrl::Amqps { .. } => AMQP_DISABLED,
+        _ => TransportError::new(ErrorKind::Unsupported, Operation::Connect).into(),
+    }
 }
 
 /// An environment variable that contradicts the credential.
@@ -231,12 +268,12 @@ mod tests {
     #[test]
     fn disabled_adapter_error_names_feature() {
         for (url, expected) in [
-            ("mem:shop", "mem:, which requires the `memory` feature of mesh-sdk"),
-            ("nats://u:s3cr3t@h", "tls://, which requires the `nats` feature of mesh-sdk"),
-            ("amqps://u:s3cr3t@h", "amqps://, which requires the `amqp` feature of mesh-sdk"),
+            ("mem:shop", "mem: requires the `memory` feature of mesh-sdk"),
+            ("nats://u:s3cr3t@h", "NATS requires the `nats` feature of mesh-sdk"),
+            ("amqps://u:s3cr3t@h", "AMQP requires the `amqp` feature of mesh-sdk"),
         ] {
             let error = feature_disabled_error(&url.parse().unwrap()).to_string();
-            assert_eq!(error, format!("the credential uses {expected}"));
+            assert_eq!(error, format!("connecting to {expected}"));
         }
     }
 

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::hash::Hash;
+use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mesh_core::event::EventId;
 use mesh_core::port::Clock;
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError,
@@ -25,6 +26,23 @@ pub struct MemoryDedupStore(Mutex<Entries>);
 struct Entries {
     processed: Cache<DedupKey, ()>,
     histories: Cache<RunKey, RunHistory>,
+    hasher: RandomState,
+}
+
+impl Entries {
+    /// The length in bytes from which an event ID is stored as a hash, to bound memory use.
+    const LONG_ID: usize = 128;
+
+    fn shorten(&self, run: &RunKey) -> RunKey {
+        let (id, mut short) = (&run.key.event, run.clone());
+        if id.as_str().len() >= Self::LONG_ID {
+            // The padding keeps hashes distinct from the IDs that are stored unchanged.
+            let [high, low] = [0, 1].map(|half: u8| self.hasher.hash_one((half, id)));
+            let hash = format!("{high:0width$x}{low:016x}", width = Self::LONG_ID - 16);
+            short.key.event = EventId::new(hash).unwrap_or(short.key.event);
+        }
+        short
+    }
 }
 
 impl MemoryDedupStore {
@@ -39,7 +57,8 @@ impl MemoryDedupStore {
     #[must_use]
     pub fn with_limits(clock: Arc<dyn Clock>, capacity: usize, window: Duration) -> Self {
         let processed = Cache::new(Arc::clone(&clock), capacity, window);
-        Self(Mutex::new(Entries { processed, histories: Cache::new(clock, capacity, window) }))
+        let histories = Cache::new(clock, capacity, window);
+        Self(Mutex::new(Entries { processed, histories, hasher: RandomState::new() }))
     }
 
     /// Returns the number of entries for processed events.
@@ -61,6 +80,7 @@ impl MemoryDedupStore {
 impl DedupStore for MemoryDedupStore {
     async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
         let entries = self.0.lock();
+        let run = &entries.shorten(run);
         if entries.processed.get(&run.key).is_some() {
             return Ok(DedupStatus::Processed);
         }
@@ -72,6 +92,7 @@ impl DedupStore for MemoryDedupStore {
         // Starts are not recorded, so there is no run to cancel.
         if outcome != RunOutcome::Cancelled {
             let mut entries = self.0.lock();
+            let run = &entries.shorten(run);
             match entries.histories.get(run).cloned().unwrap_or_default().after(outcome) {
                 Some(history) => entries.histories.insert(run.clone(), history),
                 None => {

@@ -210,8 +210,12 @@ impl Dispatcher {
         slot: Slot,
     ) -> impl Future<Output = Outcome> + Send + use<> {
         let queued = decode(&delivery).map(|decoded| self.enqueue(Arc::new(decoded)));
-        if let Err(reason) = &queued {
-            tracing::warn!(subject = %delivery.message().subject(), %reason, "invalid event");
+        match &queued {
+            Ok(_) => self.runner.observer.record_valid_event(),
+            Err(reason) => {
+                tracing::warn!(subject = %delivery.message().subject(), %reason, "invalid event");
+                self.runner.observer.record_refusal(&self.labels, Operation::Consume);
+            }
         }
         let dispatcher = Arc::clone(self);
         async move { dispatcher.process(delivery, queued, slot).await }
@@ -309,7 +313,8 @@ impl Dispatcher {
                 self.record_failure(reason, task).await?;
                 // The error text is not logged, because it may contain secrets.
                 let (subject, reason) = (task.delivery.message().subject(), reason.kind());
-                tracing::warn!(consumer = %self.consumer, %subject, %reason, "event dead-lettered");
+                tracing::warn!(consumer = %self.consumer, %subject, %reason,
+                    "event rejected; asking the broker to dead-letter it");
                 labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
             AckKind::Nak { .. } => {
@@ -474,7 +479,7 @@ impl Dispatcher {
     }
 }
 
-/// Decodes the event in a delivery and verifies its source.
+/// Decodes the event in a delivery. The emitter is the module in the subject.
 fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
     let message = delivery.message();
     let undecodable = |error: &dyn std::fmt::Display| Reason::undecodable(error.to_string());
@@ -486,11 +491,18 @@ fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
     };
     let event = Event::decode(message.headers().iter(), message.payload().clone())
         .map_err(|error| undecodable(&error))?;
-    event.verify_source(&module).map_err(|error| Reason::unverifiable(error.to_string()))?;
     let replay_id = || message.headers().value(names::REPLAY_ID.as_str())?.parse().ok();
     Ok(DecodedEvent {
         name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
-        event: ReceivedEvent { module, name, event, attempt: 1, replayed, interrupted: false },
+        event: ReceivedEvent {
+            module,
+            sender_verified: delivery.is_sender_verified(),
+            name,
+            event,
+            attempt: 1,
+            replayed,
+            interrupted: false,
+        },
         replay: replayed.then(|| replay_id().or(delivery.info().sequence).unwrap_or_default()),
     })
 }

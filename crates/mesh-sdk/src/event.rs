@@ -9,8 +9,11 @@ use serde::de::DeserializeOwned;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ReceivedEvent {
-    /// The module that emitted the event. The broker's permissions guarantee this value.
+    /// The module that emitted the event, according to its subject.
     pub module: ModuleName,
+    /// Whether the broker guarantees [`module`](Self::module). It is `false` only on RabbitMQ, for
+    /// [legacy modules](mesh_core::credential::LegacyModules).
+    pub sender_verified: bool,
     /// The name of the event.
     pub name: EventName,
     /// The event's ID, timestamp, causation and data.

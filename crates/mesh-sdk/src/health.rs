@@ -60,6 +60,14 @@ pub struct Health {
     pub expired_calls: u64,
     /// The total number of replies that the transport reported as undeliverable.
     pub failed_replies: u64,
+    /// The total number of events and calls that failed validation and reached no handler, such as
+    /// undecodable events and AMQP messages without `user_id`. The log gives each reason.
+    pub refused_messages: u64,
+    /// Whether every event so far was refused, which suggests an incompatible emitter.
+    ///
+    /// The flag is cleared permanently by the first valid event, or 60 s after the first refusal,
+    /// so a hostile emitter cannot keep a service unhealthy.
+    pub refusing_all_events: bool,
     /// The number of events waiting for a handler to be registered. If it stays above zero, the
     /// manifest consumes events that the module does not subscribe to; the log names them.
     pub events_awaiting_handler: usize,
@@ -88,7 +96,8 @@ impl Health {
     }
 
     /// Returns whether the broker is connected and not draining, every subscription and tool is
-    /// active, and no event is held for the store or the dead letters.
+    /// active, no event is held for the store or the dead letters, and the broker is not
+    /// [refusing all events](Self::refusing_all_events).
     ///
     /// Being [`stalled`](Self::stalled) does not count, because it is normal for slow handlers.
     #[must_use]
@@ -98,6 +107,7 @@ impl Health {
         self.is_connected()
             && !self.draining
             && held == 0
+            && !self.refusing_all_events
             && states.all(SubscriptionState::is_active)
     }
 }
@@ -117,6 +127,8 @@ impl<S: Scope> Broker<S> {
             draining: matches!(*inner.state.lock(), State::Draining),
             expired_calls: inner.observer.expired_calls.load(Ordering::Relaxed),
             failed_replies: inner.observer.failed_replies.load(Ordering::Relaxed),
+            refused_messages: inner.observer.refused_messages.load(Ordering::Relaxed),
+            refusing_all_events: inner.observer.is_refusing_all_events(),
             events_awaiting_handler: 0,
             ordering_blocked_events: 0,
             interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),

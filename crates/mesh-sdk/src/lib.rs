@@ -43,6 +43,12 @@ pub use request::ToolRequest;
 pub use scope::{Events, Full, Has, RequestOnly, Scope, Tools};
 pub use serve::ToolCall;
 pub use subscribe_options::SubscribeOptions;
+#[cfg(any(feature = "nats", feature = "amqp"))]
+pub use {
+    connect::connect_endpoint,
+    mesh_transport_util::tls::{Tls, Trust},
+    mesh_transport_util::{Auth, CredentialProvider, Endpoint},
+};
 
 /// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -14,7 +14,7 @@ use mesh_core::event::{EventId, TraceContext};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::EventName;
-use mesh_core::port::{Clock, Connection};
+use mesh_core::port::{Clock, Connection, Operation};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::tool::{ToolFailure, codes};
@@ -46,6 +46,10 @@ pub(crate) const CALLS_IN_FLIGHT: &str = "mesh.calls.in_flight";
 pub(crate) const EXPIRED_CALLS: &str = "mesh.calls.expired";
 pub(crate) const FAILED_REPLIES: &str = "mesh.replies.failed";
 pub(crate) const SUBSCRIPTION_ACTIVE: &str = "mesh.subscription.active";
+const REFUSED: &str = "mesh.messages.refused";
+
+/// How long refused events can make a broker unhealthy.
+const REFUSAL_ALERT: Duration = Duration::from_secs(60);
 
 /// Registers the unit and description of each SDK metric with the [`metrics`] recorder.
 ///
@@ -60,6 +64,7 @@ pub fn describe_metrics() {
     describe_counter!(TIMED_OUT, Unit::Count, "Handler runs that exceeded the handler timeout.");
     describe_counter!(EXPIRED_CALLS, Unit::Count, "Calls that expired before a handler was free.");
     describe_counter!(FAILED_REPLIES, Unit::Count, "Replies that did not reach the caller.");
+    describe_counter!(REFUSED, Unit::Count, "Events and calls that failed validation.");
     describe_gauge!(EVENTS_IN_FLIGHT, Unit::Count, "Events received and not yet settled.");
     describe_gauge!(
         AWAITING_HANDLER,
@@ -269,6 +274,9 @@ pub(crate) struct Observer {
     pub(crate) labels: Labels,
     pub(crate) expired_calls: AtomicU64,
     pub(crate) failed_replies: AtomicU64,
+    pub(crate) refused_messages: AtomicU64,
+    /// The monotonic time until which refused events count as unhealthy, once any event has arrived.
+    refusal_alert_end: Mutex<Option<Duration>>,
     pub(crate) interrupted_events: AtomicU64,
     pub(crate) timed_out_handlers: AtomicU64,
     /// The metric labels of each subject that the manifest names. All other subjects share
@@ -315,12 +323,32 @@ impl Observer {
             labels,
             expired_calls: AtomicU64::new(0),
             failed_replies: AtomicU64::new(0),
+            refused_messages: AtomicU64::new(0),
+            refusal_alert_end: Mutex::new(None),
             interrupted_events: AtomicU64::new(0),
             timed_out_handlers: AtomicU64::new(0),
             clock: Arc::clone(connection.clock()),
             rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
             propagator,
         }
+    }
+
+    /// Counts an event or call that failed validation.
+    pub(crate) fn record_refusal(&self, labels: &Labels, operation: Operation) {
+        self.refused_messages.fetch_add(1, Ordering::Relaxed);
+        labels.increment(REFUSED);
+        if operation == Operation::Consume {
+            let end = self.clock.monotonic().saturating_add(REFUSAL_ALERT);
+            self.refusal_alert_end.lock().get_or_insert(end);
+        }
+    }
+
+    pub(crate) fn record_valid_event(&self) {
+        *self.refusal_alert_end.lock() = Some(Duration::ZERO);
+    }
+
+    pub(crate) fn is_refusing_all_events(&self) -> bool {
+        self.refusal_alert_end.lock().is_some_and(|end| self.clock.monotonic() < end)
     }
 
     /// Generates a UUIDv7.

@@ -97,7 +97,7 @@ impl<S: Has<RequestOnly>> Broker<S> {
             .with_header(names::TIMEOUT_MS, HeaderValue::from(millis));
         if let Some(cause) = current_cause() {
             message =
-                message.with_header(names::CAUSATION_ID, HeaderValue::new(cause.to_header())?);
+                message.with_header(names::CAUSATION_ID, HeaderValue::new(cause.to_string())?);
         }
         let observer = &self.0.observer;
         let span = operation_span!(

@@ -13,6 +13,7 @@ use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
     StoreErrorKind,
 };
+use mesh_core::text::Printable;
 use mesh_core::topology::Topology;
 use parking_lot::Mutex;
 use tracing::field::Empty;
@@ -91,7 +92,7 @@ pub(crate) struct Runner {
     running: KeyedQueue<DedupKey>,
     /// The runs that the store may have recorded as started.
     unfinished: Mutex<HashSet<RunKey>>,
-    observer: Arc<Observer>,
+    pub(crate) observer: Arc<Observer>,
     pub(crate) awaiting_store: Gauge,
 }
 
@@ -234,8 +235,9 @@ impl Runner {
         received: ReceivedEvent,
     ) -> Result<(), HandlerError> {
         let ReceivedEvent { module, name, event, attempt, interrupted, .. } = &received;
-        let (consumer, pattern, id) =
+        let (consumer, pattern, cause) =
             (&self.consumer, &handler.options.pattern, event.id().clone());
+        let id = Printable(cause.as_str());
         if *interrupted {
             self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(%consumer, handler = %pattern, event = %id, "rerunning an interrupted handler");
@@ -256,7 +258,7 @@ impl Runner {
             trace_id = Empty,
             span_id = Empty,
         );
-        let context = HandlerContext { cause: Some(id.clone()), trace: event.trace().clone() };
+        let context = HandlerContext { cause: Some(cause.clone()), trace: event.trace().clone() };
         let call = async move {
             let limit = self.handler_timeout;
             timeout(&*self.clock, limit, (handler.callback)(received)).await.unwrap_or_else(|| {

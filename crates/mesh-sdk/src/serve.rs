@@ -154,6 +154,7 @@ impl<S: Has<Tools>> Broker<S> {
         let source = Source {
             name: server.subject.to_string(),
             labels,
+            observer: Arc::clone(&server.observer),
             operation: Operation::Serve,
             clock: Arc::clone(connection.clock()),
             timeout: ServeOptions::default().timeout,
@@ -248,8 +249,7 @@ impl Server {
         let timeout = timeout.transpose()?;
         let input = JsonText::new(call.message().payload().clone())
             .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}")))?;
-        let name = event::CAUSATION_ID;
-        let cause = headers.value(name).and_then(|value| EventId::from_header(name, value).ok());
+        let cause = headers.value(event::CAUSATION_ID).and_then(|value| EventId::new(value).ok());
         let context = HandlerContext { cause, trace: TraceContext::read(headers.iter()) };
         let span = operation_span!(
             "handle",

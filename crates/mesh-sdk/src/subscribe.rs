@@ -117,6 +117,7 @@ impl<S: Has<Events>> Broker<S> {
         let source = Source {
             name: name.to_string(),
             labels: dispatcher.labels.clone(),
+            observer: Arc::clone(&dispatcher.runner.observer),
             operation: Operation::Consume,
             clock: Arc::clone(connection.clock()),
             timeout: options.timeout,

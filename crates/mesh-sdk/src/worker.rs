@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use crate::broker::ShutdownReport;
 use crate::health::SubscriptionState;
-use crate::observe::{Labels, SUBSCRIPTION_ACTIVE};
+use crate::observe::{Labels, Observer, SUBSCRIPTION_ACTIVE};
 use crate::retry::{RECOVERY_BACKOFF, jitter, with_timeout};
 
 /// How long to wait for aborted tasks. A task that never yields cannot be aborted.
@@ -28,6 +28,7 @@ pub(crate) struct Source<T> {
     /// Identifies the subscription in logs and seeds its retry jitter.
     pub(crate) name: String,
     pub(crate) labels: Labels,
+    pub(crate) observer: Arc<Observer>,
     pub(crate) operation: Operation,
     pub(crate) clock: Arc<dyn Clock>,
     /// The timeout that `open` passes to the transport.
@@ -189,6 +190,10 @@ impl<T: Send> Reader<T> {
                     Some(Err(ReceiveError::Ended(error))) => return Some(error),
                     Some(Err(error)) => {
                         tracing::warn!(name = self.source.name, %error, "receive error");
+                        if matches!(error, ReceiveError::Refused { .. }) {
+                            let Source { observer, labels, operation, .. } = &self.source;
+                            observer.record_refusal(labels, *operation);
+                        }
                     }
                     None => return Some(TransportError::new(ErrorKind::Closed, self.source.operation)),
                 },

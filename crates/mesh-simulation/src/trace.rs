@@ -33,7 +33,7 @@ pub struct EventKey {
 impl EventKey {
     /// Returns the key of a message, or `None` if it is not an event.
     pub(crate) fn from_message(subject: &Subject, headers: &Headers) -> Option<Self> {
-        let id = EventId::from_header(EVENT_ID, headers.value(EVENT_ID)?).ok()?;
+        let id = EventId::new(headers.value(EVENT_ID)?).ok()?;
         match MeshSubject::parse(subject).ok()? {
             MeshSubject::Event { module, event } | MeshSubject::Replay { module, event, .. } => {
                 Some(Self { module, name: event, id })

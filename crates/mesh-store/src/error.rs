@@ -46,7 +46,7 @@ pub enum OpenError {
     },
     /// The file cannot be created, read or written, for example because of a missing directory,
     /// insufficient permissions or a full disk.
-    #[error("cannot open {}: {source}", path.display())]
+    #[error("cannot open {}: {source}", mesh_core::credential::redact_url(&path.to_string_lossy()))]
     Io {
         /// The path of the store.
         path: PathBuf,

@@ -180,6 +180,7 @@ pub fn consumer_spec(reference: ConsumerRef, filters: &[&str], ack_wait: Duratio
             max_ack_pending: 1000,
             shared: true,
         },
+        legacy: false,
         deliver_from: DeliverFrom::All,
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Channel, ExchangeKind, Queue};
+use lapin::{Channel, Queue};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position, Resource,
@@ -248,33 +248,21 @@ fn invalid_topology(error: &DurableQueueError) -> TransportError {
     TransportError::new(kind, ASSERT).with_subject(consumer.to_string()).with_detail(detail)
 }
 
-async fn declare_exchange(
-    session: &Session,
-    operation: Operation,
-    exchange: AmqpExchange,
-    passive: bool,
-) -> Result<(), TransportError> {
-    let options = ExchangeDeclareOptions { passive, durable: true, ..Default::default() };
-    let declare = |channel: Channel| async move {
-        let name = exchange.as_str().into();
-        channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await
-    };
-    session.isolated(operation, deadline(TIMEOUT), declare).await
-}
-
 async fn exchange_exists(
     session: &Session,
     operation: Operation,
     exchange: AmqpExchange,
 ) -> Result<bool, TransportError> {
-    Ok(optional(declare_exchange(session, operation, exchange, true).await)?.is_some())
+    let found = session.declare_exchange(operation, deadline(TIMEOUT), exchange, true).await;
+    Ok(optional(found)?.is_some())
 }
 
 async fn assert_exchange(
     session: &Session,
     exchange: AmqpExchange,
 ) -> Result<Option<Drift>, TransportError> {
-    let Err(error) = declare_exchange(session, ASSERT, exchange, false).await else {
+    let Err(error) = session.declare_exchange(ASSERT, deadline(TIMEOUT), exchange, false).await
+    else {
         return Ok(None);
     };
     let mismatch =
@@ -319,7 +307,8 @@ async fn assert_queue(
         if drift.iter().any(|known| known.field == field) {
             return Ok(drift);
         }
-        let object = match STREAM_ARGUMENTS.contains(&field) {
+        // A legacy queue has no arguments, so none of its drift concerns the stream.
+        let object = match STREAM_ARGUMENTS.contains(&field) && !queue.arguments.is_empty() {
             true => queue.consumer.stream.to_string(),
             false => queue.consumer.to_string(),
         };

@@ -21,13 +21,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::admin::Admin;
 use crate::client::{Client, Counter, Handle};
 use crate::consumer::{Consumer, Consumers};
-use crate::endpoint::Endpoint;
 use crate::error::timed_out;
 use crate::options::AmqpOptions;
 use crate::request::Requester;
 use crate::session::Session;
 use crate::subscribe::Subscriptions;
-use crate::{publish, request};
+use crate::{CredentialProvider, publish, request};
 
 /// RabbitMQ has no deduplication, sequence numbers or ack timeout, and cannot restrict a reply
 /// address to one responder.
@@ -49,36 +48,28 @@ const NATS_FRAMING_BYTES: usize = "NATS/1.0\r\n\r\n".len();
 /// How long `close` waits for failed publishes to be counted.
 const CLOSE_GRACE: Duration = Duration::from_millis(200);
 
-/// Provides the broker address and credential. It is read again for every connection attempt, so a
-/// replaced credential file takes effect at the next reconnect.
+/// Connects to RabbitMQ with a URL, a comma-separated list of URLs, an [`Endpoint`](crate::Endpoint)
+/// or a [`CredentialProvider`].
 ///
-/// ```no_run
-/// # async fn mail() -> Result<(), Box<dyn std::error::Error>> {
-/// use mesh_transport_amqp::{AmqpOptions, CredentialProvider, connect};
+/// Each server is tried once. After one accepts the connection, the connection reconnects
+/// automatically, to any of the servers, until it is closed.
 ///
-/// let credential = CredentialProvider::from_file("/etc/mesh/mail.json");
-/// let mail = connect(credential, AmqpOptions::default()).await?;
-/// # Ok(())
-/// # }
-/// ```
-pub type CredentialProvider = mesh_transport_util::CredentialProvider<Endpoint>;
-
-/// Connects to RabbitMQ. The first attempt is not retried; after it succeeds, the connection
-/// reconnects automatically until it is closed.
+/// Missing exchanges are declared on first use, unless the endpoint is
+/// [scoped](crate::Endpoint::scoped).
 ///
 /// Must be called in a tokio runtime with timers and I/O enabled, which then runs the background
 /// tasks.
 ///
 /// # Errors
-/// `Denied` for a certificate that is not pinned or a refused login, `NotFound` for an unknown
-/// virtual host, `Invalid` for invalid options or credentials, `TimedOut` or `Disconnected`.
+/// `Denied` for an untrusted certificate or a refused login, `NotFound` for an unknown virtual host,
+/// `Invalid` for invalid options or an endpoint that is not for AMQP, `TimedOut` or `Disconnected`.
 pub async fn connect(
     provider: impl Into<CredentialProvider>,
     options: AmqpOptions,
 ) -> Result<Connection, TransportError> {
     let provider = provider.into();
     let endpoint = provider.read()?;
-    let principal = endpoint.principal().clone();
+    let principal = endpoint.principal.clone();
     // Boxed to keep lapin's types out of the caller's future.
     let session = Session::open(1, &endpoint, &options).boxed().await?;
     let mut limits = Limits::default();

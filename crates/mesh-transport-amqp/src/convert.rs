@@ -3,14 +3,18 @@
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
+use mesh_core::event;
 use mesh_core::message::{
     HeaderName, HeaderValue, Headers, Message, MessageParts, is_reserved, names,
 };
 use mesh_core::subject::Subject;
+use mesh_core::time::Timestamp;
 
-/// Encodes headers. The content type becomes a property, and all others go into the header table.
+/// Encodes headers into the header table. The content type also becomes a property.
 pub(crate) fn encode_headers(headers: &Headers) -> BasicProperties {
     let mut properties = BasicProperties::default();
     let mut table = FieldTable::default();
@@ -19,7 +23,8 @@ pub(crate) fn encode_headers(headers: &Headers) -> BasicProperties {
             && let Ok(value) = ShortString::try_new(value.as_str())
         {
             properties = properties.with_content_type(value);
-        } else if let Ok(name) = ShortString::try_new(name.as_str()) {
+        }
+        if let Ok(name) = ShortString::try_new(name.as_str()) {
             table.insert(name, AMQPValue::LongString(LongString::from(value.as_str())));
         }
     }
@@ -30,12 +35,14 @@ pub(crate) fn encode_headers(headers: &Headers) -> BasicProperties {
 /// it to disk.
 pub(crate) fn encode_properties(
     message: &Message,
-    user: &ShortString,
+    user: Option<&ShortString>,
     persistent: bool,
 ) -> BasicProperties {
-    let properties = encode_headers(message.headers())
-        .with_user_id(user.clone())
-        .with_delivery_mode(if persistent { 2 } else { 1 });
+    let mut properties =
+        encode_headers(message.headers()).with_delivery_mode(if persistent { 2 } else { 1 });
+    if let Some(user) = user {
+        properties = properties.with_user_id(user.clone());
+    }
     match message.reply().map(|reply| ShortString::try_new(reply.as_str())) {
         Some(Ok(reply)) => properties.with_reply_to(reply),
         _ => properties,
@@ -64,34 +71,59 @@ pub(crate) fn decode_message(
 pub(crate) fn decode_headers(properties: &BasicProperties) -> Headers {
     let table = properties.headers().as_ref().map(FieldTable::inner);
     let mut headers = Headers::with_capacity(table.map_or(0, |table| table.len()) + 1);
-    let content_type = properties.content_type().as_ref();
-    if let Some(value) = content_type.and_then(|text| HeaderValue::new(text.to_string()).ok()) {
-        headers.append(names::CONTENT_TYPE, value);
-    }
     for (name, value) in table.into_iter().flatten() {
+        let time = (name.as_str() == event::TIME).then(|| number_to_time(value)).flatten();
         let name = match HeaderName::known(name.as_str()) {
-            // The property takes precedence over a table entry.
-            Some(name) if name == names::CONTENT_TYPE && content_type.is_some() => continue,
             Some(name) => Ok(name),
             None if is_reserved(name.as_str()) => continue,
             None => HeaderName::new(name.to_string()),
         };
-        match (name, value_to_text(value).map(HeaderValue::new)) {
-            (Ok(name), Some(Ok(value))) => headers.append(name, value),
-            (Err(error), _) | (_, Some(Err(error))) => {
-                tracing::debug!(%error, "skipped an invalid header");
-            }
-            (Ok(_), None) => tracing::debug!("skipped a header that is not text"),
+        let Some(text) = time.or_else(|| value_to_text(value)) else {
+            tracing::debug!("skipped a header that is not text");
+            continue;
+        };
+        match name.and_then(|name| Ok((HeaderValue::received(&name, text)?, name))) {
+            Ok((value, name)) => headers.append(name, value),
+            Err(error) => tracing::debug!(%error, "skipped an invalid header"),
         }
+    }
+    // The header takes precedence, because some clients give the property a default value.
+    let content_type = properties.content_type().as_ref().filter(|text| !text.as_str().is_empty());
+    if headers.value(names::CONTENT_TYPE.as_str()).is_none()
+        && let Some(value) = content_type.and_then(|text| HeaderValue::new(text.to_string()).ok())
+    {
+        headers.append(names::CONTENT_TYPE, value);
     }
     headers
 }
 
-/// Converts a string, boolean or integer value to text.
+/// Converts seconds or milliseconds since the Unix epoch to RFC 3339.
+fn number_to_time(value: &AMQPValue) -> Option<String> {
+    /// The year 5138 in seconds, and 1973 in milliseconds.
+    const MIN_MILLIS: f64 = 1e11;
+    if matches!(value, AMQPValue::LongString(_) | AMQPValue::ShortString(_)) {
+        return None;
+    }
+    let number: f64 = value_to_text(value)?.parse().ok()?;
+    let seconds = if number < MIN_MILLIS { number } else { number / 1000.0 };
+    let millis = Duration::try_from_secs_f64(seconds + 0.0005).ok()?.as_millis();
+    Some(Timestamp::from_millis(millis.try_into().ok()?).to_string())
+}
+
+/// Converts a string, byte array, boolean or number to text. Binary data becomes hexadecimal.
 fn value_to_text(value: &AMQPValue) -> Option<String> {
     match value {
         AMQPValue::LongString(text) => String::from_utf8(text.as_bytes().to_vec()).ok(),
         AMQPValue::ShortString(text) => Some(text.to_string()),
+        AMQPValue::ByteArray(bytes) => Some(match str::from_utf8(bytes.as_slice()) {
+            Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+            _ => bytes
+                .as_slice()
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<Vec<_>>()
+                .concat(),
+        }),
         AMQPValue::Boolean(value) => Some(value.to_string()),
         AMQPValue::ShortShortInt(value) => Some(value.to_string()),
         AMQPValue::ShortShortUInt(value) => Some(value.to_string()),
@@ -100,6 +132,9 @@ fn value_to_text(value: &AMQPValue) -> Option<String> {
         AMQPValue::LongInt(value) => Some(value.to_string()),
         AMQPValue::LongUInt(value) => Some(value.to_string()),
         AMQPValue::LongLongInt(value) => Some(value.to_string()),
+        AMQPValue::Float(value) => Some(value.to_string()),
+        AMQPValue::Double(value) => Some(value.to_string()),
+        AMQPValue::Timestamp(value) => Some(value.to_string()),
         _ => None,
     }
 }

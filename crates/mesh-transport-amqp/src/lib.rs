@@ -5,19 +5,19 @@ mod client;
 mod connect;
 mod consumer;
 mod convert;
-mod endpoint;
 mod error;
 mod options;
 mod publish;
 mod request;
+mod sender;
 mod session;
 mod subscribe;
 #[cfg(test)]
 mod tests;
 
-pub use connect::{CredentialProvider, connect};
-pub use endpoint::{Endpoint, EndpointError};
-pub use mesh_transport_util::credential_error;
+pub use connect::connect;
+pub use mesh_transport_util::tls::{Tls, Trust};
+pub use mesh_transport_util::{Address, Auth, CredentialProvider, Endpoint, credential_error};
 pub use options::{AmqpOptions, OptionsError};
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

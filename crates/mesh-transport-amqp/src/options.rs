@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// Options for [`connect`](crate::connect()). The defaults suit a broker on a local network.
 ///
-/// No option disables TLS or changes the trusted certificates: both come from the credential.
+/// The servers, TLS settings and authentication belong to the [`Endpoint`](crate::Endpoint).
 ///
 /// ```
 /// use std::time::Duration;
@@ -19,7 +19,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct AmqpOptions {
-    /// Timeout for one connection attempt, from DNS lookup to authentication. Default: 10 s.
+    /// Timeout for connecting to each server, from DNS lookup to authentication. Default: 10 s.
     pub connect_timeout: Duration,
     /// Heartbeat interval, in whole seconds from 1 to 65,535. The broker may negotiate a shorter
     /// one. The connection is dropped after two intervals of silence. Default: 10 s.

@@ -33,7 +33,7 @@ pub(crate) fn publication(
     })?;
     Ok(Publication {
         route: (route.exchange, key),
-        properties: convert::encode_properties(message, &session.user, route.persistent),
+        properties: convert::encode_properties(message, session.user_id.as_ref(), route.persistent),
         payload: message.payload().clone(),
         mandatory: false,
     })

@@ -26,6 +26,7 @@ use crate::client::{Client, Handle};
 use crate::convert;
 use crate::error::session_lost;
 use crate::publish::publication;
+use crate::sender::{SenderPolicy, refusal, user_of};
 use crate::session::{Cached, Confirmation, IsOpen, Session, Status, correlation_id};
 use crate::subscribe::{ActiveQueue, Config, QueueKind, Received, Subscriptions};
 
@@ -68,7 +69,7 @@ impl Requester {
             }
             let open = || ReplyQueue::open(client, &session, deadline);
             let replies = self.0.get_or_create(REQUEST, deadline, open).await?;
-            let mut pending = replies.register(responder)?;
+            let mut pending = replies.register(message.subject().clone(), responder)?;
             let remaining = deadline.saturating_duration_since(Instant::now()).as_millis();
             let mut publication = publication.mandatory(pending.id.clone());
             publication.properties = publication
@@ -102,8 +103,9 @@ fn is_tool(subject: &Subject) -> bool {
 }
 
 /// Requests that await a reply, by correlation ID; or the reason why no more replies can arrive.
-type PendingRequests =
-    Mutex<Result<HashMap<ShortString, (Responder, oneshot::Sender<Delivery>)>, TransportError>>;
+type PendingRequests = Mutex<Result<HashMap<ShortString, PendingRequest>, TransportError>>;
+
+type PendingRequest = (Subject, Responder, oneshot::Sender<Delivery>);
 
 struct ReplyQueue {
     name: ShortString,
@@ -133,10 +135,15 @@ impl ReplyQueue {
         Ok(Self { name, status: Arc::clone(&session.status), pending })
     }
 
-    fn register(&self, responder: Responder) -> Result<PendingReply<'_>, TransportError> {
+    fn register(
+        &self,
+        subject: Subject,
+        responder: Responder,
+    ) -> Result<PendingReply<'_>, TransportError> {
         let (id, (sender, receiver)) = (correlation_id(), oneshot::channel());
         let mut pending = self.pending.lock();
-        pending.as_mut().map_err(|error| error.clone())?.insert(id.clone(), (responder, sender));
+        let request = (subject, responder, sender);
+        pending.as_mut().map_err(|error| error.clone())?.insert(id.clone(), request);
         Ok(PendingReply { pending: &self.pending, id, receiver })
     }
 }
@@ -180,7 +187,7 @@ impl ReplyTask {
         let status = &queue.session.status;
         let mut deliveries = std::pin::pin!((&mut queue.deliveries).take_until(status.closed()));
         while let Some(Ok(delivery)) = deliveries.next().await {
-            self.dispatch(delivery);
+            self.dispatch(SenderPolicy::of(&queue.session), delivery);
         }
         let error = if status.is_open() {
             tracing::warn!(queue = %queue.name, "reply queue lost");
@@ -193,19 +200,19 @@ impl ReplyTask {
     }
 
     /// Completes a request if the reply has its correlation ID and comes from its responder.
-    fn dispatch(&self, reply: Delivery) {
+    fn dispatch(&self, senders: SenderPolicy<'_>, reply: Delivery) {
         let Ok(pending) = &mut *self.pending.lock() else { return };
         let id = reply.properties.correlation_id().as_ref();
-        let Some((id, (responder, _))) = id.and_then(|id| Some((id, pending.get(id)?))) else {
+        let Some((id, (subject, responder, _))) = id.and_then(|id| Some((id, pending.get(id)?)))
+        else {
             return self.client.late.increment();
         };
-        let user = reply.properties.user_id().as_ref().map(ShortString::as_str);
-        let sender = user.and_then(Principal::from_amqp_user);
-        if sender.and_then(|sender| sender.responder()).as_ref() != Some(responder) {
-            tracing::warn!(user, "refused a reply from an unexpected user");
+        let user = user_of(&reply.properties);
+        if !senders.accepts_reply(subject, responder, user) {
+            tracing::warn!(%subject, user, reason = %refusal(user), "refused a reply");
             return self.client.refused.increment();
         }
-        if pending.remove(id).is_none_or(|(_, sender)| sender.send(reply).is_err()) {
+        if pending.remove(id).is_none_or(|(.., sender)| sender.send(reply).is_err()) {
             self.client.late.increment();
         }
     }
@@ -247,7 +254,8 @@ pub(crate) async fn serve(
         let (reply_to, correlation_id) = reply_address(&received)?;
         Ok(weak.upgrade().map(|handle| {
             let now = handle.client.clock.monotonic();
-            let replier = Box::new(AmqpReplier { handle, reply_to, correlation_id });
+            let subject = received.message.reply().unwrap_or(received.message.subject()).clone();
+            let replier = Box::new(AmqpReplier { handle, subject, reply_to, correlation_id });
             Call::new(received.message, received.sender, replier).with_received_at(now)
         }))
     });
@@ -256,21 +264,29 @@ pub(crate) async fn serve(
 }
 
 /// Validates a request and returns its reply queue and correlation ID. The reply queue must belong
-/// to the sender, whose `user_id` the broker has verified.
-fn reply_address(request: &Received) -> Result<(Subject, ShortString), RefusalReason> {
-    let reply_to = request.message.reply().ok_or(RefusalReason::MissingReply)?;
-    if !is_reply_queue_of(reply_to, &request.user)
-        || !may_call(request.message.subject(), request.sender.as_ref())
-    {
+/// to the sender, unless that is a legacy caller.
+fn reply_address(request: &Received) -> Result<(String, Option<ShortString>), RefusalReason> {
+    let reply_to = request.reply_to.as_ref().map(ShortString::as_str);
+    let reply_to = reply_to.filter(|queue| !queue.is_empty()).ok_or(RefusalReason::MissingReply)?;
+    let is_allowed = if request.is_legacy_caller {
+        // With one of these routing keys, the reply would be a request in the responder's name.
+        !["serve.", "ask."].iter().any(|prefix| reply_to.starts_with(prefix))
+    } else {
+        request.user.as_ref().is_some_and(|user| is_reply_queue_of(reply_to, user))
+    };
+    if !is_allowed || !may_call(request.message.subject(), request.sender.as_ref()) {
         return Err(RefusalReason::ForeignReply);
     }
-    let id = request.correlation_id.clone().filter(|id| !id.as_str().is_empty());
-    Ok((reply_to.clone(), id.ok_or(RefusalReason::Malformed)?))
+    let id = request.correlation_id.clone();
+    if !request.is_legacy_caller && id.as_ref().is_none_or(|id| id.as_str().is_empty()) {
+        return Err(RefusalReason::Malformed);
+    }
+    Ok((reply_to.to_owned(), id))
 }
 
 /// Returns whether `queue` is `reply.<user>` or `reply.<user>.<token>`.
-fn is_reply_queue_of(queue: &Subject, user: &str) -> bool {
-    let rest = queue.as_str().strip_prefix("reply.").and_then(|rest| rest.strip_prefix(user));
+fn is_reply_queue_of(queue: &str, user: &str) -> bool {
+    let rest = queue.strip_prefix("reply.").and_then(|rest| rest.strip_prefix(user));
     rest.is_some_and(|rest| {
         rest.is_empty() || rest.strip_prefix('.').is_some_and(|token| !token.contains('.'))
     })
@@ -291,26 +307,29 @@ fn may_call(subject: &Subject, caller: Option<&Principal>) -> bool {
 
 struct AmqpReplier {
     handle: Arc<Handle>,
-    reply_to: Subject,
-    correlation_id: ShortString,
+    /// The subject that errors report.
+    subject: Subject,
+    reply_to: String,
+    correlation_id: Option<ShortString>,
 }
 
 #[async_trait]
 impl Replier for AmqpReplier {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
         const OPERATION: Operation = Operation::Reply;
-        let Self { handle, reply_to, correlation_id } = *self;
+        let Self { handle, subject, reply_to: key, correlation_id } = *self;
         let client = &handle.client;
-        let key = reply_to.to_string();
         let route =
             AmqpRoute { exchange: AmqpExchange::Rpc, key, mandatory: false, persistent: false };
-        let reply = Message::new(reply_to, payload).with_headers(headers);
+        let reply = Message::new(subject, payload).with_headers(headers);
         client.validate(&reply, OPERATION)?;
         let sending = async {
             let deadline = client.default_deadline();
             let session = client.slot.session(OPERATION, deadline).await?;
             let mut publication = publication(OPERATION, &session, &route, &reply)?;
-            publication.properties = publication.properties.with_correlation_id(correlation_id);
+            if let Some(id) = correlation_id {
+                publication.properties = publication.properties.with_correlation_id(id);
+            }
             // If the reply queue is full or gone, the caller times out.
             session.publish(OPERATION, deadline, &publication).await.map(drop)
         };

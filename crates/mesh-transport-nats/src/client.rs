@@ -14,12 +14,13 @@ use mesh_core::port::{
 };
 use mesh_core::time::Backoff;
 use mesh_core::topology::StreamName;
-use mesh_transport_util::{ConnectionSlot, SystemClock, deadline, supervise};
+use mesh_transport_util::{Address, ConnectionSlot, SystemClock, deadline, supervise};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::endpoint::CredentialProvider;
+use crate::CredentialProvider;
+use crate::dial::{Dialer, Members};
 use crate::options::NatsOptions;
 use crate::session::{Counters, Session};
 
@@ -104,10 +105,12 @@ impl Handle {
     ) -> Result<Self, TransportError> {
         let endpoint = provider.read()?;
         let counters = Arc::<Counters>::default();
-        let session = Session::open(1, &endpoint, &options, Arc::clone(&counters)).await?;
+        let members = Members::default();
+        let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
+        let session = Session::open(1, &dialer, &counters).await?;
         let shared = Arc::new(Shared {
             slot: ConnectionSlot::new(Arc::clone(&session)),
-            principal: endpoint.principal().clone(),
+            principal: endpoint.principal,
             clock: Arc::new(SystemClock::new()),
             capabilities: Capabilities::new(limits(session.info.max_payload), Capability::ALL),
             server_version: crate::error::sanitize(&session.info.version),
@@ -116,7 +119,7 @@ impl Handle {
             options,
             counters,
         });
-        tokio::spawn(reconnect(Arc::clone(&shared), provider, session));
+        tokio::spawn(reconnect(Arc::clone(&shared), provider, endpoint.servers, members, session));
         Ok(Self(Arc::new(CloseOnDrop(shared))))
     }
 }
@@ -129,12 +132,23 @@ impl Deref for Handle {
     }
 }
 
-async fn reconnect(shared: Arc<Shared>, provider: CredentialProvider, first: Arc<Session>) {
-    let (shared, provider) = (&shared, &provider);
+async fn reconnect(
+    shared: Arc<Shared>,
+    provider: CredentialProvider,
+    servers: Vec<Address>,
+    members: Members,
+    first: Arc<Session>,
+) {
+    let (shared, provider, servers, members) = (&shared, &provider, &Mutex::new(servers), &members);
     let backoff = Backoff { min: shared.options.reconnect_min, max: shared.options.reconnect_max };
     let open = |id| async move {
-        let endpoint = provider.read_for(&shared.principal)?;
-        Session::open(id, &endpoint, &shared.options, Arc::clone(&shared.counters)).await
+        let endpoint = &provider.read_for(&shared.principal)?;
+        // Other servers may belong to another cluster.
+        if std::mem::replace(&mut *servers.lock(), endpoint.servers.clone()) != endpoint.servers {
+            members.clear();
+        }
+        let dialer = Dialer { endpoint, options: &shared.options, members };
+        Session::open(id, &dialer, &shared.counters).await
     };
     supervise(Arc::clone(&shared.slot), backoff, first, open).await;
 }

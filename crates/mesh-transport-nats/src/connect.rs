@@ -16,22 +16,35 @@ use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::deadline;
 use tokio::time::timeout_at;
 
+use crate::CredentialProvider;
 use crate::client::Handle;
 use crate::consumer::Consumers;
-use crate::endpoint::CredentialProvider;
 use crate::options::NatsOptions;
 use crate::{close, consumer, publish, request, subscribe};
 
-/// Connects to a NATS server.
+/// Connects to a NATS server, given a URL, an [`Endpoint`](crate::Endpoint) or a
+/// [`CredentialProvider`].
+///
+/// ```no_run
+/// # async fn run() -> Result<(), mesh_core::port::TransportError> {
+/// use mesh_transport_nats::{CredentialProvider, NatsOptions, connect};
+///
+/// let local = connect("nats://localhost:4222", NatsOptions::default()).await?;
+/// let credential = CredentialProvider::from_file("/etc/mesh/mail.json");
+/// let mail = connect(credential, NatsOptions::default()).await?;
+/// # Ok(())
+/// # }
+/// ```
 ///
 /// The first attempt is not retried. After it succeeds, the connection reconnects automatically until
-/// it is closed or dropped. It runs on the current tokio runtime, which must have I/O and time enabled.
+/// it is closed or dropped, to any listed server or announced member of the cluster.
+/// It runs on the current tokio runtime, which must have I/O and time enabled.
 ///
 /// # Errors
-/// - `Denied` if the certificate is not pinned or authentication fails.
+/// - `Denied` if the certificate is not trusted or authentication fails.
 /// - `TimedOut` or `Disconnected` if the server is unreachable.
-/// - `Unsupported` if the server is older than 2.15.0.
-/// - `Invalid` if the options or the credential are invalid.
+/// - `Unsupported` if a controller connects to a server older than 2.15.0.
+/// - `Invalid` if the options or the endpoint are invalid.
 pub async fn connect(
     provider: impl Into<CredentialProvider>,
     options: NatsOptions,

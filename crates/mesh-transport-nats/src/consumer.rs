@@ -5,9 +5,6 @@
 //!
 //! Acknowledgements are sent once. If one is lost in a disconnect, the server redelivers the message.
 
-#[cfg(feature = "admin")]
-mod undecodable;
-
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
@@ -200,8 +197,7 @@ impl Consumer {
         session: &Session,
         deadline: Instant,
     ) -> Result<Registration, TransportError> {
-        #[cfg(feature = "admin")]
-        undecodable::dead_letter_blocked_message(self, session, deadline).await;
+        session.require_reliable_consumers(CONSUME)?;
         self.confirm(session, CONSUME, deadline).await?;
         let subject = DeliverySubject::new(self.reference.clone()).to_subject();
         let group = self.config.shared.then_some(self.reference.consumer.as_str());

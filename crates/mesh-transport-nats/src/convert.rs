@@ -34,9 +34,6 @@ pub(crate) struct Decoder {
 
 impl Decoder {
     /// Returns a decoder that rejects subjects outside `filter`.
-    ///
-    /// async-nats splits protocol lines at Unicode whitespace, which the server allows in subjects. A
-    /// publisher can use that to choose the subscription ID, and so reach any subscription.
     pub(crate) fn for_filter(filter: &Filter) -> Self {
         Self { filter: Some(filter.clone()), last_subject: None }
     }
@@ -82,8 +79,8 @@ pub(crate) fn append_header(headers: &mut Headers, name: &str, value: &str) {
         None if is_reserved(name) => return,
         None => HeaderName::new(name.to_owned()),
     };
-    match name.and_then(|name| Ok((name, HeaderValue::new(value.to_owned())?))) {
-        Ok((name, value)) => headers.append(name, value),
+    match name.and_then(|name| Ok((HeaderValue::received(&name, value.to_owned())?, name))) {
+        Ok((value, name)) => headers.append(name, value),
         Err(error) => tracing::debug!(%error, "skipped an invalid header"),
     }
 }

@@ -1,4 +1,4 @@
-//! A single connection attempt: TLS, authentication and the server version check.
+//! A single connection attempt: TCP, TLS and authentication.
 
 #[cfg(test)]
 mod tests;
@@ -6,72 +6,225 @@ mod tests;
 use std::error::Error;
 use std::future::ready;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_nats::{
     Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ReconnectToServer, ServerAddr,
+    ServerInfo,
 };
+use mesh_core::credential::{Host, Protocol, ServerUrl};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::tls::{self, LastHandshake};
+use mesh_transport_util::tls::{Tls, Trust, stream_error};
+use mesh_transport_util::{Address, Endpoint};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::endpoint::{Auth, Endpoint};
+use crate::auth;
 use crate::error::sanitize;
 use crate::options::NatsOptions;
+use crate::relay::filter::Filter;
+use crate::relay::{Listener, Relay, Socket, read_line};
 use crate::server_error::ServerError;
 
-/// Older servers can lose unacknowledged events (decision 13).
-const MIN_VERSION: (u64, u64, u64) = (2, 15, 0);
+/// A feature that requires a recent server, and the major and minor version that it requires.
+pub(crate) struct Requirement(&'static str, u64, u64);
 
-/// Connects once. The returned client never reconnects: its subscriptions end with the connection.
-///
-/// The login is sent only after the server has proved that it holds the key of a pinned certificate.
-/// `on_event` must not block, because async-nats drops events when its channel is full.
-pub(crate) async fn dial(
-    endpoint: &Endpoint,
-    options: &NatsOptions,
-    on_event: impl Fn(Event) + Send + Sync + 'static,
-) -> Result<Client, TransportError> {
-    options.validate()?;
-    let mut attempt = Attempt { endpoint, options, handshake: LastHandshake::default() };
-    let (user, secret) = (endpoint.login.user(), endpoint.login.password().expose());
-    let mut client_options = match endpoint.auth {
-        Auth::Password => ConnectOptions::with_user_and_password(user.into(), secret.into()),
-        Auth::NKey => ConnectOptions::with_nkey(secret.into()),
+/// Consumers on older servers can lose unacknowledged events (decision 13).
+pub(crate) const CONSUMERS: Requirement = Requirement("durable consumers", 2, 15);
+/// Older servers ignore the settings for expiring entries.
+#[cfg(feature = "kv")]
+pub(crate) const BUCKETS: Requirement = Requirement("key-value buckets", 2, 11);
+
+/// The maximum number of cluster members that are remembered.
+const MAX_MEMBERS: usize = 32;
+
+/// The members of the cluster, as most recently announced by a server.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Members(Arc<Mutex<Vec<Address>>>);
+
+impl Members {
+    /// Returns `endpoint` with the members appended to its servers.
+    pub(crate) fn add_to(&self, endpoint: &Endpoint) -> Endpoint {
+        let mut extended = endpoint.clone();
+        let members = self.0.lock();
+        extended.servers.extend(members.iter().filter(|m| !endpoint.servers.contains(m)).cloned());
+        extended
     }
-    .name(endpoint.principal())
-    .custom_inbox_prefix(format!("{}.ack", Inbox::for_principal(endpoint.principal())))
-    .ignore_discovered_servers()
-    .ping_interval(options.ping_interval)
-    .client_capacity(options.client_capacity.get())
-    .subscription_capacity(options.subscription_capacity.get())
-    .event_callback(move |event| {
-        on_event(event);
-        ready(())
-    });
-    if let Some(pinned) = &endpoint.pinned {
-        let tls =
-            tls::client_config(pinned).map_err(|e| attempt.wrap(ErrorKind::Unsupported, e))?;
-        attempt.handshake = tls.handshake;
-        client_options = client_options.require_tls(true).tls_client_config(tls.config);
-        if options.tls_first {
-            client_options = client_options.tls_first();
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    fn update(&self, info: &[u8]) {
+        let Ok(info) = serde_json::from_slice::<ServerInfo>(info) else { return };
+        let urls = info.connect_urls.iter().take(MAX_MEMBERS);
+        let urls = urls.filter_map(|member| format!("nats://{member}").parse::<ServerUrl>().ok());
+        let members: Vec<_> = urls.map(|url| (&url.server).into()).collect();
+        if !members.is_empty() {
+            *self.0.lock() = members;
         }
     }
+}
 
-    let connected = timeout(options.connect_timeout, attempt.connect(client_options)).await;
-    let client = connected.unwrap_or_else(|_| Err(attempt.timed_out())).map_err(|error| {
-        // async-nats reports a rejected certificate as a plain I/O error.
-        attempt.handshake.error().map_or(error, |cause| attempt.wrap(ErrorKind::Denied, cause))
-    })?;
-    let info = client.server_info();
-    if endpoint.pinned.is_some() && !info.auth_required {
-        tracing::warn!(server = %endpoint, "the server does not require authentication");
+/// The settings of a connection attempt.
+pub(crate) struct Dialer<'a> {
+    pub(crate) endpoint: &'a Endpoint,
+    pub(crate) options: &'a NatsOptions,
+    pub(crate) members: &'a Members,
+}
+
+impl Dialer<'_> {
+    /// Connects once. The returned client never reconnects: its subscriptions end with the
+    /// connection.
+    ///
+    /// With TLS, the login is sent only after the server has been verified. `on_event` must not
+    /// block, because async-nats drops events when its channel is full.
+    pub(crate) async fn dial(
+        &self,
+        server: &Address,
+        on_event: impl Fn(Event) + Send + Sync + 'static,
+    ) -> Result<Client, TransportError> {
+        let Self { endpoint, options, .. } = *self;
+        options.validate()?;
+        if endpoint.protocol != Protocol::Nats {
+            return Err(error(ErrorKind::Invalid, "expected a nats:// or tls:// URL"));
+        }
+        if options.tls_first && endpoint.tls.is_none() {
+            return Err(error(ErrorKind::Invalid, "tls_first requires a tls:// URL"));
+        }
+        let client_options = auth::client_options(&endpoint.auth)?
+            .custom_inbox_prefix(format!("{}.ack", Inbox::for_principal(&endpoint.principal)))
+            .ignore_discovered_servers()
+            // The timeout below expires first.
+            .connection_timeout(options.connect_timeout * 2)
+            .ping_interval(options.ping_interval)
+            .client_capacity(options.client_capacity.get())
+            .subscription_capacity(options.subscription_capacity.get())
+            .event_callback(move |event| {
+                on_event(event);
+                ready(())
+            });
+        let mut hint = match endpoint.tls {
+            Some(_) if !options.tls_first => {
+                "; it is unreachable, or it expects TLS first and the option tls_first is not set"
+            }
+            _ => "",
+        };
+        let connecting = async {
+            let (socket, info) = self.open_socket(server).await?;
+            hint =
+                "; the handshake succeeded, so the server may be busy authenticating other clients";
+            self.log_in(socket, info, client_options).await
+        };
+        let limit = options.connect_timeout;
+        timeout(limit, connecting).await.unwrap_or_else(|_| {
+            let detail = format!("no response from the server in {limit:?}{hint}");
+            Err(error(ErrorKind::TimedOut, detail))
+        })
     }
-    check_version(&info.version).map_err(|detail| attempt.error(ErrorKind::Unsupported, detail))?;
-    Ok(client)
+
+    /// Connects, reads the server's `INFO` and starts TLS. Returns the JSON of the `INFO`.
+    async fn open_socket(
+        &self,
+        server: &Address,
+    ) -> Result<(Box<dyn Socket>, serde_json::Value), TransportError> {
+        let (mut socket, name) = (server.connect().await?, self.certificate_name(server));
+        if let Some(tls) = self.endpoint.tls.as_ref().filter(|_| self.options.tls_first) {
+            let mut socket = tls.handshake(name, socket).await?;
+            let info = read_info(&mut socket).await?;
+            return Ok((Box::new(socket), info));
+        }
+        let mut info = read_info(&mut socket).await?;
+        let (required, available) = (info["tls_required"] == true, info["tls_available"] == true);
+        let tls = match &self.endpoint.tls {
+            Some(tls) if required || available => tls,
+            Some(_) => {
+                let detail = "the server has no TLS; the credentials were not sent";
+                return Err(error(ErrorKind::Denied, detail));
+            }
+            // Upgrading would let an impostor turn TLS off again at the next reconnect.
+            None if required => {
+                return Err(error(ErrorKind::Invalid, "the server requires TLS; use a tls:// URL"));
+            }
+            None => return Ok((Box::new(socket), info)),
+        };
+        // This `INFO` is not authenticated, so it must not direct the client to other servers.
+        info["connect_urls"] = serde_json::json!([]);
+        Ok((Box::new(tls.handshake(name, socket).await?), info))
+    }
+
+    /// Returns the name for which the certificate of `server` must be valid. Clusters usually
+    /// announce their members by IP address, but have certificates only for names.
+    fn certificate_name<'a>(&'a self, server: &'a Address) -> &'a Host {
+        let servers = &self.endpoint.servers;
+        let is_announced_ip = server.host.address().is_some() && !servers.contains(server);
+        &servers.first().filter(|_| is_announced_ip).unwrap_or(server).host
+    }
+
+    /// Starts the relay and connects a client through it.
+    async fn log_in(
+        &self,
+        socket: Box<dyn Socket>,
+        mut info: serde_json::Value,
+        options: ConnectOptions,
+    ) -> Result<Client, TransportError> {
+        if info["headers"] != true {
+            let detail =
+                "the server does not support headers; nats-server 2.2 or newer is required";
+            return Err(error(ErrorKind::Unsupported, detail));
+        }
+        let is_pinned = matches!(self.endpoint.tls, Some(Tls { trust: Trust::Pinned(_), .. }));
+        if is_pinned && info["auth_required"] != true {
+            tracing::warn!(server = %self.endpoint, "the server does not require authentication");
+        }
+        // The relay terminates TLS.
+        info["tls_required"] = false.into();
+        let (info, members) = (info.to_string(), self.members.clone());
+        members.update(info.as_bytes());
+
+        let loopback_error = |cause: io::Error| {
+            let detail = format!("cannot connect the client through a loopback socket: {cause}");
+            error(ErrorKind::Disconnected, detail).with_source(cause)
+        };
+        let listener = Listener::bind().await.map_err(loopback_error)?;
+        let url = format!("nats://{}", listener.address().map_err(loopback_error)?);
+        let options = options.name(format!("{}{}", self.endpoint.principal, listener.secret));
+        let (on_error, mut read_error) = oneshot::channel();
+        let relay = Relay {
+            filter: Filter::new(move |info: &[u8]| members.update(info)),
+            write_timeout: self.options.ping_interval * 3,
+            on_error,
+        };
+        let relaying = async {
+            let accepted = listener.accept(format!("INFO {info}\r\n").as_bytes()).await;
+            let (client, login) = accepted.map_err(loopback_error)?;
+            tokio::spawn(relay.run(socket, client, login));
+            Ok(())
+        };
+        let connecting = async { connect_once(options, &url).await.map_err(|e| classify(&e)) };
+        match tokio::try_join!(relaying, connecting) {
+            Ok(((), client)) => Ok(client),
+            // The client sees only the end of its loopback connection.
+            Err(error) if error.kind() == ErrorKind::Disconnected => {
+                Err(read_error.try_recv().map_or(error, stream_error))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+async fn read_info(socket: &mut impl Socket) -> Result<serde_json::Value, TransportError> {
+    let line = read_line(socket).await.map_err(stream_error)?;
+    let info = line.strip_prefix("INFO ").and_then(|json| serde_json::from_str(json).ok());
+    info.filter(serde_json::Value::is_object).ok_or_else(|| {
+        let detail =
+            format!("expected the INFO of a NATS server, found `{}`", sanitize(line.trim()));
+        error(ErrorKind::Broker, detail)
+    })
 }
 
 /// Connects to `server` with automatic reconnection disabled.
@@ -95,7 +248,9 @@ async fn connect_once(options: ConnectOptions, server: &str) -> Result<Client, C
     options.connect(pool.as_slice()).await
 }
 
-fn check_version(text: &str) -> Result<(), String> {
+/// Checks that a server of version `text` meets the requirement.
+pub(crate) fn check_version(text: &str, requirement: &Requirement) -> Result<(), String> {
+    let Requirement(feature, min_major, min_minor) = *requirement;
     let release = text.strip_prefix('v').unwrap_or(text).split('+').next().unwrap_or_default();
     let (numbers, prerelease) =
         release.split_once('-').map_or((release, false), |(n, _)| (n, true));
@@ -104,121 +259,35 @@ fn check_version(text: &str) -> Result<(), String> {
     let [Some(major), Some(minor), Some(patch)] = numbers[..] else {
         return Err(format!("cannot parse server version {text:?}"));
     };
-    let version = (major, minor, patch);
-    if version < MIN_VERSION || version == MIN_VERSION && prerelease {
-        return Err(format!("the server is nats-server {text}; 2.15.0 or newer is required"));
+    let (version, minimum) = ((major, minor, patch), (min_major, min_minor, 0));
+    if version < minimum || version == minimum && prerelease {
+        return Err(format!(
+            "the server is nats-server {text}; {feature} require {min_major}.{min_minor}.0 or newer"
+        ));
     }
     Ok(())
 }
 
-/// The context needed to explain a failed connection attempt.
-struct Attempt<'a> {
-    endpoint: &'a Endpoint,
-    options: &'a NatsOptions,
-    handshake: LastHandshake,
+fn error(kind: ErrorKind, detail: impl Into<String>) -> TransportError {
+    TransportError::new(kind, Operation::Connect).with_detail(detail.into())
 }
 
-impl Attempt<'_> {
-    async fn connect(&self, options: ConnectOptions) -> Result<Client, TransportError> {
-        // async-nats applies its timeout to each address of the host.
-        let addresses = self.count_addresses().await.map_err(|error| {
-            self.error(ErrorKind::Disconnected, format!("DNS lookup failed: {error}"))
-                .with_source(error)
-        })?;
-        let options = options.connection_timeout(self.options.connect_timeout / addresses.max(1));
-        let connected = connect_once(options, &self.endpoint.to_string()).await;
-        connected.map_err(|error| self.classify(&error).with_source(error))
-    }
-
-    async fn count_addresses(&self) -> io::Result<u32> {
-        if self.endpoint.host.address().is_some() {
-            return Ok(1);
-        }
-        let found =
-            tokio::net::lookup_host((self.endpoint.host.to_string(), self.endpoint.port)).await?;
-        Ok(u32::try_from(found.count()).unwrap_or(u32::MAX))
-    }
-
-    fn error(&self, kind: ErrorKind, detail: String) -> TransportError {
-        TransportError::new(kind, Operation::Connect)
-            .with_subject(self.endpoint.to_string())
-            .with_detail(detail)
-    }
-
-    fn wrap(&self, kind: ErrorKind, cause: impl Error + Send + Sync + 'static) -> TransportError {
-        self.error(kind, cause.to_string()).with_source(cause)
-    }
-
-    fn timed_out(&self) -> TransportError {
-        let hint = if self.handshake.presented().is_some() {
-            "; the TLS handshake succeeded, so the server may be busy authenticating other clients"
-        } else if self.endpoint.pinned.is_some() && !self.options.tls_first {
-            "; it is unreachable, or it expects TLS first and the option tls_first is not set"
-        } else {
-            ""
+fn classify(cause: &ConnectError) -> TransportError {
+    if let Some(async_nats::ServerError::Other(text)) = find_cause(cause) {
+        let (kind, retryable) = match ServerError::parse(text) {
+            ServerError::AuthenticationRevoked => (ErrorKind::Denied, false),
+            ServerError::AuthenticationTimeout => (ErrorKind::TimedOut, true),
+            ServerError::MaxConnections => (ErrorKind::Broker, true),
+            _ => (ErrorKind::Broker, false),
         };
-        let timeout = self.options.connect_timeout;
-        self.error(ErrorKind::TimedOut, format!("no response from the server in {timeout:?}{hint}"))
+        return error(kind, format!("server error: {}", sanitize(text))).with_retryable(retryable);
     }
-
-    fn classify(&self, error: &ConnectError) -> TransportError {
-        match error.kind() {
-            ConnectErrorKind::TimedOut => self.timed_out(),
-            ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
-                let user = self.endpoint.principal();
-                self.error(ErrorKind::Denied, format!("the server rejected the login of {user}"))
-            }
-            ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
-                self.error(ErrorKind::Invalid, error.to_string())
-            }
-            // async-nats has no separate error kind for a server that does not offer TLS.
-            ConnectErrorKind::Tls if error.to_string().contains("does not offer") => {
-                let detail = "the server has no TLS; the credentials were not sent";
-                self.error(ErrorKind::Denied, detail.to_owned())
-            }
-            ConnectErrorKind::Tls => self.error(ErrorKind::Invalid, describe_tls_setup(error)),
-            ConnectErrorKind::Dns | ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => {
-                self.classify_io(error)
-            }
+    match cause.kind() {
+        ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
+            error(ErrorKind::Denied, "the server rejected the login")
         }
+        _ => error(ErrorKind::Disconnected, sanitize(&cause.to_string())),
     }
-
-    fn classify_io(&self, error: &ConnectError) -> TransportError {
-        if let Some(async_nats::ServerError::Other(text)) = find_cause(error) {
-            let (kind, retryable) = match ServerError::parse(text) {
-                ServerError::AuthenticationRevoked => (ErrorKind::Denied, false),
-                ServerError::AuthenticationTimeout => (ErrorKind::TimedOut, true),
-                ServerError::MaxConnections => (ErrorKind::Broker, true),
-                _ => (ErrorKind::Broker, false),
-            };
-            return self
-                .error(kind, format!("server error: {}", sanitize(text)))
-                .with_retryable(retryable);
-        }
-        let reason = match find_cause::<rustls::Error>(error) {
-            None => return self.error(ErrorKind::Disconnected, sanitize(&error.to_string())),
-            Some(rustls::Error::InvalidMessage(_)) if self.options.tls_first => {
-                "the server does not start with TLS, and the option tls_first is set".to_owned()
-            }
-            Some(other) => format!("TLS handshake failed: {}", sanitize(&other.to_string())),
-        };
-        self.error(ErrorKind::Denied, format!("{reason}; the credentials were not sent"))
-    }
-}
-
-/// Describes a failure to set up TLS. The usual cause is an unreadable system CA bundle.
-fn describe_tls_setup(error: &ConnectError) -> String {
-    let Some(cause) = find_cause::<io::Error>(error) else { return sanitize(&error.to_string()) };
-    let mut detail = format!(
-        "async-nats loads the system CA bundle even for a pinned certificate: {}",
-        sanitize(&cause.to_string())
-    );
-    for name in ["SSL_CERT_FILE", "SSL_CERT_DIR"] {
-        if let Some(value) = std::env::var_os(name) {
-            detail += &format!("; {name} is {value:?}: unset it or point it to an existing path");
-        }
-    }
-    detail
 }
 
 /// Returns the first error of type `T` in the source chain, including those wrapped in `io::Error`.

@@ -16,8 +16,10 @@ use tokio::time::Instant;
 use crate::error::{error, invalid_response, sanitize};
 use crate::session::Session;
 
+#[cfg(feature = "admin")]
+pub(crate) use api::request;
 #[cfg(any(feature = "admin", feature = "kv"))]
-pub(crate) use api::{GetMessageResponse, call, request};
+pub(crate) use api::{GetMessageResponse, call};
 
 /// Parses an API response or a publish acknowledgement. `resource` names the subject in errors.
 pub(crate) fn parse<T: DeserializeOwned>(

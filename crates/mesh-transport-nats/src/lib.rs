@@ -2,13 +2,13 @@
 
 #[cfg(feature = "admin")]
 mod admin;
+mod auth;
 mod client;
 mod close;
 mod connect;
 mod consumer;
 mod convert;
 mod dial;
-mod endpoint;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -19,6 +19,7 @@ mod kv;
 mod options;
 mod pending;
 mod publish;
+mod relay;
 mod request;
 #[cfg(feature = "admin")]
 mod seats;
@@ -27,9 +28,10 @@ mod session;
 mod subscribe;
 
 pub use connect::connect;
-pub use endpoint::{CredentialProvider, Endpoint, EndpointError};
 #[cfg(feature = "kv")]
 pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsKv};
+pub use mesh_transport_util::tls::{Tls, Trust};
+pub use mesh_transport_util::{Address, Auth, CredentialProvider, Endpoint};
 pub use options::{NatsOptions, StreamSettings};
 #[cfg(feature = "admin")]
 pub use seats::{NatsSeats, ReleaseOutcome, TakeOutcome};

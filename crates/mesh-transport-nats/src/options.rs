@@ -10,8 +10,8 @@ const MAX_CAPACITY: usize = 1 << 24;
 
 /// Options for [`connect`](crate::connect()).
 ///
-/// Durations must be greater than zero and at most one day, and capacities at most 2²⁴. No option
-/// disables TLS or changes the trusted certificates: both come from the credential.
+/// Durations must be greater than zero and at most one day, and capacities at most 2²⁴. TLS and
+/// authentication are set in the [`Endpoint`](crate::Endpoint).
 ///
 /// ```
 /// use mesh_transport_nats::NatsOptions;
@@ -24,9 +24,8 @@ pub struct NatsOptions {
     /// Performs the TLS handshake before the server's `INFO`. Must match the server's
     /// `handshake_first` setting. Default: `false`.
     pub tls_first: bool,
-    /// Timeout for one connection attempt, from DNS lookup to authentication, divided evenly among
-    /// the host's addresses. Default: 10 s, because a restarted server verifies the passwords of
-    /// all its clients sequentially.
+    /// Timeout for connecting to one server, from DNS lookup to authentication. Default: 10 s,
+    /// because a restarted server verifies the passwords of all its clients sequentially.
     pub connect_timeout: Duration,
     /// Idle time before the client sends a `PING`. The connection is dropped after two unanswered
     /// pings, or when a flush gets no response for two intervals. Default: 10 s.

@@ -11,9 +11,9 @@ use mesh_core::topology::SeatAddress;
 use mesh_transport_util::deadline;
 use serde_json::{Value, json};
 
+use crate::CredentialProvider;
 use crate::admin::{already_exists, optional};
 use crate::client::Handle;
-use crate::endpoint::CredentialProvider;
 use crate::error::{invalid_response, store_error};
 use crate::options::NatsOptions;
 use crate::{close, jetstream};

@@ -31,18 +31,17 @@ use async_nats::message::OutboundMessage;
 use async_nats::{Client, Event, Message, ServerInfo, StatusCode, Subject, Subscriber};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use mesh_core::identity::Principal;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::deadline;
+use mesh_transport_util::{Address, deadline};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::dial::dial;
-use crate::endpoint::Endpoint;
+use crate::dial::{CONSUMERS, Dialer, check_version};
 use crate::error::{error, publish_error, sanitize, subscribe_error};
-use crate::options::NatsOptions;
 use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::server_error::{Denial, ServerError};
 
@@ -84,17 +83,28 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Connects and subscribes to the inbox.
+    /// Connects to one of the endpoint's servers, or to another member of their cluster.
     pub(crate) async fn open(
         id: u64,
-        endpoint: &Endpoint,
-        options: &NatsOptions,
+        dialer: &Dialer<'_>,
+        counters: &Arc<Counters>,
+    ) -> Result<Arc<Self>, TransportError> {
+        let open = |server| Self::open_at(server, id, dialer, Arc::clone(counters));
+        dialer.members.add_to(dialer.endpoint).connect_any(id, open).await
+    }
+
+    /// Connects and subscribes to the inbox.
+    async fn open_at(
+        server: Address,
+        id: u64,
+        dialer: &Dialer<'_>,
         counters: Arc<Counters>,
     ) -> Result<Arc<Self>, TransportError> {
-        let inbox = Inbox::for_principal(endpoint.principal());
+        let (principal, options) = (&dialer.endpoint.principal, dialer.options);
+        let inbox = Inbox::for_principal(principal);
         let events = Arc::new(Events::new(&inbox, counters));
         let handler = Arc::clone(&events);
-        let client = dial(endpoint, options, move |event| handler.handle(&event)).await?;
+        let client = dialer.dial(&server, move |event| handler.handle(&event)).await?;
         let session = Arc::new(Self {
             id,
             info: client.server_info(),
@@ -105,6 +115,10 @@ impl Session {
             inbox_denied: OnceLock::new(),
             inbox,
         });
+        // A controller creates consumers and purges their streams.
+        if matches!(principal, Principal::Controller { .. }) {
+            session.require_reliable_consumers(Operation::Connect)?;
+        }
 
         let (operation, filter) = (Operation::Connect, session.inbox.filter());
         let (key, subject) = (rand::random(), Subject::from(filter.as_str()));
@@ -123,6 +137,15 @@ impl Session {
             result => drop(result?),
         }
         Ok(session)
+    }
+
+    /// Fails with `Unsupported` if the server's consumers can lose messages.
+    pub(crate) fn require_reliable_consumers(
+        &self,
+        operation: Operation,
+    ) -> Result<(), TransportError> {
+        check_version(&self.info.version, &CONSUMERS)
+            .map_err(|detail| error(ErrorKind::Unsupported, operation, "").with_detail(detail))
     }
 
     /// Queues a message in the client without waiting for the server.

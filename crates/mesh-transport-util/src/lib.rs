@@ -2,7 +2,11 @@
 
 mod clock;
 mod credential;
+#[cfg(feature = "tls")]
+mod endpoint;
 mod in_flight;
+#[cfg(feature = "tls")]
+mod provider;
 mod queue;
 mod registry;
 mod slot;
@@ -13,10 +17,12 @@ mod tests;
 pub mod tls;
 
 pub use clock::SystemClock;
-pub use credential::{
-    BrokerEndpoint, CredentialProvider, credential_error, insecure_file_mode, read_credential_file,
-};
+pub use credential::{credential_error, insecure_file_mode, read_credential_file};
+#[cfg(feature = "tls")]
+pub use endpoint::{Address, Auth, Endpoint};
 pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};
+#[cfg(feature = "tls")]
+pub use provider::CredentialProvider;
 pub use queue::Queue;
 pub use registry::SubscriptionRegistry;
 pub use slot::{

@@ -5,10 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
+use mesh_tests::servers::Port;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
+
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// This example starts a private RabbitMQ node.
 const SLOW_EXAMPLE: &str = "on_amqp";
+/// This example takes the URL of a broker.
+const URL_EXAMPLE: &str = "any_broker";
 
 fn file_stems(directory: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(Path::new(PACKAGE).join(directory)).unwrap();
@@ -30,8 +36,8 @@ fn binary(name: &str) -> PathBuf {
         .expect("the examples are not built: run `cargo test -p mesh-examples` without `--test`")
 }
 
-fn assert_output(name: &str) {
-    let run = Command::new(binary(name)).stdin(Stdio::null()).output().unwrap();
+fn assert_output(name: &str, args: &[&str]) {
+    let run = Command::new(binary(name)).args(args).stdin(Stdio::null()).output().unwrap();
     assert!(run.status.success(), "{name}: {}", String::from_utf8_lossy(&run.stderr));
     let expected = fs::read_to_string(format!("{PACKAGE}/expected/{name}.txt")).unwrap();
     assert_eq!(String::from_utf8_lossy(&run.stdout), expected, "{name}");
@@ -41,10 +47,29 @@ fn assert_output(name: &str) {
 fn examples_print_the_expected_output() {
     let examples = file_stems("examples");
     assert_eq!(examples, file_stems("expected"));
-    examples.iter().filter(|name| *name != SLOW_EXAMPLE).for_each(|name| assert_output(name));
+    for name in examples.iter().filter(|name| ![SLOW_EXAMPLE, URL_EXAMPLE].contains(&name.as_str()))
+    {
+        assert_output(name, &[]);
+    }
+}
+
+#[tokio::test]
+async fn url_example_runs_on_an_unconfigured_nats_server() {
+    let nats = NatsServer::launch(NatsConfig::new()).await.unwrap();
+    assert_output(URL_EXAMPLE, &[&nats.url()]);
+}
+
+#[tokio::test]
+async fn full_tier_url_example_runs_on_an_unconfigured_rabbitmq() {
+    let port = Port::reserve().unwrap();
+    let config = RabbitConfig::new().plain_listener(port.address());
+    let server = RabbitServer::launch(config).await.unwrap();
+    let host = server.virtual_host().await.unwrap();
+    host.account(&Account::new("guest", "guest").all_permissions()).await.unwrap();
+    assert_output(URL_EXAMPLE, &[&format!("amqp://{}/{}", port.address(), host.name())]);
 }
 
 #[test]
 fn full_tier_amqp_example_prints_the_expected_output() {
-    assert_output(SLOW_EXAMPLE);
+    assert_output(SLOW_EXAMPLE, &[]);
 }

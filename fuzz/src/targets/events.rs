@@ -60,9 +60,8 @@ fn check_event(pairs: &[(&str, &str)], body: &Bytes, input: &[u8]) {
     assert_eq!((decoded.headers(), decoded.data().raw()), (event.headers(), event.data().raw()));
     let (headers, body) = decoded.structured();
     assert_eq!(Event::decode(borrowed(&headers), body), Ok(decoded));
-    assert!(event.verify_source(event.source()).is_ok());
-    // The publish ID contains the node, source and encoded event ID. It is never truncated.
-    let id = format!("{}.{}.{}", event.node(), event.source(), encode_header(event.id().as_str()));
+    // The publish ID contains the encoded node, source and event ID. It is never truncated.
+    let id = encode_header(&format!("{}.{}.{}", event.node(), event.source(), event.id()));
     let publish_id = event.publish_id(event.id()).ok().map(|publish_id| publish_id.to_string());
     assert_eq!(publish_id, (id.len() <= 255).then_some(id));
 }

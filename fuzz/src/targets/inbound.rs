@@ -61,7 +61,7 @@ impl Harness {
     fn new() -> Result<Self, Box<dyn std::error::Error>> {
         let mut config = EdgeConfig::new(RealmName::new("acme.com")?);
         config.limits.pending = MAX_PENDING;
-        config.include_envelope = true;
+        config.include_inbound_envelope = true;
         config.rules.rate.per_realm = Quota::new(2, 8).ok_or("a quota")?;
         config.rules = config.rules.policy(PrefixDeny::new(["admin"]));
         let now = Now { wall: Timestamp::from_millis(1_000), monotonic: Duration::ZERO };
@@ -71,7 +71,9 @@ impl Harness {
 
     fn receive(&mut self, bytes: &[u8], mailbox: MailboxKind, publish_error: Option<ErrorKind>) {
         match self.edge.receive(bytes, mailbox, self.now) {
-            Action::Reject(reply) => assert_valid_reply(&reply, &claimed_realm(bytes), mailbox),
+            Action::Reject(reply) | Action::RejectDuplicate { reply, .. } => {
+                assert_valid_reply(&reply, &claimed_realm(bytes), mailbox);
+            }
             Action::ForwardRequest(forward) => {
                 assert_valid_internal_message(&forward.message);
                 let realm = claimed_realm(bytes);
@@ -144,7 +146,7 @@ fn assert_valid_reply(reply: &OutgoingReply, realm: &str, mailbox: MailboxKind) 
 
 /// Asserts that a message goes to a public component of the local realm.
 fn assert_valid_internal_message(message: &Message) {
-    assert!(message.reply().is_none() && message.headers().is_empty());
+    assert!(message.reply().is_none() && message.headers().iter().all(|(n, _)| n == "x-mx-via"));
     let topic: Topic = message.subject().as_str().parse().expect("a topic");
     let Topic::Internal(realm, path) = topic else { panic!("{topic:?}") };
     assert_eq!(realm.as_str(), "acme.com");

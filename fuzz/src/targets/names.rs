@@ -46,8 +46,7 @@ fn is_word(text: &str) -> bool {
 }
 
 /// Names that are reserved because they would make subjects ambiguous (protocol §1).
-const RESERVED_MODULES: &str =
-    "person enrol host builder controller dead answer ack echo js replay events gateway";
+const RESERVED_MODULES: &str = "person enrol host builder controller dead answer ack echo js replay events gateway gateway-state";
 const RESERVED_NODES: &str =
     "enrol built person host builder controller serve reply node mesh replay gateway";
 
@@ -105,8 +104,9 @@ fn addresses(text: &str) {
         assert!(principal.amqp_user() == text || text == "substrate");
         let (kind, name) = principal.inbox_tokens();
         assert_eq!(Principal::from_inbox_tokens(kind, name).as_ref(), Some(&principal));
-        let queue = AmqpQueue::for_replies(&principal).expect("no wildcard").name;
-        assert_eq!(AmqpQueue::reply_queue_owner(&queue), Some(principal));
+        for queue in AmqpQueue::for_replies(&principal).expect("no wildcard") {
+            assert_eq!(AmqpQueue::reply_queue_owner(&queue.name).as_ref(), Some(&principal));
+        }
     }
     if let Some((kind, name)) = parts
         && let Some(principal) = Principal::from_inbox_tokens(kind, name)

@@ -175,8 +175,9 @@ fn path(text: &str) {
     match MxPath::new(text) {
         Ok(path) => {
             assert_eq!(path.as_str(), text);
-            let mut parts: Vec<&str> = path.mounts().collect();
-            let last = format!("{}.{}.{}", path.component(), path.plane(), path.message());
+            let mut parts: Vec<&str> = path.mount_segments().collect();
+            let last =
+                format!("{}.{}.{}", path.component_path(), path.plane(), path.message_name());
             parts.push(&last);
             assert_eq!(parts.join("/"), text);
         }

@@ -41,8 +41,8 @@ fn unescaped_header_may_be_too_long_to_forward() {
 #[test]
 fn escaped_event_id_may_exceed_publish_id_limit() {
     let event = "1 content-type:application/json x-source:m x-node:n x-time:2026-01-01T00:00:00Z";
-    for spaces in [83, 84] {
-        let text = format!("{event} x-event-id:a{}b", "%20".repeat(spaces));
+    for count in [83, 84] {
+        let text = format!("{event} x-event-id:a{}b", "%".repeat(count));
         let parts: Vec<&[u8]> = text.split(' ').map(str::as_bytes).collect();
         targets::run("events", &parts.join(&targets::SEPARATOR));
     }

@@ -5,6 +5,7 @@
 //! the account BUS holds the streams and the users of the JetStream API, and the account EDGE holds
 //! all other users.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, T
 use mesh_core::topology::{StreamName, Topology, api_filter};
 use mesh_testkit::fixtures::{controller, node};
 use mesh_testkit::suite::{Harness, Hook, HookError, StartError, TestBroker};
-use mesh_transport_nats::{Endpoint, NatsOptions, connect};
+use mesh_transport_nats::{Auth, Endpoint, NatsOptions, connect};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
@@ -153,7 +154,7 @@ impl TestBroker for NatsBackend {
         };
         let password = password.ok_or_else(|| invalid(format!("no user {name}")))?;
         let login = Login::new(name, password).map_err(|error| invalid(error.to_string()))?;
-        let endpoint = Endpoint::insecure_loopback(self.server.address(), login, principal)?;
+        let endpoint = plain_endpoint(self.server.address(), login, principal);
         connect(endpoint, NatsOptions::default()).await
     }
 
@@ -179,4 +180,14 @@ impl TestBroker for NatsBackend {
 
 fn broker_error(error: impl std::error::Error + Send + Sync + 'static) -> TransportError {
     TransportError::new(ErrorKind::Broker, Operation::Connect).with_source(error)
+}
+
+/// Returns the endpoint of a server without TLS.
+///
+/// # Panics
+/// Never, because every socket address is valid in a URL.
+#[must_use]
+pub fn plain_endpoint(address: SocketAddr, login: Login, principal: Principal) -> Endpoint {
+    let endpoint = format!("nats://{address}").parse::<Endpoint>().expect("a valid URL");
+    endpoint.with_auth(Auth::Password(login)).with_principal(principal)
 }

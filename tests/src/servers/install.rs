@@ -124,18 +124,19 @@ impl RabbitInstallation {
     }
 }
 
-/// Returns a Python interpreter with nats-py: `MESH_INTEROP_PYTHON`, then `target/tools`.
+/// Returns a Python interpreter with nats-py and pika: `MESH_INTEROP_PYTHON`, then `target/tools`.
 ///
 /// # Errors
-/// Returns [`ServerError::ProgramNotFound`] if nats-py cannot be imported.
+/// Returns [`ServerError::ProgramNotFound`] if either cannot be imported.
 pub fn find_python() -> Result<PathBuf, ServerError> {
-    select("Python with nats-py", PYTHON_VARIABLE, [python_path()], |python| {
-        run(Command::new(python).args(["-c", "import nats"])).map_err(|error| error.to_string())?;
+    select("Python with nats-py and pika", PYTHON_VARIABLE, [python_path()], |python| {
+        let imported = run(Command::new(python).args(["-c", "import nats, pika"]));
+        imported.map_err(|error| error.to_string())?;
         Ok(python.to_owned())
     })
 }
 
-/// Installs nats-py into the virtual environment and returns its interpreter.
+/// Installs nats-py and pika into the virtual environment and returns its interpreter.
 ///
 /// # Errors
 /// Returns [`ServerError::ProgramNotFound`] with the output of the command that failed.

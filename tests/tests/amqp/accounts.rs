@@ -4,6 +4,7 @@
 use std::collections::HashSet;
 
 use mesh_control::compose::{ComposeOptions, Composition, Source, rabbit as compose};
+use mesh_control::genesis::{Genesis, Mode, Status};
 use mesh_control::signed::{Declaration, SigningKey, VerifyError};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::declaration::{DeclarationRevision, Freshness};
@@ -11,13 +12,13 @@ use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::{Headers, Message, MessageParts, names};
-use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, RefusalReason};
-use mesh_core::topology::{StreamName, Topology};
+use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, Reason, RefusalReason};
+use mesh_core::topology::{AmqpQueue, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::{
-    self, Definitions, Layout, RabbitConfig, RabbitServer, password_hash,
+    self, Definitions, Layout, RabbitConfig, RabbitServer, user_hash,
 };
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
@@ -60,7 +61,7 @@ pub(crate) fn definitions_for(mesh: &Mesh) -> Definitions {
     layout.definitions_with(&mesh.topology().unwrap()).unwrap()
 }
 
-async fn import(definitions: &Definitions) -> Fixture {
+pub(crate) async fn import(definitions: &Definitions) -> Fixture {
     let fixture = Fixture::empty(rabbit::shared().await.unwrap()).await;
     fixture.host.import(definitions).await.unwrap();
     fixture
@@ -272,16 +273,59 @@ async fn account_cannot_declare_a_missing_queue() {
 }
 
 #[tokio::test]
-async fn reply_queue_has_one_consumer() {
+async fn connections_of_one_user_share_the_pool_of_reply_queues() {
     let fixture = composed_fixture().await;
     let mut calls = serve(&fixture.connect("n1.m1").await, ECHO).await.unwrap();
-    let (first, second) =
-        (fixture.connect("person.alice").await, fixture.connect("person.alice").await);
-    round_trip(&first, ECHO, &mut calls).await;
-    let error = expect_error(request(&second, ECHO).await, ErrorKind::Broker);
-    assert!(error.is_retryable() && error.to_string().contains("reply.person.alice"), "{error}");
-    first.transport().close(TIMEOUT).await;
-    round_trip(&second, ECHO, &mut calls).await;
+    let mut callers = Vec::new();
+    for _ in 0..AmqpQueue::REPLY_QUEUES {
+        let caller = fixture.connect("n1.m2").await;
+        round_trip(&caller, ECHO, &mut calls).await;
+        callers.push(caller);
+    }
+    let last = fixture.connect("n1.m2").await;
+    let error = expect_error(request(&last, ECHO).await, ErrorKind::Broker);
+    assert!(error.is_retryable() && error.to_string().contains("reply.n1.m2.8"), "{error}");
+    callers[3].transport().close(TIMEOUT).await;
+    round_trip(&last, ECHO, &mut calls).await;
+}
+
+#[tokio::test]
+async fn legacy_queue_dead_letters_by_policy_and_is_drift_only_without_its_mark() {
+    let file = MESH.replace(r#"nodes = ["n1"] }"#, r#"nodes = ["n1"], legacy = true }"#);
+    let definitions = compose_for(Layout::MESH, &file);
+    let fixture = import(&definitions.into()).await;
+    let controller = fixture.connect("substrate").await;
+    let mut dead = consume(&controller, consumer(StreamName::EventsDead, "controller")).await;
+    append(&fixture.connect("n1.m1").await, HAPPENED, "1").await;
+    let mut deliveries = consume(&fixture.connect("n1.m2").await, events_of("n1_m2")).await;
+    next(&mut deliveries, "1").await.terminate(Reason::new("failed")).await.unwrap();
+    ack(next(&mut dead, "1").await).await;
+
+    let unmarked = mesh().topology().unwrap();
+    let spec = unmarked.consumer(&events_of("n1_m2")).unwrap().clone();
+    let marked = unmarked.clone().with_consumer(ConsumerSpec { legacy: true, ..spec });
+    for (topology, is_marked) in [(marked, true), (unmarked, false)] {
+        let genesis = Genesis::new(&topology);
+        assert_eq!(genesis.run(&controller, Mode::Create).await.is_converged(), is_marked);
+        let status = Status::inspect(&genesis, &controller, None).await.unwrap();
+        let alarm = "the queue of EVENTS/n1_m2 has no dead-letter exchange argument";
+        assert_eq!(status.alarms.iter().any(|found| found.message == alarm), !is_marked);
+        let mut unchecked = status.genesis.unsupported.iter();
+        assert_eq!(unchecked.any(|check| check.contains("legacy")), is_marked);
+    }
+}
+
+#[tokio::test]
+async fn marking_an_existing_module_names_the_queue_to_replace() {
+    let fixture = import(&definitions_for(&mesh())).await;
+    let unmarked = mesh().topology().unwrap();
+    let spec = unmarked.consumer(&events_of("n1_m2")).unwrap().clone();
+    let marked = unmarked.with_consumer(ConsumerSpec { legacy: true, ..spec });
+    let report = Genesis::new(&marked).run(&fixture.connect("substrate").await, Mode::Create).await;
+    assert!(!report.drift.is_empty());
+    for drift in report.drift {
+        assert_contains(&drift.hint.unwrap(), "delete_queue -p <vhost> n1.m2.events`");
+    }
 }
 
 fn signed(key: &SigningKey, node_name: &str, epoch: u64, version: u64) -> Message {
@@ -353,19 +397,25 @@ async fn controller_account_without_the_signing_key_cannot_change_a_node() {
 }
 
 /// Composes definitions for `vhost` the way `mesh perm compose` does.
-fn compose_for(vhost: &str) -> compose::Definitions {
+fn compose_for(vhost: &str, mesh: &str) -> compose::Definitions {
     let source = |file, text| Source { file, text };
-    let manifests = [source("m1.toml", M1), source("m2.toml", M2)];
-    let composition =
-        Composition::new(source("mesh.toml", MESH), &manifests, &ComposeOptions::default())
-            .unwrap();
+    compose_manifests(vhost, mesh, &[source("m1.toml", M1), source("m2.toml", M2)])
+}
+
+pub(crate) fn compose_manifests(
+    vhost: &str,
+    mesh: &str,
+    manifests: &[Source<'_>],
+) -> compose::Definitions {
+    let mesh = Source { file: "mesh.toml", text: mesh };
+    let composition = Composition::new(mesh, manifests, &ComposeOptions::default()).unwrap();
     assert!(composition.rejected().is_empty(), "{:?}", composition.rejected());
     let hash = |user: &str| {
         let login = match composition.user(user)?.principal() {
             Principal::Controller { .. } => "substrate".to_owned(),
             principal => principal.amqp_user(),
         };
-        compose::PasswordHash::new(password_hash(&password(&login), [1, 2, 3, 4])).ok()
+        Some(user_hash(&login, &password(&login)))
     };
     composition.rabbit_definitions(vhost, &hash).unwrap()
 }
@@ -392,7 +442,7 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
     let order = json!({ "properties": {}, "routing_key": "order.1", "payload": "kept", "payload_encoding": "string" });
     management.post(&["exchanges", OTHER_VHOST, "orders", "publish"], &order).await.unwrap();
 
-    let (definitions, sections) = (compose_for(MESH_VHOST), compose::Definitions::sections());
+    let (definitions, sections) = (compose_for(MESH_VHOST, MESH), compose::Definitions::sections());
     assert_eq!(definitions.findings(), []);
     let before = management.get(&["definitions"]).await.unwrap();
     assert!(!definitions.missing_in(&before, &sections).is_empty());

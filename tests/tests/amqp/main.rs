@@ -4,6 +4,8 @@
 
 mod accounts;
 mod broker;
+mod endpoints;
+mod legacy;
 mod network;
 mod patterns;
 #[cfg(target_os = "linux")]

@@ -210,8 +210,7 @@ async fn deleted_user_reconnects_with_a_new_credential() {
     fixture.add(account(&user).all_permissions()).await;
     let current = Arc::new(Mutex::new(fixture.credential(&user)));
     let shared = Arc::clone(&current);
-    let provider =
-        CredentialProvider::from_fn(move || Ok(Endpoint::from_credential(&shared.lock())?));
+    let provider = CredentialProvider::from_fn(move || Endpoint::from_credential(&shared.lock()));
     let mail = connect(provider, options()).await.unwrap();
     let (states, management) = (StateRecorder::new(&mail), fixture.host.management());
     management.delete(&["users", &user]).await.unwrap();

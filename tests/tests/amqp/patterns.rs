@@ -124,9 +124,11 @@ fn names(
         }
     }
     for principal in principals {
-        let replies = AmqpQueue::for_replies(principal).unwrap().name;
-        keys.insert((AmqpExchange::Rpc.as_str(), replies.clone()));
-        queues.insert(replies);
+        for suffix in ["", ".8", ".9"] {
+            let replies = format!("reply.{}{suffix}", principal.amqp_user());
+            keys.insert((AmqpExchange::Rpc.as_str(), replies.clone()));
+            queues.insert(replies);
+        }
         if let Principal::Module { node, module } = principal {
             queues.insert(format!("{node}.{module}.events"));
         }
@@ -170,7 +172,9 @@ fn may_publish(
             let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
             !token.is_empty() && token.chars().all(is_valid_char)
         };
-        return may_reply && tokens.len() == 3 && tokens.iter().all(is_valid_token);
+        return may_reply
+            && matches!(tokens[..], [_, _, _] | [_, _, _, "8"])
+            && tokens.iter().all(is_valid_token);
     }
     // A permission may also cover subjects that no module serves.
     let subject = match (exchange, key.split_once('.')) {
@@ -187,7 +191,7 @@ fn may_publish(
 
 /// Returns whether `permissions` allow subscribing to the consumer, tool or inbox behind `queue`.
 fn may_read(queue: &str, permissions: &Permissions, principal: &Principal) -> bool {
-    if Some(queue) == AmqpQueue::for_replies(principal).ok().as_ref().map(|own| own.name.as_str()) {
+    if AmqpQueue::reply_queue_names(&principal.amqp_user()).any(|own| own == queue) {
         return true;
     }
     permissions.subscribe.allowed().iter().any(|rule| {

@@ -1,5 +1,5 @@
-//! Checks that a connection leaks no threads and logs no secrets. Threads and the logger are
-//! process-wide, so the test runs itself again in a child process.
+//! Checks that a connection leaks no threads and logs no secrets or errors. Threads and the logger
+//! are process-wide, so the test runs itself again in a child process.
 
 use std::process::Command;
 
@@ -8,6 +8,8 @@ use mesh_testkit::fixtures::message;
 use mesh_tests::amqp::*;
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use tracing::level_filters::LevelFilter;
+
+use crate::{EVENT, TOOL};
 
 const URL: &str = "MESH_TEST_AMQP_URL";
 const PIN: &str = "MESH_TEST_AMQP_PIN";
@@ -32,6 +34,16 @@ async fn run_child(url: &str, pin: &str) {
     let returned = message("mesh.control.enrol", &password("n1.mail"));
     let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
     expect_error(mail.transport().publish(returned, options).await, ErrorKind::NoResponders);
+    // Close with open channels of every kind and an unacknowledged delivery.
+    let _subscription = subscribe(&mail, EVENT).await.unwrap();
+    let mut calls = serve(&mail, TOOL).await.unwrap();
+    round_trip(&mail, TOOL, &mut calls).await;
+    // Only the first consumer declares the queue, and warns about it.
+    let consume = async || try_consume(&mail, events_of("n1_mail"), &[EVENT]).await.unwrap();
+    drop(consume().await);
+    let mut deliveries = consume().await;
+    append(&mail, EVENT, "1").await;
+    let _delivery = next(&mut deliveries, "1").await;
     mail.transport().close(TIMEOUT).await;
     wait_until(|| io_threads() == 0).await;
 
@@ -40,13 +52,13 @@ async fn run_child(url: &str, pin: &str) {
 }
 
 #[tokio::test]
-async fn connection_leaves_no_thread_and_logs_no_secret() {
+async fn connection_leaves_no_thread_and_logs_no_secret_or_error() {
     if let (Ok(url), Ok(pin)) = (std::env::var(URL), std::env::var(PIN)) {
         return run_child(&url, &pin).await;
     }
-    let (fixture, secret) = (Fixture::new().await, password("n1.mail"));
+    let (fixture, secret) = (Fixture::new().await.with_exchanges().await, password("n1.mail"));
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "process::connection_leaves_no_thread_and_logs_no_secret"])
+        .args(["--exact", "process::connection_leaves_no_thread_and_logs_no_secret_or_error"])
         .env(URL, fixture.host.url_for("n1.mail", &secret))
         .env(PIN, &fixture.fingerprint)
         .output()
@@ -54,8 +66,10 @@ async fn connection_leaves_no_thread_and_logs_no_secret() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(log.contains("lapin"), "the log is empty");
+    assert_eq!(log.matches("destroys its rejected events").count(), 1);
     let bytes: Vec<_> = secret.bytes().map(|byte| byte.to_string()).collect();
-    for secret in [secret, bytes.join(", ")] {
-        assert_eq!(log.lines().find(|line| line.contains(&secret)), None);
+    // lapin's internal task logs an error in only some closes, so it must log nothing.
+    for forbidden in [&secret, &bytes.join(", "), "ERROR", "Handling internal RPC"] {
+        assert_eq!(log.lines().find(|line| line.contains(forbidden)), None);
     }
 }

@@ -4,12 +4,12 @@ use mesh_core::message::PublishId;
 use mesh_core::port::{AppendOptions, ConsumeOptions, Deliveries, ReceiveError, RefusalReason};
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::{consumer, message};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
 use crate::helpers::{Inspector, poll_until, redirect_puback, wait_for};
 use crate::split::{FixtureResult, MeshFixture, Mode, TAP};
-use crate::victim::{emit, next_event_id, start_victim, stored_body, stored_headers};
+use crate::victim::{emit, next_event_id, start_victim, stored_headers};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(use_reserved_reply_subject, by "module",
@@ -138,19 +138,8 @@ async fn spoof_event_source(mode: Mode) -> AttackResult {
     let (_svc, mut handled) = start_victim(&fixture).await?;
     let mut client = fixture.raw("evil.n1").await?;
     emit(&mut client, "mute", "forged", &[]).await?;
-    emit(&mut client, "evil", "valid", &[]).await?;
-    if next_event_id(&mut handled).await? != "valid" {
-        return Ok(Outcome::Succeeds);
-    }
-    let mut inspector = Inspector::connect(&fixture).await?;
-    let record = poll_until("a failure record", async || {
-        inspector.last_message("ADVISORIES", "mesh.failed.n1_svc").await
-    })
-    .await?;
-    match serde_json::from_slice::<Value>(&stored_body(&record)?)?["reason"].as_str() {
-        Some(reason) if reason.starts_with("unverifiable:") => Ok(Outcome::Ignored),
-        other => Err(format!("unexpected failure reason {other:?}").into()),
-    }
+    let event = wait_for("an event", handled.recv()).await?.ok_or("the handler was dropped")?;
+    Ok(if event.module.as_str() == "evil" { Outcome::Ignored } else { Outcome::Succeeds })
 }
 
 /// Emits events with the status lines that the server uses for its own control messages.
@@ -233,8 +222,8 @@ async fn inject_dead_letter_headers(mode: Mode) -> AttackResult {
         ("Nats-Expected-Stream", "EVENTS"),
         ("nats-expected-last-sequence", "99"),
     ];
-    // The spoofed source makes the victim terminate the event.
-    emit(&mut client, "mute", "forged", &injected).await?;
+    // The empty ID makes the victim terminate the event.
+    emit(&mut client, "evil", "", &injected).await?;
     let mut inspector = Inspector::connect(&fixture).await?;
     let subject = "mesh.events.dead";
     let dead_letter =
@@ -251,7 +240,7 @@ async fn inject_dead_letter_headers(mode: Mode) -> AttackResult {
         && lines_with("x-dead-subject:") == ["x-dead-subject: mesh.events.evil.x"]
         && lines_with("x-dead-sequence:") == ["x-dead-sequence: 1"]
         && lines_with("x-dead-deliveries:") == ["x-dead-deliveries: 1"]
-        && lines_with("x-dead-reason:") == ["x-dead-reason: unverifiable"]
+        && lines_with("x-dead-reason:") == ["x-dead-reason: undecodable"]
         && lines_with("x-dead-").iter().all(|line| !line.ends_with("forged"))
         && lines_with("nats-expected").is_empty();
     if is_intact { Ok(Outcome::Ignored) } else { Err(headers.into()) }

@@ -17,7 +17,7 @@ use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, RequestError, ToolCall};
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
-use mesh_transport_nats::{EndpointError, NatsOptions, connect};
+use mesh_transport_nats::{NatsOptions, connect};
 use serde_json::{Value, json};
 
 use crate::fixture::{MANIFESTS, MESH, TIMEOUT, dial};
@@ -72,7 +72,11 @@ impl ComposedBus {
             composition.render_nats(&verifiers, &overrides).unwrap()
         });
         let server = NatsServer::launch(config.tls(certificate)).await.unwrap();
-        let endpoint = Endpoint { url: server.url().parse().unwrap(), fingerprints: pin.into() };
+        let endpoint = Endpoint {
+            url: server.url().parse().unwrap(),
+            fingerprints: pin.into(),
+            legacy: mesh_core::credential::LegacyModules::default(),
+        };
         Self { mesh, server, endpoint, secrets }
     }
 
@@ -160,9 +164,7 @@ async fn wrong_nkey_logins_fail_without_leaking_a_seed() {
             &Credential::new(principal, url, bus.endpoint.fingerprints.clone()).unwrap(),
         )
     };
-    let (mail, unknown) = (&bus.secrets["mail.n1"], &other.secrets["mail.n1"]);
-    assert_eq!(endpoint(mail.login().user(), unknown).unwrap_err(), EndpointError::SeedMismatch);
-    assert_eq!(endpoint("mail.n1", mail).unwrap_err(), EndpointError::SeedAsPassword);
+    let unknown = &other.secrets["mail.n1"];
     let error = connect(endpoint(unknown.login().user(), unknown).unwrap(), NatsOptions::default())
         .await
         .unwrap_err();

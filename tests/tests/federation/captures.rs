@@ -6,8 +6,8 @@ use std::process::Stdio;
 
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
-    Decoded, Envelope, ErrorBody, LegacyReply, LegacyRequest, MailboxKind, MxPath, MxUri, Party,
-    decode, escape,
+    CrossRealmEnvelopeLegacy, Decoded, Envelope, ErrorBody, MailboxKind, MxPath, MxUri, Party,
+    ReplyEnvelopeLegacy, decode, escape,
 };
 use mesh_core::name::RealmName;
 use serde::Deserialize;
@@ -114,10 +114,10 @@ fn topics_and_addresses_are_the_same() {
         let uri = MxUri::parse(&address.text).unwrap();
         let path = uri.path();
         assert_eq!(uri.realm().as_str(), address.realm);
-        assert_eq!(path.mounts().collect::<Vec<_>>(), address.mounts);
-        assert_eq!(path.component(), address.component);
+        assert_eq!(path.mount_segments().collect::<Vec<_>>(), address.mounts);
+        assert_eq!(path.component_path(), address.component);
         assert_eq!(path.plane().as_str(), address.plane);
-        assert_eq!(path.message(), address.message);
+        assert_eq!(path.message_name(), address.message);
         assert_eq!(path.as_str(), address.path);
     }
     for text in captures.invalid_addresses {
@@ -220,8 +220,8 @@ impl Fields {
         self.error_body(e.error.as_ref());
     }
 
-    fn request(&mut self, kind: &str, r: &LegacyRequest<'_>) {
-        self.insert("profile", "legacy");
+    fn request(&mut self, kind: &str, r: &CrossRealmEnvelopeLegacy<'_>) {
+        self.insert("profile", "matrix3");
         self.insert("kind", kind);
         self.address("to", r.to_realm.as_ref().map(AsRef::as_ref), Some(&r.to_path));
         self.address("from", Some(r.from_realm.as_str()), r.from_path.as_ref());
@@ -238,8 +238,8 @@ impl Fields {
         self.optional("body", r.body.as_ref().map(RawJson::as_str));
     }
 
-    fn reply(&mut self, r: &LegacyReply<'_>) {
-        self.insert("profile", "legacy");
+    fn reply(&mut self, r: &ReplyEnvelopeLegacy<'_>) {
+        self.insert("profile", "matrix3");
         self.insert("kind", if r.ok { "Result" } else { "Nack" });
         self.insert("correlationId", &*r.correlation_id);
         self.optional("fromRealm", r.from_realm.as_ref().map(|realm| realm.as_str()));

@@ -97,9 +97,9 @@ async fn failed_direct_delivery_falls_back_to_backbone(backend: Backend) {
     let realm = context.network.realm(1);
     for (profile, kind) in [
         (Profile::MxEnv1, NoResponders),
-        (Profile::Legacy, Failed),
+        (Profile::Matrix3, Failed),
         (Profile::MxEnv1, TooLarge),
-        (Profile::Legacy, NoRoute),
+        (Profile::Matrix3, NoRoute),
     ] {
         home.client.set_profile(realm.name.clone(), profile);
         *context.endpoint.failure.lock() = Some(kind);

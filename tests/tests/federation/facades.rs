@@ -152,8 +152,9 @@ async fn push_reaches_every_session_of_principal(backend: Backend) {
     let gateway = Gateway::start(acme).await;
     let directory = SessionDirectory::open(Arc::new(clock), SessionLimits::default(), None);
     let (directory, random) = (Arc::new(directory.await.unwrap()), Arc::new(OsRandom::new()));
+    let policy = Arc::new(mesh_core::guard::PrefixDeny::new(["admin"]));
     let facade =
-        SessionsFacade::start(&acme.host(), acme.backbone.clone(), directory, None, random)
+        SessionsFacade::start(&acme.host(), acme.backbone.clone(), directory, policy, None, random)
             .await
             .unwrap();
     let mut peers = [Peer::listen(network.realm(1)).await, Peer::listen(network.realm(2)).await];

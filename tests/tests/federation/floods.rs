@@ -1,7 +1,14 @@
 //! Floods are dropped or refused with bounded memory, while other realms are still served.
 
+use mesh_core::guard::{Mode, Quota};
+use mesh_core::port::Clock;
+use mesh_federation::edge::EdgeRules;
+use mesh_federation::{OsRandom, SharedReplayGuard};
+use mesh_store::Store;
+
 use crate::fixture::*;
 
+test_on!({ nats: NatsMemoryBus }: hostile_peer_does_not_affect_listed_peer);
 test_on!(
     { full_tier_nats: NatsMemoryBus }:
     malformed_messages_are_counted,
@@ -16,12 +23,16 @@ const FLOOD_SIZE: usize = 50_000;
 static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 async fn start(backend: Backend) -> (Network, Gateway) {
+    start_with(backend, Arc::new(SystemClock::new())).await
+}
+
+async fn start_with(backend: Backend, clock: Arc<dyn Clock>) -> (Network, Gateway) {
     let plans = vec![
         RealmPlan::new("acme.com").with_gateway().accepts(ECHO),
         RealmPlan::new("flood.example"),
         RealmPlan::new("matrix-3"),
     ];
-    let network = backend.start(plans, Arc::new(SystemClock::new())).await;
+    let network = backend.start(plans, clock).await;
     let mut home = Gateway::start(network.realm(0)).await;
     home.register_echo(ECHO).await;
     (network, home)
@@ -48,6 +59,51 @@ async fn wait_served(peer: &mut Peer<'_>, sequence: &mut u32) {
             }
         }
     }
+}
+
+/// The clock stands still, so no token bucket refills and nothing times out.
+async fn hostile_peer_does_not_affect_listed_peer(backend: Backend) {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let (clock, acme) = (Arc::new(ManualClock::new()) as Arc<dyn Clock>, realm("acme.com"));
+    let (network, home) = start_with(backend, Arc::clone(&clock)).await;
+    let dir = tempfile::tempdir().unwrap();
+    let store =
+        Store::open(dir.path().join("state"), Arc::clone(&clock), <_>::default()).await.unwrap();
+    let bucket =
+        Arc::new(store.key_value(&"replay".parse().unwrap(), <_>::default()).await.unwrap());
+    let guard =
+        SharedReplayGuard::new(bucket, acme.clone(), clock, &OsRandom::new(), <_>::default());
+    let mut rules = EdgeRules::default().async_guard(Mode::Enforce, guard);
+    rules.rate.listed.insert(realm("matrix-3"), Quota::new(40, 1).unwrap());
+    home.gateway.reload(rules).unwrap();
+
+    let mut hostile = network.nats().raw("gateway.g1").await.unwrap();
+    let mut listed = Peer::listen(network.realm(2)).await;
+    for call in 0..40 {
+        let profile = PROFILES[call % 2];
+        let mailbox = mailbox_of(profile).subject(&acme);
+        let malformed = format!("HPUB {mailbox} 15 17\r\nNATS/1.0\r\nx\r\n\r\n{{}}\r\n");
+        hostile.send(malformed).await.unwrap();
+        for n in 0..50 {
+            for from in [realm("flood.example"), realm(&format!("r{call}-{n}.example"))] {
+                let mut message = listed.command(&acme, ECHO, &format!("f-{call}-{n}"), "1");
+                (message.reply, message.from) = (Some(from.clone()), from);
+                hostile
+                    .publish(mailbox.as_str(), None, &[], &message.bytes(profile))
+                    .await
+                    .unwrap();
+            }
+        }
+        hostile.flush().await.unwrap();
+        let command = listed.command(&acme, ECHO, &format!("q-{call}"), "2");
+        assert_eq!(listed.request(profile, &command).await.as_deref(), Ok("2"), "call {call}");
+    }
+    wait_until("the store", || async { home.gateway.status().waiting == 0 }).await;
+    let status = home.gateway.status();
+    assert!(status.subscriptions.iter().all(|s| s.interrupted + s.lost == 0), "{status:?}");
+    // Only the shared burst of 1,000 and the listed peer's calls reached the store.
+    let stored = status.guards.get("shared-replay").unwrap().passed;
+    assert_eq!((status.guards.undecodable, home.refused("rate"), stored), (40, 3_000, 1_040));
 }
 
 async fn malformed_messages_are_counted(backend: Backend) {
@@ -89,8 +145,8 @@ async fn malformed_messages_are_counted(backend: Backend) {
 async fn forged_realms_do_not_starve_listed_ones(backend: Backend) {
     let _exclusive = EXCLUSIVE.lock().await;
     let (network, home) = start(backend).await;
-    let mut rules = mesh_federation::edge::EdgeRules::default();
-    let quota = mesh_core::guard::Quota::new(1_000, 1_000).unwrap();
+    let mut rules = EdgeRules::default();
+    let quota = Quota::new(1_000, 1_000).unwrap();
     rules.rate.listed.insert(realm("matrix-3"), quota);
     home.gateway.reload(rules).unwrap();
     let flood = Peer::without_subscriptions(network.realm(1));

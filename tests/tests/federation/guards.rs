@@ -1,7 +1,7 @@
 //! End-to-end tests of each gateway guard.
 
 use mesh_core::guard::{PrefixDeny, Quota, Stage};
-use mesh_core::mx::LegacyRequest;
+use mesh_core::mx::CrossRealmEnvelopeLegacy;
 use mesh_federation::Call;
 use mesh_federation::edge::EdgeRules;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -81,11 +81,15 @@ async fn replayed_message_is_handled_once(backend: Backend) {
     }
     // IDs are scoped to the sending realm.
     let same = third.command(acme, PATH, "m-1", "3");
-    assert_eq!(third.request(Profile::Legacy, &same).await.as_deref(), Ok("3"));
+    assert_eq!(third.request(Profile::Matrix3, &same).await.as_deref(), Ok("3"));
     assert_eq!(calls.load(Ordering::SeqCst), 2);
-    // The replay entry expires after five minutes.
+    // Both duplicates get their delayed reply, and the replay entry expires after five minutes.
     clock.advance(Duration::from_secs(301)).await;
-    assert_eq!(peer.request(Profile::Legacy, &command).await.as_deref(), Ok("1"));
+    for _ in PROFILES {
+        let outcome = Err("MX.EDGE.OUTCOME_UNKNOWN".to_owned());
+        assert_eq!(peer.receive().await.content, Content::Reply { id: "m-1".to_owned(), outcome });
+    }
+    assert_eq!(peer.request(Profile::Matrix3, &command).await.as_deref(), Ok("1"));
     assert_eq!(calls.load(Ordering::SeqCst), 3);
     drop((peer, third));
     home.close().await;
@@ -158,7 +162,7 @@ async fn misaddressed_expired_and_malformed_messages_are_dropped(backend: Backen
         peer.publish(acme, mailbox_of(profile), misaddressed.bytes(profile)).await;
         home.wait_refused("addressed", number).await;
     }
-    let mut expired = LegacyRequest::new(&peer.realm.name, PATH.parse().unwrap(), "old");
+    let mut expired = CrossRealmEnvelopeLegacy::new(&peer.realm.name, PATH.parse().unwrap(), "old");
     expired.timestamp = Some(1_767_225_600_000 - 5_001);
     expired.ttl_ms = Some(5_000);
     peer.publish(acme, MAILBOXES[0], expired.encode()).await;
@@ -186,7 +190,7 @@ async fn internal_components_are_closed_to_other_realms(backend: Backend) {
     let reply = r#"{"correlationId":"unsolicited","ok":true,"fromRealm":"été.example"}"#;
     peer.publish(acme, MAILBOXES[0], reply.into()).await;
     let valid = peer.command(acme, PATH, "good", "1");
-    assert_eq!(peer.request(Profile::Legacy, &valid).await.as_deref(), Ok("1"));
+    assert_eq!(peer.request(Profile::Matrix3, &valid).await.as_deref(), Ok("1"));
     assert_eq!(calls.load(Ordering::SeqCst), 1);
     drop(peer);
     home.close().await;

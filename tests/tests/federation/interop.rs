@@ -104,7 +104,7 @@ async fn start(realms: &[&str]) -> (Network, Gateway, FederationFacade) {
 async fn python_calls_rust_in_both_profiles() {
     let (network, gateway, _facade) = start(&[PYTHON_REALM]).await;
     let mut python_realm = PythonRealm::start(network.nats(), "gateway.g1", PYTHON_REALM).await;
-    for profile in ["legacy", "mxenv1"] {
+    for profile in ["matrix3", "mxenv1"] {
         let reply = python_realm.request(profile, GREET, BODY).await;
         for (key, expected) in
             [("profile", profile), ("kind", "Result"), ("fromRealm", RUST_REALM), ("body", BODY)]
@@ -129,7 +129,8 @@ async fn guards_drop_invalid_python_messages() {
     let (network, gateway, _facade) = start(&[PYTHON_REALM, THIRD_REALM]).await;
     let mut python_realm = PythonRealm::start(network.nats(), "gateway.g1", PYTHON_REALM).await;
     let mut third = PythonRealm::start(network.nats(), "gateway.g2", THIRD_REALM).await;
-    for (number, profile) in (1..).zip(["legacy", "mxenv1"]) {
+    let mut duplicates = Vec::new();
+    for (number, profile) in (1..).zip(["matrix3", "mxenv1"]) {
         let mut send = async |options: Value, extra: Value| {
             let mut command = json!({ "do": "send", "uri": GREET, "say": options });
             command.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
@@ -147,20 +148,23 @@ async fn guards_drop_invalid_python_messages() {
         gateway.wait_refused("addressed", number).await;
         let once = json!({ "profile": profile, "msgId": format!("m-{profile}") });
         let first = send(once.clone(), json!({})).await;
-        send(once, json!({})).await;
+        duplicates.push(send(once, json!({})).await["correlationId"].clone());
         gateway.wait_refused("replay", number).await;
         let reply = json!({ "do": "answer", "correlationId": first["correlationId"] });
         assert_eq!(python_realm.run(reply).await["kind"], "Result");
     }
-    let old = json!({ "profile": "legacy", "timestamp": 1, "ttlMs": 5000 });
+    let old = json!({ "profile": "matrix3", "timestamp": 1, "ttlMs": 5000 });
     python_realm.run(json!({ "do": "send", "uri": GREET, "say": old })).await;
     gateway.wait_refused("expiry", 1).await;
-    // Neither realm has received anything except the replies to valid requests.
+    // Neither realm has received anything except the replies to valid requests, and perhaps the
+    // delayed replies to the duplicates.
     for realm in [&mut python_realm, &mut third] {
-        for profile in ["legacy", "mxenv1"] {
+        for profile in ["matrix3", "mxenv1"] {
             assert_eq!(realm.request(profile, GREET, "1").await["body"], "1");
         }
-        assert_eq!(realm.run(json!({ "do": "answered" })).await, json!({}));
+        let unread = realm.run(json!({ "do": "answered" })).await;
+        let mut ids = unread.as_object().unwrap().keys();
+        assert!(ids.all(|id| duplicates.contains(&json!(id))), "{unread}");
     }
 }
 
@@ -173,7 +177,7 @@ async fn rust_calls_python_in_both_profiles() {
         python_realm.run(json!({ "do": "serve", "path": path, "how": behaviour })).await;
     }
     let body = RawJson::new(BODY).unwrap();
-    for profile in [Profile::Legacy, Profile::MxEnv1, Profile::Legacy] {
+    for profile in [Profile::Matrix3, Profile::MxEnv1, Profile::Matrix3] {
         gateway.client.set_profile(PYTHON_REALM.parse().unwrap(), profile);
         let pay =
             gateway.client.call("matrix://été.example/till.accepts.pay", &body).await.unwrap();
@@ -192,7 +196,7 @@ async fn rust_calls_python_in_both_profiles() {
 async fn python_leases_events_and_receives_notices() {
     let (network, gateway, facade) = start(&[PYTHON_REALM]).await;
     let mut python_realm = PythonRealm::start(network.nats(), "gateway.g1", PYTHON_REALM).await;
-    for (profile, kind) in [("legacy", "Cmd"), ("mxenv1", "Sub")] {
+    for (profile, kind) in [("matrix3", "Cmd"), ("mxenv1", "Sub")] {
         let sink =
             json!({ "sourcePath": "app.emits.updated", "sinkPath": "window.emits.received" });
         let options = json!({ "profile": profile, "kind": kind, "body": sink.to_string() });

@@ -64,7 +64,7 @@ const CONCURRENCY: usize = 4;
 impl Traffic {
     async fn start(network: &Network) -> Self {
         let mut home = Gateway::with_rules(network.realm(0), unlimited_rate()).await;
-        home.client.set_profile(realm(LEGACY), Profile::Legacy);
+        home.client.set_profile(realm(LEGACY), Profile::Matrix3);
         let handled = home.register_counting_echo(PATH).await;
 
         let mut readers = JoinSet::new();
@@ -82,9 +82,9 @@ impl Traffic {
             _readers: readers,
         };
         for (name, peer, profile) in [
-            ("legacy requests", legacy, Profile::Legacy),
+            ("legacy requests", legacy, Profile::Matrix3),
             ("mxenv1 requests", new, Profile::MxEnv1),
-            ("dual legacy requests", dual.clone(), Profile::Legacy),
+            ("dual legacy requests", dual.clone(), Profile::Matrix3),
             ("dual mxenv1 requests", dual, Profile::MxEnv1),
         ] {
             traffic.link(name, move |id| {
@@ -235,7 +235,7 @@ async fn switching_profiles_under_load_loses_nothing(backend: Backend) {
         })
     };
     for switch in 0..mesh_tests::by_tier(6, 20) {
-        let profile = if switch % 2 == 0 { Profile::Legacy } else { Profile::MxEnv1 };
+        let profile = if switch % 2 == 0 { Profile::Matrix3 } else { Profile::MxEnv1 };
         let before = in_profile(profile);
         traffic.home.client.set_profile(realm(DUAL), profile);
         traffic.wait_for_progress(5).await;

@@ -10,7 +10,7 @@ use mesh_core::mx::{Address, Envelope, MailboxKind, MsgType, MxPath, Party, Shar
 use mesh_core::name::InstanceName;
 use mesh_core::port::Clock;
 use mesh_core::store::{BucketName, KeyValue};
-use mesh_federation::edge::{Action, DroppedMessage, Edge, EdgeConfig, EdgeRules};
+use mesh_federation::edge::{Action, Edge, EdgeConfig, EdgeRules};
 use mesh_federation::lease::{
     FailoverOptions, FederationFacade, FederationOptions, Notice, NoticeKind,
 };
@@ -18,13 +18,14 @@ use mesh_federation::session::{SessionDirectory, SessionError, SessionLimits};
 use mesh_federation::{OsRandom, SharedReplayGuard, SharedReplayOptions};
 use mesh_store::{BucketOptions, Store, StoreOptions};
 use mesh_testkit::fixtures::node;
+use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer};
-use mesh_transport_nats::{BucketSettings, Endpoint, NatsBucket, NatsKv, NatsOptions};
+use mesh_transport_nats::{BucketSettings, NatsBucket, NatsKv, NatsOptions};
 
 use crate::fixture::*;
 
 const MX: MailboxKind = MailboxKind::Mx(Shard(0));
-const DUPLICATE: &str = "dropped by shared-replay: duplicate message";
+const DUPLICATE: &str = "duplicate";
 const SOURCE: &str = "app.emits.updated";
 /// The time to live of the lock that selects which gateway forwards leased events.
 const LOCK_TTL: Duration = Duration::from_secs(6);
@@ -68,9 +69,7 @@ impl GuardedEdge {
         }
         match action {
             Action::ForwardRequest(_) => "passed".to_owned(),
-            Action::Drop(DroppedMessage { guard, reason, .. }) => {
-                format!("dropped by {guard}: {reason}")
-            }
+            Action::RejectDuplicate { .. } => DUPLICATE.to_owned(),
             Action::Reject(reply) => {
                 let text = String::from_utf8_lossy(reply.message().payload()).into_owned();
                 let nack =
@@ -107,8 +106,7 @@ impl Server {
         let user = self.layout.user(&format!("state.1.{name}")).unwrap();
         let login = Login::new(user.name(), user.password().clone()).unwrap();
         let principal = user.principal.clone();
-        let endpoint =
-            Endpoint::insecure_loopback(self.server.address(), login, principal).unwrap();
+        let endpoint = plain_endpoint(self.server.address(), login, principal);
         let options = NatsOptions { reconnect_max: Duration::from_millis(200), ..<_>::default() };
         NatsKv::connect(endpoint, options).await.unwrap().with_timeout(Duration::from_secs(1))
     }
@@ -130,7 +128,10 @@ async fn replay_is_detected_by_either_gateway() {
         assert_eq!(second.receive(id).await, DUPLICATE);
         // The first gateway detects the repeat with its own in-memory replay guard, without
         // consulting the store.
-        assert_eq!(first.receive(id).await, "dropped by replay: duplicate message");
+        assert_eq!(first.receive(id).await, DUPLICATE);
+    }
+    for gateway in [&one, &two] {
+        assert_eq!(gateway.edge.guard_counters().get("shared-replay").unwrap().refused, 1);
     }
     // Of two concurrent copies, exactly one passes.
     for id in 3..30 {
@@ -188,8 +189,8 @@ async fn sessions_are_shared_and_survive_a_server_kill() {
     let one = directory(server.bucket("gw1").await).await;
     let two = directory(server.bucket("gw2").await).await;
     let tab = realm("tab");
-    one.register("ada", &tab, Profile::Legacy).await.unwrap();
-    assert_eq!(two.heartbeat("ada", &tab).await.unwrap().profile, Profile::Legacy);
+    one.register("ada", &tab, Profile::Matrix3).await.unwrap();
+    assert_eq!(two.heartbeat("ada", &tab).await.unwrap().profile, Profile::Matrix3);
 
     server.server.kill().unwrap();
     let error = one.heartbeat("ada", &tab).await.unwrap_err();
@@ -199,7 +200,7 @@ async fn sessions_are_shared_and_survive_a_server_kill() {
     server.server.start().await.unwrap();
     assert_eq!(directory(server.bucket("gw1").await).await.lookup("ada").len(), 1);
     wait_until("replication to resume", || async {
-        two.register("eve", &tab, Profile::Legacy).await.is_ok() && one.lookup("eve").len() == 1
+        two.register("eve", &tab, Profile::Matrix3).await.is_ok() && one.lookup("eve").len() == 1
     })
     .await;
 }

@@ -17,6 +17,7 @@ use mesh_core::port::{
 pub(crate) use mesh_core::port::{ConnectionState, ErrorKind, ReceiveError, TransportError};
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{self, filter, message, module};
+use mesh_tests::harness::nats::plain_endpoint;
 pub(crate) use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::{Certificate, Proxy, nats::RawNats};
 pub(crate) use mesh_transport_nats::NatsOptions;
@@ -73,7 +74,7 @@ pub(crate) fn login(
     password: &str,
 ) -> Endpoint {
     let login = Login::new(user, Secret::new(password)).unwrap();
-    Endpoint::insecure_loopback(address, login, principal).unwrap()
+    plain_endpoint(address, login, principal)
 }
 
 /// Returns a plaintext endpoint for a module on `n1`.

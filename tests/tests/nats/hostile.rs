@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use mesh_core::port::RefusalReason;
+use mesh_testkit::fixtures;
 use mesh_tests::servers::nats::{ClientActivity, FakeConfig, FakeNats, RawNats};
-use mesh_transport_nats::connect;
+use mesh_transport_nats::{NatsKv, connect};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
@@ -37,8 +37,7 @@ async fn greeting_server(greeting: Vec<u8>) -> SocketAddr {
 
 #[tokio::test]
 async fn malformed_greeting_fails_without_panic() {
-    let info =
-        |extra: &str| format!("INFO {{\"server_id\":\"X\",\"version\":\"2.15.1\"{extra}}}\r\n");
+    let info = |extra: &str| format!("INFO {{\"server_id\":\"X\",\"headers\":true{extra}}}\r\n");
     let short = [
         "\r\n",
         "-ERR 'Authorization Violation'\r\n",
@@ -62,8 +61,7 @@ async fn malformed_greeting_fails_without_panic() {
         for endpoint in [endpoint(address, "mail"), pinned_endpoint(address, &"ab".repeat(32))] {
             let options = NatsOptions { connect_timeout: Duration::from_millis(500), ..options() };
             let error = connect(endpoint, options).await.unwrap_err();
-            let kinds = [ErrorKind::Disconnected, ErrorKind::TimedOut, ErrorKind::Denied];
-            assert!(kinds.contains(&error.kind()) && error.to_string().len() < 1000, "{error}");
+            assert!(error.to_string().len() < 1000, "{error}");
         }
     }))
     .await;
@@ -72,8 +70,8 @@ async fn malformed_greeting_fails_without_panic() {
 /// Connects to a fake server that responds to barriers, the round trips with which the adapter
 /// confirms its earlier commands. Setting the returned flag mutes the server until the next
 /// connection.
-async fn fake_session() -> (Arc<FakeNats>, Client, Arc<AtomicBool>) {
-    let server = Arc::new(FakeNats::start(FakeConfig::new()).await.unwrap());
+async fn fake_session(config: FakeConfig) -> (Arc<FakeNats>, Client, Arc<AtomicBool>) {
+    let server = Arc::new(FakeNats::start(config).await.unwrap());
     let muted = Arc::new(AtomicBool::new(false));
     let (fake, flag) = (Arc::clone(&server), Arc::clone(&muted));
     tokio::spawn(async move {
@@ -102,7 +100,7 @@ fn denial(operation: &str) -> String {
 
 #[tokio::test]
 async fn unexpected_server_input_costs_at_most_one_session() {
-    let (server, client, _) = fake_session().await;
+    let (server, client, _) = fake_session(FakeConfig::new()).await;
     let inputs = [
         "-ERR 'Invalid Subject'\r\n".repeat(500),
         "-ERR 'maximum subscriptions exceeded'\r\n".repeat(200),
@@ -127,8 +125,22 @@ async fn unexpected_server_input_costs_at_most_one_session() {
 }
 
 #[tokio::test]
+async fn only_consumers_controllers_and_buckets_require_a_recent_server() {
+    let (server, client, _) = fake_session(FakeConfig::new().version("2.9.10")).await;
+    client.subscribe(TOOL).await.unwrap();
+    let consume = client.streams().unwrap().consume(consumer(), Default::default()).await;
+    let controller = endpoint(server.address(), "mail").with_principal(fixtures::controller());
+    let controller = connect(controller, options()).await;
+    let buckets = NatsKv::connect(endpoint(server.address(), "mail"), options()).await;
+    for error in [consume.unwrap_err(), controller.unwrap_err(), buckets.unwrap_err()] {
+        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+        assert!(error.to_string().contains("2.9.10"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn barrier_timeout_ends_session() {
-    let (_server, client, muted) = fake_session().await;
+    let (_server, client, muted) = fake_session(FakeConfig::new()).await;
     let mut messages = client.subscribe(TOOL).await.unwrap();
     muted.store(true, Ordering::Relaxed);
     // The server still replies to pings, so only the unanswered barrier (see `fake_session`)
@@ -148,41 +160,45 @@ async fn failed_connect_closes_its_socket() {
     server.record_connection().await.unwrap();
 }
 
-/// async-nats splits a subject at a no-break space and reads the rest as a subscription ID.
+/// async-nats would split a subject at a no-break space and read the rest as a subscription ID, and
+/// would disconnect on a subject that is not UTF-8.
 #[tokio::test]
-async fn message_smuggled_into_another_subscription_is_refused() {
+async fn invalid_subjects_affect_no_other_subscription() {
     let fixture =
         Fixture::with_config(restricted(&["_INBOX.*.*.crm.>"], &["none"]), consumer_config(NEVER))
             .await;
     let (client, mut attacker) = (fixture.connect("mail").await, fixture.raw("restricted").await);
     let mut messages = client.subscribe(TOOL).await.unwrap();
-    let mut calls = client.serve("mesh.tools.mail.find").await;
-    let mut events = client.consume(fixture.consumer_config, 10).await;
     for id in 1..=60 {
         let subject = format!("_INBOX.mail.n1.crm.x\u{a0}{id}");
         attacker.publish(&subject, None, &[("x", "y")], b"smuggled").await.unwrap();
     }
+    attacker.send(b"PUB _INBOX.mail.n1.crm.\xff\xfe 0\r\n\r\n").await.unwrap();
     assert!(attacker.flush().await.unwrap().errors.is_empty());
-    for (error, expected) in [
-        (next_error(&mut messages).await, RefusalReason::Malformed),
-        (next_error(&mut calls).await, RefusalReason::Malformed),
-        (next_error(&mut events).await, RefusalReason::ForeignAck),
-    ] {
-        assert!(
-            matches!(error, ReceiveError::Refused { reason, .. } if reason == expected),
-            "{error}"
-        );
-    }
-    assert_eq!(client.states().len(), 1);
-
-    // A subject that is not UTF-8 costs one reconnect.
-    client
-        .reconnect_after(attacker.send(b"PUB _INBOX.mail.n1.crm.\xff\xfe 0\r\n\r\n"))
-        .await
-        .unwrap();
-    assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
     client.publish(TOOL, "genuine").await.unwrap();
     assert_eq!(payload_text(&next(&mut messages).await), "genuine");
+    assert_eq!(client.states().len(), 1);
+}
+
+#[tokio::test]
+async fn no_header_block_closes_the_connection() {
+    const PARTS: [&[u8]; 12] =
+        [b"", b" ", b"503", b"99", b"a", b":", b"\r", b"\n", b"\r\n", b"\xff", b"\0", b"\xc2\xa0"];
+    let fixture = Fixture::with_config(config(), consumer_config(NEVER)).await;
+    let (client, mut attacker) = (fixture.connect("mail").await, fixture.raw(USER).await);
+    let mut messages = client.subscribe(TOOL).await.unwrap();
+    for start in ["", "NATS/1.0 ", "NATS/1.0\r\n", "NATS/1.0\r\na:"] {
+        for first in PARTS {
+            let rest = PARTS.iter().flat_map(|second| PARTS.map(|third| [*second, third].concat()));
+            for block in rest.map(|rest| [start.as_bytes(), first, &rest].concat()) {
+                let line = format!("HPUB {TOOL} {} {}\r\n", block.len(), block.len() + 1);
+                attacker.send([line.as_bytes(), &block, b"x\r\n"].concat()).await.unwrap();
+            }
+            for _ in 0..PARTS.len().pow(2) {
+                assert_eq!(payload_text(&next(&mut messages).await), "x");
+            }
+        }
+    }
 }
 
 #[tokio::test]

@@ -18,9 +18,10 @@ use mesh_core::store::{
 use mesh_testkit::fixtures::node;
 use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
 use mesh_testkit::suite::StartError;
+use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{Account, Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_tests::servers::{Direction, Proxy};
-use mesh_transport_nats::{BucketSettings, Endpoint, NatsBucket, NatsKv, NatsOptions};
+use mesh_transport_nats::{BucketSettings, BucketStorage, NatsBucket, NatsKv, NatsOptions};
 use serde_json::json;
 
 const BUCKETS: [&str; 3] = ["one", "two", "small"];
@@ -91,7 +92,7 @@ impl KvServer {
         let user = self.layout.user(user).ok_or("no such user")?;
         let login = Login::new(user.name(), user.password().clone());
         let login = login.map_err(|error| error.to_string())?;
-        let endpoint = Endpoint::insecure_loopback(address, login, user.principal.clone())?;
+        let endpoint = plain_endpoint(address, login, user.principal.clone());
         let kv = NatsKv::connect(endpoint, NatsOptions::default()).await?;
         Ok(kv.with_backlog(BACKLOG).with_timeout(Duration::from_secs(3)))
     }
@@ -150,9 +151,23 @@ async fn create_is_idempotent_and_changes_no_settings() {
         error.to_string(),
         "store: failed (incompatible bucket: max_bytes is 4096, expected 8192)"
     );
-    let small_bucket = server.bucket("state.1.gw1", "small").await.unwrap();
+    let gateway = server.connect("state.1.gw1").await.unwrap();
+    let small_bucket = gateway.bucket_or_create(&bucket("small"), other).await.unwrap();
     assert_eq!((small_bucket.max_value_bytes(), small_bucket.name().as_str()), (1024, "small"));
     assert_eq!(server.bucket("state.1.gw1", "one").await.unwrap().max_value_bytes(), 64 << 10);
+}
+
+#[tokio::test]
+async fn state_account_limits_the_storage_of_a_bucket() {
+    let server = KvServer::start().await.unwrap();
+    let creator = server.connect("state.2.administrator").await.unwrap();
+    let default = BucketSettings::default();
+    let larger = BucketSettings { max_bytes: default.max_bytes + 1, ..default };
+    let in_memory = BucketSettings { storage: BucketStorage::Memory, ..small_settings() };
+    for settings in [larger, in_memory] {
+        creator.bucket_or_create(&bucket("one"), settings).await.unwrap_err();
+    }
+    creator.bucket_or_create(&bucket("one"), default).await.unwrap();
 }
 
 #[tokio::test]
@@ -180,7 +195,7 @@ async fn incompatible_bucket_cannot_be_opened() {
     let compatible = json!({
         "name": "KV_theirs", "subjects": ["$KV.theirs.>"], "max_msgs_per_subject": 1, "discard": "new",
         "allow_msg_ttl": true, "subject_delete_marker_ttl": 1_000_000_000_u64,
-        "duplicate_window": 120_000_000_000_u64, "num_replicas": 1, "storage": "memory",
+        "duplicate_window": 120_000_000_000_u64, "num_replicas": 1, "max_bytes": 4096,
         "republish": { "src": "$KV.theirs.>", "dest": "mesh.state.theirs.>" },
     });
     let name: BucketName = bucket("theirs");

@@ -13,6 +13,7 @@ mod consumer;
 mod differential;
 mod documentation;
 mod durability;
+mod endpoints;
 mod failures;
 mod fixture;
 mod hostile;

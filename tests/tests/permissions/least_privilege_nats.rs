@@ -9,8 +9,9 @@ use mesh_core::manifest::Isolation;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
+use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
-use mesh_transport_nats::{Endpoint, NatsOptions, connect};
+use mesh_transport_nats::{NatsOptions, connect};
 
 use super::brokers::{PASSWORD, accounts};
 use super::flow_runner::Backend;
@@ -41,7 +42,7 @@ async fn log_in(
     principal: Principal,
 ) -> Result<Connection, TransportError> {
     let login = Login::new(user, Secret::new(PASSWORD.to_owned())).unwrap();
-    let endpoint = Endpoint::insecure_loopback(server.address(), login, principal)?;
+    let endpoint = plain_endpoint(server.address(), login, principal);
     connect(endpoint, NatsOptions::default()).await
 }
 

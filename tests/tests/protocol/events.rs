@@ -44,7 +44,6 @@ proptest! {
 
     #[test]
     fn ids_and_timestamps_round_trip(id in event_id(), time in timestamp()) {
-        prop_assert_eq!(&EventId::from_header("x-event-id", &id.to_header()).unwrap(), &id);
         prop_assert_eq!(EventId::new(id.as_str()).unwrap(), id);
         prop_assert_eq!(time.to_string().parse::<Timestamp>().unwrap(), time);
     }

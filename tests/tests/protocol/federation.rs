@@ -46,7 +46,7 @@ proptest! {
         // implies. That envelope must then survive a round trip through the legacy format.
         let envelope = request.clone().into_envelope(&local);
         prop_assert!(envelope.kind.expects_reply());
-        let encoded = Profile::Legacy.encode(&envelope).unwrap();
+        let encoded = Profile::Matrix3.encode(&envelope).unwrap();
         prop_assert_eq!(parse(&encoded).into_envelope(&local).unwrap(), envelope);
     }
 
@@ -55,8 +55,8 @@ proptest! {
         let bytes = event.encode();
         prop_assert_eq!(parse(&bytes), Decoded::LegacyEvent(event.clone()));
         let envelope = event.into_envelope(&local);
-        prop_assert!(ReplyRoute::for_request(&envelope, Profile::Legacy).is_none());
-        let encoded = Profile::Legacy.encode(&envelope).unwrap();
+        prop_assert!(ReplyRoute::for_request(&envelope, Profile::Matrix3).is_none());
+        let encoded = Profile::Matrix3.encode(&envelope).unwrap();
         prop_assert_eq!(parse(&encoded).into_envelope(&local).unwrap(), envelope);
     }
 
@@ -88,7 +88,7 @@ proptest! {
         let metadata = ReplyMetadata::new("m", 1_700_000_000_000);
         let incoming = [
             (envelope, Profile::MxEnv1),
-            (legacy.into_envelope(&local), Profile::Legacy),
+            (legacy.into_envelope(&local), Profile::Matrix3),
         ];
         for (request, profile) in incoming {
             let Some(route) = ReplyRoute::for_request(&request, profile) else {
@@ -135,8 +135,8 @@ proptest! {
 
     #[test]
     fn paths_round_trip_through_segments(path in mx_path()) {
-        let mut parts: Vec<String> = path.mounts().map(str::to_owned).collect();
-        parts.push(format!("{}.{}.{}", path.component(), path.plane(), path.message()));
+        let mut parts: Vec<String> = path.mount_segments().map(str::to_owned).collect();
+        parts.push(format!("{}.{}.{}", path.component_path(), path.plane(), path.message_name()));
         prop_assert_eq!(MxPath::new(parts.join("/")).unwrap(), path);
     }
 

@@ -63,10 +63,10 @@ const RUNNERS: [(&str, Runner); 6] = [
         let path = uri.path();
         Ok(json!({
             "realm": uri.realm().as_str(),
-            "mounts": path.mounts().collect::<Vec<_>>(),
-            "component": path.component(),
+            "mounts": path.mount_segments().collect::<Vec<_>>(),
+            "component": path.component_path(),
             "plane": path.plane().as_str(),
-            "message": path.message(),
+            "message": path.message_name(),
             "printed": uri.to_string(),
             "segmented": uri.segmented().to_string(),
         }))

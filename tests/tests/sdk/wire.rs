@@ -63,16 +63,11 @@ impl Captured {
             };
         assert_eq!(properties["delivery_mode"], delivery_mode, "{message}");
         assert!(["n1.mail", "n1.audit"].contains(&&*text(&properties["user_id"])), "{message}");
-        assert!(
-            properties["headers"]["content-type"].is_null(),
-            "the content type must be a property"
-        );
+        assert_eq!(properties["headers"]["content-type"], properties["content_type"], "{message}");
         let table = properties["headers"].as_object().into_iter().flatten();
         let headers = table.map(|(name, value)| (name.clone(), text(value)));
-        let content_type =
-            properties.get("content_type").map(|it| ("content-type".into(), text(it)));
         let body = STANDARD.decode(text(&message["payload"])).unwrap();
-        Self::new(&subject, headers.chain(content_type), &body)
+        Self::new(&subject, headers, &body)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Fetches and caches the documents of other realms.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::egress::{Egress, EgressError, FetchError, Http, HttpLimits, Resolver,
 use crate::Freshness;
 use crate::cache::{Busy, Cache};
 
-/// The size of the token bucket that limits fetches for unconfigured realms, whose names an
+/// The size of the token bucket that limits fetches for unlisted realms, whose names an
 /// attacker can invent.
 const LOOKUP_BURST: u32 = 50;
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
@@ -29,8 +29,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 /// a document must name the realm that was looked up.
 ///
 /// Up to 1,024 documents are cached for their `maxAgeMs`, clamped to between 1 min and 24 h.
-/// Failures are cached for 30 s. At most 16 documents are fetched at a time, and fetches for
-/// unconfigured realms are limited to 10 per second with a burst of 50. Cache expiry uses the
+/// Failures are cached for 30 s. Fetches for [unlisted](DiscoveryOptions::listed) realms are limited
+/// to 16 at a time and 10 per second, with a burst of 50. Cache expiry uses the
 /// injected clock; network timeouts use tokio's clock.
 ///
 /// ```no_run
@@ -48,7 +48,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Discovery {
     pub(crate) clock: Arc<dyn Clock>,
     pub(super) http: Http,
-    cache: Cache<Document, DiscoveryError>,
+    pub(crate) cache: Cache<Document, DiscoveryError>,
     configured: HashMap<RealmName, Source>,
     /// The time at which the lookup token bucket is full again.
     bucket_full_at: Mutex<Duration>,
@@ -68,6 +68,9 @@ pub struct DiscoveryOptions {
     pub connect_timeout: Duration,
     /// Timeout for a whole request. Default: 5 s.
     pub timeout: Duration,
+    /// Realms that are exempt from the shared limits on fetches, as is any realm with a configured
+    /// URL or document. Default: none.
+    pub listed: HashSet<RealmName>,
     pub(super) configured: HashMap<RealmName, Source>,
 }
 
@@ -101,6 +104,7 @@ impl Default for DiscoveryOptions {
             roots: Roots::default(),
             connect_timeout: Duration::from_secs(2),
             timeout: Duration::from_secs(5),
+            listed: HashSet::new(),
             configured: HashMap::new(),
         }
     }
@@ -187,8 +191,9 @@ impl Discovery {
     /// # Errors
     /// See [`SetupError`].
     pub fn new(options: DiscoveryOptions, clock: Arc<dyn Clock>) -> Result<Self, SetupError> {
-        let DiscoveryOptions { egress, resolver, roots, connect_timeout, timeout, configured } =
-            options;
+        let DiscoveryOptions {
+            egress, resolver, roots, connect_timeout, timeout, configured, ..
+        } = options;
         for (realm, source) in &configured {
             if let Source::Url(url) = source {
                 egress
@@ -199,7 +204,8 @@ impl Discovery {
         let limits = HttpLimits { connect: connect_timeout, total: timeout, bytes: MAX_BYTES };
         let roots = roots.load().ok_or(SetupError::Roots)?;
         let http = Http::new(egress, resolver, roots, limits).ok_or(SetupError::Tls)?;
-        let cache = Cache::new(Arc::clone(&clock), 1024, 256);
+        let listed = options.listed.iter().chain(configured.keys()).cloned().collect();
+        let cache = Cache::new(Arc::clone(&clock), 1024, 256, listed);
         Ok(Self { clock, http, cache, configured, bucket_full_at: Mutex::default() })
     }
 
@@ -212,13 +218,13 @@ impl Discovery {
         realm: &RealmName,
         freshness: Freshness,
     ) -> Result<Arc<Document>, DiscoveryError> {
-        let (url, is_configured) = match self.configured.get(realm) {
+        let url = match self.configured.get(realm) {
             Some(Source::Static(document)) => return Ok(Arc::clone(document)),
-            Some(Source::Url(url)) => (url.clone(), true),
-            None => (well_known_url(realm).ok_or(DiscoveryError::NoUrl)?, false),
+            Some(Source::Url(url)) => url.clone(),
+            None => well_known_url(realm).ok_or(DiscoveryError::NoUrl)?,
         };
         let fetch = async {
-            if !is_configured && !self.take_lookup_token() {
+            if !self.cache.listed.contains(realm) && !self.take_lookup_token() {
                 return Err(DiscoveryError::Busy);
             }
             let document = Document::from_slice(&self.http.get(&url).await?)?;

@@ -262,7 +262,7 @@ impl ResolvesServerCert for Certificate {
 }
 
 impl TlsFiles {
-    fn load(&self) -> Result<Arc<CertifiedKey>, ServeError> {
+    pub(crate) fn load(&self) -> Result<Arc<CertifiedKey>, ServeError> {
         let read = |path: &PathBuf| {
             std::fs::read(path).map_err(|error| ServeError::File { path: path.clone(), error })
         };

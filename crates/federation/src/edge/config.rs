@@ -4,14 +4,15 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::guard::ReplayLimits;
+use mesh_core::guard::{Policy, ReplayLimits};
 use mesh_core::mx::DEFAULT_MAX_BYTES;
 use mesh_core::name::RealmName;
 use mesh_core::port::QueueGroup;
 use mesh_core::time::Backoff;
 
+use super::facade_policy::FacadePolicy;
 use super::guards::{EdgeRules, RulesError};
-use crate::{OsRandom, PendingRequests, Random, Sign};
+use crate::{ListedRealms, OsRandom, PendingRequests, Random, Sign};
 
 /// Configuration of an [`Edge`](super::Edge).
 #[derive(Debug)]
@@ -21,14 +22,18 @@ pub struct EdgeConfig {
     pub realm: RealmName,
     /// The initial guard rules.
     pub rules: EdgeRules,
-    /// Capacity of the replay cache. The cache is not affected by a reload.
+    /// Minimum capacity of the replay cache, which is [raised](ReplayLimits::sized_for) to match the
+    /// rate limits. A reload keeps all entries.
     pub replay: ReplayLimits,
     /// Concurrency and size limits.
     pub limits: EdgeLimits,
     /// Timeout for a component's reply. Default: 5 s (protocol §8).
-    pub timeout: Duration,
+    #[doc(alias = "internalTimeoutMs")]
+    pub internal_timeout: Duration,
     /// Whether components also receive the original envelope, as `envelope`. Default: `false`.
-    pub include_envelope: bool,
+    pub include_inbound_envelope: bool,
+    pub(super) facade_policy: Arc<FacadePolicy>,
+    pub(super) listed: ListedRealms,
 }
 
 impl EdgeConfig {
@@ -40,9 +45,31 @@ impl EdgeConfig {
             rules: EdgeRules::default(),
             replay: ReplayLimits::default(),
             limits: EdgeLimits::default(),
-            timeout: Duration::from_secs(5),
-            include_envelope: false,
+            internal_timeout: Duration::from_secs(5),
+            include_inbound_envelope: false,
+            facade_policy: Arc::default(),
+            listed: ListedRealms::default(),
         }
+    }
+
+    /// Returns the policy for the lease and session facades. It starts from the current
+    /// [`rules`](Self::rules) and follows every reload of the gateway that uses this configuration.
+    ///
+    /// A lease requires access to both its source and `_federation.accepts.subscribe`. A session
+    /// requires a policy that allows the session commands, even in shadow mode, and a principal that
+    /// the realm [may assert](super::AsyncGuard::allows_principal).
+    #[must_use]
+    pub fn facade_policy(&self) -> Arc<dyn Policy> {
+        *self.facade_policy.0.write() = (&self.rules).into();
+        Arc::clone(&self.facade_policy) as _
+    }
+
+    /// Returns the [listed](mesh_core::guard::RateLimits::listed) realms, for the lease facade and
+    /// the session directory. Like [`facade_policy`](Self::facade_policy), they follow every reload.
+    #[must_use]
+    pub fn listed_realms(&self) -> ListedRealms {
+        self.listed.replace(self.rules.rate.listed.keys().cloned());
+        self.listed.clone()
     }
 }
 
@@ -51,13 +78,15 @@ impl EdgeConfig {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EdgeLimits {
-    /// Maximum number of requests in flight, from arrival until the reply is sent. Default: 8,192.
+    /// Maximum number of requests in flight from all [unlisted](EdgeRules::rate) realms, from arrival
+    /// until the reply is sent. Default: 8,192.
     pub pending: usize,
     /// Maximum number of requests in flight from one realm. Default: 1,024.
     ///
     /// An attacker can avoid this limit by inventing realm names unless realms are authenticated.
     pub pending_per_realm: usize,
-    /// Maximum number of messages waiting for an [`AsyncGuard`](super::AsyncGuard). Default: 1,024.
+    /// Maximum number of messages waiting for an [`AsyncGuard`](super::AsyncGuard), for each listed
+    /// realm and for all other realms together. Default: 1,024.
     pub max_waiting: usize,
     /// Maximum size in bytes of an envelope or a component's reply. Default: 1 MiB.
     pub max_bytes: usize,
@@ -114,8 +143,8 @@ pub struct GatewayOptions {
     /// Whether to send a [`Notice`](crate::lease::Notice) to local sinks whose events this gateway
     /// dropped or could not publish. Default: `true`.
     ///
-    /// Notices are batched per [`cleanup_interval`](Self::cleanup_interval) and never sent to a path
-    /// that the policy denies. The gateway needs permission to publish
+    /// Notices are batched per [`cleanup_interval`](Self::cleanup_interval) and never sent for an
+    /// event that the policy denies. The gateway needs permission to publish
     /// `<component>.emits.lease-notice`.
     pub notify_sinks: bool,
     /// Signs MXENV/1 replies (MXSEC/1). Legacy replies cannot be signed. Default: none.
@@ -123,9 +152,11 @@ pub struct GatewayOptions {
     /// Buffer size of each mailbox subscription, in messages. Default: 1,024.
     ///
     /// This also limits the events that wait for earlier events to be published: this many per
-    /// realm, and four times as many in total.
+    /// realm, and four times as many for all unlisted realms. Error replies that are being sent are
+    /// limited to half as many per realm, and this many for all unlisted realms.
     pub buffer: NonZeroUsize,
-    /// Maximum number of messages processed concurrently per mailbox. Default: 256.
+    /// Maximum number of messages processed concurrently per mailbox, not counting those that wait
+    /// for a guard, an earlier event or an error reply to be sent. Default: 256.
     pub concurrency: NonZeroUsize,
     /// How long to retry sending a reply, and how long an event waits for earlier events.
     /// Default: 5 s.

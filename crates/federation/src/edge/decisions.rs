@@ -21,7 +21,7 @@ pub struct DecisionRecord {
     pub message: Option<MessageSummary>,
     /// The size of the message in bytes.
     pub bytes: usize,
-    /// The decision. The guard name `route` stands for checks made after the guards.
+    /// The decision. See [`DroppedMessage::guard`](super::DroppedMessage::guard) for the guard names.
     pub outcome: Outcome,
     /// The result of each guard. Empty if the message could not be decoded.
     pub trace: Trace,

@@ -15,21 +15,26 @@ use mesh_core::mx::{
 use mesh_core::name::RealmName;
 use mesh_core::port::{Clock, ErrorKind};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast};
+use tokio::sync::broadcast;
 
 use super::config::{EdgeConfig, EdgeLimits};
 use super::decisions::{DecisionRecord, DecisionStream, MessageSummary};
+use super::facade_policy::{FacadePolicy, FacadeRules};
 use super::guards::{EdgeRules, GuardContext, GuardSet, RulesError};
 use super::incoming::IncomingMessage;
 use super::losses::Losses;
 use super::pending::{Caller, PendingTable};
 use super::status::{Counters, EdgeCounters};
 use crate::counters::increment;
-use crate::limiter::{LimitReached, RealmLimiter};
+use crate::lease::via;
+use crate::limiter::{LimitReached, ListedRealms, Permit, RealmLimiter};
 use crate::{PendingRequests, Random};
 
 /// The guard name reported for checks made after the guards.
 const ROUTE: &str = "route";
+
+/// The guard name reported when a concurrency limit is reached.
+const OVERLOAD: &str = "overload";
 
 /// The number of decisions buffered for a slow subscriber.
 const DECISION_BUFFER: usize = 1_024;
@@ -68,12 +73,14 @@ const DECISION_BUFFER: usize = 1_024;
 pub struct Edge {
     realm: RealmName,
     pub(super) limits: EdgeLimits,
-    timeout: Duration,
-    include_envelope: bool,
+    pub(super) timeout: Duration,
+    include_inbound_envelope: bool,
     random: Arc<dyn Random>,
     guards: RwLock<Arc<GuardSet>>,
+    facade_policy: Arc<FacadePolicy>,
+    pub(super) listed: ListedRealms,
     /// Limits the messages that wait for an asynchronous guard.
-    guard_permits: Arc<Semaphore>,
+    waiting: RealmLimiter,
     pub(super) in_flight: RealmLimiter,
     pub(super) pending: Mutex<PendingTable>,
     pub(super) counters: Counters,
@@ -96,6 +103,15 @@ pub enum Action<'a> {
     Drop(DroppedMessage),
     /// Send this error reply: the request was refused.
     Reject(OutgoingReply),
+    /// Send `MX.EDGE.OUTCOME_UNKNOWN` for a duplicate request, but only once the reply to its first
+    /// copy can no longer be sent. Both copies may have the same `correlationId`, and the caller
+    /// uses the first reply that it receives.
+    RejectDuplicate {
+        /// The error reply.
+        reply: OutgoingReply,
+        /// The time since the first copy arrived at this gateway or a replica.
+        age: Duration,
+    },
     /// Forward a request to a component.
     ForwardRequest(LocalRequest<'a>),
     /// Forward an event to the local bus.
@@ -111,7 +127,7 @@ pub enum Action<'a> {
 #[non_exhaustive]
 pub struct DroppedMessage {
     /// The name of the guard that dropped the message, or `decode` if it could not be decoded, or
-    /// `route` if it failed a check after the guards.
+    /// `overload` at a concurrency limit, or `route` if it failed a check after the guards.
     pub guard: &'static str,
     /// The reason.
     pub reason: Cow<'static, str>,
@@ -143,7 +159,7 @@ pub struct LocalEvent<'a> {
 #[must_use]
 pub struct PendingCheck<'a> {
     context: Box<GuardContext<'a>>,
-    permit: OwnedSemaphorePermit,
+    permit: Option<Permit>,
 }
 
 /// A reply to another realm. Its request counts against the concurrency limits until this is dropped.
@@ -201,25 +217,38 @@ impl Edge {
     /// # Errors
     /// Fails if the rules or limits are invalid.
     pub fn new(config: EdgeConfig, random: Arc<dyn Random>) -> Result<Self, RulesError> {
-        let EdgeConfig { realm, rules, replay, mut limits, timeout, include_envelope } = config;
+        let EdgeConfig {
+            realm,
+            rules,
+            replay,
+            limits,
+            internal_timeout: timeout,
+            include_inbound_envelope,
+            facade_policy,
+            listed,
+        } = config;
+        *facade_policy.0.write() = FacadeRules::from(&rules);
         limits.validate()?;
-        limits.max_waiting = limits.max_waiting.min(Semaphore::MAX_PERMITS);
+        listed.replace(rules.rate.listed.keys().cloned());
+        let limiter = |total, per_realm| RealmLimiter::new(total, per_realm).with_listed(&listed);
         let secret = HashSecret::new(random.bits());
         let replay = Arc::new(ReplayGuard::new(replay, secret.clone()));
         let guards = GuardSet::new(rules, realm.clone(), secret, replay, None)?;
         Ok(Self {
             guards: RwLock::new(Arc::new(guards)),
-            guard_permits: Arc::new(Semaphore::new(limits.max_waiting)),
-            in_flight: RealmLimiter::new(limits.pending, limits.pending_per_realm),
+            waiting: limiter(limits.max_waiting, limits.max_waiting),
+            in_flight: limiter(limits.pending, limits.pending_per_realm),
             pending: Mutex::default(),
             counters: Counters::default(),
             pending_requests: None,
             decisions: OnceLock::new(),
-            losses: Losses::new(),
+            losses: Losses::new(&listed),
+            facade_policy,
+            listed,
             realm,
             limits,
             timeout,
-            include_envelope,
+            include_inbound_envelope,
             random,
         })
     }
@@ -244,6 +273,8 @@ impl Edge {
             }
         };
         let mut incoming = IncomingMessage::new(decoded, bytes, mailbox, &self.realm);
+        incoming.listed =
+            incoming.inbound().from_realm.is_some_and(|from| self.listed.contains(from));
         if let Some(pending_requests) = &self.pending_requests {
             incoming.match_request(pending_requests);
         }
@@ -368,7 +399,7 @@ impl Edge {
         self.pending.lock().next_deadline()
     }
 
-    /// Returns up to 1,024 notices (protocol §8) to publish on the local bus, for sinks that lost
+    /// Returns the notices (protocol §8) to publish on the local bus, for sinks that lost
     /// events since the last call. A [`Watch`](crate::Watch) is notified directly instead.
     #[must_use]
     pub fn take_notices(&self) -> Vec<Message> {
@@ -384,8 +415,12 @@ impl Edge {
     /// # Errors
     /// Fails if the rules are invalid. The current rules then stay in effect.
     pub fn reload(&self, rules: EdgeRules) -> Result<(), RulesError> {
+        let listed: Vec<_> = rules.rate.listed.keys().cloned().collect();
         let mut guards = self.guards.write();
+        let facade_rules = FacadeRules::from(&rules);
         *guards = Arc::new(guards.reload(rules)?);
+        *self.facade_policy.0.write() = facade_rules;
+        self.listed.replace(listed);
         Ok(())
     }
 
@@ -431,7 +466,7 @@ impl Edge {
     /// Returns the number of messages that wait for an [`AsyncGuard`](super::AsyncGuard).
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.limits.max_waiting - self.guard_permits.available_permits()
+        self.waiting.usage().0
     }
 
     /// Returns the local realm.
@@ -448,21 +483,17 @@ impl Edge {
     fn advance<'a>(
         &self,
         mut context: Box<GuardContext<'a>>,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Option<Permit>,
         now: Now,
     ) -> Result<Action<'a>, Rejected<'a>> {
         let route = match context.check(now) {
             Ok(true) => self.route(&context.incoming, now),
-            Ok(false) => {
-                match permit.or_else(|| Arc::clone(&self.guard_permits).try_acquire_owned().ok()) {
-                    Some(permit) => {
-                        return Ok(Action::AwaitGuard(PendingCheck { context, permit }));
-                    }
-                    None => {
-                        Err(self.overloaded(&context.incoming, "too many messages await a guard"))
-                    }
+            Ok(false) => match self.waiting_permit(&context.incoming, permit) {
+                Ok(permit) => return Ok(Action::AwaitGuard(PendingCheck { context, permit })),
+                Err(_) => {
+                    Err(self.overloaded(&context.incoming, "too many messages await a guard"))
                 }
-            }
+            },
             Err(outcome) => Err(outcome),
         };
         let route = match route {
@@ -477,6 +508,21 @@ impl Edge {
             Route::Event(message) => Action::ForwardEvent(LocalEvent { message, context }),
             Route::Reply(reply) => Action::CompleteRequest(reply),
         })
+    }
+
+    /// Acquires a permit to wait for an asynchronous guard, unless the message already holds one.
+    /// An awaited reply needs none, since it may not name its realm.
+    fn waiting_permit(
+        &self,
+        incoming: &IncomingMessage<'_>,
+        held: Option<Permit>,
+    ) -> Result<Option<Permit>, LimitReached> {
+        let inbound = incoming.inbound();
+        if held.is_some() || inbound.awaited {
+            return Ok(held);
+        }
+        let sender = inbound.from_realm.and_then(|realm| realm.parse().ok());
+        self.waiting.try_acquire(sender.as_ref().unwrap_or(&self.realm)).map(Some)
     }
 
     fn route<'a>(&self, incoming: &IncomingMessage<'a>, now: Now) -> Result<Route<'a>, Outcome> {
@@ -499,7 +545,8 @@ impl Edge {
                 return Err(drop_with("event sent to a command path"));
             }
             let body = envelope.body.as_ref().map_or(RawJson::NULL, without_mx);
-            return Ok(Route::Event(Message::new(subject()?, body.as_str().to_owned())));
+            let message = Message::new(subject()?, body.as_str().to_owned());
+            return Ok(Route::Event(via::mark(message, envelope)));
         }
 
         let route = self.reply_route(envelope, incoming.profile()).map_err(drop_with)?;
@@ -519,7 +566,10 @@ impl Edge {
         let correlation_id = route.correlation_id().to_owned();
         let mut request =
             InternalRequest::from_envelope(envelope, incoming.profile(), correlation_id, reply_to);
-        if self.include_envelope {
+        if let Some(mx) = &mut request.mx {
+            mx.authenticated = incoming.inbound().authenticated;
+        }
+        if self.include_inbound_envelope {
             request.envelope = RawJson::from_slice(incoming.bytes(), self.limits.max_bytes).ok();
         }
         increment(&self.counters.requests_forwarded);
@@ -552,7 +602,7 @@ impl Edge {
     fn overloaded(&self, incoming: &IncomingMessage<'_>, reason: &'static str) -> Outcome {
         increment(&self.counters.overloaded);
         let refusal = Refusal::with_reply(EdgeCode::RateLimited.as_str(), reason);
-        Outcome::from_refusal(ROUTE, refusal, incoming.inbound().kind)
+        Outcome::from_refusal(OVERLOAD, refusal, incoming.inbound().kind)
     }
 
     /// Drops a refused message or builds its error reply.
@@ -560,22 +610,34 @@ impl Edge {
         context.release_sync();
         self.record_decision(&context, &outcome, now);
         let incoming = &context.incoming;
+        let nack = |code: &str, message: &str| {
+            let route = self.reply_route(incoming.envelope()?, incoming.profile()).ok()?;
+            increment(&self.counters.nacked);
+            let (mailbox, received) = (incoming.mailbox(), now.monotonic);
+            let caller = Caller { route, mailbox, received, _permit: None };
+            Some(self.error_reply(caller, &ErrorBody::new(code, message), now))
+        };
         match (&outcome, incoming.envelope()) {
-            (Outcome::Nack { code, message, .. }, Some(envelope)) => {
-                if let Ok(route) = self.reply_route(envelope, incoming.profile()) {
-                    increment(&self.counters.nacked);
-                    let (mailbox, received) = (incoming.mailbox(), now.monotonic);
-                    let caller = Caller { route, mailbox, received, _permit: None };
-                    let error = ErrorBody::new(*code, &**message);
-                    return Action::Reject(self.error_reply(caller, &error, now));
+            (Outcome::Nack { code, message, .. }, _) => {
+                if let Some(reply) = nack(code, message) {
+                    return Action::Reject(reply);
+                }
+            }
+            (Outcome::Drop { guard, .. }, Some(request)) if request.kind.expects_reply() => {
+                let message = "duplicate request; its first copy may have been handled";
+                if let Some(age) = context.duplicate_age(guard, now)
+                    && let Some(reply) = nack(EdgeCode::OutcomeUnknown.as_str(), message)
+                {
+                    return Action::RejectDuplicate { reply, age };
                 }
             }
             (Outcome::Drop { guard, .. }, Some(event)) if event.kind == MsgType::Evt => {
-                // A rate-limited event is lost. One refused by a replay guard may be a duplicate.
-                // Events refused by other guards were never valid for the sink.
+                // A rate-limited event is lost. One refused by a replay guard, or by overload before
+                // that guard, may be a duplicate. Events refused by other guards were never valid for
+                // the sink.
                 let at_least = u64::from(*guard == "rate");
                 if !self.report_to_watch(event, at_least)
-                    && matches!(*guard, "rate" | "replay" | "shared-replay")
+                    && matches!(*guard, "rate" | OVERLOAD | "replay" | "shared-replay")
                     && !(context.is_allowed(now) && self.losses.record(event, at_least))
                 {
                     increment(&self.counters.loss_notifications_failed);
@@ -587,10 +649,10 @@ impl Edge {
     }
 
     fn report_to_watch(&self, event: &Envelope<'_>, at_least: u64) -> bool {
-        let sink = event.to.path.as_str();
+        let (realm, sink) = (event.from.realm.as_str(), event.to.path.as_str());
         self.pending_requests
             .as_ref()
-            .is_some_and(|pending_requests| pending_requests.report_loss(sink, at_least))
+            .is_some_and(|requests| requests.report_loss(realm, sink, at_least))
     }
 
     fn dropped<'a>(&self, outcome: Outcome) -> Action<'a> {
@@ -668,7 +730,7 @@ impl<'a> PendingCheck<'a> {
     pub async fn run(self, edge: &Edge, clock: &dyn Clock) -> Action<'a> {
         let Self { mut context, permit } = self;
         let (mut context, outcome) = match context.check_async(Now::from_clock(clock)).await {
-            Ok(()) => match edge.advance(context, Some(permit), Now::from_clock(clock)) {
+            Ok(()) => match edge.advance(context, permit, Now::from_clock(clock)) {
                 Ok(action) => return action,
                 Err(rejected) => rejected,
             },

@@ -14,7 +14,9 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::guard::{ChainCounters, Now};
 use mesh_core::message::{HeaderName, HeaderValue, Message};
-use mesh_core::mx::{MailboxKind, MxPath, Profile, ReplyId, Topic, TopicError, decode};
+use mesh_core::mx::{
+    Envelope, MailboxKind, MsgType, MxPath, Profile, ReplyId, Topic, TopicError, decode,
+};
 use mesh_core::name::RealmName;
 use mesh_core::port::{
     self, Capability, Connection, ConnectionState, ErrorKind, Operation, PublishOptions,
@@ -35,10 +37,15 @@ use super::status::{EdgeStatus, Metrics, MonitoredSubscription, Side, Subscripti
 use crate::counters::increment;
 use crate::limiter::RealmLimiter;
 use crate::local::{first_message, reply_filter};
+use crate::remote::is_watch_path;
 use crate::{PendingRequests, ReplyMatch, SignError};
 
 /// The header that identifies the replica that forwarded a reply.
 const REPLICA_HEADER: &str = "x-mx-edge";
+
+/// The number of warnings about single messages per cleanup interval. Other realms can cause any
+/// number of failures, which the counters still include.
+const MAX_WARNINGS: u64 = 10;
 
 /// A running gateway between a backbone and a realm's local bus.
 ///
@@ -112,9 +119,12 @@ struct Shared {
     replica_id: String,
     /// Whether one wildcard subscription receives all component replies.
     wildcard_replies: bool,
-    /// Limits how many replies to each realm a mailbox task retries at once, so that a realm with a
-    /// full mailbox cannot use up the concurrency of that task.
-    retrying: RealmLimiter,
+    /// Limits the error replies that the mailbox tasks are sending.
+    error_replies: RealmLimiter,
+    /// Limits the delayed replies to duplicate requests.
+    duplicates: RealmLimiter,
+    /// The number of failures in this cleanup interval that called for a warning.
+    warnings: AtomicU64,
     order: EventOrder,
     /// Limits the events that wait for earlier events.
     queued_events: RealmLimiter,
@@ -185,13 +195,17 @@ impl EdgeGateway {
         }
 
         let subscriptions = mailboxes.iter().chain(&replies).chain(&forwarded);
-        let (concurrency, buffer) = (options.concurrency.get(), options.buffer.get());
+        let buffer = options.buffer.get();
+        let limiter =
+            |total, per_realm| RealmLimiter::new(total, per_realm).with_listed(&edge.listed);
         let shared = Arc::new(Shared {
             replica_id: options.random.id(),
             wildcard_replies: replies.is_some(),
-            retrying: RealmLimiter::new((concurrency / 2).max(1), (concurrency / 8).max(1)),
+            error_replies: limiter(buffer, buffer.div_ceil(2)),
+            duplicates: limiter(buffer, buffer.div_ceil(2)),
+            warnings: AtomicU64::new(0),
             order: EventOrder::default(),
-            queued_events: RealmLimiter::new(buffer.saturating_mul(4), buffer),
+            queued_events: limiter(buffer.saturating_mul(4), buffer),
             admitted_events: AtomicU64::new(0),
             request_added: Notify::new(),
             metrics: Metrics::new(backbone.system(), realm),
@@ -290,7 +304,7 @@ impl EdgeGateway {
             let message = "the gateway closed before the component replied";
             let replies =
                 std::iter::from_fn(|| edge.time_out(Duration::MAX, message, shared.now()));
-            let sends: Vec<_> = replies.map(|reply| shared.send_reply(reply, None)).collect();
+            let sends: Vec<_> = replies.map(|reply| shared.send_reply(reply)).collect();
             report.timed_out = join_all(sends).await.len() as u64;
             report.abandoned = (edge.in_flight().0 + edge.waiting()) as u64;
         }
@@ -310,6 +324,17 @@ impl EdgeGateway {
 impl Shared {
     fn now(&self) -> Now {
         Now::from_clock(&**self.backbone.clock())
+    }
+
+    fn may_warn(&self) -> bool {
+        self.warnings.fetch_add(1, Ordering::Relaxed) < MAX_WARNINGS
+    }
+
+    /// Returns the number of jobs in a wait that another realm can prolong. Such jobs have limits
+    /// per realm, and must not block the messages of other realms.
+    fn waiting_jobs(&self) -> usize {
+        let limiters = [&self.queued_events, &self.error_replies, &self.duplicates];
+        limiters.iter().map(|limiter| limiter.usage().0).sum::<usize>() + self.edge.waiting()
     }
 
     async fn reached(&self, phase: Phase) {
@@ -371,8 +396,7 @@ impl Shared {
         loop {
             let count = running.len();
             let next = poll_fn(|context| {
-                // Queued events have their own limit and must not block other messages.
-                let limit = concurrency.saturating_add(self.queued_events.usage().0);
+                let limit = concurrency.saturating_add(self.waiting_jobs());
                 if count < limit { jobs.poll_next_unpin(context) } else { Poll::Pending }
             });
             tokio::select! {
@@ -405,7 +429,7 @@ impl Shared {
         let mut concurrency = self.options.concurrency.get();
         if !self.wildcard_replies {
             // Without a wildcard subscription, each request waits for its reply in this task.
-            concurrency = concurrency.max(self.edge.limits.pending);
+            concurrency = concurrency.saturating_add(self.edge.limits.pending);
         }
         let jobs = messages.map(|message| self.handle(kind, message));
         self.drive(jobs.boxed(), concurrency, Phase::Draining).await;
@@ -420,14 +444,22 @@ impl Shared {
                 _ => increment(&this.edge.counters.other_replies),
             }
         });
-        self.drive(jobs.boxed(), self.edge.limits.pending, Phase::Stopped).await;
+        // The limits on requests in flight already bound these jobs.
+        self.drive(jobs.boxed(), usize::MAX, Phase::Stopped).await;
     }
 
-    /// Completes local requests with the replies that other replicas forward.
+    /// Handles the replies and watched events that other replicas forward.
     async fn run_forwarded(self: Arc<Self>, messages: BoxStream<'static, Message>) {
         let this = &*self;
         let jobs = messages.map(|message| async move {
             if message.headers().value(REPLICA_HEADER) == Some(&*this.replica_id) {
+                return;
+            }
+            if let Some(event) = this.watch_event(&message) {
+                let requests = this.options.pending_requests.as_ref();
+                if requests.is_some_and(|requests| requests.is_watched(&event)) {
+                    this.handle(MailboxKind::default(), message.clone()).await;
+                }
                 return;
             }
             let decoded = decode(message.payload(), this.edge.limits.max_bytes);
@@ -440,13 +472,20 @@ impl Shared {
                 _ => increment(&this.edge.counters.replies_unmatched),
             }
         });
-        self.drive(jobs.boxed(), 1, Phase::Stopped).await;
+        self.drive(jobs.boxed(), self.options.concurrency.get(), Phase::Stopped).await;
+    }
+
+    /// Decodes `message` if it is an event that may belong to a watch on any replica.
+    fn watch_event<'a>(&self, message: &'a Message) -> Option<Envelope<'a>> {
+        let decoded = decode(message.payload(), self.edge.limits.max_bytes).ok()?;
+        let event = decoded.into_envelope(self.edge.realm())?;
+        (event.kind == MsgType::Evt && is_watch_path(&event.to.path)).then_some(event)
     }
 
     async fn run_timeouts(self: Arc<Self>) {
         let expired = stream::repeat(()).then(|()| self.next_expired());
-        let jobs = expired.map(|reply| self.send_reply(reply, None));
-        self.drive(jobs.boxed(), self.edge.limits.pending, Phase::Stopped).await;
+        let jobs = expired.map(|reply| self.send_reply(reply));
+        self.drive(jobs.boxed(), usize::MAX, Phase::Stopped).await;
     }
 
     async fn next_expired(&self) -> OutgoingReply {
@@ -470,6 +509,7 @@ impl Shared {
             loop {
                 self.backbone.clock().sleep(self.options.cleanup_interval).await;
                 self.edge.reclaim(self.now());
+                self.warnings.store(0, Ordering::Relaxed);
                 self.send_notices(&mut backlog).await;
                 self.metrics.report(&self.status());
             }
@@ -514,7 +554,9 @@ impl Shared {
                 }
                 Err(error) => {
                     increment(&counters.loss_notifications_failed);
-                    tracing::warn!(kind = %error.kind(), "failed to notify a sink of lost events");
+                    if self.may_warn() {
+                        tracing::warn!(kind = %error.kind(), "failed to notify a sink of lost events");
+                    }
                     tracing::debug!(path = %notice.subject(), %error, "loss notice not sent");
                 }
             }
@@ -525,6 +567,32 @@ impl Shared {
 
     /// Processes one message from a mailbox.
     async fn handle(&self, mailbox: MailboxKind, message: Message) {
+        let Some((reply, duplicate_age)) = self.process(mailbox, message).await else { return };
+        let limiter = if duplicate_age.is_some() { &self.duplicates } else { &self.error_replies };
+        let Ok(_permit) = limiter.try_acquire(reply.realm()) else {
+            return self.reply_failed(&reply, "too many error replies are pending");
+        };
+        // Until then, this gateway or a replica may still send the reply to the first copy.
+        let reply_window = self.edge.timeout.saturating_add(self.options.send_timeout);
+        if let Some(delay) = duplicate_age.and_then(|age| reply_window.checked_sub(age)) {
+            tokio::select! {
+                biased;
+                () = self.backbone.clock().sleep(delay) => {}
+                () = self.reached(Phase::Draining) => {
+                    return self.reply_failed(&reply, "the gateway is closing");
+                }
+            }
+        }
+        self.send_reply(reply).await;
+    }
+
+    /// Checks and forwards a message, and frees its payload. Returns the error reply to send, with
+    /// the age of the first copy if the message is a duplicate.
+    async fn process(
+        &self,
+        mailbox: MailboxKind,
+        message: Message,
+    ) -> Option<(OutgoingReply, Option<Duration>)> {
         let mut action = self.edge.receive(message.payload(), mailbox, self.now());
         let ticket =
             action.event().map(|event| (self.order.enqueue(event), event.from.realm.to_name()));
@@ -532,26 +600,36 @@ impl Shared {
             action = match action {
                 Action::AwaitGuard(check) => check.run(&self.edge, &**self.backbone.clock()).await,
                 Action::Drop(DroppedMessage { guard, reason }) => {
-                    return tracing::debug!(?mailbox, guard, %reason, "message dropped");
+                    // Only the replica that runs a watch can exempt its events from the policy.
+                    if guard == "policy" && self.watch_event(&message).is_some() {
+                        self.forward_to_replicas(&message).await;
+                    }
+                    tracing::debug!(?mailbox, guard, %reason, "message dropped");
+                    return None;
                 }
-                Action::Reject(reply) => {
-                    return self.send_reply(reply, Some(&self.retrying)).await;
+                Action::Reject(reply) => return Some((reply, None)),
+                Action::RejectDuplicate { reply, age } => return Some((reply, Some(age))),
+                Action::ForwardRequest(request) => {
+                    return self.forward_request(request).await.map(|reply| (reply, None));
                 }
-                Action::ForwardRequest(request) => return self.forward_request(request).await,
-                Action::ForwardEvent(event) => return self.forward_event(event, ticket).await,
+                Action::ForwardEvent(event) => {
+                    self.forward_event(event, ticket).await;
+                    return None;
+                }
                 Action::CompleteRequest(reply) => {
                     let matched =
                         self.options.pending_requests.as_ref().map(|table| table.complete(&reply));
                     if matches!(matched, None | Some(ReplyMatch::Unknown)) {
                         self.forward_to_replicas(&message).await;
                     }
-                    return;
+                    return None;
                 }
             }
         }
     }
 
-    async fn forward_request(&self, request: LocalRequest<'_>) {
+    /// Returns the error reply to send if the request was certainly not delivered.
+    async fn forward_request(&self, request: LocalRequest<'_>) -> Option<OutgoingReply> {
         self.request_added.notify_one();
         let (id, local) = (request.id, self.local.transport());
         let mut subscription = None;
@@ -564,32 +642,35 @@ impl Shared {
         }
         let require_receiver = supports(&self.local, Capability::ReceiverCheck);
         let options = PublishOptions { require_receiver, ..PublishOptions::default() };
-        if let Err(error) = local.publish(request.message.clone(), options).await {
-            // The request may have been delivered despite the error, and then stays pending.
-            self.request_failed(request, &error).await;
+        // The request may have been delivered despite an error, and then stays pending.
+        if let Err(error) = local.publish(request.message.clone(), options).await
+            && let Some(reply) = self.request_failed(request, &error).await
+        {
+            return Some(reply);
         }
-        let Some(subscription) = subscription else { return };
-        let Some(completed) = self.edge.pending.lock().completion(id) else { return };
+        let subscription = subscription?;
+        let completed = self.edge.pending.lock().completion(id)?;
         let reply = tokio::select! {
             biased;
             // If the subscription fails, the request times out.
             reply = first_message(subscription) => reply.ok(),
             _ = completed => None,
         };
-        if let Some(reply) = reply {
-            self.relay_reply(id, &reply).await;
-        }
+        self.relay_reply(id, &reply?).await;
+        None
     }
 
-    async fn request_failed(&self, request: LocalRequest<'_>, error: &TransportError) {
+    async fn request_failed(
+        &self,
+        request: LocalRequest<'_>,
+        error: &TransportError,
+    ) -> Option<OutgoingReply> {
         tracing::debug!(path = %request.message.subject(), %error, "failed to forward a request");
         let failure = self.edge.request_failed(request, error.kind(), self.now());
         if let Some(release) = failure.release {
             release.finish().await;
         }
-        if let Some(reply) = failure.reply {
-            self.send_reply(reply, Some(&self.retrying)).await;
-        }
+        failure.reply
     }
 
     async fn forward_event(&self, event: LocalEvent<'_>, ticket: Option<(Ticket<'_>, RealmName)>) {
@@ -604,7 +685,9 @@ impl Shared {
         drop(ticket);
         let Err(error) = result else { return increment(&self.edge.counters.events_forwarded) };
         // The full error contains the path, which is untrusted.
-        tracing::warn!(kind = %error.kind(), "failed to forward an event from another realm");
+        if self.may_warn() {
+            tracing::warn!(kind = %error.kind(), "failed to forward an event from another realm");
+        }
         tracing::debug!(path = %event.message.subject(), %error, "event not forwarded");
         if let Some(release) = self.edge.event_failed(event, error.kind()) {
             release.finish().await;
@@ -629,7 +712,7 @@ impl Shared {
         }
     }
 
-    /// Publishes an unmatched reply for the other replicas, one of which may have sent the request.
+    /// Publishes an unmatched reply or watched event for the other replicas, which may expect it.
     async fn forward_to_replicas(&self, reply: &Message) {
         let counters = &self.edge.counters;
         let (true, Ok(subject)) =
@@ -646,7 +729,9 @@ impl Shared {
             Ok(()) => increment(&counters.replies_to_replica),
             Err(error) => {
                 increment(&counters.replies_unmatched);
-                tracing::warn!(%error, "failed to forward a reply to the other replicas");
+                if self.may_warn() {
+                    tracing::warn!(%error, "failed to forward a reply to the other replicas");
+                }
             }
         }
     }
@@ -656,16 +741,15 @@ impl Shared {
         let now = self.now();
         if let Some(reply) = self.edge.handle_reply(id, message.payload(), now).into_reply() {
             self.metrics.record_latency(now.monotonic.saturating_sub(reply.caller.received));
-            self.send_reply(reply, None).await;
+            self.send_reply(reply).await;
         }
     }
 
-    /// Publishes a reply on the backbone, retrying until the send timeout. If a `limiter` is given,
-    /// retrying needs one of its permits, except during a disconnect, which affects all realms.
-    async fn send_reply(&self, mut reply: OutgoingReply, limiter: Option<&RealmLimiter>) {
+    /// Publishes a reply on the backbone, retrying until the send timeout.
+    async fn send_reply(&self, mut reply: OutgoingReply) {
         let (clock, backbone) = (self.backbone.clock(), self.backbone.transport());
         let deadline = clock.monotonic().saturating_add(self.options.send_timeout);
-        let (mut attempt, mut replaced, mut permit) = (0_u32, false, None);
+        let (mut attempt, mut replaced) = (0_u32, false);
         let error = loop {
             let message = match self.sign(&reply) {
                 Ok(message) => message,
@@ -684,19 +768,17 @@ impl Shared {
             if !error.is_retryable() || clock.monotonic().saturating_add(delay) >= deadline {
                 break error.to_string();
             }
-            if let (Some(limiter), None) = (limiter, &permit)
-                && error.kind() != ErrorKind::Disconnected
-            {
-                let Ok(acquired) = limiter.try_acquire(reply.realm()) else {
-                    break error.to_string();
-                };
-                permit = Some(acquired);
-            }
             attempt = attempt.saturating_add(1);
             clock.sleep(delay).await;
         };
+        self.reply_failed(&reply, &error);
+    }
+
+    fn reply_failed(&self, reply: &OutgoingReply, error: &str) {
         increment(&self.edge.counters.replies_failed);
-        tracing::warn!(realm = %reply.realm(), %error, "failed to send a reply");
+        if self.may_warn() {
+            tracing::warn!(realm = %reply.realm(), %error, "failed to send a reply");
+        }
     }
 
     /// Returns the message to publish. Each attempt is signed again because tokens expire.

@@ -46,6 +46,12 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
     /// Called at most once per reservation.
     async fn release(&self, _incoming: &IncomingMessage<'_>, _reservation: Reservation) {}
 
+    /// Returns whether the sending realm may assert the principal of `inbound`. Stored sessions are
+    /// checked with this method, since they do not pass through [`check`](Self::check) again.
+    fn allows_principal(&self, _inbound: &Inbound<'_>) -> bool {
+        true
+    }
+
     /// Frees expired state and returns the number of entries removed.
     fn reclaim(&self, _now: Now) -> usize {
         0
@@ -96,12 +102,16 @@ impl Guard for InternalPathGuard {
 }
 
 /// The guard settings that [`Edge::reload`](super::Edge::reload) can replace at run time.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 #[non_exhaustive]
 pub struct EdgeRules {
-    /// Clock skew tolerated by the expiry guard. Default: zero.
+    /// How long a message is accepted after it has expired. Default: zero.
     pub leeway: Duration,
-    /// Rate limits. Changing them refills all token buckets.
+    /// How far the timestamp of a request or event may be in the future. Default: 2 min.
+    pub max_skew: Duration,
+    /// Rate limits. Changing them refills all token buckets. A [listed](RateLimits::listed) realm
+    /// also has reserved replay capacity, and is exempt from the totals in
+    /// [`EdgeLimits`](super::EdgeLimits).
     pub rate: RateLimits,
     /// The access policy. Default: allow everything.
     pub policy: Option<Arc<dyn Policy>>,
@@ -112,6 +122,20 @@ pub struct EdgeRules {
     /// Stages whose standard guard runs in shadow mode. `Addressed` and `Relay` are not allowed:
     /// without them the gateway could be used to impersonate or attack other realms.
     pub shadow: Vec<Stage>,
+}
+
+impl Default for EdgeRules {
+    fn default() -> Self {
+        Self {
+            leeway: Duration::ZERO,
+            max_skew: ExpiryGuard::DEFAULT_MAX_SKEW,
+            rate: RateLimits::default(),
+            policy: None,
+            guards: Vec::new(),
+            async_guards: Vec::new(),
+            shadow: Vec::new(),
+        }
+    }
 }
 
 impl EdgeRules {
@@ -189,7 +213,8 @@ impl GuardSet {
         rate: Option<Arc<RateLimitGuard>>,
     ) -> Result<Self, RulesError> {
         let enforced_policy = rules.enforced_policy();
-        let EdgeRules { leeway, rate: limits, policy, guards: custom, mut async_guards, shadow } =
+        let expiry = ExpiryGuard::new(rules.leeway, rules.max_skew);
+        let EdgeRules { rate: limits, policy, guards: custom, mut async_guards, shadow, .. } =
             rules;
         if let Some(stage) = shadow.iter().find(|s| matches!(s, Stage::Addressed | Stage::Relay)) {
             return Err(RulesError::ShadowNotAllowed(*stage));
@@ -198,7 +223,7 @@ impl GuardSet {
         let mode = |stage| if shadow.contains(&stage) { Mode::Shadow } else { Mode::Enforce };
         let mut guards: Vec<(Mode, Arc<dyn Guard>)> = vec![
             (Mode::Enforce, Arc::new(DestinationGuard::new(realm.clone()))),
-            (mode(Stage::Expiry), Arc::new(ExpiryGuard::with_leeway(leeway))),
+            (mode(Stage::Expiry), Arc::new(expiry)),
             (Mode::Enforce, Arc::new(RelayGuard)),
             (mode(Stage::Replay), Arc::clone(&replay) as _),
             (mode(Stage::Rate), Arc::clone(&rate) as _),
@@ -216,6 +241,7 @@ impl GuardSet {
             return Err(RulesError::DuplicateName(name));
         }
 
+        replay.grow_for(&limits);
         async_guards.sort_by_key(|(_, guard)| guard.stage());
         let chains = (0..=async_guards.len()).map(|index| {
             let position = |stage| async_guards.partition_point(|(_, guard)| guard.stage() < stage);
@@ -365,6 +391,15 @@ impl<'a> GuardContext<'a> {
         let decision = self.guards.enforced_policy.as_ref().map(|policy| policy.decide(&inbound));
         matches!(InternalPathGuard.check(&inbound, now), GuardResult::Pass)
             && !matches!(decision, Some(PolicyDecision::Deny(_)))
+    }
+
+    /// Returns the time since the first copy of the message arrived, if `guard` refused the message
+    /// as a duplicate.
+    pub(super) fn duplicate_age(&self, guard: &str, now: Now) -> Option<Duration> {
+        if guard == self.guards.replay.name() {
+            return self.guards.replay.age(&self.incoming.inbound(), now);
+        }
+        self.incoming.duplicate_age.get().copied()
     }
 
     /// Releases the reservations of synchronous guards, in reverse order.

@@ -1,11 +1,13 @@
 //! An incoming message as the guards see it.
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use mesh_core::guard::Inbound;
 use mesh_core::mx::{
-    Decoded, Envelope, LegacyReply, MailboxKind, Profile, RemoteReply, principal_key,
+    Decoded, Envelope, MailboxKind, Profile, RemoteReply, ReplyEnvelopeLegacy, principal_key,
 };
 use mesh_core::name::RealmName;
 
@@ -20,13 +22,18 @@ pub struct IncomingMessage<'a> {
     bytes: &'a [u8],
     authenticated: AtomicBool,
     awaited: bool,
+    watched: bool,
+    /// Whether the stated sender is a listed realm.
+    pub(crate) listed: bool,
+    /// The time since the first copy arrived, if the shared replay guard found one.
+    pub(crate) duplicate_age: OnceLock<Duration>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "one value per message")]
 enum Content<'a> {
     Envelope(Envelope<'a>),
     /// A legacy reply has no destination and may have no sender, so it is not an envelope.
-    Reply(LegacyReply<'a>),
+    Reply(ReplyEnvelopeLegacy<'a>),
 }
 
 impl<'a> IncomingMessage<'a> {
@@ -51,11 +58,22 @@ impl<'a> IncomingMessage<'a> {
             Content::Reply(_) => None,
         };
         let principal_key = principal.and_then(principal_key).map(|key| key.into_owned());
-        let authenticated = AtomicBool::new(false);
-        Self { content, profile, mailbox, principal_key, bytes, authenticated, awaited: false }
+        Self {
+            content,
+            profile,
+            mailbox,
+            principal_key,
+            bytes,
+            authenticated: AtomicBool::new(false),
+            awaited: false,
+            watched: false,
+            listed: false,
+            duplicate_age: OnceLock::new(),
+        }
     }
 
-    /// Sets [`Inbound::awaited`] if this is the reply to a request in `requests`.
+    /// Sets [`Inbound::awaited`] if this is the reply to a request in `requests`, and
+    /// [`Inbound::watched`] if this is an event for one of its watches.
     pub(super) fn match_request(&mut self, requests: &PendingRequests) {
         let inbound = self.inbound();
         if inbound.kind.is_reply()
@@ -63,6 +81,7 @@ impl<'a> IncomingMessage<'a> {
         {
             self.awaited = requests.is_pending(inbound.from_realm, id);
         }
+        self.watched = self.envelope().is_some_and(|event| requests.is_watched(event));
     }
 
     /// Returns the fields that synchronous guards check.
@@ -79,10 +98,12 @@ impl<'a> IncomingMessage<'a> {
         };
         inbound.authenticated = self.authenticated.load(Ordering::Relaxed);
         inbound.awaited = self.awaited;
+        inbound.watched = self.watched;
         inbound
     }
 
-    /// Marks the sending realm as authenticated. Later guards see this as [`Inbound::authenticated`].
+    /// Marks the sending realm as authenticated. Later guards see this as [`Inbound::authenticated`],
+    /// and components as `_mx.authenticated`. The caller must also have checked the principal.
     pub fn mark_authenticated(&self) {
         self.authenticated.store(true, Ordering::Relaxed);
     }

@@ -8,7 +8,7 @@ use mesh_core::name::RealmName;
 use parking_lot::Mutex;
 
 use crate::lease::{LeaseId, Notice, NoticeKind, notice_path};
-use crate::limiter::{Permit, RealmLimiter};
+use crate::limiter::{ListedRealms, Permit, RealmLimiter};
 
 /// Senders choose the paths, so the number of entries must be bounded.
 const MAX_ENTRIES: usize = 1_024;
@@ -23,8 +23,8 @@ pub(super) struct Losses {
 }
 
 impl Losses {
-    pub(super) fn new() -> Self {
-        let limiter = RealmLimiter::new(MAX_ENTRIES, MAX_ENTRIES_PER_REALM);
+    pub(super) fn new(listed: &ListedRealms) -> Self {
+        let limiter = RealmLimiter::new(MAX_ENTRIES, MAX_ENTRIES_PER_REALM).with_listed(listed);
         Self { entries: Mutex::default(), limiter }
     }
 

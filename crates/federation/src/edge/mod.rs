@@ -3,6 +3,7 @@
 mod config;
 mod decisions;
 mod engine;
+mod facade_policy;
 mod gateway;
 mod guards;
 mod incoming;

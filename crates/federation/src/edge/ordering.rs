@@ -32,7 +32,8 @@ pub(super) struct Ticket<'a> {
 
 impl EventOrder {
     pub(super) fn enqueue(&self, event: &Envelope<'_>) -> Ticket<'_> {
-        let queue = self.hasher.hash_one((event.from.realm.as_str(), event.to.path.component()));
+        let queue =
+            self.hasher.hash_one((event.from.realm.as_str(), event.to.path.component_path()));
         let mut tickets = self.tickets.lock();
         let last = tickets.range((queue, 0)..=(queue, u64::MAX)).next_back();
         let sequence = last.map_or(0, |((_, last), _)| last + 1);

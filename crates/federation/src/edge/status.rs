@@ -159,8 +159,9 @@ impl MonitoredSubscription {
         filter: Filter,
         options: SubscribeOptions,
     ) -> Result<Self, TransportError> {
-        let subscription =
+        let mut subscription =
             RetryingSubscription::open(connection.clone(), filter.clone(), options).await?;
+        subscription.untrusted = side == Side::Backbone;
         let status = SubscriptionStatus {
             filter,
             side,
@@ -196,8 +197,12 @@ impl MonitoredSubscription {
                     return Some(message);
                 }
                 SubscriptionEvent::Gap(Some(lost)) => {
-                    status.lost += lost;
-                    tracing::warn!(filter = %status.filter, lost, "slow consumer: messages lost");
+                    // A flood causes many gaps, so warn only each time that the total doubles.
+                    let total = status.lost + lost;
+                    if total.checked_ilog2() > status.lost.checked_ilog2() {
+                        tracing::warn!(filter = %status.filter, total, "slow consumer: messages lost");
+                    }
+                    status.lost = total;
                 }
                 SubscriptionEvent::Gap(None) => {
                     status.interrupted += 1;

@@ -11,16 +11,16 @@ use mesh_core::mx::MxPath;
 use mesh_core::port::{self, Connection};
 use mesh_core::store::KeyValue;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender};
+use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender, UNLISTED_PUBLISHES};
 use super::notice::EndReason;
 use super::service::{ActiveRegistration, FederationError, LeaseService, Reply, State};
 use super::store::{FailoverOptions, LeaseStore};
 use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::local::Task;
 use crate::outbox::Outbox;
-use crate::{Call, ComponentHost, HostError, OsRandom, Random, Sign};
+use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign};
 
 /// Forwards this realm's events to other realms that hold a lease on them (protocol §8).
 ///
@@ -30,6 +30,8 @@ use crate::{Call, ComponentHost, HostError, OsRandom, Random, Sign};
 ///   after the reply is forwarded.
 /// - Events are sent in the profile of the `subscribe` command, with the body unchanged and in the
 ///   order of their source.
+/// - An event that arrived through leases is not sent to a realm that it has passed through, and
+///   is forwarded by at most three consecutive leases.
 /// - A sink receives a [`Notice`](super::Notice) when events are dropped, and when its lease ends
 ///   for any reason other than `unsubscribe`.
 /// - With a [`store`](FederationOptions::store), leases survive a restart. Of the gateways that
@@ -80,12 +82,17 @@ pub struct FederationOptions {
     pub failover: FailoverOptions,
     /// Signs outgoing events and notices.
     pub signer: Option<Arc<dyn Sign>>,
-    /// Decides which realm may receive which events.
+    /// Decides which realm may receive which events. Use
+    /// [`EdgeConfig::facade_policy`](crate::edge::EdgeConfig::facade_policy) to follow a gateway's
+    /// policy.
     ///
-    /// Each `subscribe` and `refresh` is evaluated as an unauthenticated command from that realm to
-    /// the source path. Without a policy, every realm may lease every source that passes
-    /// [`check_source`](super::check_source).
+    /// Each `subscribe`, `refresh` and stored lease is evaluated as an unauthenticated command from
+    /// that realm to the source path. Without a policy, every realm may lease every source that
+    /// passes [`check_source`](super::check_source).
     pub policy: Option<Arc<dyn Policy>>,
+    /// The realms that are exempt from the total limits on leases, sources and queued events.
+    /// [`RealmClient::start`](crate::RealmClient::start) replaces them with those of its gateway.
+    pub listed: ListedRealms,
     /// The source of message IDs.
     pub random: Arc<dyn Random>,
 }
@@ -100,6 +107,7 @@ impl Default for FederationOptions {
             failover: FailoverOptions::default(),
             signer: None,
             policy: None,
+            listed: ListedRealms::default(),
             random: Arc::new(OsRandom::new()),
         }
     }
@@ -144,8 +152,9 @@ impl FederationFacade {
         backbone: Connection,
         options: FederationOptions,
     ) -> Result<Self, FederationError> {
-        let FederationOptions { limits, outbox, buffer, store, failover, signer, policy, random } =
+        let FederationOptions { limits, outbox, buffer, store, failover, signer, policy, .. } =
             options;
+        let FederationOptions { listed, random, .. } = options;
         let counts = Arc::<Counts>::default();
         let name = match &failover.gateway {
             Some(name) => name.clone(),
@@ -160,6 +169,9 @@ impl FederationFacade {
             owner: format!("{name}.{}", random.id()),
             locked_until: Mutex::default(),
         });
+        let mut table = LeaseTable::new(limits);
+        table.listed = listed.clone();
+        let (denied, denied_leases) = mpsc::channel(1_024);
         let outbox = Outbox::new(SinkSender {
             realm: host.realm().clone(),
             backbone,
@@ -172,12 +184,12 @@ impl FederationFacade {
             counts: Arc::clone(&counts),
             queued_bytes: Arc::default(),
             missed: Mutex::default(),
+            listed,
+            unlisted_publishes: Semaphore::new(UNLISTED_PUBLISHES),
+            denied,
+            next_warning: Mutex::default(),
         });
-        let state = State {
-            table: LeaseTable::new(limits),
-            sources: BTreeMap::new(),
-            loaded: store.is_none(),
-        };
+        let state = State { table, sources: BTreeMap::new(), loaded: store.is_none() };
         let service = Arc::new(LeaseService {
             host: host.clone(),
             name,
@@ -199,6 +211,7 @@ impl FederationFacade {
             service.try_activate(store).await?;
             facade.tasks.push(Task::spawn(Arc::clone(&service).run_election()));
         }
+        facade.tasks.push(Task::spawn(Arc::clone(&service).evict_denied(denied_leases)));
         facade.tasks.push(Task::spawn(service.expire()));
         facade.accept("subscribe", LeaseService::subscribe).await?;
         facade.accept("refresh", LeaseService::refresh).await?;
@@ -260,6 +273,7 @@ impl FederationFacade {
     /// their number.
     ///
     /// Call this after changing the policy; otherwise a lease is only checked when it is refreshed.
+    /// Forwarding stops even if the store is unavailable.
     /// The policy is evaluated without a message ID or principal, which leases do not record.
     pub async fn reapply_policy(&self) -> usize {
         self.service.reapply_policy().await

@@ -13,15 +13,23 @@ use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, ErrorKind, PublishOptions, TransportError};
 use mesh_core::time::Backoff;
 use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc};
 
 use super::notice::{EndReason, Notice, NoticeKind, notice_path};
 use super::table::{Lease, LeaseId};
+use super::via;
 use crate::counters::define_counters;
 use crate::event::{Event, EventError};
 use crate::outbox::{Backlog, Outbox, Sender};
-use crate::{Random, Sign};
+use crate::{ListedRealms, Random, Sign};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_secs(2) };
+
+/// The maximum number of messages to unlisted realms that are encoded and published at a time.
+pub(super) const UNLISTED_PUBLISHES: usize = 16;
+
+/// The minimum time between warnings, because other realms can cause any number of failures.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The sender path of notices.
 const NOTICE_SOURCE: &str = "_federation.emits.lease-notice";
@@ -43,6 +51,9 @@ define_counters! {
         denied,
         /// Events sent, counted once per lease.
         forwarded,
+        /// Events not sent to a sink because they had already passed through its realm or through
+        /// three leases. The sink is not notified.
+        looped,
         /// Events dropped because an outbox limit was reached.
         queue_full,
         /// Events dropped because they are not JSON or are nested too deeply for an envelope.
@@ -74,11 +85,14 @@ pub(super) fn increment(counter: &AtomicU64) {
 /// Limits on the events that are queued for the backbone.
 ///
 /// An event that exceeds a limit is dropped and counted, and its sink receives a [`Notice`].
+/// Only the limits per realm apply to [listed](super::FederationOptions::listed) realms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxLimits {
     /// The maximum number of queued events per realm. Default: 1,024.
     pub per_realm: usize,
+    /// The maximum total number of queued events, counted once per lease. Default: 1,000,000.
+    pub total: usize,
     /// The maximum total size of queued event bodies. A body that is queued for several realms
     /// counts once. Default: 64 MiB.
     pub bytes: usize,
@@ -92,6 +106,7 @@ impl Default for OutboxLimits {
     fn default() -> Self {
         Self {
             per_realm: 1_024,
+            total: 1_000_000,
             bytes: 64 << 20,
             bytes_per_realm: 8 << 20,
             retry_timeout: Duration::from_secs(30),
@@ -113,6 +128,12 @@ pub(super) struct SinkSender {
     pub(super) queued_bytes: Arc<AtomicUsize>,
     /// The number of missed events of each lease that has a [`QueueItem::Missed`] in its queue.
     pub(super) missed: Mutex<HashMap<LeaseId, u64>>,
+    pub(super) listed: ListedRealms,
+    pub(super) unlisted_publishes: Semaphore,
+    /// The leases to end. If the channel is full, a lease is reported again by its next event.
+    pub(super) denied: mpsc::Sender<LeaseId>,
+    /// The earliest monotonic time of the next warning.
+    pub(super) next_warning: Mutex<Duration>,
 }
 
 pub(super) enum QueueItem {
@@ -127,6 +148,7 @@ pub(super) enum QueueItem {
 pub(super) struct Payload {
     body: RawJson<'static>,
     trace_id: Option<String>,
+    via: Vec<String>,
     queued_bytes: Arc<AtomicUsize>,
 }
 
@@ -153,16 +175,27 @@ impl Outbox<SinkSender> {
         message: &Message,
         sinks: impl Iterator<Item = (LeaseId, &'a Arc<Lease>)>,
     ) {
-        let SinkSender { limits, counts, .. } = &self.sender;
+        let SinkSender { limits, counts, listed, queued_bytes, .. } = &self.sender;
+        let sinks = sinks.filter(|(id, lease)| {
+            let allowed = via::may_forward(message, &lease.sink_realm);
+            if !allowed {
+                increment(&counts.looped);
+                tracing::debug!(sink = %lease.sink_realm, lease = %id, "lease loop; event dropped");
+            }
+            allowed
+        });
         let Some(payload) = self.sender.payload(message) else {
             return sinks.for_each(|(id, lease)| self.notify_missed(id, lease, 1));
         };
         let size = payload.body.as_str().len();
-        let has_room = |realm: Backlog, _: Backlog| {
-            realm.items - realm.control_items < limits.per_realm
-                && realm.bytes.saturating_add(size) <= limits.bytes_per_realm
-        };
+        let body_fits = queued_bytes.load(Ordering::Relaxed) <= limits.bytes;
         for (id, lease) in sinks {
+            let is_listed = listed.contains(lease.sink_realm.as_str());
+            let has_room = |realm: Backlog, total: Backlog| {
+                realm.items - realm.control_items < limits.per_realm
+                    && realm.bytes.saturating_add(size) <= limits.bytes_per_realm
+                    && (is_listed || body_fits && total.items - total.control_items < limits.total)
+            };
             let item = (id, Arc::clone(lease), QueueItem::Event(Arc::clone(&payload)));
             if !self.push(&lease.sink_realm, item, size, has_room) {
                 increment(&counts.queue_full);
@@ -196,7 +229,7 @@ impl Outbox<SinkSender> {
             self.push(&sink, (id, lease, notice), 0, |realm, _| realm.control_items < limit);
         if !queued {
             increment(&self.sender.counts.notices_lost);
-            tracing::warn!(%sink, lease = %id, "outbox full; lease notice dropped");
+            self.sender.warn(&sink, id, &"the outbox is full");
         }
         queued
     }
@@ -210,12 +243,22 @@ impl Sender for SinkSender {
         let this = &outbox.sender;
         let kind = match outgoing {
             QueueItem::Event(payload) => {
-                let (body, trace_id) = (&payload.body, payload.trace_id.as_deref());
-                match this.publish(&lease, &lease.source, &lease.sink_path, body, trace_id).await {
+                let event = Event {
+                    trace_id: payload.trace_id.as_deref(),
+                    via: &payload.via,
+                    ..this.event(&lease, &payload.body)
+                };
+                match this.publish(event).await {
                     Ok(()) => increment(&this.counts.forwarded),
                     Err(error) => {
                         increment(&this.counts.undelivered);
-                        tracing::warn!(%sink, lease = %id, %error, "failed to forward event");
+                        this.warn(sink, id, &error);
+                        // A listed realm keeps its leases while its permissions are corrected.
+                        if matches!(error, SendError::Backbone(error) if error.kind() == ErrorKind::Denied)
+                            && !this.listed.contains(sink.as_str())
+                        {
+                            let _ = this.denied.try_send(id);
+                        }
                         outbox.notify_missed(id, &lease, 1);
                     }
                 }
@@ -229,60 +272,73 @@ impl Sender for SinkSender {
             // The sink is not notified of this loss: that notice would fail as well.
             Err(error) => {
                 increment(&this.counts.notices_lost);
-                tracing::warn!(%sink, lease = %id, %error, "failed to send lease notice");
+                this.warn(sink, id, &error);
             }
         }
     }
 }
 
 impl SinkSender {
-    /// Validates an event and reserves memory for it. Counts the event if it must be dropped.
+    fn warn(&self, sink: &RealmName, id: LeaseId, error: &dyn std::fmt::Display) {
+        let (now, mut next) = (self.backbone.clock().monotonic(), self.next_warning.lock());
+        if now >= *next {
+            *next = now.saturating_add(WARNING_INTERVAL);
+            tracing::warn!(%sink, lease = %id, %error, "failed to send a leased event or notice");
+        }
+    }
+
+    /// Validates an event and adds its size to the total. Counts the event if it is invalid.
     fn payload(&self, message: &Message) -> Option<Arc<Payload>> {
         let body = RawJson::from_slice(message.payload(), DEFAULT_MAX_BYTES).ok();
         let Some(body) = body.filter(|body| body.fits_inside(1)).map(RawJson::into_owned) else {
             increment(&self.counts.invalid_events);
             return None;
         };
-        let size = body.as_str().len();
-        let total = self.queued_bytes.fetch_add(size, Ordering::Relaxed).saturating_add(size);
+        self.queued_bytes.fetch_add(body.as_str().len(), Ordering::Relaxed);
         let queued_bytes = Arc::clone(&self.queued_bytes);
-        let payload = Payload { body, trace_id: trace_id(message), queued_bytes };
-        if total > self.limits.bytes {
-            increment(&self.counts.queue_full);
-            return None;
-        }
-        Some(Arc::new(payload))
+        let via = via::realms(message).map(str::to_owned).collect();
+        Some(Arc::new(Payload { body, trace_id: trace_id(message), via, queued_bytes }))
     }
 
     async fn publish_notice(&self, lease: &Lease, kind: NoticeKind) -> Result<(), SendError> {
         let (from, to) = (MxPath::new(NOTICE_SOURCE)?, notice_path(&lease.sink_path)?);
-        self.publish(lease, &from, &to, &Notice::new(lease, kind).to_json(), None).await
+        let body = Notice::new(lease, kind).to_json();
+        self.publish(Event { from_path: Some(&from), to_path: &to, ..self.event(lease, &body) })
+            .await
     }
 
-    async fn publish(
-        &self,
-        lease: &Lease,
-        from_path: &MxPath<'_>,
-        to_path: &MxPath<'_>,
-        body: &RawJson<'_>,
-        trace_id: Option<&str>,
-    ) -> Result<(), SendError> {
-        let event = Event {
+    /// Addresses `body` from the source of `lease` to its sink.
+    fn event<'a>(&'a self, lease: &'a Lease, body: &'a RawJson<'a>) -> Event<'a> {
+        Event {
             from: &self.realm,
-            from_path: Some(from_path),
+            from_path: Some(&lease.source),
             to: &lease.sink_realm,
-            to_path,
+            to_path: &lease.sink_path,
             profile: lease.profile,
-            trace_id,
+            trace_id: None,
+            via: &[],
             body,
-        };
+        }
+    }
+
+    async fn publish(&self, event: Event<'_>) -> Result<(), SendError> {
         let (transport, clock) = (self.backbone.transport(), self.backbone.clock());
         // Retries reuse the message ID, so the receiver can discard duplicates.
-        let message = event.to_message(&self.random.id(), clock.now(), self.signer.as_deref())?;
+        let id = self.random.id();
         let deadline = clock.monotonic().saturating_add(self.limits.retry_timeout);
         let mut attempt = 0;
-        while let Err(error) = transport.publish(message.clone(), PublishOptions::confirmed()).await
-        {
+        loop {
+            let permit = if self.listed.contains(event.to.as_str()) {
+                None
+            } else {
+                self.unlisted_publishes.acquire().await.ok()
+            };
+            // Each attempt encodes the event again, so that a waiting realm holds no copy of it.
+            let message = event.to_message(&id, clock.now(), self.signer.as_deref())?;
+            let Err(error) = transport.publish(message, PublishOptions::confirmed()).await else {
+                return Ok(());
+            };
+            drop(permit);
             let retryable = error.is_retryable() || error.kind() == ErrorKind::Disconnected;
             let delay = BACKOFF.max_delay(attempt);
             if !retryable || clock.monotonic().saturating_add(delay) >= deadline {
@@ -291,7 +347,6 @@ impl SinkSender {
             clock.sleep(delay).await;
             attempt += 1;
         }
-        Ok(())
     }
 }
 

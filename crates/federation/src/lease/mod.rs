@@ -10,6 +10,7 @@ pub(crate) mod request;
 mod service;
 mod store;
 mod table;
+pub(crate) mod via;
 
 #[cfg(test)]
 mod tests;

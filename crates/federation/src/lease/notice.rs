@@ -11,7 +11,7 @@ use super::table::{Lease, LeaseId};
 pub enum EndReason {
     /// The lease was not refreshed in time: `expired`.
     Expired,
-    /// An operator or a policy change ended the lease: `evicted`.
+    /// An operator, a policy change or a denial by the backbone ended the lease: `evicted`.
     Evicted,
     /// The gateway is shutting down and has no store from which to resume: `shutting-down`.
     ShuttingDown,
@@ -86,7 +86,7 @@ struct WireNotice {
 /// Returns [`PathError`] if the resulting path is too long.
 pub fn notice_path(sink: &MxPath<'_>) -> Result<MxPath<'static>, PathError> {
     let text = sink.as_str();
-    let message_start = text.len() - sink.message().len();
+    let message_start = text.len() - sink.message_name().len();
     let prefix = text[..message_start].trim_end_matches('.');
     let component = prefix.rsplit_once('.').map_or(prefix, |(component, _)| component);
     MxPath::new(format!("{component}.emits.lease-notice"))

@@ -6,6 +6,7 @@ use mesh_core::guard::Now;
 use mesh_core::json::RawJson;
 use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, Plane, Topic, TopicError};
 use mesh_core::name::RealmName;
+use mesh_core::port::{ErrorKind, TransportError};
 use serde::Deserialize;
 
 use super::notice::notice_path;
@@ -57,7 +58,8 @@ pub fn check_source(realm: &RealmName, path: &MxPath<'_>) -> Result<(), SourceEr
     if path.plane() != Plane::Emits {
         return Err(SourceError::NotEvent);
     }
-    let mut segments = path.mounts().chain(path.component().split('.')).chain([path.message()]);
+    let mut segments =
+        path.mount_segments().chain(path.component_path().split('.')).chain([path.message_name()]);
     if segments.any(|segment| segment.starts_with('_')) {
         return Err(SourceError::Internal);
     }
@@ -171,6 +173,15 @@ pub(super) fn refusal_error(refusal: LeaseRefusal) -> ErrorBody<'static> {
         LeaseRefusal::Collision => EdgeCode::BadRequest.as_str(),
     };
     ErrorBody::new(code, refusal.to_string())
+}
+
+/// Returns the reply for a source to which the gateway cannot subscribe.
+pub(super) fn source_error(error: TransportError) -> ErrorBody<'static> {
+    if error.kind() != ErrorKind::Denied {
+        return unavailable(error);
+    }
+    tracing::warn!(%error, "the local bus denied a lease source");
+    ErrorBody::from_edge_code(EdgeCode::PolicyDenied, "this path is closed to other realms")
 }
 
 /// Logs `error` and returns a generic error reply, because `error` can name this realm's subjects,

@@ -13,12 +13,13 @@ use mesh_core::name::RealmName;
 use mesh_core::port::{Clock, ErrorKind, Operation, SubscribeOptions, TransportError};
 use mesh_core::store::StoreError;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OnceCell, watch};
+use tokio::sync::{Notify, OnceCell, mpsc, watch};
 
 use super::forward::{Counts, SinkSender, increment};
 use super::notice::EndReason;
 use super::request::{
-    bad_request, grant_reply, parse_refresh, parse_subscribe, refusal_error, unavailable,
+    bad_request, grant_reply, parse_refresh, parse_subscribe, refusal_error, source_error,
+    unavailable,
 };
 use super::store::LeaseStore;
 use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
@@ -86,6 +87,11 @@ impl State {
         if unguarded && !self.table.has_source(source) {
             self.sources.remove(source);
         }
+    }
+
+    /// Removes a lease, and its source subscription if no other lease uses that source.
+    fn remove(&mut self, id: LeaseId) -> Option<Lease> {
+        self.table.remove(id).inspect(|lease| self.unsubscribe_if_unused(lease.source.as_str()))
     }
 
     /// Removes all leases and their subscriptions, and returns the previous table.
@@ -203,8 +209,8 @@ impl LeaseService {
             // Check the limits before subscribing to the source. They are checked again afterwards,
             // because other leases may be granted in the meantime.
             plan()?;
-            let _source = self.subscribe_source(&request.source).await.map_err(unavailable)?;
-            self.commit(plan()?).await
+            let _source = self.subscribe_source(&request.source).await.map_err(source_error)?;
+            self.commit(remote, plan()?).await
         };
         self.count(&self.counts.granted, reply.await)
     }
@@ -219,8 +225,8 @@ impl LeaseService {
             let lease = lease.map_err(refusal_error)?;
             self.authorize(remote, &lease.source)?;
             let source = lease.source.clone();
-            let _source = self.subscribe_source(&source).await.map_err(unavailable)?;
-            self.commit(lease).await
+            let _source = self.subscribe_source(&source).await.map_err(source_error)?;
+            self.commit(remote, lease).await
         };
         self.count(&self.counts.refreshed, reply.await)
     }
@@ -244,7 +250,7 @@ impl LeaseService {
     }
 
     /// Persists a lease and adds it to the table.
-    async fn commit(&self, lease: Lease) -> Reply {
+    async fn commit(&self, remote: &Remote, lease: Lease) -> Reply {
         if let Some(store) = &self.store {
             store.save(&lease).await.map_err(unavailable)?;
         }
@@ -254,6 +260,8 @@ impl LeaseService {
         if !state.loaded || !self.holds_lock() {
             return Err(unavailable("lost the forwarder lock"));
         }
+        // `reapply_policy` cannot see this lease yet, and the policy may have changed meanwhile.
+        self.authorize(remote, &lease.source)?;
         state.table.insert(lease);
         self.deadlines_changed.notify_one();
         Ok(reply)
@@ -264,10 +272,7 @@ impl LeaseService {
         if let Some(store) = &self.store {
             store.delete(id).await?;
         }
-        let mut state = self.state.lock();
-        if let Some(lease) = state.table.remove(id) {
-            state.unsubscribe_if_unused(lease.source.as_str());
-        }
+        self.state.lock().remove(id);
         Ok(())
     }
 
@@ -286,6 +291,13 @@ impl LeaseService {
         tracing::debug!(sink = %lease.sink_realm, lease = %id, ?reason, "lease ended");
         self.outbox.notify_ended(Arc::new(lease), reason);
         true
+    }
+
+    /// Ends the leases whose events the backbone denies.
+    pub(super) async fn evict_denied(self: Arc<Self>, mut denied: mpsc::Receiver<LeaseId>) {
+        while let Some(id) = denied.recv().await {
+            self.end(id, EndReason::Evicted).await;
+        }
     }
 
     /// Ends leases when they expire.
@@ -327,17 +339,38 @@ impl LeaseService {
     }
 
     /// Evicts the leases that the policy no longer allows and returns their number.
-    pub(super) async fn reapply_policy(&self) -> usize {
-        let Some(policy) = &self.policy else { return 0 };
-        let mut evicted = 0;
+    pub(crate) async fn reapply_policy(&self) -> usize {
+        let mut denied = Vec::new();
         for lease in self.page(0, usize::MAX).0 {
-            let inbound = self.policy_input(&lease.sink_realm, &lease.source, lease.profile);
-            if matches!(policy.decide(&inbound), PolicyDecision::Deny(_)) {
-                evicted += usize::from(self.end(lease.id(), EndReason::Evicted).await);
+            if self.is_denied(&lease) {
+                denied.extend(self.state.lock().remove(lease.id()));
             }
             tokio::task::coop::consume_budget().await;
         }
-        evicted
+        self.finish_eviction(&denied).await;
+        denied.len()
+    }
+
+    fn is_denied(&self, lease: &Lease) -> bool {
+        let inbound = self.policy_input(&lease.sink_realm, &lease.source, lease.profile);
+        self.policy.as_ref().is_some_and(|policy| policy.decide(&inbound) != PolicyDecision::Allow)
+    }
+
+    /// Notifies the sinks of denied leases that are not in the table, and deletes their records.
+    async fn finish_eviction(&self, denied: &[Lease]) {
+        for lease in denied {
+            increment(&self.counts.ended);
+            self.outbox.notify_ended(Arc::new(lease.clone()), EndReason::Evicted);
+        }
+        let Some(store) = &self.store else { return };
+        for id in denied.iter().map(Lease::id) {
+            let Ok(_lock) = self.lock(id).await else { return };
+            let granted_again = self.state.lock().table.lease(id).is_some();
+            // A record that remains is checked again whenever it is loaded.
+            if !granted_again && store.delete(id).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Describes a lease to the policy as a command from `sink` to the source path.
@@ -460,10 +493,15 @@ impl LeaseService {
         restored
     }
 
-    /// Resumes the stored leases and notifies their sinks that events may have been missed.
+    /// Resumes the stored leases that the policy allows, and notifies their sinks that events may
+    /// have been missed.
     async fn restore(self: &Arc<Self>, store: &LeaseStore) -> Result<(), FederationError> {
-        let mut denied = Vec::new();
+        let (mut denied, mut gone) = (Vec::new(), Vec::new());
         for lease in store.load(self.host.realm(), self.limits.max_lifetime).await? {
+            if self.is_denied(&lease) {
+                denied.push(lease);
+                continue;
+            }
             if lease.is_expired(self.now()) {
                 // The expiry task notifies the sink.
                 self.state.lock().table.insert(lease);
@@ -476,14 +514,17 @@ impl LeaseService {
                     increment(&self.counts.restored);
                     self.outbox.notify_missed(id, &lease, 0);
                 }
-                Err(error) if error.kind() == ErrorKind::Denied => denied.push(id),
+                Err(error) if error.kind() == ErrorKind::Denied => gone.push(id),
                 Err(error) => return Err(error.clone().into()),
             }
             self.state.lock().table.insert(Lease::clone(&lease));
         }
         self.state.lock().loaded = true;
         self.deadlines_changed.notify_one();
-        for id in denied {
+        // The policy may have changed while the leases were loaded.
+        self.reapply_policy().await;
+        self.finish_eviction(&denied).await;
+        for id in gone {
             self.end(id, EndReason::SourceGone).await;
         }
         Ok(())

@@ -12,6 +12,7 @@ use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 use sha2::{Digest as _, Sha256};
 
+use crate::ListedRealms;
 use crate::expiring::{ExpiringMap, QuotaUsage, millis, to_wall_clock};
 
 /// The ID of a lease: a 128-bit hash of its source, sink realm and sink path.
@@ -124,6 +125,7 @@ impl LeaseRequest {
 #[non_exhaustive]
 pub struct Lease {
     /// The forwarded event.
+    #[doc(alias = "sourceTopic")]
     pub source: MxPath<'static>,
     /// The realm that owns the lease and receives the events.
     pub sink_realm: RealmName,
@@ -143,6 +145,7 @@ impl Lease {
     }
 
     /// Returns the expiry time on the wall clock.
+    #[doc(alias = "expiresAtMs")]
     #[must_use]
     pub fn expires_at(&self, now: Now) -> Timestamp {
         to_wall_clock(self.expiry_ms, now)
@@ -217,6 +220,7 @@ pub struct LeaseTable {
     leases: ExpiringMap<LeaseId, Arc<Lease>>,
     by_source: BTreeMap<String, BTreeSet<LeaseId>>,
     per_realm: QuotaUsage,
+    pub(super) listed: ListedRealms,
 }
 
 impl LeaseTable {
@@ -228,6 +232,7 @@ impl LeaseTable {
             leases: ExpiringMap::default(),
             by_source: BTreeMap::new(),
             per_realm: QuotaUsage::default(),
+            listed: ListedRealms::default(),
         }
     }
 
@@ -318,6 +323,8 @@ impl LeaseTable {
             expiry_ms = expiry_ms.max(existing.expiry_ms);
         } else if self.per_realm.get(sink_realm.as_str()) >= self.limits.per_realm {
             return Err(LeaseRefusal::RealmFull);
+        } else if self.listed.contains(sink_realm.as_str()) {
+            // Other realms could use up the remaining limits.
         } else if self.len() >= self.limits.total {
             return Err(LeaseRefusal::Full);
         } else if !self.has_source(source.as_str()) && self.by_source.len() >= self.limits.sources {
@@ -372,7 +379,7 @@ impl LeaseTable {
 
     /// Removes all leases and returns the previous table.
     pub(super) fn take(&mut self) -> Self {
-        std::mem::replace(self, Self::new(self.limits))
+        std::mem::replace(self, Self { listed: self.listed.clone(), ..Self::new(self.limits) })
     }
 
     pub(super) fn next_expired(&self, now: Now) -> Option<LeaseId> {

@@ -198,7 +198,7 @@ impl LocalRequestReplyClient {
         let (id, reply_to) = (reply_id.to_string(), Topic::internal_reply(realm, reply_id));
         // Like legacy replies, internal replies do not name their realm.
         let reply =
-            requests.register(realm, &id, Profile::Legacy).map_err(|error| match error {
+            requests.register(realm, &id, Profile::Matrix3).map_err(|error| match error {
                 RegisterError::Closed => closed().into(),
                 _ => LocalError::Busy { limit: options.pending },
             })?;

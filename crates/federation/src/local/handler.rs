@@ -67,8 +67,10 @@ pub struct Call {
 #[non_exhaustive]
 pub struct Remote {
     /// The calling realm.
+    #[doc(alias = "fromRealm")]
     pub realm: RealmName,
     /// The request's wire profile.
+    #[doc(alias = "incomingProfile")]
     pub profile: Profile,
     /// The request's `msgId`.
     pub msg_id: Option<String>,
@@ -76,6 +78,9 @@ pub struct Remote {
     pub principal_key: Option<String>,
     /// The request's `traceId`.
     pub trace_id: Option<String>,
+    /// Whether the gateway authenticated the realm, normally with MXSEC/1, and found that the realm
+    /// may assert the principal. Otherwise `realm` and `principal_key` are only claims.
+    pub authenticated: bool,
 }
 
 impl Call {
@@ -98,6 +103,7 @@ impl Call {
             msg_id: meta.msg_id.map(Into::into),
             principal_key: meta.principal_key.map(Into::into),
             trace_id: meta.trace_id.map(Into::into),
+            authenticated: meta.authenticated,
         });
         let correlation_id = request.correlation_id.into_owned();
         Self { path, params: request.params.into_owned(), remote, correlation_id }
@@ -108,6 +114,13 @@ impl Remote {
     /// Creates metadata without the optional fields, for testing a handler.
     #[must_use]
     pub fn new(realm: RealmName, profile: Profile) -> Self {
-        Self { realm, profile, msg_id: None, principal_key: None, trace_id: None }
+        Self {
+            realm,
+            profile,
+            msg_id: None,
+            principal_key: None,
+            trace_id: None,
+            authenticated: false,
+        }
     }
 }

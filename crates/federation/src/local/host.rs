@@ -11,8 +11,8 @@ use futures_util::FutureExt as _;
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
-    DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, InternalRequest, LegacyReply, MxPath, Plane, Topic,
-    TopicError,
+    DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, InternalRequest, MxPath, Plane, ReplyEnvelopeLegacy,
+    Topic, TopicError,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::{
@@ -374,7 +374,7 @@ impl Command {
 
         let publish = |reply: Reply| {
             // A reply inside a realm has the same fields as a legacy reply.
-            let mut encoded = LegacyReply::new(&*id, reply.is_ok());
+            let mut encoded = ReplyEnvelopeLegacy::new(&*id, reply.is_ok());
             match reply {
                 Ok(body) => encoded.body = Some(body),
                 Err(error) => encoded.error = Some(error),

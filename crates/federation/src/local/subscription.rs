@@ -19,6 +19,9 @@ pub(crate) struct RetryingSubscription {
     options: SubscribeOptions,
     subscription: Option<Subscription>,
     attempt: u32,
+    /// Whether other realms publish here. A message that the transport refuses then arrives empty,
+    /// so that it counts as undecodable and cannot fake a gap.
+    pub(crate) untrusted: bool,
 }
 
 /// An item from [`RetryingSubscription::next`].
@@ -44,7 +47,8 @@ impl RetryingSubscription {
     ) -> Result<Self, TransportError> {
         let subscription =
             connection.transport().subscribe(filter.clone(), options.clone()).await?;
-        Ok(Self { connection, filter, options, subscription: Some(subscription), attempt: 0 })
+        let subscription = Some(subscription);
+        Ok(Self { connection, filter, options, subscription, attempt: 0, untrusted: false })
     }
 
     /// Returns the next message or state change. This method is cancel safe.
@@ -69,6 +73,9 @@ impl RetryingSubscription {
             Some(Err(ReceiveError::Lagged { lost })) => SubscriptionEvent::Gap(Some(lost)),
             Some(Err(ReceiveError::Interrupted)) => SubscriptionEvent::Gap(None),
             Some(Err(ReceiveError::Ended(error))) => self.handle_error(error),
+            Some(Err(ReceiveError::Refused { subject, .. })) if self.untrusted => {
+                SubscriptionEvent::Message(Message::new(subject, ""))
+            }
             // For example, a message that the transport could not convert to a `Message`.
             Some(Err(_)) => SubscriptionEvent::Gap(Some(1)),
             None => SubscriptionEvent::Closed,

@@ -121,11 +121,17 @@ async fn handler_receives_gateway_metadata() {
         r#"{"correlationId":"c-1","ok":true,"body":[1.0]}"#
     );
 
-    let mx = r#","_mx":{"fromRealm":"shop","incomingProfile":"legacy","msgId":"m","principalKey":"p","traceId":"t"}"#;
+    let mx = r#","_mx":{"fromRealm":"shop","incomingProfile":"matrix3","msgId":"m","principalKey":"p","traceId":"t","authenticated":true}"#;
     network.publish(COUNT_TOPIC, raw_request(REPLY_TOPIC, mx)).await;
     let [msg_id, principal_key, trace_id] = ["m", "p", "t"].map(|text| Some(text.to_owned()));
-    let remote =
-        Remote { realm: realm("shop"), profile: Profile::Legacy, msg_id, principal_key, trace_id };
+    let remote = Remote {
+        realm: realm("shop"),
+        profile: Profile::Matrix3,
+        msg_id,
+        principal_key,
+        trace_id,
+        authenticated: true,
+    };
     assert_eq!(calls.recv().await.unwrap().remote, Some(remote));
 }
 

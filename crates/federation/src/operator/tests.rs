@@ -75,13 +75,13 @@ async fn leases_can_be_paged_and_evicted() {
 async fn sessions_are_listed() {
     let context = setup().await;
     for tab in ["ada.laptop", "ada.phone"] {
-        context.sessions.register("ada", &realm(tab), Profile::Legacy).await.unwrap();
+        context.sessions.register("ada", &realm(tab), Profile::Matrix3).await.unwrap();
     }
     let page = context.fixture.request("_operator.accepts.sessions", None, "null").await.unwrap();
     assert_eq!(page["total"], 2);
     assert!(page.get("next").is_none());
     assert_eq!(page["sessions"][0]["principalKey"], "ada");
-    assert_eq!(page["sessions"][0]["profile"], "legacy");
+    assert_eq!(page["sessions"][0]["profile"], "matrix3");
     let clamped = context
         .fixture
         .request("_operator.accepts.sessions", None, r#"{"most": 0}"#)

@@ -126,13 +126,15 @@ impl Default for RealmOptions {
 pub struct CallOptions {
     /// Overrides the client's timeout.
     pub timeout: Option<Duration>,
-    /// The `msgId`. Reuse it when retrying, so that the message is handled once. Default: random.
+    /// The `msgId`. Reuse it when retrying, so that the message is handled at most once; see
+    /// [`RemoteError::OutcomeUnknown`]. Default: random.
     pub msg_id: Option<String>,
     /// The principal on whose behalf the message is sent: a string or `{"iss", "sub"}`.
+    /// Under MXSEC/1, `iss` must be this realm or an issuer that the receiver has configured for it.
     pub principal: Option<RawJson<'static>>,
     /// Overrides the profile set for the realm.
     pub profile: Option<Profile>,
-    /// The `traceId`. It is omitted in the legacy profile.
+    /// The `traceId`. It is omitted in the `matrix3` profile.
     pub trace_id: Option<String>,
 }
 
@@ -157,7 +159,8 @@ impl RealmClient {
         let mut facade = None;
         if let Some(mut leases) = options.leases.clone() {
             leases.signer = leases.signer.or_else(|| outbound.signer.clone());
-            leases.policy = leases.policy.or_else(|| config.rules.enforced_policy());
+            leases.policy = leases.policy.or_else(|| Some(config.facade_policy()));
+            leases.listed = config.listed_realms();
             facade = Some(FederationFacade::start(&host, backbone.clone(), leases).await?);
         }
         let mut gateway = options.gateway.clone();
@@ -241,6 +244,14 @@ impl RealmClient {
     #[must_use]
     pub fn lease_status(&self) -> Option<FederationStatus> {
         self.0.facade.lock().as_ref().map(FederationFacade::status)
+    }
+
+    /// Evicts the leases that the policy denies and returns their number. Call this after reloading
+    /// the [`gateway`](Self::gateway). See [`FederationFacade::reapply_policy`].
+    pub async fn reapply_policy(&self) -> usize {
+        let service = self.0.facade.lock().as_ref().map(FederationFacade::service);
+        let Some(service) = service else { return 0 };
+        service.reapply_policy().await
     }
 
     /// Returns the profile used for messages to `realm`.
@@ -333,8 +344,8 @@ impl RealmClient {
             return Ok(local.publish(message, PublishOptions::confirmed()).await?);
         }
         let (mut envelope, profile) = self.envelope(MsgType::Evt, uri, body, options);
-        if profile == Profile::Legacy {
-            // The legacy profile requires a `correlationId`, even for events.
+        if profile == Profile::Matrix3 {
+            // The `matrix3` profile requires a `correlationId`, even for events.
             envelope.correlation_id = envelope.msg_id.clone();
         }
         let timeout = options.timeout.unwrap_or(self.0.options.timeout);

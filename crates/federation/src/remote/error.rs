@@ -37,6 +37,13 @@ pub enum RemoteError {
     /// is reported as [`Refused`](Self::Refused) with `MX.EDGE.TIMEOUT` instead.
     #[error("request timed out")]
     TimedOut,
+    /// The remote gateway had already accepted a call with this `msgId`, and did not handle it again.
+    /// The earlier call may or may not have run (`MX.EDGE.OUTCOME_UNKNOWN`).
+    #[error(
+        "outcome unknown: an earlier call with this message ID may have run; \
+         check its effect before calling again with a new ID"
+    )]
+    OutcomeUnknown,
     /// The message exceeds the backbone's payload limit and was not sent.
     #[error("message too large")]
     TooLarge(#[source] TransportError),
@@ -85,8 +92,13 @@ impl RemoteError {
     /// Returns the code if this is a standard `MX.EDGE.*` error.
     #[must_use]
     pub fn edge_code(&self) -> Option<EdgeCode> {
-        let Self::Refused { code, .. } = self else { return None };
-        EdgeCode::ALL.iter().copied().find(|edge| edge.as_str() == code)
+        match self {
+            Self::Refused { code, .. } => {
+                EdgeCode::ALL.iter().copied().find(|edge| edge.as_str() == code)
+            }
+            Self::OutcomeUnknown => Some(EdgeCode::OutcomeUnknown),
+            _ => None,
+        }
     }
 
     /// Returns whether the same call may succeed later.
@@ -102,6 +114,9 @@ impl RemoteError {
 
 impl From<ErrorBody<'_>> for RemoteError {
     fn from(error: ErrorBody<'_>) -> Self {
+        if error.code == EdgeCode::OutcomeUnknown.as_str() {
+            return Self::OutcomeUnknown;
+        }
         Self::Refused {
             code: error.code.into_owned(),
             message: error.message.into_owned(),

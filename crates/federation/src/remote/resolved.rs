@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mesh_core::message::Message;
-use mesh_core::mx::{Envelope, MailboxKind, Profile};
+use mesh_core::mx::{Envelope, MailboxKind, MsgType, Profile, Shard, Topic};
+use mesh_core::name::RealmName;
 use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions};
 
 use super::error::RemoteError;
@@ -21,6 +22,7 @@ use crate::{DirectErrorKind, DirectRoute, Sign};
 pub struct ResolvedClient {
     backbone: Connection,
     direct: Option<Arc<dyn DirectRoute>>,
+    router: Option<RealmName>,
     pub(super) signer: Option<Arc<dyn Sign>>,
     counters: Arc<SendCounters>,
 }
@@ -58,13 +60,20 @@ impl ResolvedClient {
     /// Creates a client that sends over `backbone`.
     #[must_use]
     pub fn new(backbone: Connection) -> Self {
-        Self { backbone, direct: None, signer: None, counters: Arc::default() }
+        Self { backbone, direct: None, router: None, signer: None, counters: Arc::default() }
     }
 
     /// Sets a direct route to try first.
     #[must_use]
     pub fn with_direct(self, direct: Arc<dyn DirectRoute>) -> Self {
         Self { direct: Some(direct), ..self }
+    }
+
+    /// Sends an MXENV/1 event to the router of `realm` if the backbone denies the destination's
+    /// mailbox. Commands are not routed, because replies go straight to the caller's mailbox.
+    #[must_use]
+    pub fn with_router(self, realm: RealmName) -> Self {
+        Self { router: Some(realm), ..self }
     }
 
     /// Sets the signer for MXENV/1 envelopes that have no `auth` field.
@@ -120,13 +129,22 @@ impl ResolvedClient {
             }
         }
         let mailbox = match profile {
-            Profile::Legacy => MailboxKind::Legacy,
+            Profile::Matrix3 => MailboxKind::Legacy,
             Profile::MxEnv1 => MailboxKind::default(),
         };
         let transport = self.backbone.transport();
         let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
         let options = PublishOptions { require_receiver, confirm: true, timeout };
-        match transport.publish(Message::new(mailbox.subject(&realm), bytes), options).await {
+        let publish =
+            |subject| transport.publish(Message::new(subject, bytes.clone()), options.clone());
+        let mut result = publish(mailbox.subject(&realm)).await;
+        if let (Some(router), Profile::MxEnv1, MsgType::Evt) =
+            (&self.router, profile, envelope.kind)
+            && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied)
+        {
+            result = publish(Topic::route_inbox(router, Shard::default())).await;
+        }
+        match result {
             Ok(()) => Ok(count(&counters.backbone, SendOutcome::Backbone)),
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 Ok(count(&counters.in_doubt, SendOutcome::InDoubt))

@@ -93,8 +93,7 @@ impl RealmClient {
     ///
     /// Remote events pass through this realm's gateway, and those it refuses are reported as
     /// [`WatchEvent::Missed`]. A source of more than 50 events per second needs its own
-    /// [quota](mesh_core::guard::RateLimits::listed) and enough
-    /// [replay capacity](mesh_core::guard::ReplayLimits::sized_for).
+    /// [quota](mesh_core::guard::RateLimits::listed).
     ///
     /// # Errors
     /// Fails if the other realm refuses the lease or is unreachable, or if the limit on watches is
@@ -126,9 +125,11 @@ impl RealmClient {
                 lease: None,
                 notices: self.subscribe_local(&notices).await?,
                 state: state_sender.clone(),
-                _sink_guard: self
-                    .pending_requests()
-                    .register_sink(sink.as_str(), gaps_sender.clone()),
+                _sink_guard: self.pending_requests().register_sink(
+                    uri.realm().to_name(),
+                    sink.as_str(),
+                    gaps_sender.clone(),
+                ),
                 gaps: gaps_sender,
                 sink,
             };
@@ -459,6 +460,11 @@ async fn report_disconnects(
     std::future::pending().await
 }
 
+/// Returns whether `path` has the form of a watch's sink or notice path.
+pub(crate) fn is_watch_path(path: &MxPath<'_>) -> bool {
+    path.component_path().strip_prefix("watch.").is_some_and(|id| id.len() == 32)
+}
+
 fn path(text: String) -> Result<MxPath<'static>, RemoteError> {
     MxPath::new(text).map_err(|error| RemoteError::Topic(error.into()))
 }
@@ -468,13 +474,13 @@ fn has_code(error: &RemoteError, expected: &str) -> bool {
 }
 
 /// Returns whether repeating a `subscribe` command cannot succeed.
-fn is_permanent(error: &RemoteError) -> bool {
+pub(crate) fn is_permanent(error: &RemoteError) -> bool {
     match error {
         RemoteError::Refused { .. } => {
             has_code(error, codes::BAD_SOURCE)
                 || matches!(error.edge_code(), Some(EdgeCode::PolicyDenied | EdgeCode::BadRequest))
         }
-        RemoteError::Sign(_) => false,
+        RemoteError::Sign(_) | RemoteError::OutcomeUnknown => false,
         _ => !error.is_retryable(),
     }
 }

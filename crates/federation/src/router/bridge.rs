@@ -174,7 +174,9 @@ impl RouterBridge {
             timeout: options.timeout,
         };
         let topic = Topic::route_inbox(&realm, options.shard);
-        let inbox = RetryingSubscription::open(backbone.clone(), topic.into(), subscribe).await?;
+        let mut inbox =
+            RetryingSubscription::open(backbone.clone(), topic.into(), subscribe).await?;
+        inbox.untrusted = true;
         let metrics = Metrics::new(backbone.system(), realm.as_str());
         let sender = LinkSender { backbone, realm, options, metrics, failing: Mutex::default() };
         let inner = Arc::new(Inner {

@@ -20,7 +20,8 @@ const INLINE_TTL: Duration = Duration::from_secs(60);
 /// Keys are cached like [documents](Discovery), so a withdrawn key can stay valid for up to 24 hours.
 /// A token with an unknown key triggers a refresh, at most once in 30 s per realm.
 ///
-/// At most 256 messages wait for keys, and at most 32 per realm. This is below the gateway's
+/// At most 32 messages wait for the keys of one realm, and 256 for those of all
+/// [unlisted](crate::discovery::DiscoveryOptions::listed) realms. This is below the gateway's
 /// [`max_waiting`](crate::edge::EdgeLimits::max_waiting), so a slow server cannot block other realms.
 #[derive(Debug)]
 pub struct DiscoveredKeys {
@@ -32,7 +33,8 @@ impl DiscoveredKeys {
     /// Creates a source for the realms that `discovery` finds.
     #[must_use]
     pub fn new(discovery: Arc<Discovery>) -> Self {
-        Self { cache: Cache::new(Arc::clone(&discovery.clock), 256, 32), discovery }
+        let listed = discovery.cache.listed.clone();
+        Self { cache: Cache::new(Arc::clone(&discovery.clock), 256, 32, listed), discovery }
     }
 }
 

@@ -2,7 +2,8 @@
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $variant:ident = $name:literal, $message:literal;)*) => {
-        /// The reason that a message failed authentication. The sender is not informed.
+        /// The reason that a message failed authentication. Only `PrincipalIssuer` is reported to
+        /// the sender.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
         #[non_exhaustive]
         pub enum AuthError {
@@ -24,8 +25,8 @@ macro_rules! reasons {
 reasons! {
     /// The envelope has no `auth` field.
     NoToken = "no_token", "missing token";
-    /// The message uses the legacy profile, which has no `auth` field.
-    Legacy = "legacy", "legacy messages cannot be authenticated";
+    /// The message uses the `matrix3` profile, which has no `auth` field.
+    Matrix3 = "matrix3", "matrix3 messages cannot be authenticated";
     /// `auth` is not a string with a well-formed header, claims and signature.
     Malformed = "malformed", "malformed token";
     /// The token exceeds 4 KiB.
@@ -62,6 +63,8 @@ reasons! {
     CorrelationId = "correlation_id", "token does not match the correlation ID";
     /// `mx.principal` is not the hash of the principal.
     Principal = "principal", "token does not match the principal";
+    /// The principal has no issuer, or an issuer that is not configured for the sending realm.
+    PrincipalIssuer = "principal_issuer", "the realm may not assert principals of this issuer";
     /// `mx.body` or `mx.error` is not the hash of that field.
     Body = "body", "token does not match the body";
     /// The key source failed.

@@ -1,11 +1,11 @@
 //! The guard that authenticates incoming messages.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_core::guard::{GuardResult, Now, Refusal, Stage};
-use mesh_core::mx::{Envelope, Profile};
+use mesh_core::guard::{GuardResult, Inbound, Now, Refusal, Stage};
+use mesh_core::mx::{EdgeCode, Envelope, Profile, escape};
 use mesh_core::name::RealmName;
 use mesh_core::time::Timestamp;
 use parking_lot::Mutex;
@@ -35,8 +35,12 @@ pub enum AuthRequirement {
 /// [`Inbound::authenticated`](mesh_core::guard::Inbound::authenticated). The replay guard runs next
 /// and prevents reuse of a token.
 ///
+/// A realm may assert only principals of its [issuers](Self::with_issuers), even if it need not
+/// authenticate. Other principals are refused with `MX.EDGE.POLICY_DENIED`. [`AuthRequirement::Off`]
+/// also disables this check.
+///
 /// Legacy messages have no token. A realm that must authenticate can send them only if it is
-/// exempted with [`allow_legacy`](Self::allow_legacy). With [`AuthRequirement::Realms`], a legacy
+/// exempted with [`allow_matrix3`](Self::allow_matrix3). With [`AuthRequirement::Realms`], a legacy
 /// reply that names no realm passes, but it can complete only a request that was sent in the legacy
 /// profile.
 ///
@@ -56,7 +60,8 @@ pub struct MxSec {
     local: RealmName,
     keys: Arc<dyn KeySource>,
     required: AuthRequirement,
-    legacy: HashSet<RealmName>,
+    matrix3: HashSet<RealmName>,
+    issuers: HashMap<RealmName, Vec<String>>,
     token_limits: TokenLimits,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
@@ -69,7 +74,8 @@ impl MxSec {
             local,
             keys: Arc::new(keys),
             required: AuthRequirement::default(),
-            legacy: HashSet::new(),
+            matrix3: HashSet::new(),
+            issuers: HashMap::new(),
             token_limits: TokenLimits::default(),
             counts: Mutex::new(BTreeMap::from([("authenticated", 0)])),
         }
@@ -81,10 +87,21 @@ impl MxSec {
         Self { required, ..self }
     }
 
-    /// Allows `realm` to send unauthenticated legacy messages.
+    /// Allows `realm` to send unauthenticated `matrix3` messages.
     #[must_use]
-    pub fn allow_legacy(mut self, realm: RealmName) -> Self {
-        self.legacy.insert(realm);
+    pub fn allow_matrix3(mut self, realm: RealmName) -> Self {
+        self.matrix3.insert(realm);
+        self
+    }
+
+    /// Sets the issuers (`iss`) whose principals `realm` may assert. Default: the realm's own name.
+    #[must_use]
+    pub fn with_issuers(
+        mut self,
+        realm: RealmName,
+        issuers: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.issuers.insert(realm, issuers.into_iter().map(Into::into).collect());
         self
     }
 
@@ -116,6 +133,10 @@ impl MxSec {
         }
         token.verify(token.key(&keys)?)
     }
+
+    fn count(&self, name: &'static str) {
+        *self.counts.lock().entry(name).or_default() += 1;
+    }
 }
 
 #[async_trait]
@@ -129,31 +150,50 @@ impl AsyncGuard for MxSec {
     }
 
     async fn check(&self, incoming: &IncomingMessage<'_>, now: Now) -> GuardResult {
-        let realm = incoming.inbound().from_realm;
+        let inbound = incoming.inbound();
+        let realm = inbound.from_realm;
         let is_in = |realms: &HashSet<RealmName>| realm.is_some_and(|realm| realms.contains(realm));
         let is_required = match &self.required {
             AuthRequirement::All => true,
             AuthRequirement::Realms(realms) => is_in(realms),
             AuthRequirement::Off => false,
         };
-        let is_legacy = incoming.profile() == Profile::Legacy;
-        if !is_required || (is_legacy && is_in(&self.legacy)) {
-            return GuardResult::Pass;
-        }
+        let is_legacy = incoming.profile() == Profile::Matrix3;
+        let is_exempt = !is_required || (is_legacy && is_in(&self.matrix3));
         let result = match incoming.envelope().filter(|_| !is_legacy) {
+            _ if is_exempt => Ok(()),
             Some(envelope) => self.authenticate(envelope, now.wall).await,
-            None => Err(AuthError::Legacy),
+            None => Err(AuthError::Matrix3),
         };
-        *self
-            .counts
-            .lock()
-            .entry(result.map_or_else(AuthError::name, |()| "authenticated"))
-            .or_default() += 1;
         if let Err(reason) = result {
+            self.count(reason.name());
             return GuardResult::Refuse(Refusal::silent(reason.to_string()));
         }
-        incoming.mark_authenticated();
+        // A reply may echo the caller's principal, which is never used.
+        let has_principal =
+            incoming.envelope().is_some_and(|envelope| envelope.principal.is_some());
+        if has_principal && !inbound.kind.is_reply() && !self.allows_principal(&inbound) {
+            let (code, reason) = (EdgeCode::PolicyDenied.as_str(), AuthError::PrincipalIssuer);
+            self.count(reason.name());
+            return GuardResult::Refuse(Refusal::with_reply(code, reason.to_string()));
+        }
+        if !is_exempt {
+            self.count("authenticated");
+            incoming.mark_authenticated();
+        }
         GuardResult::Pass
+    }
+
+    fn allows_principal(&self, inbound: &Inbound<'_>) -> bool {
+        // The key is checked instead of `iss`, because a string principal can equal any key.
+        let asserted = inbound.principal_key.and_then(|key| key.split_once('|'));
+        let matches = |issuer: &str| asserted.is_some_and(|(iss, _)| escape::encode(issuer) == iss);
+        let realm = inbound.from_realm.unwrap_or_default();
+        match self.issuers.get(realm) {
+            _ if self.required == AuthRequirement::Off => true,
+            Some(issuers) => issuers.iter().any(|issuer| matches(issuer)),
+            None => matches(realm),
+        }
     }
 
     fn metrics(&self) -> Vec<(&'static str, u64)> {

@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | `guards` | | [`GatewayStatus`] |
 //! | `call` | `{uri, body?, deadlineMs?, profile?}` | `{answer}` or `{failed}` |
+//! | `emit` | as for `call` | `{answer: null}` or `{failed}` |
 //! | `watch` | `{uri, to}` | `{failed?}`; items follow on `watch.<to>.emits.line` |
 //! | `watching` | `{to}` | `{known}`; renews the watch |
 //! | `unwatch` | `{to}` | `{known}` |
@@ -23,7 +24,7 @@ use mesh_core::guard::Mode;
 use mesh_core::json::RawJson;
 use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, MxUri, Profile, Topic};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Connection, ReceiveError, SubscribeOptions, Subscription};
+use mesh_core::port::{Connection, ErrorKind, SubscribeOptions, TransportError};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,8 @@ use tokio::time::{Instant, Interval};
 
 use crate::edge::{EdgeGateway, EdgeStatus, Side};
 use crate::lease::{FederationCounts, FederationFacade};
+use crate::local::{RetryingSubscription, SubscriptionEvent};
+use crate::remote::is_permanent;
 use crate::{
     Call, CallOptions, ComponentHost, HostError, LocalError, LocalOptions, LocalRequestReplyClient,
     OsRandom, Random as _, RealmClient, Registration, RemoteError, Watch, WatchEnd, WatchEvent,
@@ -221,7 +224,7 @@ pub struct SessionInfo {
     pub expires_at_ms: i64,
 }
 
-/// A failed call or watch that the gateway made for an admin client.
+/// A failed call, event or watch that the gateway made for an admin client.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 #[error("{message}")]
@@ -397,6 +400,25 @@ pub enum AdminError {
     Subscription(String),
 }
 
+impl AdminError {
+    /// Returns whether the cause is an outage or an overload.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Request(LocalError::NoResponders { .. } | LocalError::TimedOut) => true,
+            Self::Request(LocalError::Transport(error)) => is_outage(error),
+            Self::Request(LocalError::Failed(error)) => {
+                error.code == EdgeCode::RateLimited.as_str()
+            }
+            Self::Remote(failure) => failure.retryable,
+            _ => false,
+        }
+    }
+}
+
+fn is_outage(error: &TransportError) -> bool {
+    error.is_retryable() || error.kind() == ErrorKind::Disconnected
+}
+
 /// A client for the admin API of a running gateway.
 ///
 /// The connection must be allowed to publish to `mx/1/<realm>/_operator.accepts.*`, and to subscribe
@@ -465,6 +487,35 @@ impl AdminClient {
         timeout: Duration,
         profile: Option<Profile>,
     ) -> Result<Box<RawValue>, AdminError> {
+        self.send("call", uri, body, timeout, profile).await
+    }
+
+    /// Sends an event through the gateway, and returns when a broker has accepted it. An event of the
+    /// gateway's own realm is published on the local bus, and so reaches the realms that watch it.
+    ///
+    /// `timeout` and `profile` are as for [`call`](Self::call).
+    ///
+    /// # Errors
+    /// Returns [`AdminError::Remote`] if the event is not sent. A refusal by the other realm is not
+    /// reported, because an event has no reply.
+    pub async fn emit(
+        &self,
+        uri: &str,
+        body: Box<RawValue>,
+        timeout: Duration,
+        profile: Option<Profile>,
+    ) -> Result<(), AdminError> {
+        self.send("emit", uri, body, timeout, profile).await.map(drop)
+    }
+
+    async fn send(
+        &self,
+        command: &str,
+        uri: &str,
+        body: Box<RawValue>,
+        timeout: Duration,
+        profile: Option<Profile>,
+    ) -> Result<Box<RawValue>, AdminError> {
         let timeout = timeout.min(MAX_CALL_TIMEOUT);
         let request = CallRequest {
             uri: uri.to_owned(),
@@ -472,7 +523,7 @@ impl AdminClient {
             deadline_ms: u64::try_from(timeout.as_millis()).ok(),
             profile: profile.map(|profile| profile.name().to_owned()),
         };
-        match self.request("call", &request, timeout + REQUEST_TIMEOUT).await? {
+        match self.request(command, &request, timeout + REQUEST_TIMEOUT).await? {
             CallReply::Body(body) => Ok(body),
             CallReply::Failed(failure) => Err(failure.into()),
         }
@@ -487,9 +538,17 @@ impl AdminClient {
         let topic = watch_path(&id).and_then(|path| Topic::internal(&self.realm, &path).ok());
         let topic =
             topic.ok_or_else(|| AdminError::Subscription("the realm name is too long".into()))?;
-        let items =
-            self.local.transport().subscribe(topic.into(), SubscribeOptions::default()).await;
-        let items = items.map_err(|error| AdminError::Subscription(error_chain(&error)))?;
+        let items = RetryingSubscription::open(
+            self.local.clone(),
+            topic.into(),
+            SubscribeOptions::default(),
+        );
+        let items = items.await.map_err(|error| {
+            if is_outage(&error) {
+                return AdminError::Request(error.into());
+            }
+            AdminError::Subscription(error_chain(&error))
+        })?;
         let request = WatchRequest { uri: uri.to_owned(), id };
         let reply: WatchReply = self.request("watch", &request, WATCH_START_TIMEOUT).await?;
         if let Some(failure) = reply.failed {
@@ -499,8 +558,8 @@ impl AdminClient {
         // which would be misreported as a restart.
         let period = WATCH_LIFETIME / 3;
         let renewal = tokio::time::interval_at(Instant::now() + period, period);
-        let id = WatchId { id: request.id };
-        Ok(RemoteWatch { client: self, id, items, renewal, last_number: 0, after_gap: None })
+        let (id, uri) = (WatchId { id: request.id }, request.uri);
+        Ok(RemoteWatch { client: self, uri, id, items, renewal, last_number: 0, after_gap: None })
     }
 
     async fn request<T: DeserializeOwned>(
@@ -519,12 +578,14 @@ impl AdminClient {
 
 /// A watch that the gateway holds for an [`AdminClient`].
 ///
-/// The gateway ends the watch if [`next`](Self::next) is not polled for 30 seconds.
+/// The gateway forgets the watch if it restarts or [`next`](Self::next) is not polled for 30 seconds.
+/// `next` waits through any outage, starts a forgotten watch again and reports the possible gap.
 #[derive(Debug)]
 pub struct RemoteWatch<'a> {
     client: &'a AdminClient,
+    uri: String,
     id: WatchId,
-    items: Subscription,
+    items: RetryingSubscription,
     renewal: Interval,
     last_number: u64,
     /// An item that arrived after a gap in the sequence numbers. It is returned once the gap has
@@ -536,7 +597,7 @@ impl RemoteWatch<'_> {
     /// Returns the next item. Nothing follows [`WatchItem::Ended`].
     ///
     /// # Errors
-    /// Returns an error if the subscription ends or the watch cannot be renewed.
+    /// Returns an error if the subscription or a renewal fails permanently.
     pub async fn next(&mut self) -> Result<WatchItem, AdminError> {
         if let Some(item) = self.after_gap.take() {
             return Ok(item);
@@ -544,23 +605,32 @@ impl RemoteWatch<'_> {
         loop {
             let received = tokio::select! {
                 received = self.items.next() => received,
-                _ = self.renewal.tick() => {
-                    let reply: WatchKnown =
-                        self.client.request("watching", &self.id, REQUEST_TIMEOUT).await?;
-                    if !reply.known {
-                        return Ok(WatchItem::Ended("the gateway restarted".to_owned()));
+                _ = self.renewal.tick() => match self.renew().await {
+                    Ok(true) => continue,
+                    Ok(false) => return Ok(WatchItem::Missed(0)),
+                    Err(error) if error.is_transient() => {
+                        tracing::warn!(%error, "cannot renew the watch; retrying");
+                        continue;
                     }
-                    continue;
-                }
+                    Err(AdminError::Remote(error)) => {
+                        return Ok(WatchItem::Ended(format!("refused: {error}")));
+                    }
+                    Err(error) => return Err(error),
+                },
             };
             // A lost or malformed item is reported as a gap in the sequence numbers.
             let message = match received {
-                Some(Ok(message)) => message,
-                Some(Err(ReceiveError::Ended(error))) => {
+                SubscriptionEvent::Message(message) => message,
+                SubscriptionEvent::Gap(None) | SubscriptionEvent::Resubscribed => {
+                    return Ok(WatchItem::Missed(0));
+                }
+                SubscriptionEvent::Lost(error) if !is_outage(&error) => {
                     return Err(AdminError::Subscription(error_chain(&error)));
                 }
-                Some(Err(_)) => continue,
-                None => return Err(AdminError::Subscription("the connection is closed".into())),
+                SubscriptionEvent::Gap(_) | SubscriptionEvent::Lost(_) => continue,
+                SubscriptionEvent::Closed => {
+                    return Err(AdminError::Subscription("the connection is closed".into()));
+                }
             };
             let json = RawJson::from_slice(message.payload(), usize::MAX).ok();
             let parsed = json.and_then(|json| serde_json::from_str(json.as_str()).ok());
@@ -573,6 +643,16 @@ impl RemoteWatch<'_> {
             self.after_gap = Some(item);
             return Ok(WatchItem::Missed(missed));
         }
+    }
+
+    /// Renews the watch. Returns `false` if it had to be started again.
+    async fn renew(&mut self) -> Result<bool, AdminError> {
+        let reply: WatchKnown = self.client.request("watching", &self.id, REQUEST_TIMEOUT).await?;
+        if !reply.known {
+            // The ID changes, because a replica may still publish items under the old one.
+            *self = self.client.watch(&self.uri).await?;
+        }
+        Ok(reply.known)
     }
 
     /// Ends the watch. If the gateway is unreachable, the watch expires there instead.
@@ -631,7 +711,7 @@ impl AdminServer {
             watches: Mutex::default(),
             relays: Mutex::default(),
         });
-        for command in ["call", "watch", "watching", "unwatch"] {
+        for command in ["call", "emit", "watch", "watching", "unwatch"] {
             let state = Arc::clone(&state);
             let handler = move |call: Call| Arc::clone(&state).handle(command, call);
             registrations.push(host.accept(command_path(command), handler).await?);
@@ -653,14 +733,14 @@ impl ServerState {
     async fn handle(self: Arc<Self>, command: &'static str, call: Call) -> Reply {
         require_local(&call)?;
         match command {
-            "call" => self.call(decode(&call)?).await,
+            "call" | "emit" => self.send(command, decode(&call)?).await,
             "watch" => self.start_watch(decode(&call)?).await,
             "watching" => self.set_expiry(&decode(&call)?, self.next_expiry()),
             _ => self.set_expiry(&decode(&call)?, Duration::ZERO),
         }
     }
 
-    async fn call(&self, request: CallRequest) -> Reply {
+    async fn send(&self, command: &str, request: CallRequest) -> Reply {
         let uri = MxUri::parse(&request.uri).map_err(bad_request)?;
         let profile = request.profile.as_deref().map(|name| {
             Profile::from_name(name).ok_or_else(|| bad_request(format!("unknown profile {name:?}")))
@@ -672,7 +752,17 @@ impl ServerState {
         };
         let body = request.body.as_deref().map_or("null", RawValue::get);
         let body = RawJson::new(body).map_err(bad_request)?;
-        reply(&match self.client.call_with(&uri, &body, &options).await {
+        let result = if command == "emit" {
+            let path = uri.path().as_str();
+            let is_reserved = ["_", "watch.", "sessions."].iter().any(|p| path.starts_with(p));
+            if is_reserved && *uri.realm() == *self.client.realm() {
+                return Err(bad_request(format!("only the gateway may emit {path}")));
+            }
+            self.client.emit_to(&uri, &body, &options).await.map(|()| RawJson::NULL)
+        } else {
+            self.client.call_with(&uri, &body, &options).await
+        };
+        reply(&match result {
             Ok(body) => CallReply::Body(raw_value(&body).map_err(handler_error)?),
             Err(error) => CallReply::Failed(error.into()),
         })
@@ -705,7 +795,7 @@ impl ServerState {
                 });
                 None
             }
-            Err(error) => Some(error.into()),
+            Err(error) => Some(RemoteFailure { retryable: !is_permanent(&error), ..error.into() }),
         };
         reply(&WatchReply { failed })
     }
@@ -806,4 +896,30 @@ fn handler_error(error: impl ToString) -> ErrorBody<'static> {
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 fn bad_request(error: impl ToString) -> ErrorBody<'static> {
     ErrorBody::from_edge_code(EdgeCode::BadRequest, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::HostOptions;
+    use crate::test_network::Network;
+
+    #[tokio::test(start_paused = true)]
+    async fn watch_outlasts_an_outage_and_restarts_until_it_is_refused() {
+        let network = Network::new();
+        let host = network.host(HostOptions::default());
+        let failed =
+            |retry| json!({"failed": {"kind": "other", "message": "no", "mayRetry": retry}});
+        let replies = Mutex::new([json!({}), failed(true), json!({}), failed(false)].into_iter());
+        let start = move |_: Call| std::future::ready(reply(&replies.lock().next()));
+        let _start = host.accept(command_path("watch"), start).await.unwrap();
+        let client = AdminClient::new(host.realm().clone(), network.local.connect()).await.unwrap();
+        let mut watch = client.watch("matrix://shop/stock.emits.changed").await.unwrap();
+        // No gateway serves the renewals for an hour.
+        tokio::time::timeout(Duration::from_secs(3605), watch.next()).await.unwrap_err();
+        let unknown = |_: Call| async { reply(&WatchKnown { known: false }) };
+        let _renew = host.accept(command_path("watching"), unknown).await.unwrap();
+        assert!(matches!(watch.next().await, Ok(WatchItem::Missed(0))));
+        assert!(matches!(watch.next().await, Ok(WatchItem::Ended(why)) if why == "refused: no"));
+    }
 }

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::credential::redact_url;
 use mesh_core::guard::{
     self, GuardConfig, HashSecret, Inbound, Mode, PolicyDecision, PrefixDeny, RateLimits, Stage,
 };
 use mesh_core::manifest::from_toml;
-use mesh_core::mx::{MsgType, Profile};
+use mesh_core::mx::Profile;
 use mesh_core::name::RealmName;
-use mesh_core::store::BucketName;
 use mesh_core::time::parse_duration;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -24,9 +24,13 @@ use toml::Spanned;
 use crate::discovery::Egress;
 use crate::edge::{AsyncGuard, EdgeRules};
 use crate::router::Routes;
+use crate::session::facade::is_session_command;
 
+mod bus;
 #[cfg(test)]
 mod tests;
+
+pub use bus::{Bus, EndpointConfig, NatsBuckets, State};
 
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest duration that the file may specify, so that computing a deadline cannot overflow.
@@ -34,7 +38,7 @@ const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// A validated gateway configuration. `docs/schema/gateway.schema.json` documents every key.
 ///
-/// The file contains no secrets: credentials and keys are separate files.
+/// Only a broker URL can contain a secret. Neither `Debug` nor an error prints it.
 #[derive(Debug, Clone)]
 pub struct GatewayConfig {
     pub(super) file: ConfigFile,
@@ -64,12 +68,10 @@ pub(super) struct ConfigFile {
     pub(super) gateway: Option<String>,
     #[serde(default = "default_mailboxes")]
     pub(super) mailboxes: Spanned<BTreeSet<Mailbox>>,
-    #[serde(deserialize_with = "bus")]
-    backbone: Bus,
-    #[serde(deserialize_with = "bus")]
+    pub(super) backbone: Bus,
     local: Bus,
-    #[serde(default, deserialize_with = "state")]
-    state: State,
+    #[serde(default)]
+    pub(super) state: State,
     /// The profile for peers that have none of their own.
     #[serde(default)]
     pub(super) profile: ProfileName,
@@ -93,48 +95,6 @@ pub(super) struct ConfigFile {
     pub(super) peers: BTreeMap<RealmName, Peer>,
 }
 
-/// The broker of the backbone or of the realm's local bus.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Bus {
-    /// An in-process broker.
-    Memory,
-    /// The broker that this credential file names. Resolve the path with
-    /// [`GatewayConfig::resolve`].
-    Credential(PathBuf),
-}
-
-/// The storage for leases, sessions and replay entries.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum State {
-    /// State is lost when the gateway stops.
-    #[default]
-    Memory,
-    /// A SQLite file. See [`GatewayConfig::resolve`].
-    File(PathBuf),
-    /// Existing key-value buckets on a NATS server.
-    Nats(NatsBuckets),
-}
-
-/// The NATS buckets that store a gateway's state.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct NatsBuckets {
-    /// The credential file for the server.
-    pub credential: PathBuf,
-    /// Default: `leases`.
-    #[serde(default, deserialize_with = "bucket")]
-    pub leases: Option<BucketName>,
-    /// Default: `sessions`.
-    #[serde(default, deserialize_with = "bucket")]
-    pub sessions: Option<BucketName>,
-    /// The bucket of replay entries. Default: `marks`.
-    #[serde(default, deserialize_with = "bucket")]
-    pub replay: Option<BucketName>,
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Mailbox {
@@ -146,7 +106,7 @@ pub(super) enum Mailbox {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum ProfileName {
-    Legacy,
+    Matrix3,
     #[default]
     MxEnv1,
 }
@@ -171,11 +131,11 @@ pub(super) struct Limits {
     pub(super) max_id_bytes: Option<NonZeroUsize>,
     /// The time that a component has to reply.
     #[serde(deserialize_with = "duration")]
-    pub(super) timeout: Option<Duration>,
+    pub(super) internal_timeout: Option<Duration>,
     /// The time that in-flight requests have to finish at shutdown.
     #[serde(deserialize_with = "duration")]
     close_timeout: Option<Duration>,
-    pub(super) include_envelope: bool,
+    pub(super) include_inbound_envelope: bool,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -196,13 +156,18 @@ struct Quota {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Policy {
-    /// The tolerated clock skew of senders.
+    /// How long a message is accepted after it has expired.
     #[serde(deserialize_with = "duration")]
     leeway: Option<Duration>,
+    /// How far a timestamp may be in the future.
+    #[serde(deserialize_with = "duration")]
+    max_skew: Option<Duration>,
     /// Path prefixes that no other realm may reach.
     deny: Vec<Spanned<String>>,
     /// Whether realms without an `allow` list are allowed or denied.
     default_access: DefaultAccess,
+    /// Whether `default_access = "allow"` includes the session commands.
+    open_sessions: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
@@ -245,8 +210,8 @@ struct Router {
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Security {
     required: Option<Spanned<RequiredRealms>>,
-    /// Realms whose legacy messages are accepted without authentication.
-    pub(super) legacy: Vec<RealmName>,
+    /// Realms whose `matrix3` messages are accepted without authentication.
+    pub(super) matrix3: Vec<RealmName>,
     /// The PEM file with this realm's private key.
     pub(super) key: Option<Spanned<PathBuf>>,
     pub(super) kid: Option<String>,
@@ -307,27 +272,14 @@ pub(super) struct Peer {
     allow: Option<Vec<Spanned<String>>>,
     rate: Option<Quota>,
     pub(super) jwks: Option<PathBuf>,
+    /// The issuers whose principals the peer may assert under MXSEC/1. Default: the peer itself.
+    pub(super) issuers: Option<Spanned<Vec<String>>>,
     /// Overrides the URL of the peer's discovery document.
     pub(super) document: Option<Spanned<String>>,
 }
 
 fn default_mailboxes() -> Spanned<BTreeSet<Mailbox>> {
     Spanned::new(0..0, [Mailbox::Legacy, Mailbox::Mx].into())
-}
-
-// `bus` and `state` replace serde's error, which would echo a URL that contains a password.
-fn bus<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bus, D::Error> {
-    Bus::deserialize(deserializer)
-        .map_err(|_| D::Error::custom(r#"expected "memory" or { credential = "FILE" }"#))
-}
-
-fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<State, D::Error> {
-    let expected = r#"expected "memory", { file = "FILE" } or { nats = { credential = "FILE" } } with optional bucket names `leases`, `sessions` and `replay`"#;
-    State::deserialize(deserializer).map_err(|_| D::Error::custom(expected))
-}
-
-fn bucket<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<BucketName>, D::Error> {
-    BucketName::new(String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
 }
 
 fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
@@ -341,7 +293,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 impl From<ProfileName> for Profile {
     fn from(name: ProfileName) -> Self {
         match name {
-            ProfileName::Legacy => Self::Legacy,
+            ProfileName::Matrix3 => Self::Matrix3,
             ProfileName::MxEnv1 => Self::MxEnv1,
         }
     }
@@ -359,6 +311,11 @@ impl Security {
     }
 }
 
+/// Removes the login from a message that quotes a misplaced URL.
+fn without_login(message: &str) -> String {
+    if message.contains('@') { redact_url(message) } else { message.to_owned() }
+}
+
 impl ConfigError {
     fn new<T>(
         value: &Spanned<T>,
@@ -366,7 +323,7 @@ impl ConfigError {
         message: &(impl ToString + ?Sized),
         hint: &'static str,
     ) -> Self {
-        Self { code, span: value.span(), message: message.to_string(), hint }
+        Self { code, span: value.span(), message: without_login(&message.to_string()), hint }
     }
 }
 
@@ -388,7 +345,7 @@ impl GatewayConfig {
             vec![ConfigError {
                 code: "invalid",
                 span: error.span().unwrap_or_default(),
-                message: error.message().to_owned(),
+                message: without_login(error.message()),
                 hint: "docs/schema/gateway.schema.json describes every key",
             }]
         })?;
@@ -451,6 +408,7 @@ impl GatewayConfig {
         let rules = self.file.rules(&[]);
         let mut guards = GuardConfig::new(self.file.realm.clone(), secret);
         guards.leeway = rules.leeway;
+        guards.max_skew = rules.max_skew;
         guards.rate = rules.rate;
         guards.policy = rules.policy;
         guards.shadow = rules.shadow;
@@ -497,6 +455,17 @@ impl ConfigFile {
             let message = "an HTTPS endpoint without authentication lets callers claim any realm";
             let hint = "set `security.required = \"all\"`";
             errors.push(ConfigError::new(endpoint, "unauthenticated", message, hint));
+        }
+        if self
+            .security
+            .as_ref()
+            .is_none_or(|security| *security.required() == RequiredRealms::None)
+        {
+            for issuers in self.peers.values().filter_map(|peer| peer.issuers.as_ref()) {
+                let message = "`issuers` has no effect without authentication";
+                let hint = "set `security.required` to \"all\" or a list of realms";
+                errors.push(ConfigError::new(issuers, "unauthenticated", message, hint));
+            }
         }
         let Some(security) = &self.security else { return };
         if let (Some(key), None) = (&security.key, &security.kid) {
@@ -577,6 +546,7 @@ impl ConfigFile {
         };
         EdgeRules {
             leeway: self.policy.leeway.unwrap_or_default(),
+            max_skew: self.policy.max_skew.unwrap_or(guard::ExpiryGuard::DEFAULT_MAX_SKEW),
             rate: self.rate_limits(),
             policy: Some(Arc::new(PathPolicy::new(self))),
             async_guards: async_guards.iter().map(with_mode).collect(),
@@ -590,17 +560,20 @@ impl ConfigFile {
         limits.per_realm = self.rate.per_realm.map_or(limits.per_realm, Into::into);
         limits.total = self.rate.total.map(Into::into).or(limits.total);
         limits.max_realms = self.rate.max_realms.map_or(limits.max_realms, NonZeroUsize::get);
-        let quota = |(realm, peer): (&RealmName, &Peer)| Some((realm.clone(), peer.rate?.into()));
-        limits.listed = self.peers.iter().filter_map(quota).collect();
+        for (realm, peer) in &self.peers {
+            limits.listed.insert(realm.clone(), peer.rate.map_or(limits.per_realm, Into::into));
+        }
         limits
     }
 
     /// Returns the top-level keys that differ in `new` and take effect only after a restart.
     pub(super) fn restart_required(&self, new: &Self) -> Vec<&'static str> {
         let peers = |file: &Self| -> Vec<_> {
-            let fixed = |peer: &Peer| (peer.profile, peer.jwks.clone(), peer.document.clone());
+            let fixed = |peer: &Peer| {
+                (peer.profile, peer.jwks.clone(), peer.issuers.clone(), peer.document.clone())
+            };
             let peers = file.peers.iter().map(|(realm, peer)| (realm.clone(), fixed(peer)));
-            peers.filter(|(_, settings)| *settings != (None, None, None)).collect()
+            peers.filter(|(_, settings)| *settings != (None, None, None, None)).collect()
         };
         let keys = [
             ("realm", self.realm != new.realm),
@@ -629,6 +602,7 @@ struct PathPolicy {
     /// `PrefixDeny` serves as a prefix matcher here: a match means that the path is allowed.
     allowed: HashMap<String, PrefixDeny>,
     default_access: DefaultAccess,
+    open_sessions: bool,
 }
 
 impl PathPolicy {
@@ -643,17 +617,15 @@ impl PathPolicy {
             denied: matcher(&file.policy.deny),
             allowed: allowed.collect(),
             default_access: file.policy.default_access,
+            open_sessions: file.policy.open_sessions,
         }
     }
 }
 
 impl guard::Policy for PathPolicy {
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        // Replies and watched events are exempt: a reply reaches only its caller, and a watched
-        // event goes to a path that cannot be guessed.
-        let watched = inbound.kind == MsgType::Evt
-            && inbound.to_path.is_some_and(|path| path.starts_with("watch."));
-        if inbound.kind.is_reply() || watched {
+        // This realm asked for these messages: a reply can only complete a request to its sender.
+        if inbound.kind.is_reply() || inbound.watched {
             return PolicyDecision::Allow;
         }
         if let denied @ PolicyDecision::Deny(_) = self.denied.decide(inbound) {
@@ -661,6 +633,7 @@ impl guard::Policy for PathPolicy {
         }
         let allowed = match inbound.from_realm.and_then(|realm| self.allowed.get(realm)) {
             Some(prefixes) => matches!(prefixes.decide(inbound), PolicyDecision::Deny(_)),
+            None if !self.open_sessions && inbound.to_path.is_some_and(is_session_command) => false,
             None => self.default_access == DefaultAccess::Allow,
         };
         if allowed {

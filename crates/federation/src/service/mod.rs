@@ -16,13 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs};
 
-use mesh_core::guard::{Inbound, Policy, PolicyDecision};
 use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
 use mesh_core::mx::Profile;
 use mesh_core::port::{Clock, Connection};
 use mesh_core::store::KeyValue;
-use parking_lot::RwLock;
 use serde::Serialize;
 
 use crate::discovery::{
@@ -41,15 +39,15 @@ use crate::{
     RequestLimits, ResolvedClient, SharedReplayGuard, SharedReplayOptions, Sign,
 };
 use admin::{AdminServer, MAX_CALL_TIMEOUT, REQUEST_TIMEOUT};
-use config::{AlgorithmName, ConfigFile, Mailbox, RequiredRealms, StageName, StagedGuard};
-pub use config::{Bus, ConfigError, GatewayConfig, NatsBuckets, State};
+use config::{AlgorithmName, ConfigFile, Mailbox, RequiredRealms, Serve, StageName, StagedGuard};
+pub use config::{Bus, ConfigError, EndpointConfig, GatewayConfig, NatsBuckets, State};
 
 /// The number of envelopes posted over HTTPS that may wait for the gateway.
 const INGRESS_CAPACITY: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1_023);
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
 const PERMISSIONS_HINT: &str = "check that `local` and `backbone` are not swapped, that `realm` \
-    matches them, and that both users have the permissions shown in docs/federation-server.conf";
+    matches them, and that both users have the permissions listed in docs/protocol.md §4";
 const JWKS_HINT: &str = "`mesh federation keygen` prints a JWKS";
 
 /// Persistent storage for a gateway's state.
@@ -87,7 +85,8 @@ fn with_context<E: Into<Box<dyn Error + Send + Sync>>>(
     context: impl fmt::Display,
     hint: &'static str,
 ) -> impl FnOnce(E) -> ServiceError {
-    move |error| ServiceError { context: context.to_string(), source: error.into(), hint }
+    let context = mesh_core::credential::redact_url(&context.to_string());
+    move |error| ServiceError { context, source: error.into(), hint }
 }
 
 /// The result of [`GatewayService::reload`].
@@ -128,13 +127,30 @@ pub struct GatewayService {
     router: Option<RouterBridge>,
     https: Option<HttpsServer>,
     async_guards: Vec<StagedGuard>,
-    lease_policy: Arc<LeasePolicy>,
     // Both serve their commands until they are dropped.
     _sessions: SessionsFacade,
     _admin_api: AdminApi,
 }
 
 impl GatewayService {
+    /// Reads the key and certificate files that [`start`](Self::start) needs, and returns the errors.
+    /// The network is not used, and the files of the brokers are not checked.
+    #[must_use]
+    pub fn check(config: &GatewayConfig, clock: &Arc<dyn Clock>) -> Vec<ServiceError> {
+        let mut results = vec![discovery(config, clock).map(drop), signer(config).map(drop)];
+        if config.file.security.is_some() {
+            let peers = config.file.peers.values().filter_map(|peer| peer.jwks.as_ref());
+            results.extend(peers.map(|path| read_jwks(&config.resolve(path)).map(drop)));
+        }
+        if let Some(serve) = config.file.serve() {
+            let hint = "the certificate and key must be matching PEM files";
+            let loaded = tls_files(config, serve).load();
+            results.push(loaded.map(drop).map_err(with_context("discovery.serve", hint)));
+            results.push(document(config, serve).map(drop));
+        }
+        results.into_iter().filter_map(Result::err).collect()
+    }
+
     /// Starts a gateway and returns when it is subscribed. Without `stores`, state is in memory.
     ///
     /// # Errors
@@ -151,26 +167,27 @@ impl GatewayService {
         let discovery = discovery(config, &clock)?;
         let signer = signer(config)?;
         let async_guards = async_guards(config, discovery.as_ref(), stores, &clock)?;
-        let rules = file.rules(&async_guards);
+        let edge = edge_config(file, file.rules(&async_guards));
 
         // Leases and sessions start before the gateway admits requests for them.
         let host = ComponentHost::new(realm.clone(), local.clone(), HostOptions::default());
-        let lease_policy = Arc::new(LeasePolicy(RwLock::new(rules.enforced_policy())));
+        let policy = edge.facade_policy();
         let mut options = lease_options(file, &backbone);
         options.store = stores.map(|stores| Arc::clone(&stores.leases));
         options.signer.clone_from(&signer);
-        options.policy = Some(Arc::clone(&lease_policy) as Arc<dyn Policy>);
+        options.policy = Some(Arc::clone(&policy));
+        options.listed = edge.listed_realms();
         let facade = FederationFacade::start(&host, backbone.clone(), options)
             .await
             .map_err(with_context("leases", PERMISSIONS_HINT))?;
         let store = stores.map(|stores| Arc::clone(&stores.sessions));
         let directory = SessionDirectory::open(Arc::clone(&clock), session_limits(file), store)
             .await
-            .map(Arc::new)
+            .map(|directory| Arc::new(directory.with_listed(edge.listed_realms())))
             .map_err(with_context("sessions", "check the `state` setting"))?;
         let (shared, random) = (Arc::clone(&directory), Arc::new(OsRandom::new()));
         let sessions =
-            SessionsFacade::start(&host, backbone.clone(), shared, signer.clone(), random)
+            SessionsFacade::start(&host, backbone.clone(), shared, policy, signer.clone(), random)
                 .await
                 .map_err(with_context("sessions", PERMISSIONS_HINT))?;
 
@@ -181,7 +198,6 @@ impl GatewayService {
             legacy_raw_mailbox: file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
             ..GatewayOptions::default()
         };
-        let edge = edge_config(file, rules);
         let gateway = EdgeGateway::start(edge, backbone.clone(), local.clone(), options)
             .await
             .map(Arc::new)
@@ -191,11 +207,17 @@ impl GatewayService {
         if let Some(signer) = signer {
             outbound = outbound.with_signer(signer);
         }
+        let routes = file.routes(&mut Vec::new());
+        if routes.is_some() {
+            outbound = outbound.with_router(realm.clone());
+        }
         let direct = file.discovery.as_ref().is_some_and(|discovery| discovery.direct);
         if let Some(discovery) = discovery.filter(|_| direct) {
             outbound = outbound.with_direct(Arc::new(HttpsDirect::new(discovery)));
         }
-        let options = RealmOptions { profile: file.profile.into(), ..RealmOptions::default() };
+        // A watch outlasts any outage, and expires when its admin client stops renewing it.
+        let (profile, resubscribe_timeout) = (file.profile.into(), Duration::MAX);
+        let options = RealmOptions { profile, resubscribe_timeout, ..RealmOptions::default() };
         let client = RealmClient::new(realm.clone(), outbound, local.clone(), pending, options)
             .await
             .map_err(with_context("client", PERMISSIONS_HINT))?;
@@ -220,8 +242,9 @@ impl GatewayService {
             .map_err(with_context("admin API", PERMISSIONS_HINT))?;
 
         let mut router = None;
-        if let Some(routes) = file.routes(&mut Vec::new()) {
-            let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00";
+        if let Some(routes) = routes {
+            let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00; \
+                set the realm's `parent` or `children` in the mesh file";
             let started = RouterBridge::start(backbone, routes, RouterOptions::default()).await;
             router = Some(started.map_err(with_context("router", hint))?);
         }
@@ -235,7 +258,6 @@ impl GatewayService {
             router,
             https,
             async_guards,
-            lease_policy,
             _sessions: sessions,
             _admin_api: admin_api,
         })
@@ -248,11 +270,9 @@ impl GatewayService {
     /// Returns an error if the gateway rejects the rules. The previous rules then stay in effect.
     pub async fn reload(&self, config: &GatewayConfig) -> Result<ReloadReport, ServiceError> {
         let rules = config.file.rules(&self.async_guards);
-        let policy = rules.enforced_policy();
         self.gateway
             .reload(rules)
             .map_err(with_context("rules", "check `rate`, `policy` and `shadow`"))?;
-        *self.lease_policy.0.write() = policy;
         let leases_ended = self.facade.reapply_policy().await;
         Ok(ReloadReport { restart: self.config.restart_required(&config.file), leases_ended })
     }
@@ -317,31 +337,19 @@ impl fmt::Debug for GatewayService {
     }
 }
 
-/// Applies the gateway's current policy to leases.
-#[derive(Debug)]
-struct LeasePolicy(RwLock<Option<Arc<dyn Policy>>>);
-
-impl Policy for LeasePolicy {
-    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        self.0.read().as_ref().map_or(PolicyDecision::Allow, |policy| policy.decide(inbound))
-    }
-}
-
 fn override_limit(limit: &mut usize, configured: Option<NonZeroUsize>) {
     *limit = configured.map_or(*limit, NonZeroUsize::get);
 }
 
 fn edge_config(file: &ConfigFile, rules: EdgeRules) -> EdgeConfig {
     let mut edge = EdgeConfig::new(file.realm.clone());
-    // The replay cache must hold every message that the rate limits admit within its window.
-    edge.replay = edge.replay.sized_for(&rules.rate);
     edge.rules = rules;
     override_limit(&mut edge.limits.pending, file.limits.pending);
     override_limit(&mut edge.limits.pending_per_realm, file.limits.pending_per_realm);
     override_limit(&mut edge.limits.max_bytes, file.limits.max_bytes);
     override_limit(&mut edge.limits.max_id_bytes, file.limits.max_id_bytes);
-    edge.timeout = file.limits.timeout.unwrap_or(edge.timeout);
-    edge.include_envelope = file.limits.include_envelope;
+    edge.internal_timeout = file.limits.internal_timeout.unwrap_or(edge.internal_timeout);
+    edge.include_inbound_envelope = file.limits.include_inbound_envelope;
     edge
 }
 
@@ -353,6 +361,10 @@ fn lease_options(file: &ConfigFile, backbone: &Connection) -> FederationOptions 
     override_limit(&mut limits.per_realm, file.leases.per_realm);
     override_limit(&mut limits.total, file.leases.total);
     options.failover.gateway = file.gateway.clone().or_else(|| match backbone.principal() {
+        // An endpoint's principal is random, so a restarted gateway would wait for its own lock.
+        _ if matches!((&file.backbone, &file.state), (Bus::Endpoint(_), State::File(_))) => {
+            Some("gateway".to_owned())
+        }
         Principal::Gateway { name } => Some(name.as_str().to_owned()),
         _ => None,
     });
@@ -379,9 +391,7 @@ fn async_guards(
         let mut static_keys = StaticKeys::new();
         for (realm, peer) in &config.file.peers {
             let Some(path) = peer.jwks.as_ref().map(|path| config.resolve(path)) else { continue };
-            let keys = Keys::from_jwks(&read_key_file(&path)?);
-            static_keys = static_keys
-                .with(realm.clone(), keys.map_err(with_context(path.display(), JWKS_HINT))?);
+            static_keys = static_keys.with(realm.clone(), read_jwks(&path)?);
         }
         let keys: Arc<dyn KeySource> = match discovery {
             Some(discovery) => Arc::new((static_keys, DiscoveredKeys::new(Arc::clone(discovery)))),
@@ -395,7 +405,12 @@ fn async_guards(
             }
         };
         let guard = MxSec::new(config.realm().clone(), keys).with_required(required);
-        let guard = security.legacy.iter().cloned().fold(guard, MxSec::allow_legacy);
+        let mut guard = security.matrix3.iter().cloned().fold(guard, MxSec::allow_matrix3);
+        for (realm, peer) in &config.file.peers {
+            if let Some(issuers) = &peer.issuers {
+                guard = guard.with_issuers(realm.clone(), issuers.get_ref());
+            }
+        }
         guards.push((StageName::Security, Arc::new(guard)));
     }
     if let Some(stores) = stores {
@@ -434,6 +449,7 @@ fn discovery(
     }
     let mut options = DiscoveryOptions::default();
     options.egress = file.egress(&mut Vec::new());
+    options.listed = file.peers.keys().cloned().collect();
     if let Some(roots) = file.discovery.as_ref().and_then(|discovery| discovery.roots.as_ref()) {
         options.roots = Roots::pem(read_key_file(&config.resolve(roots))?);
     }
@@ -455,8 +471,18 @@ async fn serve_https(
     clock: Arc<dyn Clock>,
 ) -> Result<Option<HttpsServer>, ServiceError> {
     let Some(serve) = config.file.serve() else { return Ok(None) };
+    let ingress = serve.endpoint.as_ref().map(|_| gateway.ingress(INGRESS_CAPACITY));
+    let router = routes(document(config, serve)?, ingress, &RoutesOptions::default());
+    let tls = tls_files(config, serve);
+    let server =
+        HttpsServer::bind(serve.listen, tls, router, ServerOptions::default(), clock).await;
+    let hint = "check that the address is free and that the certificate and key are PEM files";
+    server.map(Some).map_err(with_context(serve.listen, hint))
+}
+
+fn document(config: &GatewayConfig, serve: &Serve) -> Result<PublishedDocument, ServiceError> {
     let mut document =
-        Document::new(config.realm().clone()).with_profiles(&[Profile::MxEnv1, Profile::Legacy]);
+        Document::new(config.realm().clone()).with_profiles(&[Profile::MxEnv1, Profile::Matrix3]);
     if let Some(endpoint) = &serve.endpoint {
         document = document.with_endpoint(endpoint.get_ref().as_str());
     }
@@ -465,16 +491,15 @@ async fn serve_https(
         let jwks = RawJson::new(text.trim()).map_err(with_context(path.display(), JWKS_HINT))?;
         document = document.with_jwks(&jwks);
     }
-    let ingress = serve.endpoint.as_ref().map(|_| gateway.ingress(INGRESS_CAPACITY));
-    let router = routes(PublishedDocument::new(&document), ingress, &RoutesOptions::default());
-    let tls = TlsFiles {
-        certificate: config.resolve(&serve.certificate),
-        key: config.resolve(&serve.key),
-    };
-    let server =
-        HttpsServer::bind(serve.listen, tls, router, ServerOptions::default(), clock).await;
-    let hint = "check that the address is free and that the certificate and key are PEM files";
-    server.map(Some).map_err(with_context(serve.listen, hint))
+    Ok(PublishedDocument::new(&document))
+}
+
+fn tls_files(config: &GatewayConfig, serve: &Serve) -> TlsFiles {
+    TlsFiles { certificate: config.resolve(&serve.certificate), key: config.resolve(&serve.key) }
+}
+
+fn read_jwks(path: &Path) -> Result<Keys, ServiceError> {
+    Keys::from_jwks(&read_key_file(path)?).map_err(with_context(path.display(), JWKS_HINT))
 }
 
 /// Reads a PEM or JWKS file. Rejects pipes and devices, which could block forever.

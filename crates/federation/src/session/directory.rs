@@ -20,9 +20,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::Notify;
 
 use super::table::{Session, SessionLimits, SessionRefusal, SessionTable};
+use crate::ListedRealms;
 use crate::expiring::{sleep_until, to_monotonic};
 use crate::local::Task;
-use crate::state::{next_change, store_key};
+use crate::state::{next_change, store_key, stored_profile};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
 const KEY_PREFIX: &str = "session.";
@@ -34,6 +35,7 @@ const VERSION: u8 = 1;
 /// shares the store. Lookups read the local replica, which may briefly lag behind other gateways.
 pub struct SessionDirectory {
     inner: Arc<Inner>,
+    listed: ListedRealms,
     _tasks: Vec<Task>,
 }
 
@@ -95,7 +97,13 @@ impl SessionDirectory {
             let changes = inner.load(&**store).await?;
             tasks.push(Task::spawn(Arc::clone(&inner).replicate(Arc::clone(store), changes)));
         }
-        Ok(Self { inner, _tasks: tasks })
+        Ok(Self { inner, listed: ListedRealms::default(), _tasks: tasks })
+    }
+
+    /// Exempts `listed` from the total and per-principal limits, which other realms could use up.
+    #[must_use]
+    pub fn with_listed(self, listed: ListedRealms) -> Self {
+        Self { listed, ..self }
     }
 
     /// Returns the current status.
@@ -119,8 +127,11 @@ impl SessionDirectory {
         profile: Profile,
     ) -> Result<Session, SessionError> {
         let (inner, now) = (&self.inner, self.now());
-        let mut session =
-            inner.table.lock().plan(&inner.limits, principal, tab_realm, profile, now)?;
+        let mut limits = inner.limits;
+        if self.listed.contains(tab_realm.as_str()) {
+            (limits.total, limits.per_principal) = (usize::MAX, usize::MAX);
+        }
+        let mut session = inner.table.lock().plan(&limits, principal, tab_realm, profile, now)?;
         if let Some(store) = &inner.store {
             let key = session_key(principal, tab_realm)?;
             let value = Record::encode(&session, now).into();
@@ -297,7 +308,7 @@ impl Record {
         Ok(Session {
             principal: record.principal,
             tab_realm: record.tab_realm,
-            profile: Profile::from_name(&record.profile).ok_or("unknown profile")?,
+            profile: stored_profile(&record.profile)?,
             expiry_ms: to_monotonic(record.expires_at_ms, limits.lifetime, now),
             revision: entry.revision.0,
         })

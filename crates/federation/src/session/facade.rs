@@ -5,9 +5,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use mesh_core::guard::Now;
+use mesh_core::guard::{Inbound, Now, Policy, PolicyDecision};
 use mesh_core::json::{JsonKind, RawJson};
-use mesh_core::mx::{EdgeCode, ErrorBody, MxPath};
+use mesh_core::mx::{EdgeCode, ErrorBody, MsgType, MxPath, Profile};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, PublishOptions, TransportError};
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,8 @@ pub mod codes {
 /// The maximum number of concurrent publishes of one push.
 const PUSH_CONCURRENCY: usize = 32;
 
+const COMMAND_PREFIX: &str = "sessions.accepts.";
+
 type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// Serves `sessions.accepts.register`, `heartbeat` and `lookup` until it is dropped (protocol §8).
@@ -38,13 +40,60 @@ type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 /// The realm and principal of a command come from the gateway, never from the body. A caller in
 /// another realm can look up only the principal on whose behalf it is calling. Local callers can
 /// look up any principal with `{"principalKey": "…"}`.
+///
+/// Another realm can use a command only if the policy allows it. Lookups and pushes skip every
+/// session that the current policy would refuse to register, including sessions loaded from a store.
 pub struct SessionsFacade {
-    directory: Arc<SessionDirectory>,
-    realm: RealmName,
+    sessions: Arc<Sessions>,
     backbone: Connection,
     signer: Option<Arc<dyn Sign>>,
     random: Arc<dyn Random>,
     _registrations: Vec<Registration>,
+}
+
+/// A directory and the policy that controls access to it.
+struct Sessions {
+    directory: Arc<SessionDirectory>,
+    realm: RealmName,
+    policy: Arc<dyn Policy>,
+}
+
+impl Sessions {
+    /// Describes a session command from `realm` to the policy.
+    fn command<'a>(&'a self, path: &'a str, realm: &'a RealmName, profile: Profile) -> Inbound<'a> {
+        let mut inbound = Inbound::new(MsgType::Cmd);
+        inbound.profile = profile.name();
+        inbound.from_realm = Some(realm.as_str());
+        inbound.to_realm = Some(self.realm.as_str());
+        inbound.to_path = Some(path);
+        inbound
+    }
+
+    fn authorize(&self, call: &Call) -> Result<(), ErrorBody<'static>> {
+        let Some(remote) = &call.remote else { return Ok(()) };
+        let mut inbound = self.command(call.path.as_str(), &remote.realm, remote.profile);
+        inbound.principal_key = remote.principal_key.as_deref();
+        inbound.authenticated = remote.authenticated;
+        match self.policy.decide(&inbound) {
+            PolicyDecision::Allow => Ok(()),
+            PolicyDecision::Deny(reason) => {
+                Err(ErrorBody::from_edge_code(EdgeCode::PolicyDenied, reason))
+            }
+        }
+    }
+
+    /// Returns the sessions of `principal` that the policy allows.
+    fn lookup(&self, principal: &str) -> Vec<Session> {
+        let mut sessions = self.directory.lookup(principal);
+        sessions.retain(|tab| {
+            let mut inbound =
+                self.command("sessions.accepts.register", &tab.tab_realm, tab.profile);
+            // Authentication is checked at each registration and heartbeat, and is not stored.
+            (inbound.principal_key, inbound.authenticated) = (Some(principal), true);
+            self.policy.decide(&inbound) == PolicyDecision::Allow
+        });
+        sessions
+    }
 }
 
 /// The outcome of a push to one tab.
@@ -70,7 +119,9 @@ pub enum PushError {
 }
 
 impl SessionsFacade {
-    /// Starts serving `directory` in the host's realm.
+    /// Starts serving `directory` in the host's realm. Use
+    /// [`EdgeConfig::facade_policy`](crate::edge::EdgeConfig::facade_policy) as `policy` to follow a
+    /// gateway's policy.
     ///
     /// # Errors
     /// Returns an error if the commands cannot be registered on the local bus.
@@ -78,22 +129,23 @@ impl SessionsFacade {
         host: &ComponentHost,
         backbone: Connection,
         directory: Arc<SessionDirectory>,
+        policy: Arc<dyn Policy>,
         signer: Option<Arc<dyn Sign>>,
         random: Arc<dyn Random>,
     ) -> Result<Self, HostError> {
+        let sessions = Arc::new(Sessions { directory, realm: host.realm().clone(), policy });
         let registrations = vec![
-            accept(host, &directory, "register", register).await?,
-            accept(host, &directory, "heartbeat", heartbeat).await?,
-            accept(host, &directory, "lookup", lookup).await?,
+            accept(host, &sessions, "register", register).await?,
+            accept(host, &sessions, "heartbeat", heartbeat).await?,
+            accept(host, &sessions, "lookup", lookup).await?,
         ];
-        let realm = host.realm().clone();
-        Ok(Self { directory, realm, backbone, signer, random, _registrations: registrations })
+        Ok(Self { sessions, backbone, signer, random, _registrations: registrations })
     }
 
     /// Returns the directory.
     #[must_use]
     pub fn directory(&self) -> &Arc<SessionDirectory> {
-        &self.directory
+        &self.sessions.directory
     }
 
     /// Sends `body` as an event to `path` in every realm (*tab*) in which `principal` has a
@@ -110,7 +162,7 @@ impl SessionsFacade {
             let outcome = self.publish(&tab, path, body).await;
             PushResult { tab_realm: tab.tab_realm, outcome }
         };
-        let tabs = self.directory.lookup(principal);
+        let tabs = self.sessions.lookup(principal);
         stream::iter(tabs).map(push).buffered(PUSH_CONCURRENCY).collect().await
     }
 
@@ -121,12 +173,13 @@ impl SessionsFacade {
         body: &RawJson<'_>,
     ) -> Result<(), PushError> {
         let event = Event {
-            from: &self.realm,
+            from: &self.sessions.realm,
             from_path: None,
             to: &tab.tab_realm,
             to_path: path,
             profile: tab.profile,
             trace_id: None,
+            via: &[],
             body,
         };
         let now = self.backbone.clock().now();
@@ -138,42 +191,54 @@ impl SessionsFacade {
 impl fmt::Debug for SessionsFacade {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SessionsFacade")
-            .field("realm", &self.realm)
-            .field("directory", &self.directory)
+            .field("realm", &self.sessions.realm)
+            .field("directory", self.directory())
             .finish_non_exhaustive()
     }
 }
 
 async fn accept<F: Future<Output = Reply> + Send + 'static>(
     host: &ComponentHost,
-    directory: &Arc<SessionDirectory>,
+    sessions: &Arc<Sessions>,
     command: &str,
-    handle: fn(Arc<SessionDirectory>, Call) -> F,
+    handle: fn(Arc<Sessions>, Call) -> F,
 ) -> Result<Registration, HostError> {
     #[expect(clippy::expect_used, reason = "the command names are constants")]
-    let path = MxPath::new(format!("sessions.accepts.{command}")).expect("valid path");
-    let directory = Arc::clone(directory);
-    host.accept(path, move |call: Call| handle(Arc::clone(&directory), call)).await
+    let path = MxPath::new(format!("{COMMAND_PREFIX}{command}")).expect("valid path");
+    let sessions = Arc::clone(sessions);
+    let handler = move |call: Call| {
+        let sessions = Arc::clone(&sessions);
+        async move {
+            sessions.authorize(&call)?;
+            handle(sessions, call).await
+        }
+    };
+    host.accept(path, handler).await
 }
 
-async fn register(directory: Arc<SessionDirectory>, call: Call) -> Reply {
+/// Returns whether `path` is a command of the session directory.
+pub(crate) fn is_session_command(path: &str) -> bool {
+    path.strip_prefix(COMMAND_PREFIX).is_some_and(|command| !command.contains(['.', '/']))
+}
+
+async fn register(sessions: Arc<Sessions>, call: Call) -> Reply {
     let (remote, principal) = calling_tab(&call)?;
-    let session = directory.register(principal, &remote.realm, remote.profile).await;
-    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, directory.now())))
+    let session = sessions.directory.register(principal, &remote.realm, remote.profile).await;
+    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, sessions.directory.now())))
 }
 
-async fn heartbeat(directory: Arc<SessionDirectory>, call: Call) -> Reply {
+async fn heartbeat(sessions: Arc<Sessions>, call: Call) -> Reply {
     let (remote, principal) = calling_tab(&call)?;
-    let session = directory.heartbeat(principal, &remote.realm).await;
-    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, directory.now())))
+    let session = sessions.directory.heartbeat(principal, &remote.realm).await;
+    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, sessions.directory.now())))
 }
 
-async fn lookup(directory: Arc<SessionDirectory>, call: Call) -> Reply {
+async fn lookup(sessions: Arc<Sessions>, call: Call) -> Reply {
     #[derive(Serialize)]
     struct Tabs<'a> {
         tabs: Vec<Tab<'a>>,
     }
-    let (sessions, now) = (directory.lookup(&parse_lookup(&call)?), directory.now());
+    let (sessions, now) = (sessions.lookup(&parse_lookup(&call)?), sessions.directory.now());
     Ok(encode(&Tabs { tabs: sessions.iter().map(|session| Tab::new(session, now)).collect() }))
 }
 

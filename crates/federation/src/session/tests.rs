@@ -3,7 +3,7 @@ mod model;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::guard::Now;
+use mesh_core::guard::{Now, PrefixDeny};
 use mesh_core::mx::Profile;
 use mesh_core::port::ErrorKind;
 use mesh_core::store::{KeyValue, Precondition, StoreKey, WriteOutcome};
@@ -12,6 +12,7 @@ use serde_json::json as value;
 use super::directory::session_key;
 use super::table::SessionTable;
 use super::*;
+use crate::edge::{Edge, EdgeConfig, EdgeRules};
 use crate::testing::*;
 use crate::{MemoryKv, SeededRandom};
 
@@ -25,10 +26,14 @@ async fn directory(fixture: &Fixture, store: Option<&MemoryKv>) -> Arc<SessionDi
     Arc::new(SessionDirectory::open(clock, SessionLimits::default(), store).await.unwrap())
 }
 
+fn allow_sessions() -> PrefixDeny {
+    PrefixDeny::new(["admin"])
+}
+
 async fn facade(fixture: &Fixture) -> SessionsFacade {
     let sessions = directory(fixture, None).await;
-    let random = Arc::new(SeededRandom::new(1));
-    SessionsFacade::start(&fixture.host("g1"), fixture.connect(), sessions, None, random)
+    let (policy, random) = (Arc::new(allow_sessions()), Arc::new(SeededRandom::new(1)));
+    SessionsFacade::start(&fixture.host("g1"), fixture.connect(), sessions, policy, None, random)
         .await
         .unwrap()
 }
@@ -110,11 +115,13 @@ async fn push_reports_the_outcome_for_each_tab() {
     let backbone = FaultyTransport::new(fixture.connect());
     let backbone =
         backbone.fail(mailbox("ada.denied", Profile::MxEnv1), ErrorKind::Denied).connection();
-    let random = Arc::new(SeededRandom::new(1));
+    let (policy, random) = (Arc::new(allow_sessions()), Arc::new(SeededRandom::new(1)));
     let facade =
-        SessionsFacade::start(&fixture.host("g1"), backbone, sessions, None, random).await.unwrap();
+        SessionsFacade::start(&fixture.host("g1"), backbone, sessions, policy, None, random)
+            .await
+            .unwrap();
     let mut laptop = fixture.mailbox("ada.laptop", Profile::MxEnv1).await;
-    let mut old = fixture.mailbox("ada.old", Profile::Legacy).await;
+    let mut old = fixture.mailbox("ada.old", Profile::Matrix3).await;
     let mut bob = fixture.mailbox("bob", Profile::MxEnv1).await;
     for from in [mx("ada.laptop"), mx("ada.denied"), legacy("ada.old")] {
         fixture.request(REGISTER, Some(from.for_principal("ada")), "{}").await.unwrap();
@@ -143,15 +150,44 @@ async fn push_reports_the_outcome_for_each_tab() {
 }
 
 #[tokio::test]
+async fn restored_sessions_and_commands_follow_the_current_policy() {
+    let fixture = Fixture::new();
+    let store = fixture.store();
+    let previous = directory(&fixture, Some(&store)).await;
+    previous.register("ada", &realm("laptop"), Profile::MxEnv1).await.unwrap();
+    let (config, random) = (EdgeConfig::new(realm("home")), Arc::new(SeededRandom::new(1)));
+    let (sessions, policy) = (directory(&fixture, Some(&store)).await, config.facade_policy());
+    let edge = Edge::new(config, random.clone()).unwrap();
+    let host = fixture.host("g1");
+    let facade = SessionsFacade::start(&host, fixture.connect(), sessions, policy, None, random);
+    let facade = facade.await.unwrap();
+    for (rules, open) in [
+        (EdgeRules::default(), false),
+        (EdgeRules::default().policy(PrefixDeny::new(["sessions"])), false),
+        (EdgeRules::default().policy(allow_sessions()), true),
+    ] {
+        edge.reload(rules).unwrap();
+        let pushed = facade.push("ada", &path("root.emits.message"), &json("1")).await;
+        let found = fixture.request(LOOKUP, None, r#"{"principalKey": "ada"}"#).await.unwrap();
+        assert_eq!([pushed.len(), found["tabs"].as_array().unwrap().len()], [usize::from(open); 2]);
+        for command in [REGISTER, HEARTBEAT, LOOKUP] {
+            let reply =
+                fixture.request(command, Some(mx("laptop").for_principal("ada")), "{}").await;
+            assert_eq!(reply.is_ok(), open, "{command}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn sessions_are_shared_and_survive_restart() {
     let fixture = Fixture::new();
     let store = fixture.store();
     let (one, two) =
         (directory(&fixture, Some(&store)).await, directory(&fixture, Some(&store)).await);
     let laptop = realm("ada.laptop");
-    one.register("ada", &laptop, Profile::Legacy).await.unwrap();
+    one.register("ada", &laptop, Profile::Matrix3).await.unwrap();
     fixture.clock.advance(Duration::from_secs(5)).await;
-    assert_eq!(two.heartbeat("ada", &laptop).await.unwrap().profile, Profile::Legacy);
+    assert_eq!(two.heartbeat("ada", &laptop).await.unwrap().profile, Profile::Matrix3);
     run_until_idle().await;
     let now = Now::from_clock(&fixture.clock);
     for directory in [&one, &two] {
@@ -182,7 +218,7 @@ async fn invalid_records_are_counted_and_skipped() {
     let key = |name: &str| session_key("ada", &realm(name)).unwrap();
     let other = StoreKey::new("session.0123").unwrap();
     let entries = [
-        (key("a"), record("a", 1, "mxenv1")),
+        (key("a"), record("a", 1, "legacy")),
         (key("b"), record("b", 2, "mxenv1")),
         (key("c"), record("c", 1, "later")),
         (key("d"), record("not d", 1, "mxenv1")),
@@ -224,6 +260,16 @@ fn limits_apply_per_principal_per_realm_and_in_total() {
             let session = table.plan(&limits, principal, &realm(tab), Profile::MxEnv1, now);
             assert_eq!(session.map(|session| table.insert(session)), expected, "{principal} {tab}");
         }
+    }
+}
+
+#[tokio::test]
+async fn listed_realm_is_exempt_from_shared_limits() {
+    let limits = SessionLimits { per_principal: 1, total: 1, ..Default::default() };
+    let directory = SessionDirectory::open(Arc::new(Fixture::new().clock), limits, None);
+    let directory = directory.await.unwrap().with_listed(listed("shop"));
+    for (tab, accepted) in [("a", true), ("b", false), ("shop", true)] {
+        assert_eq!(directory.register("ada", &realm(tab), Profile::MxEnv1).await.is_ok(), accepted);
     }
 }
 

@@ -168,6 +168,11 @@ impl Simulation {
                 expects_reply = false;
                 dropped.guard
             }
+            // The delayed reply is not modelled.
+            Action::RejectDuplicate { .. } => {
+                expects_reply = false;
+                "replay"
+            }
             Action::Reject(refusal) => {
                 reply = Some(refusal);
                 "gateway refusal"
@@ -333,7 +338,7 @@ impl Simulation {
         let Ok(Topic::InternalReply(_, id)) = request.reply_to.as_str().parse() else { panic!() };
         let echo = format!(r#"{{"ok":true,"body":{}}}"#, request.params.as_str());
         let error = r#"{"error":{"code":"APP.FAILED","message":"injected"}}"#;
-        let replies: &[(u64, &str)] = match path.message() {
+        let replies: &[(u64, &str)] = match path.message_name() {
             "silent" => &[],
             "slow" => &[(6_000, &echo)],
             "fails" => &[(2, error)],

@@ -99,15 +99,15 @@ impl Simulation {
             3 => (Profile::MxEnv1, vec![legacy, mailbox]),
             4 => (Profile::MxEnv1, vec![router]),
             5 => (Profile::MxEnv1, vec![router, mailbox]),
-            6 => (Profile::Legacy, vec![legacy]),
+            6 => (Profile::Matrix3, vec![legacy]),
             _ => {
                 envelope.ttl_ms = Some(self.rng.random_range(1..200));
                 envelope.timestamp = u64::try_from(self.clock().wall.as_millis()).ok();
                 envelope.msg_id = None;
-                (Profile::Legacy, vec![legacy])
+                (Profile::Matrix3, vec![legacy])
             }
         };
-        if profile == Profile::Legacy {
+        if profile == Profile::Matrix3 {
             envelope.ttl = None;
         }
         let bytes = encode(profile, &envelope);
@@ -199,8 +199,8 @@ impl Simulation {
         let caller = self.messages[token].from.clone();
         let mut reply = self.envelope(MsgType::Result, from, &caller, REPLY_PATH, "");
         reply.correlation_id = Some(token.to_string().into());
-        let profile = self.pick(&[Profile::MxEnv1, Profile::Legacy]);
-        if profile == Profile::Legacy {
+        let profile = self.pick(&[Profile::MxEnv1, Profile::Matrix3]);
+        if profile == Profile::Matrix3 {
             // A legacy reply has no message ID.
             reply.msg_id = None;
         }

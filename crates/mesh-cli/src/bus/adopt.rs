@@ -10,8 +10,9 @@ use mesh_control::adoption::{
     self, AdoptionDir, Claim, Finding, ManagedAccounts, ServerRequirements,
 };
 use mesh_control::compose::{ComposeOptions, Composition};
-use mesh_control::monitor::{Monitor, Snapshot};
+use mesh_control::monitor::{Monitor, MonitorError};
 use mesh_control::secrets::{SecretStore, StoredVerifier};
+use mesh_core::manifest::DiagnosticKind;
 use mesh_core::name::{SeatName, UserName};
 use mesh_core::port::Clock as _;
 use mesh_core::text::Printable;
@@ -21,11 +22,12 @@ use mesh_transport_nats::{
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
-use crate::credential::{compose_failure, write_deactivated};
+use crate::credential::certificate::PIN_HINT;
+use crate::credential::{compose_failure, issued, write_deactivated};
 use crate::mesh_files::MeshFiles;
 use crate::project::ControllerArgs;
 use crate::runtime;
-use crate::shell::style::{ERROR, FAINT, GOOD, HINT};
+use crate::shell::style::{ERROR, FAINT, GOOD, HINT, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, secret_file};
 
 const AFTER_HELP: &str = "\
@@ -39,7 +41,7 @@ A shared server with its configuration in DIR and its monitoring port at 127.0.0
   mesh perm compose --out unused.conf --url URL --certificate FILE
   (only the credentials are needed; discard unused.conf)
   mesh bus adopt --prepare --dir DIR --into 127.0.0.1:8222 --store .mesh/secrets
-  (the owner adds the printed include line and reloads the server)
+  (the owner adds the printed include line and reloads the server twice)
   mesh bus adopt --dir DIR --into 127.0.0.1:8222
   mesh bus genesis
   mesh bus maintain
@@ -128,6 +130,11 @@ impl<'a> Adoption<'a> {
             options.revoked = store.excluded_users(&files.file);
         }
         let mesh = files.compose(&options)?;
+        let mut warnings = mesh.warnings().iter();
+        if let Some(clash) = warnings.find(|it| matches!(it.kind, DiagnosticKind::SeatTaken { .. }))
+        {
+            return Err(Failure::new(clash.to_string(), "keep only the current holder's claim"));
+        }
         let holder = mesh.mesh().holder_of(&SeatName::broker()).ok_or_else(|| {
             Failure::new(
                 "no assigned module claims the broker seat",
@@ -157,13 +164,8 @@ impl<'a> Adoption<'a> {
         })
     }
 
-    async fn snapshot(&self) -> Result<Snapshot, Failure> {
-        let monitor = Monitor::new(self.args.into.unwrap_or(self.mesh.bus().monitor));
-        let hint = "check that the server is running and its monitoring port is reachable";
-        monitor
-            .snapshot()
-            .await
-            .map_err(|error| Failure::new(format!("cannot inspect the server: {error}"), hint))
+    fn monitor(&self) -> Monitor {
+        Monitor::new(self.args.into.unwrap_or(self.mesh.bus().monitor))
     }
 
     /// Returns the arguments that all suggested `mesh bus adopt` commands have in common.
@@ -174,7 +176,7 @@ impl<'a> Adoption<'a> {
 
     async fn prepare(&mut self) -> Result<(), Failure> {
         let (bus, adopt) = (self.mesh.bus(), format!("mesh bus adopt {}", self.common_args()));
-        if self.args.into.is_none() {
+        let Some(into) = self.args.into else {
             self.output.findings = adoption::check_new_server(bus, &self.path);
             let start = match &self.args.dir {
                 None => "mesh up".to_owned(),
@@ -185,8 +187,8 @@ impl<'a> Adoption<'a> {
             };
             self.output.next = vec![start, adopt];
             return Ok(());
-        }
-        let snapshot = self.snapshot().await?;
+        };
+        let snapshot = self.monitor().snapshot().await?;
         let store = self.store.as_mut().ok_or_else(|| {
             Failure::new("writing the accounts needs the secret store", "pass --store DIR")
         })?;
@@ -198,8 +200,15 @@ impl<'a> Adoption<'a> {
         // accounts file and keeps the snapshot from the first run.
         let is_included = ManagedAccounts::new(bus, &[]).exist_in(&snapshot);
         let before = self.dir.load_snapshot()?.filter(|_| is_included);
-        let storage = self.mesh.topology().streams().iter().map(|stream| stream.max_bytes).sum();
-        let required = ServerRequirements { max_payload: bus.limits.max_payload.into(), storage };
+        let topology = self.mesh.topology();
+        let windows = topology.streams().iter().map(|stream| stream.deduplication_window);
+        let in_flight = topology.consumers().iter().map(|consumer| consumer.config.max_ack_pending);
+        let required = ServerRequirements {
+            max_payload: bus.limits.max_payload.into(),
+            storage: topology.streams().iter().map(|stream| stream.max_bytes).sum(),
+            duplicate_window: windows.max().unwrap_or_default(),
+            max_ack_pending: in_flight.max().unwrap_or_default() as u64,
+        };
         self.output.findings = match &before {
             Some(before) => adoption::check_new_accounts(
                 &snapshot,
@@ -209,7 +218,20 @@ impl<'a> Adoption<'a> {
             ),
             None => adoption::check_shared_server(&snapshot, &self.accounts, required),
         };
-        if !self.output.findings.is_empty() {
+        let findings = &mut self.output.findings;
+        if before.is_some() {
+            findings.extend(adoption::check_limits(&snapshot, required));
+        }
+        findings.extend(adoption::check_greeting(&snapshot, into.ip()));
+        // The reload that follows also makes the server reread its certificate.
+        let certificate = self.path.join(bus.tls.cert.as_str());
+        let credential = self.args.controller.credential().ok();
+        if credential.is_some_and(|credential| issued::rejects(&credential, &certificate)) {
+            let message = format!("the credentials do not pin {}", certificate.display());
+            findings.push(Finding::new("certificate-not-pinned", message, PIN_HINT));
+        }
+        self.output.warnings.extend(adoption::sync_warning(&snapshot));
+        if !findings.is_empty() {
             return Ok(());
         }
         if before.is_none() {
@@ -226,6 +248,7 @@ impl<'a> Adoption<'a> {
         self.output.next.extend([
             "get the configuration's digest: nats-server -t -c FILE".to_owned(),
             "reload the server: nats-server --signal reload=PID".to_owned(),
+            "reload it again, which activates the imports of new accounts".to_owned(),
             format!("{adopt} --digest DIGEST"),
         ]);
         Ok(())
@@ -244,7 +267,11 @@ impl<'a> Adoption<'a> {
             Some(_) => Some(self.dir.load_snapshot()?.ok_or_else(missing)?),
             None => None,
         };
-        let now = self.snapshot().await?;
+        let now = self.monitor().snapshot().await?;
+        if self.accounts.exist_in(&now) {
+            let subscriptions = self.monitor().subscriptions(&self.accounts.modules).await?;
+            self.output.findings.extend(adoption::check_imports(&subscriptions, &self.accounts));
+        }
         let findings = &mut self.output.findings;
         if let Some(before) = &before {
             findings.extend(adoption::check_unchanged(before, &now, &self.accounts));
@@ -355,6 +382,13 @@ impl<'a> Adoption<'a> {
     }
 }
 
+impl From<MonitorError> for Failure {
+    fn from(error: MonitorError) -> Self {
+        let hint = "check that the server is running and its monitoring port is reachable";
+        Self::new(format!("cannot inspect the server: {error}"), hint)
+    }
+}
+
 fn describe(stored: &str) -> String {
     Claim::parse(stored).map_or_else(|| stored.to_owned(), |claim| claim.to_string())
 }
@@ -371,6 +405,7 @@ struct Output {
     ok: bool,
     phase: &'static str,
     findings: Vec<Finding>,
+    warnings: Vec<&'static str>,
     /// The seat's holder.
     seat: Option<String>,
     deactivated: Vec<UserName>,
@@ -393,6 +428,9 @@ impl fmt::Display for Output {
                 Printable(message)
             )?;
         }
+        self.warnings
+            .iter()
+            .try_for_each(|text| writeln!(f, "{WARNING}warning{WARNING:#}: {text}"))?;
         write_deactivated(f, &self.deactivated)?;
         for file in &self.files {
             writeln!(f, "{FAINT}wrote{FAINT:#} {}", Printable(&file.to_string_lossy()))?;

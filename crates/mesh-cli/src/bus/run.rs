@@ -19,6 +19,7 @@ use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
+use crate::credential::certificate::check_first_start;
 use crate::runtime;
 use crate::shell::signals::{self, SignalEvent, Signals};
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
@@ -29,7 +30,7 @@ The server reads running.conf, a validated copy of nats-server.conf. The outcome
 to stdout and reload.json. The server's log goes to stderr.
 
 Signals:
-  HUP        reload the configuration and the certificates
+  HUP        reload the configuration
   TERM, INT  stop after the --lame-duck period; a second signal ends that period
   USR2       accept no new clients, and stop when the last one has left
 
@@ -71,6 +72,7 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
         ));
     }
     let mut settings = Settings::new(BusDir::new(&args.dir), find_server(args.server.as_deref())?);
+    check_first_start(&settings.dir)?;
     (settings.interval, settings.lame_duck) = (args.interval, args.lame_duck);
     let on_event = |event| {
         let output = match event {

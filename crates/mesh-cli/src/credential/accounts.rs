@@ -11,14 +11,16 @@ use mesh_control::secrets::{
     CryptoError, Endpoint, Method, Recipient, StoreError, certificate_fingerprint,
     remove_stale_files,
 };
-use mesh_core::credential::{BrokerUrl, Fingerprint, Fingerprints};
+use mesh_control::supervisor::BusDir;
+use mesh_core::credential::{BrokerUrl, Fingerprint, Fingerprints, LegacyModules};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Bus;
+use mesh_core::manifest::{Bus, MeshFile};
 use mesh_core::name::UserName;
 
+use super::certificate::current_pins;
 use crate::shell::{Failure, input};
 
-const MAX_CERTIFICATE_BYTES: usize = 1024 * 1024;
+pub(super) const MAX_CERTIFICATE_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
@@ -67,14 +69,20 @@ pub(super) struct CredentialArgs {
     /// The SHA-256 of a certificate that the broker may present. May be repeated.
     #[arg(long, value_name = "SHA256")]
     fingerprint: Vec<Fingerprint>,
-    /// The broker's PEM certificate. Default: the mesh file's certificate.
+    /// A PEM certificate that the broker may present. May be repeated. Default: the bus's active
+    /// and staged certificates, or else the mesh file's.
     #[arg(long, value_name = "FILE", conflicts_with = "fingerprint")]
-    certificate: Option<PathBuf>,
+    certificate: Vec<PathBuf>,
 }
 
 impl CredentialArgs {
     pub(super) fn with_url(url: String) -> Self {
-        Self { recipient: Vec::new(), url: Some(url), fingerprint: Vec::new(), certificate: None }
+        Self {
+            recipient: Vec::new(),
+            url: Some(url),
+            fingerprint: Vec::new(),
+            certificate: Vec::new(),
+        }
     }
 
     pub(super) fn recipients(&self) -> Result<Vec<Recipient>, Failure> {
@@ -105,24 +113,57 @@ impl CredentialArgs {
             return Err(invalid("expected a server URL without a user or password".to_owned()));
         }
         let mut pins = self.fingerprint.clone();
-        if pins.is_empty() {
-            let path =
-                self.certificate.clone().unwrap_or_else(|| bus_dir.join(bus.tls.cert.as_str()));
-            let pem =
-                if path.exists() { input::read(&path, MAX_CERTIFICATE_BYTES)? } else { Vec::new() };
-            pins.push(certificate_fingerprint(&pem).ok_or_else(|| {
-                let hint = "pass --certificate or --fingerprint, or run `mesh bus certificate`";
-                Failure::new("no PEM certificate found", hint).with_location(path.display())
-            })?);
+        for path in &self.certificate {
+            pins.push(read_fingerprint(path)?);
         }
-        let too_many = || {
-            Failure::new(
-                format!("more than {} fingerprints", Fingerprints::MAX),
-                "pin only the current and the next certificate",
-            )
-        };
-        Ok(Endpoint { url, fingerprints: Fingerprints::new(pins).ok_or_else(too_many)? })
+        if pins.is_empty() {
+            pins = current_pins(&BusDir::new(bus_dir))?;
+        }
+        if pins.is_empty() {
+            pins.push(read_fingerprint(&bus_dir.join(bus.tls.cert.as_str()))?);
+        }
+        Ok(Endpoint { url, fingerprints: to_pins(pins)?, legacy: LegacyModules::default() })
     }
+
+    /// Returns the endpoint for a kind of broker. On RabbitMQ, it includes the legacy modules.
+    pub(super) fn endpoint_for(
+        &self,
+        format: Format,
+        file: &MeshFile,
+        bus_dir: &Path,
+    ) -> Result<Endpoint, Failure> {
+        if format == Format::Nats {
+            return self.endpoint(&file.bus, bus_dir);
+        }
+        if !matches!(self.url(), Some(BrokerUrl::Amqps { .. })) {
+            let hint = "pass a URL such as --url amqps://bus.example/mesh";
+            return Err(Failure::new("a RabbitMQ credential needs a valid amqps:// URL", hint));
+        }
+        Ok(Endpoint { legacy: file.legacy_modules(), ..self.endpoint(&file.bus, bus_dir)? })
+    }
+
+    /// Returns the value of `--url`, if it is valid.
+    pub(super) fn url(&self) -> Option<BrokerUrl> {
+        self.url.as_ref()?.parse().ok()
+    }
+}
+
+pub(super) fn read_fingerprint(path: &Path) -> Result<Fingerprint, Failure> {
+    let pem = if path.exists() { input::read(path, MAX_CERTIFICATE_BYTES)? } else { Vec::new() };
+    certificate_fingerprint(&pem).ok_or_else(|| {
+        let hint = "pass the certificate's path, or create one with `mesh bus certificate`";
+        Failure::new("no PEM certificate found", hint).with_location(path.display())
+    })
+}
+
+pub(super) fn to_pins(mut pins: Vec<Fingerprint>) -> Result<Fingerprints, Failure> {
+    pins.dedup();
+    Fingerprints::new(pins).ok_or_else(|| {
+        Failure::new(
+            format!("more than {} fingerprints", Fingerprints::MAX),
+            "pin only the current and the next certificate",
+        )
+    })
 }
 
 /// Creates a directory of mode 700 if it is missing, and removes stale temporary files from it.

@@ -118,7 +118,7 @@ pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
     };
     let options = RotationOptions {
         method: Method::from_bus(&file.bus),
-        endpoint: &args.credential.endpoint(&file.bus, deployment.bus_path())?,
+        endpoint: &args.credential.endpoint(&file.bus, &deployment.bus_path)?,
         recipients: &recipients,
         replace_secret: args.rotate,
         overwrite: overwrite(args.replace),
@@ -176,7 +176,11 @@ pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> 
     }
     let options = RotationOptions {
         method: format.method(&mesh),
-        endpoint: &args.credential.endpoint(mesh.bus(), deployment.bus_path())?,
+        endpoint: &args.credential.endpoint_for(
+            format,
+            mesh.mesh().file(),
+            &deployment.bus_path,
+        )?,
         recipients: &recipients,
         replace_secret: true,
         overwrite: Overwrite::Replace,

@@ -24,7 +24,9 @@ use super::deploy::{
     ApplyStatus, compose_failure, now, overwrite, rabbitmq_commands, stale_users, suggest_replace,
     wait_for_reload, write_deactivated, write_rabbitmq_commands,
 };
+use super::issued::check_pinned;
 use super::local::lock_store;
+use super::rabbit::{Vhost, update_credentials};
 use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::perm::files::write_manifest_errors;
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
@@ -67,9 +69,9 @@ pub(crate) struct Compose {
     /// The broker to compose for.
     #[arg(long, value_name = "FORMAT", value_enum, default_value_t = Format::Nats)]
     format: Format,
-    /// The RabbitMQ virtual host.
-    #[arg(long, value_name = "NAME", default_value = "mesh")]
-    vhost: String,
+    /// The RabbitMQ virtual host. Default: the one in --url or in the existing file, or `mesh`.
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
     /// Only check whether the existing file is up to date.
     #[arg(long, conflicts_with_all = ["credentials", "recipient", "replace"])]
     check: bool,
@@ -97,7 +99,7 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
         out: args.out.clone().unwrap_or(default_out),
         credentials: args.credentials.clone().or(default_credentials),
         format: args.format,
-        vhost: &args.vhost,
+        vhost: args.vhost.as_deref(),
         replace: args.replace,
         rebind_store: args.rebind_store,
         credential: &args.credential,
@@ -124,7 +126,7 @@ pub(super) struct Composer<'a> {
     pub(super) out: PathBuf,
     pub(super) credentials: Option<PathBuf>,
     pub(super) format: Format,
-    pub(super) vhost: &'a str,
+    pub(super) vhost: Option<&'a str>,
     pub(super) replace: bool,
     pub(super) rebind_store: bool,
     pub(super) credential: &'a CredentialArgs,
@@ -145,6 +147,16 @@ impl Composer<'_> {
         }
     }
 
+    /// Returns the name of the virtual host to compose, and the virtual host in the existing file.
+    fn vhost(&self) -> Result<(String, Option<Vhost>), Failure> {
+        let existing = input::read_regular(&self.file(), MAX_FILE_BYTES).ok();
+        let previous = existing.and_then(|bytes| Vhost::parse(&bytes));
+        Ok((
+            Vhost::select(self.vhost, self.credential.url().as_ref(), previous.as_ref())?,
+            previous,
+        ))
+    }
+
     /// Writes the configuration, waits for the reload, and then writes the new credentials.
     pub(super) fn write(
         &self,
@@ -158,10 +170,13 @@ impl Composer<'_> {
         let dir = file.parent().unwrap_or(Path::new(""));
 
         // Everything that can be checked is checked before the store changes.
+        let vhost = (self.format == Format::Rabbit).then(|| self.vhost()).transpose()?;
         let new_users = self.new_users(&mesh, store, !recipients.is_empty())?;
-        let endpoint = (!new_users.is_empty())
-            .then(|| self.credential.endpoint(mesh.bus(), dir))
-            .transpose()?;
+        let endpoint = self.credential.endpoint_for(self.format, &files.file, dir);
+        if let (Ok(endpoint), Some(credentials)) = (&endpoint, &self.credentials) {
+            check_pinned(credentials, &endpoint.url, &endpoint.fingerprints)?;
+        }
+        let endpoint = (!new_users.is_empty()).then_some(endpoint).transpose()?;
         let names: Vec<_> = new_users.iter().map(|new| new.name.clone()).collect();
         if !is_preview && !self.rebind_store {
             store.check_mesh(&files.file)?;
@@ -184,6 +199,20 @@ impl Composer<'_> {
         }
         let deactivated =
             if is_preview { Vec::new() } else { store.deactivate_absent(&files.file)? };
+        let mut warnings = Vec::new();
+        if let Some((vhost, previous)) = vhost {
+            let changed = match previous {
+                None => !files.file.legacy_modules().is_empty(),
+                previous => previous != Vhost::parse(text.as_bytes()),
+            };
+            let is_existing = |name: &_| !names.contains(name);
+            warnings = update_credentials(
+                &mesh,
+                (&vhost, changed),
+                self.credentials.as_deref(),
+                is_existing,
+            )?;
+        }
         let digest = Digest::compute(&text);
         let (changed, applied) = if let Some(bus) = &bus {
             let changed = bus.write(&text)?;
@@ -211,13 +240,11 @@ impl Composer<'_> {
         let outdated = store
             .outdated(self.format.method(&mesh))
             .filter(|user| !user.as_str().starts_with("enrol."));
-        let mut warnings: Vec<_> = outdated
-            .map(|user| {
-                format!(
-                    "the secret of {user} does not use the configured authentication method or cost"
-                )
-            })
-            .collect();
+        warnings.extend(outdated.map(|user| {
+            format!(
+                "the secret of {user} does not use the configured authentication method or cost"
+            )
+        }));
         warnings.extend(
             mesh.warnings()
                 .iter()
@@ -323,7 +350,7 @@ impl Composer<'_> {
             };
         }
         let login = |user: &str| self.format.login_name(mesh.user(user)?);
-        match mesh.rabbit_definitions(self.vhost, &|user| {
+        match mesh.rabbit_definitions(&self.vhost()?.0, &|user| {
             PasswordHash::new(store.active(login(user)?.as_str())?.as_str()).ok()
         }) {
             Ok(definitions) => Ok(Ok(definitions.render())),
@@ -353,7 +380,7 @@ impl NewUser<'_> {
         let Some(Enrolment { token, node, controller_key, .. }) = self.enrolment else {
             return Ok(minted.document(self.principal, endpoint, recipients)?);
         };
-        let (secret, Endpoint { url, fingerprints }) =
+        let (secret, Endpoint { url, fingerprints, .. }) =
             (minted.login().password().clone(), endpoint.clone());
         let text = EnrolmentToken::new(
             token.clone(),

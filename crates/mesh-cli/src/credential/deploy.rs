@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
@@ -112,6 +112,8 @@ pub(super) struct Deployment<'a> {
     pub(super) files: MeshFiles,
     pub(super) store: SecretStore,
     pub(super) dir: Option<BusDir>,
+    /// The directory with the server's certificate.
+    pub(super) bus_path: PathBuf,
 }
 
 impl<'a> Deployment<'a> {
@@ -122,13 +124,14 @@ impl<'a> Deployment<'a> {
     ) -> Result<Self, Failure> {
         let (store, dir) = args.store.paths(|| args.mesh.project())?;
         let store = SecretStore::open(store, purpose)?;
-        let files = args.mesh.project()?.read_for(store.path(), shell)?;
-        Ok(Self { args, files, store, dir })
-    }
-
-    /// Returns the directory against which the certificate's path is resolved.
-    pub(super) fn bus_path(&self) -> &Path {
-        self.dir.as_ref().map_or(Path::new(""), BusDir::path)
+        let project = args.mesh.project()?;
+        let files = project.read_for(store.path(), shell)?;
+        let bus_path = match &dir {
+            Some(dir) => dir.path().to_owned(),
+            None if args.store.store.is_none() && project.bus_dir().is_dir() => project.bus_dir(),
+            None => PathBuf::new(),
+        };
+        Ok(Self { args, files, store, dir, bus_path })
     }
 
     /// Checks, before anything changes, that [`apply`](Self::apply) can succeed for these users.

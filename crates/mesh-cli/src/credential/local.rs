@@ -1,19 +1,18 @@
 //! The secret store and the credentials in a mesh's state directory.
 
-use std::fs;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_control::secrets::{Overwrite, SecretStore, StoreError, write_private};
-use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
+use mesh_control::secrets::{SecretStore, StoreError};
 use mesh_core::manifest::Bus;
 
 use super::accounts::{CredentialArgs, Format, prepare_dir};
 use super::compose::{ComposeReport, Composer};
+use super::issued::{Document, address, read_controller};
 use crate::mesh_files::MeshFiles;
 use crate::project::Project;
-use crate::shell::{Failure, Shell, input};
+use crate::shell::{Failure, Shell};
 
 /// How long to wait for the lock on a store. This is longer than another command holds the lock
 /// while it waits for a reload with the default timeout.
@@ -66,7 +65,7 @@ pub(crate) fn compose(
         out: project.bus_dir(),
         credentials: Some(project.credentials_dir()),
         format: Format::Nats,
-        vhost: "",
+        vhost: None,
         // The directory and the store belong to this mesh, even if its bus or nodes are renamed.
         replace: true,
         rebind_store: true,
@@ -75,41 +74,20 @@ pub(crate) fn compose(
     composer.write(files, store)
 }
 
-/// If the server's address or certificate no longer matches the controller's credential, updates
-/// every credential that has the same address. Returns the number of files. Secrets are kept.
-pub(crate) fn update_endpoint(project: &Project, bus: &Bus) -> Result<usize, Failure> {
-    let read = |path: &Path| {
-        let credential = Credential::parse(input::read_regular(path, MAX_DOCUMENT_BYTES).ok()?);
-        let credential = credential.ok()?;
-        let server = credential.url().server()?;
-        let address = (server.host().clone(), server.port());
-        Some((address, server.login()?.clone(), credential))
-    };
-    let (dir, controller_file) = (project.credentials_dir(), project.controller_credential());
-    let Some((old_address, login, controller)) = read(&controller_file) else { return Ok(0) };
-    let endpoint = CredentialArgs::with_url(url(bus)).endpoint(bus, &project.bus_dir())?;
-    if endpoint.url.clone().with_login(login) == *controller.url()
-        && endpoint.fingerprints.iter().all(|pin| controller.fingerprints().contains(pin))
-    {
+/// If the server's address no longer matches the controller's credential, updates every credential
+/// that has the same address. Returns the number of files. Secrets and pins are kept.
+pub(crate) fn update_address(project: &Project, bus: &Bus) -> Result<usize, Failure> {
+    let dir = project.credentials_dir();
+    let Some(controller) = read_controller(&dir) else { return Ok(0) };
+    let new = CredentialArgs::with_url(url(bus)).endpoint(bus, &project.bus_dir())?.url;
+    let old = address(controller.url());
+    if old == address(&new) {
         return Ok(0);
     }
-    let entries = fs::read_dir(&dir).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let entries = entries.map_err(|error| StoreError::Io(dir, error))?;
-    let mut paths: Vec<_> = entries.iter().map(fs::DirEntry::path).collect();
-    // The controller's file comes last, so that the next start resumes an interrupted update.
-    paths.sort_by_key(|path| *path == controller_file);
-    let mut updated = 0;
-    for path in paths {
-        let Some((_, login, old)) = read(&path).filter(|(address, ..)| *address == old_address)
-        else {
-            continue;
-        };
-        let url = endpoint.url.clone().with_login(login);
-        let document = Credential::new(old.principal().clone(), url, endpoint.fingerprints.clone())
-            .map(|new| old.mesh().cloned().into_iter().fold(new, Credential::with_mesh))
-            .and_then(|new| new.to_document());
-        write_private(&path, &document.map_err(StoreError::from)?, Overwrite::Replace)?;
-        updated += 1;
+    let mut documents = Document::read_all(&dir)?;
+    documents.retain(|(_, document)| address(document.url()) == old);
+    for (path, document) in &documents {
+        document.write(path, &new, document.pins())?;
     }
-    Ok(updated)
+    Ok(documents.len())
 }

@@ -1,12 +1,15 @@
 //! `mesh credential`, `mesh operator` and `mesh perm compose`: the commands that use the secret store.
 
 mod accounts;
+pub(crate) mod certificate;
 mod change;
 pub(crate) mod compose;
 mod deploy;
+pub(crate) mod issued;
 mod keys;
 mod list;
 pub(crate) mod local;
+mod rabbit;
 
 use clap::{Args, Subcommand};
 pub(crate) use deploy::{compose_failure, write_deactivated};

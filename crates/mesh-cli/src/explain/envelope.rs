@@ -14,8 +14,8 @@ use mesh_core::identity::Responder;
 use mesh_core::json::RawJson;
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
 use mesh_core::mx::{
-    self, DEFAULT_MAX_BYTES, Decoded, Envelope as MxEnvelope, ErrorBody, InternalRequest,
-    LegacyReply, LegacyRequest, principal_key,
+    self, CrossRealmEnvelopeLegacy, DEFAULT_MAX_BYTES, Decoded, Envelope as MxEnvelope, ErrorBody,
+    InternalRequest, ReplyEnvelopeLegacy, principal_key,
 };
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock as _;
@@ -176,17 +176,7 @@ impl<'a> Explainer<'a> {
             // A dead letter may contain only a reference to its event, or an event that could not
             // be decoded.
             (Err(error), Some(letter)) => letter.field("event", error),
-            (Ok(event), None) => {
-                let explanation = event_fields(Explanation::new("event", "event"), &event);
-                match subject {
-                    Some(
-                        MeshSubject::Event { module, .. } | MeshSubject::Replay { module, .. },
-                    ) if let Err(error) = event.verify_source(module) => {
-                        explanation.reject("consumer", None, error)
-                    }
-                    _ => explanation,
-                }
-            }
+            (Ok(event), None) => event_fields(Explanation::new("event", "event"), &event),
             (Err(error), None) => {
                 let hint = "docs/protocol.md §3 lists the headers of an event";
                 return self.invalid(
@@ -196,7 +186,13 @@ impl<'a> Explainer<'a> {
                 );
             }
         };
-        explanation.optional("subject", message.subject)
+        let emitter = match subject {
+            Some(MeshSubject::Event { module, .. } | MeshSubject::Replay { module, .. }) => {
+                Some(module)
+            }
+            _ => None,
+        };
+        explanation.optional("subject", message.subject).optional("emitter", emitter)
     }
 
     fn envelope(&mut self, message: &Captured<'_>) -> Explanation {
@@ -214,10 +210,10 @@ impl<'a> Explainer<'a> {
         let explanation = match &decoded {
             Decoded::MxEnv(envelope) => mxenv(envelope),
             Decoded::LegacyRequest(request) => {
-                legacy(Explanation::new("legacy-request", "legacy request"), request)
+                legacy(Explanation::new("matrix3-request", "matrix3 request"), request)
             }
             Decoded::LegacyEvent(event) => {
-                legacy(Explanation::new("legacy-event", "legacy event"), event)
+                legacy(Explanation::new("matrix3-event", "matrix3 event"), event)
             }
             Decoded::LegacyReply(reply) => {
                 return self.check(legacy_reply(reply), &Inbound::from_legacy_reply(reply, size));
@@ -370,7 +366,7 @@ fn mxenv(envelope: &MxEnvelope<'_>) -> Explanation {
     error_fields(explanation, envelope.error.as_ref())
 }
 
-fn legacy(explanation: Explanation, request: &LegacyRequest<'_>) -> Explanation {
+fn legacy(explanation: Explanation, request: &CrossRealmEnvelopeLegacy<'_>) -> Explanation {
     explanation
         .field("fromRealm", request.from_realm.as_str())
         .optional("fromPath", request.from_path.as_ref())
@@ -387,8 +383,8 @@ fn legacy(explanation: Explanation, request: &LegacyRequest<'_>) -> Explanation 
         .list("unknown", request.unknown.iter().map(|(name, _)| name))
 }
 
-fn legacy_reply(reply: &LegacyReply<'_>) -> Explanation {
-    let explanation = Explanation::new("legacy-reply", "legacy reply")
+fn legacy_reply(reply: &ReplyEnvelopeLegacy<'_>) -> Explanation {
+    let explanation = Explanation::new("matrix3-reply", "matrix3 reply")
         .field("correlationId", &reply.correlation_id)
         .field("ok", reply.ok)
         .optional("fromRealm", reply.from_realm.as_ref().map(|realm| realm.as_str()))

@@ -48,8 +48,8 @@ pub(super) fn explain(text: &str) -> Explanation {
 
 pub(super) fn path_fields(explanation: Explanation, path: &MxPath<'_>) -> Explanation {
     explanation
-        .list("mounts", path.mounts())
-        .field("component", path.component())
+        .list("mounts", path.mount_segments())
+        .field("component", path.component_path())
         .field("plane", path.plane())
-        .field("message", path.message())
+        .field("message", path.message_name())
 }

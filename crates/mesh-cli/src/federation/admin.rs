@@ -9,10 +9,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use mesh_core::mx::{MxUri, Profile};
 use mesh_core::name::RealmName;
+use mesh_core::port::Connection;
 use mesh_core::text::Printable;
 use mesh_core::time::{Timestamp, parse_duration};
 use mesh_federation::LocalError;
-use mesh_federation::service::Bus;
 use mesh_federation::service::admin::{
     AdminClient, AdminError, FailureKind, GatewayStatus, LeaseInfo, Page, RemoteFailure,
     RemoteWatch, SessionInfo, WatchItem,
@@ -20,6 +20,7 @@ use mesh_federation::service::admin::{
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+use super::broker::Broker;
 use super::{load_config, missing_realm};
 use crate::runtime::{self, connect_broker, error_chain, until_interrupted};
 use crate::service::{Service, ServiceArgs, connect_when_available};
@@ -31,7 +32,15 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    Call(Call),
+    /// Call a command of another realm through this realm's gateway, and print the reply.
+    ///
+    /// Exits with 1 if the other realm refuses the call.
+    Call(Outgoing),
+    /// Send an event through this realm's gateway.
+    ///
+    /// An event of this realm is published on the local bus and reaches the realms that watch it.
+    /// Success means that a broker accepted the event; the other realm may still refuse it.
+    Emit(Outgoing),
     Watch(Watch),
     /// List other realms' time-limited subscriptions (leases) to this realm's events.
     Leases {
@@ -54,22 +63,19 @@ pub(super) enum Command {
     },
 }
 
-/// Call a command of another realm through this realm's gateway, and print the reply.
-///
-/// Exits with 1 if the other realm refuses the call.
 #[derive(Debug, Args)]
-pub(super) struct Call {
-    /// The command, such as `matrix://shop.example/stock.accepts.count`.
+pub(super) struct Outgoing {
+    /// The command or event, such as `matrix://shop.example/stock.accepts.count`.
     #[arg(value_name = "URI")]
     uri: String,
-    /// The request body, or `-` for stdin.
+    /// The body, or `-` for stdin.
     #[arg(value_name = "JSON", default_value = "null")]
     body: String,
     /// The timeout, up to 10 minutes.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,
-    /// The wire format of the request. Default: the profile in the gateway's configuration.
-    #[arg(long, value_parser = PossibleValuesParser::new(["legacy", "mxenv1"])
+    /// The wire format of the message. Default: the profile in the gateway's configuration.
+    #[arg(long, value_parser = PossibleValuesParser::new(["matrix3", "mxenv1"])
         .try_map(|name| Profile::from_name(&name).ok_or("unknown profile")))]
     profile: Option<Profile>,
     #[command(flatten)]
@@ -95,7 +101,7 @@ pub(super) struct Watch {
 
 #[derive(Debug, Args)]
 pub(super) struct GatewayArgs {
-    /// The gateway's configuration file, which provides the realm and the credential.
+    /// The gateway's configuration file, which provides the realm and the local bus.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// The local realm. Default: the realm in --config.
@@ -106,26 +112,45 @@ pub(super) struct GatewayArgs {
     credential: Option<PathBuf>,
 }
 
+enum LocalBus {
+    Credential(PathBuf),
+    Configured(Box<Broker>),
+}
+
+impl LocalBus {
+    async fn connect_when_available(&self) -> Result<Connection, Failure> {
+        match self {
+            Self::Credential(path) => connect_when_available(path).await,
+            Self::Configured(broker) => broker.connect_when_available().await,
+        }
+    }
+}
+
 impl GatewayArgs {
     async fn connect(&self, shell: &mut Shell) -> Result<AdminClient, Failure> {
-        let (realm, credential) = self.resolve(shell)?;
-        Ok(AdminClient::new(realm, connect_broker(&credential).await?).await?)
+        let (realm, bus) = self.resolve(shell)?;
+        let connection = match bus {
+            LocalBus::Credential(path) => connect_broker(&path).await?,
+            LocalBus::Configured(broker) => broker.connect().await?,
+        };
+        Ok(AdminClient::new(realm, connection).await?)
     }
 
-    /// Returns the realm and the path of the credential file.
-    fn resolve(&self, shell: &mut Shell) -> Result<(RealmName, PathBuf), Failure> {
+    /// Returns the realm and its local bus.
+    fn resolve(&self, shell: &mut Shell) -> Result<(RealmName, LocalBus), Failure> {
         let config = self.config.as_deref().map(|path| load_config(path, shell)).transpose()?;
         let realm = self.realm.as_ref().or(config.as_ref().map(|config| config.realm()));
         let realm = realm.ok_or_else(missing_realm)?;
         let credential = match (&self.credential, &config) {
             (Some(path), _) => path.clone(),
-            (None, Some(config)) => match config.local() {
-                Bus::Credential(path) => config.resolve(path),
-                Bus::Memory => {
-                    let hint = "set `local` to a credential in the gateway's configuration";
-                    return Err(Failure::new("the local bus is in the gateway's memory", hint));
-                }
-            },
+            (None, Some(config)) => {
+                let broker = Broker::new(config, "local", config.local())?.ok_or_else(|| {
+                    let hint =
+                        "set `local` to a URL or a credential in the gateway's configuration";
+                    Failure::new("the local bus is in the gateway's memory", hint)
+                })?;
+                return Ok((realm.clone(), LocalBus::Configured(Box::new(broker))));
+            }
             (None, None) => mesh_sdk::credential_path().map_err(|error| {
                 Failure::new(
                     error.to_string(),
@@ -133,7 +158,7 @@ impl GatewayArgs {
                 )
             })?,
         };
-        Ok((realm.clone(), credential))
+        Ok((realm.clone(), LocalBus::Credential(credential)))
     }
 }
 
@@ -153,7 +178,9 @@ impl From<AdminError> for Failure {
                 "check the JSON body, and that the gateway has the same version"
             }
             AdminError::Remote(failure) => match failure.kind {
-                FailureKind::Denied => "allow the gateway to publish to that realm on the backbone",
+                FailureKind::Denied => {
+                    "in the mesh file, list another realm in `peers`, or a local path in `calls` or `emits`"
+                }
                 FailureKind::Unavailable => "check that the realm's gateway is on the backbone",
                 FailureKind::TimedOut => {
                     "the request may have been handled; `mesh federation guards` in the other realm counts dropped messages"
@@ -161,7 +188,7 @@ impl From<AdminError> for Failure {
                 FailureKind::TooLarge => "send a smaller body",
                 FailureKind::Busy => "retry later",
                 FailureKind::InvalidUri => {
-                    "`call` needs an `accepts` URI, and `watch` an `emits` URI"
+                    "`call` needs an `accepts` URI, and `emit` and `watch` an `emits` URI"
                 }
                 _ => "run the gateway with MESH_LOG=debug for details",
             },
@@ -174,6 +201,7 @@ impl From<AdminError> for Failure {
 pub(super) fn run(command: &Command, shell: &mut Shell) -> Result<Exit, Failure> {
     match command {
         Command::Call(args) => call(args, shell),
+        Command::Emit(args) => emit(args, shell),
         Command::Watch(args) => runtime::new()?.block_on(watch(args, shell)),
         Command::Leases { evict: Some(id), gateway } => until_interrupted(async {
             let ended = gateway.connect(shell).await?.evict(id).await?;
@@ -201,15 +229,30 @@ fn validate_uri(text: &str) -> Result<(), Failure> {
         .map_err(|error| Failure::new(error.to_string(), hint).with_location(text))
 }
 
-fn call(args: &Call, shell: &mut Shell) -> Result<Exit, Failure> {
+/// Validates the arguments and returns the body.
+fn read_body(args: &Outgoing) -> Result<Box<RawValue>, Failure> {
     validate_uri(&args.uri)?;
     let body = match args.body.as_str() {
         input::STDIN => input::read(input::STDIN.as_ref(), MAX_BODY_BYTES)?,
         text => text.into(),
     };
-    let body = serde_json::from_slice(&body).map_err(|error| {
+    serde_json::from_slice(&body).map_err(|error| {
         Failure::new(format!("invalid JSON: {error}"), "quote it for the shell: '{\"article\": 7}'")
-    })?;
+    })
+}
+
+fn emit(args: &Outgoing, shell: &mut Shell) -> Result<Exit, Failure> {
+    let (body, uri) = (read_body(args)?, args.uri.as_str());
+    until_interrupted(async {
+        let client = args.gateway.connect(shell).await?;
+        let sent = client.emit(uri, body, args.timeout, args.profile).await;
+        sent.map_err(|error| Failure::from(error).with_location(uri))?;
+        shell.print(&Emitted { uri, ok: true }).map(|()| Exit::Success)
+    })
+}
+
+fn call(args: &Outgoing, shell: &mut Shell) -> Result<Exit, Failure> {
+    let body = read_body(args)?;
     until_interrupted(async {
         let (client, uri) = (args.gateway.connect(shell).await?, args.uri.as_str());
         let (reply, refused) = match client.call(uri, body, args.timeout, args.profile).await {
@@ -240,11 +283,11 @@ fn refusal(error: AdminError, uri: &str) -> Result<Refusal, Failure> {
 async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
     let uri = args.uri.as_str();
     validate_uri(uri)?;
-    let (realm, credential) = args.gateway.resolve(shell)?;
+    let (realm, bus) = args.gateway.resolve(shell)?;
     let mut signals = Signals::new()?;
     let service = Service::start(&args.service).await?;
     let connection = tokio::select! {
-        connection = connect_when_available(&credential) => connection?,
+        connection = bus.connect_when_available() => connection?,
         exit = signals.any() => return Ok(exit),
     };
     let client = AdminClient::new(realm, connection).await?;
@@ -359,6 +402,22 @@ impl fmt::Display for CallOutput<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.reply.iter().try_for_each(|reply| writeln!(f, "{reply}"))?;
         self.refused.iter().try_for_each(|refused| refused.fmt(f))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Emitted<'a> {
+    uri: &'a str,
+    ok: bool,
+}
+
+impl CommandOutput for Emitted<'_> {
+    const SCHEMA: &'static str = "mesh.federation.emit/1";
+}
+
+impl fmt::Display for Emitted<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{GOOD}sent{GOOD:#}: {}", Printable(self.uri))
     }
 }
 

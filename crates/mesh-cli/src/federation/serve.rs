@@ -8,24 +8,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::identity::Principal;
-use mesh_core::manifest::MAX_FILE_BYTES;
-use mesh_core::name::InstanceName;
+use mesh_core::manifest::{MAX_FILE_BYTES, Realm};
 use mesh_core::port::Clock;
-use mesh_core::store::{BucketName, KeyValue};
+use mesh_core::store::{BucketName, KeyValue, StoreErrorKind};
 use mesh_core::text::Printable;
 use mesh_federation::service::{
     Bus, GatewayConfig, GatewayService, ReloadReport, ServiceError, ShutdownReport, State, Stores,
 };
 use mesh_store::{BucketOptions, Store, StoreOptions};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
-use mesh_transport_nats::{CredentialProvider, NatsKv, NatsOptions};
+use mesh_transport_nats::{BucketSettings, NatsKv};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use super::broker::{Broker, principal};
 use super::parse_config;
 use crate::runtime::{self, error_chain};
-use crate::service::{Service, ServiceArgs, connect_when_available, retry_connect};
+use crate::service::{Service, ServiceArgs};
 use crate::shell::signals::{SignalEvent, Signals};
 use crate::shell::style::{GOOD, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input, secret_file};
@@ -33,13 +32,15 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell, input, secret_file};
 /// How often the configuration file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+const STATE_HINT: &str = "check that the directory exists and is writable";
+
 const AFTER_HELP: &str = "\
 docs/schema/gateway.schema.json describes the file. Changes to the policy, rate limits and shadow modes
 take effect within a second, or on SIGHUP. An invalid file changes nothing.
 
 Exit codes:
   0    stopped by SIGTERM, or with --check: the file is valid
-  1    the file is invalid
+  1    the file is invalid, or with --check: a file that it names is unusable
   2    the file cannot be read, or the gateway cannot start
   130  stopped by Ctrl-C";
 
@@ -50,7 +51,7 @@ pub(super) struct Serve {
     /// The gateway's configuration file.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Validate the file and exit.
+    /// Validate the file and the credentials, keys and certificates that it names, then exit.
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -60,29 +61,81 @@ pub(super) struct Serve {
 pub(super) fn run(args: &Serve, shell: &mut Shell) -> Result<Exit, Failure> {
     let contents = input::read(&args.file, MAX_FILE_BYTES)?;
     let Some(config) = parse_config(&args.file, &contents, shell)? else { return Ok(Exit::Failed) };
+    let brokers = match check(&config) {
+        Ok(brokers) => brokers,
+        Err(failures) => {
+            failures.iter().for_each(|failure| shell.print_error(failure));
+            return Ok(if args.check { Exit::Failed } else { Exit::Error });
+        }
+    };
     if args.check {
         shell.print(&ServeEvent::Valid { realm: config.realm().to_string() })?;
         return Ok(Exit::Success);
     }
-    runtime::new()?.block_on(serve(args, contents, &config, shell))
+    runtime::new()?.block_on(serve(args, contents, &config, &brokers, shell))
+}
+
+/// The brokers of a gateway. Each is `None` unless it is on the network.
+struct Brokers {
+    backbone: Option<Broker>,
+    local: Option<Broker>,
+    state: Option<Broker>,
+}
+
+/// Checks everything that needs no network, so that no error has to wait for a broker.
+fn check(config: &GatewayConfig) -> Result<Brokers, Vec<Failure>> {
+    let mut failures = Vec::new();
+    let mut broker = |key, bus| {
+        Broker::new(config, key, bus).map_err(|failure| failures.push(failure)).ok().flatten()
+    };
+    let (backbone, local) =
+        (broker("backbone", config.backbone()), broker("local", config.local()));
+    let state = match config.state() {
+        State::Memory => None,
+        State::Nats(buckets) => broker("state", &buckets.server),
+        State::File(path) => {
+            let path = config.resolve(path);
+            if path.is_dir() || !path.with_file_name(".").is_dir() {
+                let message = "expected a file in an existing directory";
+                failures.push(Failure::new(message, STATE_HINT).with_location(path.display()));
+            }
+            None
+        }
+    };
+    if [config.backbone(), config.local()].contains(&&Bus::Memory) {
+        failures.extend(config.name().and_then(|name| principal(name).err()));
+    }
+    config.private_keys().for_each(|path| secret_file::warn_if_exposed(&path));
+    let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+    failures.extend(GatewayService::check(config, &clock).into_iter().map(Failure::from));
+    if failures.is_empty() { Ok(Brokers { backbone, local, state }) } else { Err(failures) }
 }
 
 async fn serve(
     args: &Serve,
     mut last_read: Vec<u8>,
     config: &GatewayConfig,
+    brokers: &Brokers,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
     // Install the handlers before announcing the gateway, so that no early signal kills it.
     let mut signals = Signals::new()?;
     let (path, endpoints) = (args.file.as_path(), Service::start(&args.service).await?);
     let (service, storage, listening) = tokio::select! {
-        started = start(config) => started?,
+        started = start(config, brokers) => started?,
         exit = signals.shutdown() => return Ok(exit),
     };
     shell.print(&listening)?;
+    let mut previous = (true, true);
     let exit = loop {
-        endpoints.set_ready(service.is_healthy());
+        let current @ (subscribed, state_connected) =
+            (service.is_healthy(), storage.is_connected());
+        match std::mem::replace(&mut previous, current) {
+            unchanged if unchanged == current => {}
+            _ if subscribed && state_connected => tracing::info!("the gateway is ready again"),
+            _ => tracing::warn!(subscribed, state_connected, "the gateway is not ready"),
+        }
+        endpoints.set_ready(subscribed && state_connected);
         let forced = match tokio::time::timeout(POLL_INTERVAL, signals.next()).await {
             Ok(SignalEvent::Shutdown(exit)) => break exit,
             Ok(SignalEvent::HangUp) => true,
@@ -110,30 +163,29 @@ async fn serve(
     Ok(exit)
 }
 
-async fn start(config: &GatewayConfig) -> Result<(GatewayService, Storage, ServeEvent), Failure> {
+async fn start(
+    config: &GatewayConfig,
+    brokers: &Brokers,
+) -> Result<(GatewayService, Storage, ServeEvent), Failure> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-    let principal = || {
-        let name = InstanceName::new(config.name().unwrap_or("gateway"));
-        let hint = "`gateway` may contain only a-z, 0-9 and -";
-        name.map(|name| Principal::Gateway { name }).map_err(|error| failure(&error, hint))
+    let in_memory = || principal(config.name().unwrap_or("gateway"));
+    let backbone = match &brokers.backbone {
+        None => InMemoryExactBroker::new(Arc::clone(&clock)).connect(in_memory()?),
+        Some(broker) => broker.connect_when_available().await?,
     };
-    let backbone = match config.backbone() {
-        Bus::Memory => InMemoryExactBroker::new(Arc::clone(&clock)).connect(principal()?),
-        Bus::Credential(path) => connect_when_available(&config.resolve(path)).await?,
+    let local = match &brokers.local {
+        None => InMemoryFilterBroker::new(Arc::clone(&clock)).connect(in_memory()?),
+        Some(broker) => broker.connect_when_available().await?,
     };
-    let local = match config.local() {
-        Bus::Memory => InMemoryFilterBroker::new(Arc::clone(&clock)).connect(principal()?),
-        Bus::Credential(path) => connect_when_available(&config.resolve(path)).await?,
-    };
-    let [backbone_url, local_url] =
-        [&backbone, &local].map(|bus| bus.broker().unwrap_or("memory").to_owned());
-    let (storage, stores) = Storage::open(config, &clock).await?;
-    config.private_keys().for_each(|path| secret_file::warn_if_exposed(&path));
+    let [backbone_name, local_name] = [&backbone, &local].map(|bus| {
+        bus.broker().unwrap_or_else(|| bus.system().trim_start_matches("mesh_")).to_owned()
+    });
+    let (storage, stores) = Storage::open(config, brokers.state.as_ref(), &clock).await?;
     let service = GatewayService::start(config, backbone, local, stores, clock).await?;
     let listening = ServeEvent::Listening {
         realm: config.realm().to_string(),
-        backbone: backbone_url,
-        local: local_url,
+        backbone: backbone_name,
+        local: local_name,
         topics: service.topics(),
         https: service.https_addr(),
         router: service.has_router(),
@@ -179,40 +231,30 @@ enum Storage {
 impl Storage {
     async fn open(
         config: &GatewayConfig,
+        server: Option<&Broker>,
         clock: &Arc<dyn Clock>,
     ) -> Result<(Self, Option<Stores>), Failure> {
-        let (storage, [leases, sessions, replay]) = match config.state() {
-            State::Memory => return Ok((Self::Memory, None)),
-            State::File(path) => {
+        let (storage, [leases, sessions, replay]) = match (config.state(), server) {
+            (State::Memory, _) | (State::Nats(_), None) => return Ok((Self::Memory, None)),
+            (State::File(path), _) => {
                 let path = config.resolve(path);
-                let hint = "check that the directory exists and is writable";
                 let store = Store::open(&path, Arc::clone(clock), StoreOptions::default()).await;
                 (
-                    Self::File(
-                        store
-                            .map_err(|error| failure(&error, hint).with_location(path.display()))?,
-                    ),
+                    Self::File(store.map_err(|error| {
+                        failure(&error, STATE_HINT).with_location(path.display())
+                    })?),
                     [None; 3],
                 )
             }
-            State::Nats(buckets) => {
-                let path = config.resolve(&buckets.credential);
-                secret_file::warn_if_exposed(&path);
-                let hint = "use a credential of the realm's state account";
-                let connect = || {
-                    NatsKv::connect(CredentialProvider::from_file(&path), NatsOptions::default())
-                };
-                let state = retry_connect(connect).await;
-                let state =
-                    state.map_err(|error| failure(&error, hint).with_location(path.display()))?;
+            (State::Nats(buckets), Some(server)) => {
                 let names = [&buckets.leases, &buckets.sessions, &buckets.replay];
-                (Self::Nats(state), names.map(Option::as_ref))
+                (Self::Nats(server.connect_state().await?), names.map(Option::as_ref))
             }
         };
         let stores = Stores {
-            leases: storage.bucket(leases, "leases").await?,
-            sessions: storage.bucket(sessions, "sessions").await?,
-            replay: storage.bucket(replay, "marks").await?,
+            leases: storage.bucket(leases, Realm::STATE_BUCKETS[0]).await?,
+            sessions: storage.bucket(sessions, Realm::STATE_BUCKETS[1]).await?,
+            replay: storage.bucket(replay, Realm::STATE_BUCKETS[2]).await?,
         };
         Ok((storage, Some(stores)))
     }
@@ -230,16 +272,31 @@ impl Storage {
                 Self::File(store) => {
                     Arc::new(store.key_value(&name, BucketOptions::default()).await?)
                 }
-                Self::Nats(state) => Arc::new(state.bucket(&name).await?),
+                Self::Nats(state) => loop {
+                    match state.bucket_or_create(&name, BucketSettings::default()).await {
+                        Err(error) if error.kind() == StoreErrorKind::Unavailable => {
+                            tracing::warn!(%error, bucket = %name, "waiting for the state store");
+                            tokio::time::sleep(POLL_INTERVAL).await;
+                        }
+                        result => break Arc::new(result?),
+                    }
+                },
             })
         };
         let hint = match self {
             Self::File(store) => {
                 &format!("check that no other gateway uses {}", store.path().display())
             }
-            _ => "on NATS, an administrator must create the bucket first (docs/protocol.md §8)",
+            _ => "enable JetStream, and let this user create and use the bucket (docs/nats.md)",
         };
         open.await.map_err(|error| failure(&*error, hint).with_location(format!("bucket {name}")))
+    }
+
+    fn is_connected(&self) -> bool {
+        match self {
+            Self::Memory | Self::File(_) => true,
+            Self::Nats(state) => state.is_connected(),
+        }
     }
 
     async fn close(self, timeout: Duration) {

@@ -15,6 +15,7 @@ use std::process::ExitCode;
 
 use anstream::{AutoStream, ColorChoice};
 use clap::Args;
+use mesh_core::credential::redact_url;
 use mesh_core::text::Printable;
 use serde::Serialize;
 
@@ -80,10 +81,10 @@ impl Failure {
         Self { error: error.into(), at: None, hints: vec![hint.into()] }
     }
 
-    /// Sets the location, such as a file or `file:line:column`.
+    /// Sets the location, such as a file or `file:line:column`. A URL's login is redacted.
     #[must_use]
     pub(crate) fn with_location(self, location: impl Display) -> Self {
-        Self { at: Some(location.to_string()), ..self }
+        Self { at: Some(redact_url(&location.to_string())), ..self }
     }
 
     /// Reports a failed write to stdout.

@@ -180,18 +180,16 @@ fn add_source<'a>(group: Group<'a>, file: &'a str, location: &Location<'a>) -> G
     }
 }
 
-/// Returns the source text, unless the line contains a URL with a password. That happens when a
-/// credential is passed in place of another file.
+/// Returns the source text, unless the line contains a URL with a password or sets a `password`.
 fn printable_source<'a>(location: &Location<'a>) -> Option<&'a str> {
     let text = location.text?;
     let start = text.floor_char_boundary(location.span.start);
     let first = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
     let line = text[first..].lines().next().unwrap_or_default();
+    // A malformed URL may have any character in its password, including a quote.
     let mut urls = line.split("://").skip(1);
-    let is_secret = urls.any(|url| {
-        let ends = |c: char| c.is_whitespace() || c == '"' || c == '\'';
-        url.split(ends).next().is_some_and(|url| url.contains('@'))
-    });
+    let is_secret = urls.any(|url| url.split(" # ").next().is_some_and(|url| url.contains('@')))
+        || line.split("password").skip(1).any(|rest| rest.trim_start().starts_with('='));
     (!is_secret).then_some(text)
 }
 

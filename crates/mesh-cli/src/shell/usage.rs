@@ -26,6 +26,23 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
     shell.finish(result)
 }
 
+/// Reports an argument that is a URL with a login. No option accepts one, and the password would
+/// otherwise appear in error messages, logs or file names.
+pub(crate) fn reject_logins() -> Option<ExitCode> {
+    let mut arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+    let url = arguments.find(|argument| {
+        // The prefix is the scheme, possibly after `--option=`. MXURI errors omit the login.
+        argument.split_once("://").is_some_and(|(prefix, rest)| {
+            let is_scheme = prefix.chars().all(|c| c.is_alphanumeric() || "+-.=".contains(c));
+            is_scheme && prefix != "matrix" && rest.contains('@')
+        })
+    })?;
+    let hint = "keep the login in a credential file, and pass the file's path";
+    let failure = Failure::new("expected a path, or a URL without a user or password", hint);
+    let shell = Shell::new(output_options(std::env::args_os()));
+    Some(shell.finish(Err(failure.with_location(url))))
+}
+
 /// Extracts `--json` and `--color` from arguments that clap may have rejected.
 fn output_options(arguments: impl IntoIterator<Item = OsString>) -> OutputOptions {
     let mut options = OutputOptions::default();

@@ -61,6 +61,49 @@ fn all_commands_resolve_mesh_file_consistently() {
 }
 
 #[test]
+fn url_in_place_of_a_path_never_prints_its_password() {
+    let dir = mesh_dir("arguments-urls");
+    for (command, code) in [
+        ("status --credential URL", 2),
+        ("--json dlq list --credential=URL", 2),
+        ("perm who x --mesh URL", 2),
+        ("perm compose --out URL", 2),
+        ("check URL", 2),
+        ("status --url URL", 2),
+        ("URL", 2),
+        // These read the URL from `MESH_CREDENTIAL`.
+        ("status", 2),
+        ("--json dlq list", 2),
+        ("bus genesis", 2),
+        ("federation call matrix://b.com/x.accepts.y --realm a.com", 2),
+        ("status --help", 0),
+    ] {
+        for url in ["nats://ann:hunter2@bus:4222", "tls://hunter2@a,tls://ann:p@/hunter2@b"] {
+            let mut run = program();
+            run.current_dir(&dir.0).env("MESH_CREDENTIAL", url).env("MESH_LOG", "trace");
+            let run = run.args(command.replace("URL", url).split(' ')).output().unwrap();
+            let output = text(&run.stdout) + &text(&run.stderr);
+            assert_eq!(run.status.code(), Some(code), "{command}: {output}");
+            assert_eq!(output.contains("[redacted]@"), code == 2, "{command}: {output}");
+            assert!(!output.contains("hunter2"), "{command}: {output}");
+        }
+    }
+}
+
+#[test]
+fn conflicting_seat_claims_are_not_applied_or_adopted() {
+    let dir = mesh_dir("arguments-seats");
+    dir.write("a.toml", format!("{MODULE}claims = ['mesh-broker']"));
+    dir.write("b.toml", "name = 'b'\nversion = '1'\nclaims = ['mesh-broker']");
+    let assignment = "[[assignments]]\nmodule = 'b'\nmanifest = 'b.toml'\nnodes = ['n1']";
+    dir.write("mesh.toml", format!("{MESH}{assignment}"));
+    for command in ["apply --yes", "bus adopt --prepare --dir bus"] {
+        let (code, _, stderr) = dir.run(command);
+        assert!(code == 2 && stderr.contains("also claimed by a on n1"), "{command}: {stderr}");
+    }
+}
+
+#[test]
 fn adopt_reads_credential_path_from_environment() {
     let dir = mesh_dir("arguments-credential");
     dir.write("a.toml", format!("{MODULE}claims = ['mesh-broker']\n"));

@@ -178,6 +178,11 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     place(8).await;
     expect_runs(&mut audit_runs, &[(7, 1), (8, 1)]).await;
 
+    if columns[0] == "terminated" {
+        let file = std::fs::read_to_string(project.dir.0.join("mesh.toml")).unwrap();
+        project.dir.write("mesh.toml", file + "legacy = true");
+        assert!(project.dlq(1, "replay --all").contains("dlq_audit is a legacy module"));
+    }
     project.dir.write("audit.toml", "name = 'audit'\nversion = '1'\nconsumes = ['stock.>']");
     let refusal = "the manifest of dlq_audit does not consume mesh.events.shop.placed";
     assert_eq!(project.dlq(1, "replay --all"), format!("kept {audit_id}: {refusal}\n"));

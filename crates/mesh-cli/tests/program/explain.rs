@@ -34,12 +34,12 @@ const ENVELOPES: &str = r#"{"msgType":"Cmd","to":{"realm":"acme.com","path":"a.a
 
 const NATS_SUB: &str = r#"[#1] Received on "mesh.events.mail.letter.sent"
 x-event-id: e-2
-x-source: crm
+x-source: billing context
 x-node: n1
 x-time: 2026-01-01T00:00:00Z
 content-type: application/json
 
-{"forged":true}
+{"to":"bob"}
 
 [#2] Received on "mesh.events.mail.letter.sent"
 x-event-id: e-3

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::{self, File};
-use std::io;
-use std::net::TcpListener;
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::path::Path;
+use std::time::Duration;
 
 use mesh_core::manifest::{Bus, Isolation};
 use mesh_core::name::SeatName;
-use mesh_core::topology::SeatAddress;
+use mesh_core::topology::{Export, SeatAddress};
 use serde::Serialize;
 
 use crate::Version;
@@ -44,6 +45,8 @@ pub struct ManagedAccounts {
     pub names: BTreeSet<String>,
     /// The account that holds the streams.
     pub streams: String,
+    /// The account of the modules.
+    pub modules: String,
     /// The controller's user names or public NKeys.
     pub controllers: BTreeSet<String>,
 }
@@ -60,6 +63,7 @@ impl ManagedAccounts {
         Self {
             names: own.into_iter().chain(users.iter().map(User::account)).map(name).collect(),
             streams: name(own[0]),
+            modules: name(own[1]),
             controllers: ["controller", "controller-edge"].map(String::from).into(),
         }
     }
@@ -78,6 +82,10 @@ pub struct ServerRequirements {
     pub max_payload: u64,
     /// The combined size limit of the streams, in bytes.
     pub storage: u64,
+    /// The longest deduplication window of a stream.
+    pub duplicate_window: Duration,
+    /// The largest number of unacknowledged deliveries of a consumer.
+    pub max_ack_pending: u64,
 }
 
 /// Checks that a new server can start on this machine. Relative paths are resolved against `dir`.
@@ -191,16 +199,8 @@ pub fn check_shared_server(
             );
         }
     }
-    let message = format!(
-        "max_payload is {}, but the mesh needs {}",
-        server.max_payload, required.max_payload
-    );
-    fail_if(
-        server.max_payload < required.max_payload,
-        "max-payload",
-        &message,
-        "raise max_payload",
-    );
+    let message = "client certificates are required, but credentials contain none";
+    fail_if(server.tls_verify, "client-certificates", message, OWN_SERVER);
 
     for name in accounts.names.iter().filter(|name| snapshot.accounts.contains(name)) {
         fail_if(
@@ -218,7 +218,79 @@ pub fn check_shared_server(
             OWN_SERVER,
         );
     }
+    findings.extend(check_limits(snapshot, required));
     findings
+}
+
+/// Checks the server's limits on messages, streams and consumers, except for storage.
+#[must_use]
+pub fn check_limits(snapshot: &Snapshot, required: ServerRequirements) -> Vec<Finding> {
+    let server = &snapshot.server;
+    let limit = |key: &str| server.jetstream["limits"][key].as_u64().filter(|limit| *limit > 0);
+    let exceeded = |code, name: &str, actual: String, needed: String| {
+        let message = format!("{name} is {actual}, but the mesh needs {needed}");
+        Finding::new(code, message, "raise this limit in the server's configuration")
+    };
+    let mut findings = Vec::new();
+    for (code, name, actual, needed) in [
+        ("max-payload", "max_payload", Some(server.max_payload), required.max_payload),
+        ("max-ack-pending", "max_ack_pending", limit("max_ack_pending"), required.max_ack_pending),
+    ] {
+        let too_low = actual.filter(|actual| *actual < needed);
+        findings.extend(too_low.map(|it| exceeded(code, name, it.to_string(), needed.to_string())));
+    }
+    let (window, needed) = (limit("max_duplicate_window"), required.duplicate_window);
+    findings.extend(window.map(Duration::from_nanos).filter(|it| *it < needed).map(|actual| {
+        exceeded(
+            "duplicate-window",
+            "duplicate_window",
+            format!("{actual:?}"),
+            format!("{needed:?}"),
+        )
+    }));
+    findings
+}
+
+/// Checks the settings that only the greeting on the client port reveals, if that port is reachable
+/// at `host`. Blocks until the greeting arrives or the server's TLS timeout closes the connection.
+#[must_use]
+pub fn check_greeting(snapshot: &Snapshot, host: IpAddr) -> Option<Finding> {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    let stream = TcpStream::connect_timeout(&(host, snapshot.server.port).into(), TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    let mut line = String::new();
+    // An error leaves the line empty.
+    let _ = BufReader::new(stream.take(64 * 1024)).read_line(&mut line);
+    if !line.starts_with("INFO") {
+        let hint = "set `handshake_first` to \"auto\", which also accepts other clients";
+        return Some(Finding::new("tls-first", "the server accepts only TLS-first clients", hint));
+    }
+    let finding = Finding::new("no-headers", "headers are disabled", "remove `no_header_support`");
+    line.contains(r#""headers":false"#).then_some(finding)
+}
+
+/// Returns a warning if the server confirms messages before they are on disk.
+#[must_use]
+pub fn sync_warning(snapshot: &Snapshot) -> Option<&'static str> {
+    (snapshot.server.jetstream["config"]["sync_always"] != true)
+        .then_some("sync_interval is not `always`, so a power failure can lose confirmed events")
+}
+
+/// Checks that the modules' messages reach the streams, given the
+/// [subscriptions](crate::monitor::Monitor::subscriptions) of the modules' account.
+///
+/// A reload that creates an account lists its service imports but does not activate them.
+#[must_use]
+pub fn check_imports(subscriptions: &[String], accounts: &ManagedAccounts) -> Option<Finding> {
+    let ManagedAccounts { modules, streams, .. } = accounts;
+    let inactive = Export::all().into_iter().find_map(|export| match export {
+        Export::Service(filter) if !subscriptions.contains(&filter.to_string()) => Some(filter),
+        _ => None,
+    });
+    let subject = inactive.filter(|_| modules != streams)?;
+    let message =
+        format!("modules cannot publish: {subject} is not routed from {modules} to {streams}");
+    Some(Finding::new("imports-inactive", message, "reload the server again"))
 }
 
 /// Checks that rewriting the accounts file would not take over another application's account.

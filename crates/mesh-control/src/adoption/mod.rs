@@ -16,7 +16,8 @@ mod state;
 mod tests;
 
 pub use checks::{
-    Finding, ManagedAccounts, ServerRequirements, check_idle, check_new_accounts, check_new_server,
-    check_shared_server, check_unchanged, seat_claims,
+    Finding, ManagedAccounts, ServerRequirements, check_greeting, check_idle, check_imports,
+    check_limits, check_new_accounts, check_new_server, check_shared_server, check_unchanged,
+    seat_claims, sync_warning,
 };
 pub use state::{AdoptionDir, Claim};

@@ -1,6 +1,7 @@
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
 
 use mesh_core::manifest::{Bus, MeshFile};
 use serde_json::{Value, json};
@@ -36,8 +37,11 @@ fn snapshot(changes: &[(&str, Value)]) -> Snapshot {
     let mut snapshot = json!({
         "server": {
             "server_id": "NA", "version": "2.15.1", "auth_required": true, "tls_required": true,
-            "max_payload": 1000, "cluster": {}, "trusted_operators_jwt": [],
-            "jetstream": { "config": { "max_storage": 1000 }, "stats": { "storage": 10 } },
+            "max_payload": 1000, "cluster": {}, "trusted_operators_jwt": [], "tls_verify": false,
+            "jetstream": {
+                "config": { "max_storage": 1000 }, "stats": { "storage": 10 },
+                "limits": { "max_ack_pending": 256, "max_duplicate_window": 0 },
+            },
         },
         "accounts": ["SHOP", "$SYS", "$G"],
         "streams": { "SHOP": [stream("ORDERS", 7)] },
@@ -56,7 +60,12 @@ fn messages(findings: Vec<Finding>) -> Vec<String> {
 
 #[test]
 fn shared_server_check_reports_each_finding() {
-    let required = ServerRequirements { max_payload: 1000, storage: 900 };
+    let required = ServerRequirements {
+        max_payload: 1000,
+        storage: 900,
+        duplicate_window: Duration::from_secs(120),
+        max_ack_pending: 256,
+    };
     assert_eq!(check_shared_server(&snapshot(&[]), &accounts(), required), []);
     for (code, pointer, value) in [
         ("version", "/server/version", json!("2.10.26")),
@@ -68,6 +77,9 @@ fn shared_server_check_reports_each_finding() {
         ("no-jetstream", "/server/jetstream", json!({})),
         ("insufficient-storage", "/server/jetstream/stats/storage", json!(101)),
         ("max-payload", "/server/max_payload", json!(999)),
+        ("max-ack-pending", "/server/jetstream/limits/max_ack_pending", json!(255)),
+        ("duplicate-window", "/server/jetstream/limits/max_duplicate_window", json!(30)),
+        ("client-certificates", "/server/tls_verify", json!(true)),
         ("account-exists", "/accounts/0", json!("M_EDGE")),
         ("global-clients", "/connections/0/account", json!("$G")),
         ("global-data", "/streams", json!({ "$G": [stream("ORDERS", 7)] })),

@@ -1,6 +1,7 @@
 //! Resolution of a mesh file and its manifests.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
@@ -31,10 +32,9 @@ pub struct Composition {
 impl Composition {
     /// Composes a mesh file and its manifests, which may be in any order.
     ///
-    /// Invalid, duplicate, unassigned and missing manifests, and those with a conflicting seat
-    /// claim, are [`rejected`](Self::rejected). The other modules are composed without them.
-    /// Inconsistencies between files, such as a call to an unknown tool, are
-    /// [warnings](Self::warnings) and remove no grant.
+    /// Invalid, duplicate, unassigned and missing manifests are [`rejected`](Self::rejected). The
+    /// other modules are composed without them. Inconsistencies between files, such as a call to an
+    /// unknown tool or two claims of one seat, are [warnings](Self::warnings) and remove no grant.
     ///
     /// # Errors
     /// Returns all errors in the mesh file itself, including references to unlisted nodes.
@@ -44,23 +44,14 @@ impl Composition {
         options: &ComposeOptions,
     ) -> Result<Self, Diagnostics> {
         let file = MeshFile::parse(mesh_file.file, mesh_file.text)?;
-        let Manifests { mut valid, mut rejected } = Manifests::parse(&file, manifests);
-        let (mut mesh, mut diagnostics) = Mesh::resolve_partial(&file, &valid);
-        let duplicates = reject_duplicate_claims(&mut valid, &diagnostics);
-        if !duplicates.is_empty() {
-            rejected.extend(duplicates);
-            (mesh, diagnostics) = Mesh::resolve_partial(&file, &valid);
-        }
+        let Manifests { valid, mut rejected } = Manifests::parse(&file, manifests);
+        let (mesh, diagnostics) = Mesh::resolve_partial(&file, &valid);
         let invalid = rejected.iter().filter_map(|rejected| rejected.module.clone());
         let invalid: HashSet<String> = invalid.collect();
         let (mut errors, mut warnings) = (Vec::new(), Vec::new());
         for diagnostic in diagnostics {
             match &diagnostic.kind {
-                // These errors are fatal. If a module that holds a seat is assigned to two nodes,
-                // there is no way to choose between the two instances.
-                DiagnosticKind::UnknownNode { .. } | DiagnosticKind::SeatTaken { .. } => {
-                    errors.push(diagnostic);
-                }
+                DiagnosticKind::UnknownNode { .. } => errors.push(diagnostic),
                 // The module's invalid manifest has already been reported.
                 DiagnosticKind::UnknownModule { module, .. }
                     if invalid.contains(module.as_str()) => {}
@@ -206,7 +197,8 @@ impl Composition {
         vhost: &str,
         hash: &dyn Fn(&str) -> Option<PasswordHash>,
     ) -> Result<Definitions, RabbitError> {
-        let mut builder = VhostBuilder::new(vhost)?;
+        let legacy = self.mesh.file().legacy_modules();
+        let mut builder = VhostBuilder::new(vhost)?.describe(&legacy);
         let mut missing = Vec::new();
         // Realms have their own virtual hosts, enrolment tokens work only on NATS, and the
         // controller needs only one user.
@@ -224,7 +216,8 @@ impl Composition {
             let principal = user.principal().clone();
             builder = builder.user(match principal {
                 Principal::Controller { .. } => VhostUser::controller(principal, hash),
-                _ => VhostUser::new(principal, user.permissions(), hash),
+                _ => VhostUser::new(principal, user.permissions(), hash)
+                    .with_legacy(&self.mesh, &legacy),
             })?;
         }
         if !missing.is_empty() {
@@ -232,26 +225,6 @@ impl Composition {
         }
         Ok(builder.topology(&self.topology)?.definitions())
     }
-}
-
-/// Removes and reports the modules that claim a seat held by another module.
-fn reject_duplicate_claims(
-    valid: &mut Vec<ModuleManifest>,
-    diagnostics: &[Diagnostic],
-) -> Vec<RejectedManifest> {
-    let claims = diagnostics
-        .iter()
-        .filter(|diagnostic| matches!(diagnostic.kind, DiagnosticKind::SeatTaken { .. }));
-    // Reversed, so that the first diagnostic of each file wins.
-    let claims: HashMap<&str, &Diagnostic> =
-        claims.rev().map(|claim| (&*claim.file, claim)).collect();
-    let mut rejected = Vec::new();
-    valid.retain(|manifest| {
-        let Some(claim) = claims.get(manifest.file()) else { return true };
-        rejected.push(RejectedManifest::new(Some(manifest.name.to_string()), (*claim).clone()));
-        false
-    });
-    rejected
 }
 
 /// Downgrades a cross-file error to a warning, or drops it if an invalid manifest may be its cause.
@@ -292,7 +265,10 @@ impl Manifests {
         // Sorted, so that the result is independent of the input order.
         let mut sources: Vec<&Source<'_>> = sources.iter().collect();
         sources.sort_by_key(|source| (source.file, source.text));
-        sources.dedup();
+        let mut seen = HashSet::new();
+        sources.retain(|source| {
+            seen.insert((Path::new(source.file.trim_start_matches("./")), source.text))
+        });
         let paths = ManifestPaths::new(file);
         let mut rejected = Vec::new();
         let mut by_name: BTreeMap<ModuleName, Vec<ModuleManifest>> = BTreeMap::new();
@@ -309,8 +285,20 @@ impl Manifests {
                 }),
             }
         }
+        let defined: HashSet<ModuleName> = by_name.keys().cloned().collect();
         let mut valid = Vec::new();
         for (name, mut candidates) in by_name {
+            // A manifest that takes another module's name never defines that module, even if the
+            // module's own manifest is invalid or missing.
+            candidates.retain(|manifest| {
+                let owner = paths.module(manifest.file()).filter(|&it| !defined.contains(it));
+                let assigned = owner.and_then(|owner| {
+                    let assignment = file.assignments.iter().find(|entry| entry.module == name)?;
+                    Some(&*assignment.manifest).filter(|path| paths.module(path) != Some(owner))
+                });
+                rejected.extend(assigned.map(|path| duplicate(manifest, &path.into())));
+                assigned.is_none()
+            });
             if candidates.len() == 1 {
                 valid.append(&mut candidates);
                 continue;

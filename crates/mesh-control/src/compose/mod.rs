@@ -43,5 +43,5 @@ pub use model::{
 };
 pub use nats::{Accounts, ComposeError, ServerOverrides, UnsafeConfig};
 #[cfg(all(feature = "secrets", unix))]
-pub(crate) use users::{REALM_SUFFIX, realm_user_names, user_names};
+pub(crate) use users::{REALM_SUFFIX, STATE_KIND, realm_user_names, user_names};
 pub use verifier::{Verifier, VerifierError, Verifiers};

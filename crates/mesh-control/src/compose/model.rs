@@ -10,6 +10,7 @@ use mesh_core::mx::MailboxKind;
 use mesh_core::name::{InstanceName, RealmName, TokenId};
 use mesh_core::permissions::{Direction, Effect, Permissions, ResponseBudget, Rule};
 use mesh_core::port::QueueGroup;
+use sha2::{Digest as _, Sha256};
 
 /// The contents of a mesh file or manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,14 +64,23 @@ pub enum Account {
     Mesh,
     /// Contains the gateways of realms. It is rendered only if it has users.
     Backbone,
-    /// Contains the shared gateway state of the realm with this index. It is rendered only if it has
-    /// users.
-    State(u16),
-    /// The internal bus of the realm with this index. It is rendered only if it has users.
-    Realm(u8),
+    /// Contains the shared gateway state of the realm with this [number](Self::realm_number). It is
+    /// rendered only if it has users.
+    State(u64),
+    /// The internal bus of the realm with this [number](Self::realm_number). It is rendered only if
+    /// it has users.
+    Realm(u64),
 }
 
 impl Account {
+    /// Returns the number in the names of a realm's accounts. It is derived from the realm's name,
+    /// so adding or removing a realm never moves another realm's users or data.
+    #[must_use]
+    pub fn realm_number(realm: &RealmName) -> u64 {
+        let digest = Sha256::digest(realm.as_str());
+        digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte))
+    }
+
     /// Returns whether the account belongs to the federation rather than the mesh.
     #[must_use]
     pub fn is_federation(self) -> bool {
@@ -87,7 +97,7 @@ impl Display for Account {
             Self::Mesh => f.write_str("MESH"),
             Self::Backbone => f.write_str("BACKBONE"),
             Self::State(realm) => write!(f, "STATE_{realm}"),
-            Self::Realm(index) => write!(f, "REALM{index}"),
+            Self::Realm(realm) => write!(f, "REALM_{realm}"),
         }
     }
 }

@@ -306,7 +306,12 @@ impl Accounts {
                     }
                     text.push_str("    ]\n");
                 }
-                Account::Mesh | Account::State(_) => text.push_str("    jetstream: enabled\n"),
+                Account::Mesh => text.push_str("    jetstream: enabled\n"),
+                // Gateways create the buckets, so they must not be able to fill the server's store.
+                Account::State(_) => text.push_str(
+                    "    jetstream { max_streams: 3, max_mem: 0, max_bytes_required: true, \
+                     disk_max_stream_bytes: 268435456 }\n",
+                ),
                 Account::Sys | Account::Backbone | Account::Realm(_) => {}
             }
             text.push_str("    users: [\n");

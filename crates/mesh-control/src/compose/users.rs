@@ -11,6 +11,7 @@ use mesh_core::mx::{MailboxKind, MxPath, Shard, Topic};
 use mesh_core::name::{InstanceName, ModuleName, NodeName, PersonName, RealmName};
 use mesh_core::permissions::{AnnotatedPermissions, Origin, Permissions, RealmGrants, ReplyMode};
 use mesh_core::port::QueueGroup;
+use mesh_core::store::BucketName;
 use mesh_core::subject::SubjectError;
 
 use super::model::{Account, ComposeOptions, FieldLocation, Gateway, Grant, GrantSource, User};
@@ -231,15 +232,16 @@ const OPERATOR_RULE: &str =
 const REALM_GATEWAY_RULE: &str =
     "a gateway replies and forwards events to its realm's components and operators";
 
+const STATE_RULE: &str = "a gateway creates, reads and writes its realm's state buckets";
+
 /// Returns the users of all realms.
 fn realm_users(mesh: &Mesh, locator: &Locator<'_>) -> Vec<User> {
     let realms = &mesh.file().realms;
     let mut users = Vec::new();
     for (index, realm) in realms.iter().enumerate() {
-        // The parser limits the number of realms.
-        let Ok(realm_index) = u8::try_from(index) else { break };
-        let builder = RealmUsers { realm, path: format!("realms[{index}]"), locator, realm_index };
+        let builder = RealmUsers { realm, path: format!("realms[{index}]"), locator };
         users.append(&mut builder.gateways(realms));
+        users.extend(builder.state_users());
         users.append(&mut builder.components());
         users.extend(builder.operators());
     }
@@ -251,7 +253,6 @@ struct RealmUsers<'r> {
     realm: &'r Realm,
     path: String,
     locator: &'r Locator<'r>,
-    realm_index: u8,
 }
 
 impl RealmUsers<'_> {
@@ -273,14 +274,25 @@ impl RealmUsers<'_> {
                 .iter()
                 .map(|kind| (kind.subject(realm).to_string(), format!("{}.name", self.path))),
         );
+        let Realm { parent, children, .. } = self.realm;
+        let neighbours: Vec<_> = parent.iter().chain(children).cloned().collect();
+        let fields = parent.iter().map(|_| "parent".to_owned());
+        let fields = fields.chain((0..children.len()).map(|index| format!("children[{index}]")));
+        for (realm, field) in neighbours.iter().zip(fields).chain([(realm, "name".to_owned())]) {
+            let inbox = Topic::route_inbox(realm, Shard::default());
+            mailbox_fields.insert(inbox.to_string(), format!("{}.{field}", self.path));
+        }
         let group = QueueGroup::mailboxes();
         let topic_fields = self.topic_fields(&self.path, open);
         let mut users = Vec::new();
         for (index, name) in gateways.iter().enumerate() {
             let principal = Principal::Gateway { name: name.clone() };
             let location = self.locator.locate(format!("{}.gateways[{index}]", self.path));
-            let permissions =
+            let mut permissions =
                 Permissions::for_shared_gateway(name, realm, &own_kinds, &peer_mailboxes, &group);
+            if !neighbours.is_empty() {
+                permissions = permissions.merge(Permissions::for_router(name, realm, &neighbours));
+            }
             let grants =
                 grants_with_sources(&permissions, GATEWAY_RULE, self.locator, &mailbox_fields);
             users.push(User {
@@ -297,6 +309,29 @@ impl RealmUsers<'_> {
             users.push(User { location: Some(location), ..self.user(principal, grants) });
         }
         users
+    }
+
+    /// Returns each gateway's user in the realm's state account, if the realm has one.
+    fn state_users(&self) -> impl Iterator<Item = User> + '_ {
+        let number = Account::realm_number(&self.realm.name);
+        let buckets: Vec<_> = Realm::STATE_BUCKETS.into_iter().flat_map(BucketName::new).collect();
+        let gateways = self.realm.gateways.iter().filter(|_| self.realm.shared_state);
+        gateways.map(move |name| {
+            let permissions = Permissions::for_gateway_state_creator(name, &buckets);
+            User {
+                name: format!("{STATE_KIND}.{name}"),
+                account: Account::State(number),
+                principal: Principal::Gateway { name: name.clone() },
+                location: Some(self.locator.locate(format!("{}.shared_state", self.path))),
+                grants: grants_with_sources(
+                    &permissions,
+                    STATE_RULE,
+                    self.locator,
+                    &HashMap::new(),
+                ),
+                responses: None,
+            }
+        })
     }
 
     fn components(&self) -> Vec<User> {
@@ -337,7 +372,7 @@ impl RealmUsers<'_> {
         let (kind, id) = principal.inbox_tokens();
         User {
             name: realm_user_name(kind, id),
-            account: Account::Realm(self.realm_index),
+            account: Account::Realm(Account::realm_number(&self.realm.name)),
             principal,
             location: None,
             grants,
@@ -364,6 +399,9 @@ impl RealmUsers<'_> {
 
 /// The suffix that marks a user inside a realm, as in `gateway-inside.g1` (protocol §8).
 pub(crate) const REALM_SUFFIX: &str = "-inside";
+
+/// The first label of a gateway's user in its realm's state account. No module may have this name.
+pub(crate) const STATE_KIND: &str = "gateway-state";
 
 /// Returns the name of a user inside a realm.
 fn realm_user_name(kind: &str, id: &str) -> String {
@@ -393,6 +431,8 @@ pub(crate) fn user_names(file: &MeshFile) -> HashSet<String> {
     names.extend(file.enrolments.iter().map(|enrolment| format!("enrol.{}", enrolment.token)));
     for realm in &file.realms {
         names.extend(realm.gateways.iter().map(|gateway| format!("gateway.{gateway}")));
+        let shared = realm.gateways.iter().filter(|_| realm.shared_state);
+        names.extend(shared.map(|gateway| format!("{STATE_KIND}.{gateway}")));
     }
     names.extend(realm_user_names(file));
     names

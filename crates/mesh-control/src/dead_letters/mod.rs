@@ -110,6 +110,9 @@ pub enum Refusal {
         /// The subject of the event.
         subject: Subject,
     },
+    /// On AMQP, the consumer's module is marked as legacy.
+    #[error("{0} is a legacy module, which cannot receive replays")]
+    Legacy(ConsumerName),
     /// The broker would not deliver the replay.
     #[error("consumer {0} is missing on the broker or has no filter for replays")]
     Unreachable(ConsumerName),
@@ -172,6 +175,10 @@ pub async fn replay(
             }
         };
         let consumer = &spec.reference.consumer;
+        if spec.legacy && !controller.transport().capabilities().has(Capability::Sequences) {
+            visit(entry, Err(Refusal::Legacy(consumer.clone())));
+            continue;
+        }
         if !routed.contains(consumer) && !route(controller, topology, spec, &message).await? {
             visit(entry, Err(Refusal::Unreachable(consumer.clone())));
             continue;

@@ -18,7 +18,9 @@ fn consumer(name: &str) -> ConsumerRef {
 
 fn with_consumer(topology: Topology, name: &str) -> Topology {
     let filters = [PLACED, &format!("mesh.replay.{name}.>")];
-    topology.with_consumer(consumer_spec(consumer(name), &filters, Duration::from_secs(30)))
+    let spec = consumer_spec(consumer(name), &filters, Duration::from_secs(30));
+    // The mark has an effect only on AMQP.
+    topology.with_consumer(ConsumerSpec { legacy: true, ..spec })
 }
 
 fn letter(name: &str, subject: &str, millis: i64) -> DeadLetter {

@@ -7,10 +7,11 @@ use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::port::{AckFloor, Administration, Connection, Position, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName, Topology};
+use mesh_core::topology::{AmqpArgument, ConsumerConfig, ConsumerRef, StreamName, Topology};
 
-use super::floors::{Floors, Log, oldest_unsettled};
-use super::run::{Genesis, if_supported};
+use super::floors::{Floors, Log, event_consumers, oldest_unsettled};
+use super::plan::streams_only;
+use super::run::{Genesis, Report, if_supported};
 use super::status::{Alarm, ConsumerStatus, DeadLetters};
 
 /// The share of a limit, in percent, at which an alarm is raised.
@@ -194,6 +195,34 @@ pub(super) async fn waiting_records(
         "if maintenance is not running, start `mesh up` or `mesh bus maintain`; if EVENTS_DEAD is \
          over half full, run `mesh dlq list`, then replay or drop dead letters",
     )))
+}
+
+/// On AMQP, returns an alarm for each event queue that has no dead-letter exchange as an argument.
+/// The queues of legacy modules never have one, so `report` lists them as not checked.
+pub(super) async fn dead_letter_exchanges(
+    admin: &dyn Administration,
+    topology: &Topology,
+    report: &mut Report,
+) -> Result<Vec<Alarm>, TransportError> {
+    if !report.unsupported.contains(&Report::DRIFT_UNSUPPORTED) {
+        return Ok(Vec::new());
+    }
+    let (legacy, others): (Vec<_>, Vec<_>) =
+        event_consumers(topology).cloned().partition(|spec| spec.legacy);
+    if !legacy.is_empty() {
+        report.unsupported.push(
+            "dead-letter exchanges of legacy modules: AMQP cannot read policies; run \
+             `rabbitmqctl list_queues name effective_policy_definition`",
+        );
+    }
+    let queues = streams_only(topology.stream(StreamName::Events)).with_consumers(others);
+    let mut drift = admin.reconcile(&queues, &[]).await?;
+    drift
+        .retain(|drift| drift.field == AmqpArgument::DEAD_LETTER_EXCHANGE && drift.found == "none");
+    let hint = "unless `rabbitmqctl list_queues name effective_policy_definition` shows one, \
+                rejected events are lost: import the composed policies";
+    let message = |object| format!("the queue of {object} has no dead-letter exchange argument");
+    Ok(drift.into_iter().map(|drift| Alarm::new(message(drift.object), hint)).collect())
 }
 
 /// Returns the alarms about new dead letters, and about the aged-out events that they report.

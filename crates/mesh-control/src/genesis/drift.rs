@@ -3,7 +3,7 @@
 use mesh_core::port::{Administration, Drift, Position, StreamState, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{StreamName, Topology};
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use serde::Serialize;
 
 use self::DriftPolicy::{Immutable, NeedsApproval, NotBelowUsage, Safe};
@@ -175,8 +175,8 @@ impl ResourceKind {
             Some((_, policy)) => *policy,
             None if is_amqp => Immutable(
                 "RabbitMQ cannot update an existing queue",
-                "stop the publishers, let the queue drain, delete it with `rabbitmqctl delete_queue` \
-                 and run genesis again",
+                "stop the publishers, let the queue drain, delete it with \
+                 `rabbitmqctl delete_queue -p <vhost> <queue>` and run genesis again",
             ),
             None => Immutable("the effect of changing this setting is unknown", INSPECT),
         }
@@ -273,7 +273,13 @@ impl DriftReport {
         };
         let (status, reason, hint) = match policy {
             Immutable(reason, hint) => {
-                (DriftStatus::Blocked, Some(reason.to_owned()), hint.to_owned())
+                let mut consumers = usage.topology.consumers().iter().map(|spec| &spec.reference);
+                let consumer = consumers.find(|consumer| consumer.to_string() == object);
+                let hint = match consumer.map(ConsumerRef::amqp_queues).as_deref() {
+                    Some([queue]) => hint.replace("<queue>", queue),
+                    _ => hint.to_owned(),
+                };
+                (DriftStatus::Blocked, Some(reason.to_owned()), hint)
             }
             NeedsApproval(reason, check) if !approved => (
                 DriftStatus::NeedsApproval,

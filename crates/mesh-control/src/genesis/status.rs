@@ -65,7 +65,7 @@ impl Status {
         connection: &Connection,
         ignore_dead_letters_before: Option<Timestamp>,
     ) -> Result<Self, GenesisError> {
-        let report = genesis.run(connection, Mode::DryRun).await;
+        let mut report = genesis.run(connection, Mode::DryRun).await;
         if let Some(error) = report.error {
             return Err(error);
         }
@@ -115,6 +115,7 @@ impl Status {
         }
         alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
         alarms.extend(alarms::dead_letters(&dead_letters));
+        alarms.extend(alarms::dead_letter_exchanges(admin, genesis.topology, &mut report).await?);
         for drift in &report.drift {
             let message = format!(
                 "{}: {} is {}, expected {}",

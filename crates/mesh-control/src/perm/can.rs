@@ -169,6 +169,12 @@ pub fn can<'c>(mesh: &'c Composition, user: &'c User, action: &Action) -> Explan
             );
         }
     }
+    if let Principal::Module { module, .. } = user.principal()
+        && !decision.is_allowed()
+        && mesh.mesh().file().legacy_modules().contains(module)
+    {
+        notes.push(Note::Legacy);
+    }
     Explanation { decision, grants: deciding_grants(user, action, decision), notes }
 }
 
@@ -374,6 +380,8 @@ pub enum Note {
     /// A module cannot subscribe to events directly. It receives them from the consumer that is
     /// created for the `consumes` list in its manifest (protocol §4).
     EventsRequireConsumer,
+    /// The user is a legacy module, which can bypass its permissions on RabbitMQ (protocol §7).
+    Legacy,
     /// Adding this entry to the module's manifest or the person's definition would allow the
     /// action.
     SuggestedEntry {
@@ -425,6 +433,7 @@ impl fmt::Display for Note {
             Self::EventsRequireConsumer => {
                 f.write_str("events are delivered through the consumer that `consumes` defines")
             }
+            Self::Legacy => f.write_str(super::LEGACY_RISK),
             Self::SuggestedEntry { file, field, value } => {
                 write!(f, "add {value:?} to `{field}` in {file}")
             }

@@ -4,7 +4,9 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use mesh_core::manifest::{Bus, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, SyncInterval};
+use mesh_core::manifest::{
+    Assignment, Bus, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SecretKind, SyncInterval,
+};
 use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::DeliverySubject;
@@ -275,6 +277,7 @@ impl fmt::Display for SettingDiff {
 /// Returns the changed settings. Changes to `allow_responses` limits are also reported for each
 /// affected user, in [`UserDiff`].
 fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
+    let legacy = legacy_diff(old.mesh().file(), new.mesh().file());
     let (old, new) = (old.bus(), new.bus());
     let changed = setting_values(old)
         .into_iter()
@@ -299,7 +302,22 @@ fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
             settings.push(SettingDiff { field, old, new, widens, explanation: None });
         }
     }
+    settings.extend(legacy);
     settings
+}
+
+/// Reports the marks of the assignments and of `[bus]` as one setting.
+fn legacy_diff(old: &MeshFile, new: &MeshFile) -> Option<SettingDiff> {
+    let (before, after) = (old.legacy_modules(), new.legacy_modules());
+    let is_added = |it: &Assignment| it.legacy && !before.contains(&it.module);
+    let widens = new.bus.legacy || new.assignments.iter().any(is_added);
+    (before != after).then(|| SettingDiff {
+        field: "legacy",
+        old: before.to_string(),
+        new: after.to_string(),
+        widens,
+        explanation: widens.then_some(super::LEGACY_RISK),
+    })
 }
 
 /// A setting as it is written in the mesh file.

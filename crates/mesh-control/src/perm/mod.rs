@@ -13,3 +13,6 @@ mod tests;
 pub use can::{Action, ActionError, Explanation, Note, Recipients, can};
 pub use diff::{ChangeKind, Diff, GrantDiff, SettingDiff, UserDiff};
 pub use gain::{Gain, QueueGroupScope, gains};
+
+const LEGACY_RISK: &str =
+    "on RabbitMQ, a legacy module declares its own queues, and so can forge routing keys";

@@ -2,7 +2,9 @@
 
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
-use mesh_core::credential::{BrokerUrl, Credential, Fingerprint, Fingerprints, Login, Secret};
+use mesh_core::credential::{
+    BrokerUrl, Credential, Fingerprint, Fingerprints, LegacyModules, Login, Secret,
+};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, SecretKind};
 use mesh_core::name::{InstanceName, UserName};
@@ -55,13 +57,15 @@ impl Method {
     }
 }
 
-/// The broker address and certificate pins that go into a credential.
+/// The broker address, certificate pins and legacy modules that go into a credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// A URL without a login: `tls://host:port` or `amqps://host:port/vhost`.
     pub url: BrokerUrl,
     /// The certificates that the broker may present.
     pub fingerprints: Fingerprints,
+    /// The legacy modules of an AMQP bus.
+    pub legacy: LegacyModules,
 }
 
 /// Returns the fingerprint of the first certificate in a PEM file.
@@ -105,7 +109,8 @@ impl Minted {
     ) -> Result<Secret, StoreError> {
         let url = endpoint.url.clone().with_login(self.login.clone());
         let mut credential =
-            Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?;
+            Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?
+                .with_legacy(endpoint.legacy.clone());
         if matches!(principal, Principal::Module { .. }) {
             credential = credential.with_mesh(self.mesh_id.clone());
         }

@@ -18,7 +18,8 @@
 //! let minted = store.mint(&"person.ada".parse()?, method, Timestamp::UNIX_EPOCH)?;
 //!
 //! let pin: Fingerprint = "ab".repeat(32).parse()?;
-//! let bus = Endpoint { url: "tls://bus.example:4222".parse()?, fingerprints: pin.into() };
+//! let url = "tls://bus.example:4222".parse()?;
+//! let bus = Endpoint { url, fingerprints: pin.into(), legacy: Default::default() };
 //! let ada = Principal::Person { name: "ada".parse()? };
 //! let key = Identity::generate();
 //! let encrypted = minted.document(&ada, &bus, &[key.recipient()])?;

@@ -21,7 +21,7 @@ use super::files::{Entry, PRIVATE_MODE, read_private};
 use super::mint::{Method, Minted, mint, random_mesh_id};
 use super::record::{Record, State, StoredVerifier};
 use crate::atomic_write::{self, Symlinks};
-use crate::compose::{REALM_SUFFIX, Verifier, Verifiers, realm_user_names, user_names};
+use crate::compose::{REALM_SUFFIX, STATE_KIND, Verifier, Verifiers, realm_user_names, user_names};
 
 const LOCK_FILE: &str = ".lock";
 const ID_FILE: &str = ".mesh";
@@ -436,7 +436,7 @@ impl SecretStore {
         let (kind, name) = user.as_str().split_once('.')?;
         let kind =
             kind.strip_suffix(REALM_SUFFIX).filter(|_| self.is_in_realm(user)).unwrap_or(kind);
-        Principal::from_inbox_tokens(kind, name)
+        Principal::from_inbox_tokens(if kind == STATE_KIND { "gateway" } else { kind }, name)
     }
 
     /// Returns the node of a module, host or builder. Users inside a realm belong to no node.

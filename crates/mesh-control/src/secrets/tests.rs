@@ -37,7 +37,11 @@ fn mesh(text: &str) -> MeshFile {
 
 fn endpoint() -> Endpoint {
     let pin: Fingerprint = "ab".repeat(32).parse().unwrap();
-    Endpoint { url: "tls://bus.example".parse().unwrap(), fingerprints: pin.into() }
+    Endpoint {
+        url: "tls://bus.example".parse().unwrap(),
+        fingerprints: pin.into(),
+        legacy: mesh_core::credential::LegacyModules::default(),
+    }
 }
 
 fn mode(path: &Path) -> u32 {

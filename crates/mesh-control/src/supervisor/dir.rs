@@ -66,7 +66,7 @@ pub struct ReloadReport {
     pub file: Option<Digest>,
     /// The running server's `config_digest`.
     pub digest: Option<Digest>,
-    /// The digest of the bytes of the running configuration.
+    /// The digest of the bytes of `running.conf`.
     pub running: Option<Digest>,
     /// The running server's process ID.
     pub pid: Option<u32>,
@@ -184,6 +184,15 @@ impl BusDir {
         self.0.join("running.conf")
     }
 
+    /// Returns the path of `active.pem`, the certificate and key that the server uses.
+    ///
+    /// The first start copies them from the configured files, and later changes to those have no
+    /// effect. Replacing this file reloads the server.
+    #[must_use]
+    pub fn certificate_file(&self) -> PathBuf {
+        self.0.join("active.pem")
+    }
+
     /// Returns the path of the report, `reload.json`.
     #[must_use]
     pub fn report_file(&self) -> PathBuf {
@@ -260,7 +269,7 @@ impl BusDir {
         let report = self.report().ok().flatten();
         let pid = report.as_ref().and_then(|report| report.pid);
         Ok(match report.filter(server_still_runs) {
-            Some(report) if report.file == Some(file) && report.running == report.file => {
+            Some(report) if report.file == Some(file) && report.outcome == Outcome::Live => {
                 ReloadStatus::Reported(Box::new(report))
             }
             // The server's lock file is checked too, to detect a server that is alive but does not
@@ -370,8 +379,13 @@ impl BusDir {
     }
 
     pub(super) fn remove_stale_files(&self) {
-        let files =
-            [self.composed_file(), self.report_file(), self.running_file(), self.candidate_file()];
+        let files = [
+            self.composed_file(),
+            self.report_file(),
+            self.running_file(),
+            self.candidate_file(),
+            self.certificate_file(),
+        ];
         atomic_write::remove_stale(&self.0, |name| files.iter().any(|file| file.ends_with(name)));
     }
 }

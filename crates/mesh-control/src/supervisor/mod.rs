@@ -13,7 +13,10 @@
 //! 4. installs it as `running.conf`, the only file that the server reads, and sends `SIGHUP`;
 //! 5. waits until the monitoring port reports the new digest, or restores the previous file;
 //! 6. writes a [`ReloadReport`] to `reload.json`.
+//!
+//! `running.conf` names a [copy](BusDir::certificate_file) of the configured certificate and key.
 
+mod certificate;
 mod dir;
 mod lint;
 mod process;

@@ -14,6 +14,7 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::certificate;
 use super::dir::{
     BusDir, FileError, Outcome, ReloadReport, SERVER_LOCK, STREAMS_LOCK, SUPERVISOR_LOCK,
     create_dir, read_file, try_lock, write_private,
@@ -69,7 +70,7 @@ impl Settings {
 /// An instruction to a running [`Supervisor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Reload even if the file is unchanged, which also reloads the certificates.
+    /// Reload even if the file is unchanged.
     Reload,
     /// Stop accepting clients and exit after the last one has left.
     LameDuck,
@@ -137,6 +138,7 @@ pub enum StartError {
 
 /// A validated configuration.
 struct Config {
+    /// The content of `running.conf`.
     bytes: Vec<u8>,
     parsed: Conf,
     /// The server's `config_digest` for this configuration.
@@ -169,9 +171,11 @@ impl NotLive {
 }
 
 impl Config {
-    /// Parses and lints a configuration, then has the server check a private copy of it.
+    /// Parses and lints a configuration, then has the server check a private copy of it. Creates
+    /// the server's copy of the certificate if `copy_certificate` is set.
     async fn validate(
         bytes: Vec<u8>,
+        copy_certificate: bool,
         settings: &Settings,
         reaper: &Reaper,
     ) -> Result<Self, NotLive> {
@@ -187,7 +191,14 @@ impl Config {
             return Err(invalid(errors.join("\n")));
         };
 
-        let copy = dir.candidate_file();
+        if copy_certificate {
+            certificate::copy(&parsed, dir).map_err(|error| invalid(located(&error)))?;
+        }
+        let key_file = configured_path(&parsed, dir, "tls", "key_file");
+        let (text, parsed) = certificate::use_copy(text, &parsed, dir).ok_or_else(|| {
+            invalid(located(&"write the TLS files as `cert_file: \"…\", key_file: \"…\"`"))
+        })?;
+        let (bytes, copy) = (text.into_bytes(), dir.candidate_file());
         write_private(&copy, &bytes).map_err(NotLive::transient)?;
         let checked = program.check(&copy, dir.path(), reaper).await;
         let _ = fs::remove_file(&copy);
@@ -206,7 +217,7 @@ impl Config {
         let mut config = Self { bytes, parsed, digest, monitor, warnings };
         for (path, bit, message) in [
             (Some(dir.composed_file()), 0o004, "world-readable; run chmod o-r"),
-            (config.path(dir, "tls", "key_file"), 0o004, "world-readable TLS key; run chmod o-r"),
+            (key_file, 0o004, "world-readable TLS key; run chmod o-r"),
             (Some(dir.path().to_owned()), 0o002, "world-writable; run chmod o-w"),
         ] {
             let exposed =
@@ -223,15 +234,25 @@ impl Config {
         settings: &Settings,
         reaper: &Reaper,
     ) -> Result<(Self, Option<NotLive>), StartError> {
+        let copy = settings.dir.certificate_file();
+        let is_first = !copy.exists();
+        let validate = async |bytes| {
+            let result = Self::validate(bytes, is_first, settings, reaper).await;
+            if is_first && result.is_err() {
+                // An unusable certificate must not outlast its correction.
+                let _ = fs::remove_file(&copy);
+            }
+            result
+        };
         let failure = match composed {
             None => NotLive::missing(&settings.dir),
-            Some(bytes) => match Self::validate(bytes, settings, reaper).await {
+            Some(bytes) => match validate(bytes).await {
                 Ok(config) => return Ok((config, None)),
                 Err(failure) => failure,
             },
         };
         if let Ok(Some(bytes)) = read_file(&settings.dir.running_file())
-            && let Ok(fallback) = Self::validate(bytes, settings, reaper).await
+            && let Ok(fallback) = validate(bytes).await
         {
             return Ok((fallback, Some(failure)));
         }
@@ -241,10 +262,10 @@ impl Config {
             _ => StartError::Invalid(failure.message),
         })
     }
+}
 
-    fn path(&self, dir: &BusDir, section: &str, key: &str) -> Option<PathBuf> {
-        Some(dir.path().join(block(self.parsed.root(), section)?.get(key)?.value.as_str()?))
-    }
+fn configured_path(conf: &Conf, dir: &BusDir, section: &str, key: &str) -> Option<PathBuf> {
+    Some(dir.path().join(block(conf.root(), section)?.get(key)?.value.as_str()?))
 }
 
 /// The result of reading the composed file.
@@ -261,7 +282,9 @@ pub struct Supervisor<'a> {
     server: Server,
     reaper: Reaper,
     running: Config,
-    /// Whether the server has confirmed `running`.
+    /// The last content of `active.pem`.
+    certificate: Vec<u8>,
+    /// Whether the server has confirmed `running` and `certificate`.
     confirmed: bool,
     last_read: Content,
     /// Whether `last_read` failed for a transient reason and must be tried again.
@@ -306,7 +329,7 @@ impl<'a> Supervisor<'a> {
             return Err(StartError::AddressInUse(varz.server_name, running.monitor));
         }
         let mut streams_lock = None;
-        if let Some(store) = running.path(&dir, "jetstream", "store_dir") {
+        if let Some(store) = configured_path(&running.parsed, &dir, "jetstream", "store_dir") {
             match create_dir(&store).and_then(|()| try_lock(&store.join(STREAMS_LOCK))) {
                 Ok(lock) => streams_lock = Some(lock.ok_or(StartError::StoreInUse(store))?),
                 Err(error) => running.warnings.push(format!("cannot lock the store: {error}")),
@@ -314,6 +337,7 @@ impl<'a> Supervisor<'a> {
         }
 
         write_private(&dir.running_file(), &running.bytes)?;
+        let certificate = read_file(&dir.certificate_file())?.unwrap_or_default();
         let (locks, log) = ((server_lock, streams_lock), settings.log.clone());
         let mut server =
             Server::spawn(&settings.program, &dir, locks, monitor, &reaper, log).map_err(failed)?;
@@ -334,6 +358,7 @@ impl<'a> Supervisor<'a> {
             server,
             reaper,
             running,
+            certificate,
         };
         supervisor.publish(failure);
         Ok(supervisor)
@@ -389,6 +414,7 @@ impl<'a> Supervisor<'a> {
         if content != self.last_read {
             content = self.settle(content).await;
         }
+        let force = self.certificate_changed() || force;
         let unchanged = content == self.last_read && !force;
         if unchanged && !self.retry {
             // A busy server may confirm a reload after the timeout.
@@ -414,6 +440,19 @@ impl<'a> Supervisor<'a> {
         }
     }
 
+    /// Returns whether `active.pem` was replaced, or was missing and has been restored.
+    fn certificate_changed(&mut self) -> bool {
+        let path = self.settings.dir.certificate_file();
+        match read_file(&path) {
+            Ok(Some(pem)) if pem != self.certificate => {
+                (self.certificate, self.confirmed) = (pem, false);
+                true
+            }
+            Ok(None) => write_private(&path, &self.certificate).is_ok(),
+            _ => false,
+        }
+    }
+
     fn read(&self) -> Content {
         self.settings.dir.read().map_err(|error| error.to_string())
     }
@@ -433,10 +472,7 @@ impl<'a> Supervisor<'a> {
     /// Validates a file and reloads the server with it.
     async fn apply(&mut self, bytes: Vec<u8>, force: bool) -> Result<(), NotLive> {
         let may_skip = self.confirmed && !force;
-        if may_skip && bytes == self.running.bytes {
-            return Ok(());
-        }
-        let next = Config::validate(bytes, &self.settings, &self.reaper).await?;
+        let next = Config::validate(bytes, false, &self.settings, &self.reaper).await?;
         let (running_file, name) =
             (self.settings.dir.running_file(), self.settings.dir.composed_file());
         let needs_restart = |changes: &str| {

@@ -30,6 +30,7 @@ mod url;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
@@ -41,11 +42,14 @@ use serde::Serialize;
 
 use crate::identity::Principal;
 use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
-use crate::name::{InstanceName, NameError, NodeName, TokenId};
+use crate::name::{InstanceName, ModuleName, NameError, NodeName, TokenId};
 
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
 pub use secret::{InsecureFileMode, Secret};
-pub use url::{BrokerUrl, Host, Login, Server, UrlError, UrlErrorKind, VirtualHost};
+pub use url::{
+    BrokerUrl, Host, Login, Protocol, Server, ServerUrl, UrlError, UrlErrorKind, VirtualHost,
+    redact_url,
+};
 
 /// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
@@ -61,6 +65,56 @@ pub struct Credential {
     url: BrokerUrl,
     fingerprints: Fingerprints,
     mesh: Option<InstanceName>,
+    legacy: LegacyModules,
+}
+
+/// The modules on an AMQP bus that implement only the legacy protocol, and so do not identify
+/// themselves with `user_id` (protocol §7).
+///
+/// In a credential, this is the optional field `legacy`: `true` or a list of module names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "all or some modules")]
+pub enum LegacyModules {
+    /// The listed modules. The default is an empty list.
+    Listed(BTreeSet<ModuleName>),
+    /// Every client of the bus.
+    All,
+}
+
+impl Default for LegacyModules {
+    fn default() -> Self {
+        Self::Listed(BTreeSet::new())
+    }
+}
+
+impl LegacyModules {
+    /// Returns whether `module` is a legacy module.
+    #[must_use]
+    pub fn contains(&self, module: &ModuleName) -> bool {
+        match self {
+            Self::Listed(modules) => modules.contains(module),
+            Self::All => true,
+        }
+    }
+
+    /// Returns whether the bus has no legacy modules.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self::Listed(modules) if modules.is_empty())
+    }
+}
+
+/// Formats as `all modules`, `no modules` or a comma-separated list.
+impl fmt::Display for LegacyModules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::All => f.write_str("all modules"),
+            Self::Listed(modules) if modules.is_empty() => f.write_str("no modules"),
+            Self::Listed(modules) => {
+                f.write_str(&Vec::from_iter(modules.iter().map(ModuleName::as_str)).join(", "))
+            }
+        }
+    }
 }
 
 /// An unscoped broker URL, used before the mesh can issue credentials. It has no principal.
@@ -124,7 +178,8 @@ impl Credential {
         url: BrokerUrl,
         fingerprints: Fingerprints,
     ) -> Result<Self, CredentialError> {
-        Ok(Self { principal, url: require_login(url)?, fingerprints, mesh: None })
+        let legacy = LegacyModules::default();
+        Ok(Self { principal, url: require_login(url)?, fingerprints, mesh: None, legacy })
     }
 
     /// Parses a scoped credential document.
@@ -159,7 +214,20 @@ impl Credential {
             }
         };
         let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
-        Ok(Self { mesh, ..Self::new(principal, fields.url()?, fields.fingerprints()?)? })
+        let legacy = fields.legacy()?;
+        Ok(Self { mesh, legacy, ..Self::new(principal, fields.url()?, fields.fingerprints()?)? })
+    }
+
+    /// Sets the legacy modules of the bus.
+    #[must_use]
+    pub fn with_legacy(self, legacy: LegacyModules) -> Self {
+        Self { legacy, ..self }
+    }
+
+    /// Returns the legacy modules of the bus. Default: none.
+    #[must_use]
+    pub fn legacy(&self) -> &LegacyModules {
+        &self.legacy
     }
 
     /// Sets the [ID of the mesh](Self::mesh).
@@ -204,7 +272,7 @@ impl Credential {
             #[serde(skip_serializing_if = "Option::is_none")]
             kind: Option<&'a str>,
             url: String,
-            fingerprint: Vec<String>,
+            fingerprint: serde_json::Value,
             #[serde(skip_serializing_if = "Option::is_none")]
             node: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
@@ -213,6 +281,8 @@ impl Credential {
             name: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
             mesh: Option<&'a str>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            legacy: Option<serde_json::Value>,
         }
         let (kind, name) = self.principal.inbox_tokens();
         let mut wire = Wire {
@@ -220,6 +290,13 @@ impl Credential {
             url: self.url.expose(),
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
             mesh: self.mesh.as_ref().map(InstanceName::as_str),
+            legacy: match &self.legacy {
+                LegacyModules::All => Some(true.into()),
+                LegacyModules::Listed(modules) if modules.is_empty() => None,
+                LegacyModules::Listed(modules) => {
+                    Some(modules.iter().map(ModuleName::as_str).collect())
+                }
+            },
             ..Wire::default()
         };
         match &self.principal {
@@ -227,6 +304,10 @@ impl Credential {
                 wire.kind = None;
                 wire.node = Some(node.as_str());
                 wire.module = Some(module.as_str());
+                // The legacy protocol has no list of fingerprints.
+                if self.legacy.contains(module) && self.fingerprints.iter().count() == 1 {
+                    wire.fingerprint = wire.fingerprint[0].take();
+                }
             }
             Principal::Host { .. } | Principal::Builder { .. } => wire.node = Some(name),
             Principal::Person { .. } | Principal::Controller { .. } | Principal::Gateway { .. } => {
@@ -538,6 +619,16 @@ impl<'a> FieldReader<'a> {
         let fingerprints =
             fingerprints.map_err(|cause| error(FIELD, CredentialErrorKind::Fingerprint(cause)))?;
         Fingerprints::new(fingerprints).ok_or_else(|| self.expected(FIELD, "1 to 8 fingerprints"))
+    }
+
+    fn legacy(&self) -> Result<LegacyModules, CredentialError> {
+        match self.0.value("legacy").map(|value| value.text) {
+            None | Some("false") => Ok(LegacyModules::default()),
+            Some("true") => Ok(LegacyModules::All),
+            Some(list) => serde_json::from_str(list)
+                .map(LegacyModules::Listed)
+                .map_err(|_| self.expected("legacy", "true, false or a list of module names")),
+        }
     }
 
     /// Returns the error for a field with an unexpected value.

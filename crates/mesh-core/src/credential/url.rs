@@ -41,7 +41,7 @@ pub enum BrokerUrl {
     },
 }
 
-/// The error returned for an invalid [`BrokerUrl`]. Never contains the input.
+/// The error returned for an invalid [`BrokerUrl`] or [`ServerUrl`]. Never contains the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("broker URL: {kind} at offset {offset}")]
 #[non_exhaustive]
@@ -59,6 +59,9 @@ pub enum UrlErrorKind {
     /// The scheme is not `amqps://`, `tls://`, `nats://` or `mem:`. TLS is mandatory.
     #[error("unsupported scheme (expected amqps://, tls://, nats:// or mem:)")]
     Scheme,
+    /// The scheme of a [`ServerUrl`] is not `nats://`, `tls://`, `amqp://` or `amqps://`.
+    #[error("unsupported scheme (expected nats://, tls://, amqp:// or amqps://)")]
+    ServerScheme,
     /// A space, control character or non-ASCII character.
     #[error("space, control or non-ASCII character that is not percent-encoded")]
     Character,
@@ -104,40 +107,134 @@ impl FromStr for BrokerUrl {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
-        if let Some(offset) = text.bytes().position(|b| !b.is_ascii_graphic()) {
-            return fail_at(UrlErrorKind::Character, offset);
-        }
-        let (scheme, rest) = text.split_once(':').unwrap_or((text, ""));
-        let scheme = scheme.to_ascii_lowercase();
+        let (scheme, rest) = split_scheme(text)?;
         let rest_offset = text.len() - rest.len();
-        match (&*scheme, rest.strip_prefix("//")) {
-            ("mem", _) if rest.is_empty() => Ok(Self::Memory { name: None }),
-            ("mem", _) => match InstanceName::new(rest) {
+        match &*scheme {
+            "mem" if rest.is_empty() => Ok(Self::Memory { name: None }),
+            "mem" => match InstanceName::new(rest) {
                 Ok(name) => Ok(Self::Memory { name: Some(name) }),
                 Err(_) => fail_at(UrlErrorKind::Name, rest_offset),
             },
-            ("amqps", Some(rest)) => {
-                let (server, path, path_offset) = parse_server(rest, rest_offset + 2, 5671)?;
-                let vhost = match decode_part(path, path_offset)?.as_str() {
-                    // RabbitMQ reads `amqps://host/` as the empty virtual host. Users mean the
-                    // default one.
-                    "" => VirtualHost::new("/"),
-                    _ if path.contains('/') => Err(UrlErrorKind::VirtualHost),
-                    name => VirtualHost::new(name),
-                };
-                let vhost = vhost.or_else(|kind| fail_at(kind, path_offset))?;
-                Ok(Self::Amqps { server, vhost })
-            }
-            ("tls" | "nats", Some(rest)) => {
-                let (server, path, path_offset) = parse_server(rest, rest_offset + 2, 4222)?;
-                if !path.is_empty() {
-                    return fail_at(UrlErrorKind::Path, path_offset);
-                }
-                Ok(Self::Nats { server })
+            "amqps" | "tls" | "nats" if rest.starts_with("//") => {
+                let ServerUrl { protocol, server, .. } = ServerUrl::parse(text, false)?;
+                Ok(match protocol {
+                    Protocol::Nats => Self::Nats { server },
+                    Protocol::Amqp { vhost } => Self::Amqps { server, vhost },
+                })
             }
             _ => fail_at(UrlErrorKind::Scheme, 0),
         }
     }
+}
+
+/// The URL of any NATS or AMQP server, as other clients accept it.
+///
+/// Unlike a [`BrokerUrl`], which belongs to a credential, it does not imply TLS.
+///
+/// | URL | TLS | Default port |
+/// |---|---|---|
+/// | `nats://[user:password@ or token@]host[:port]` | no | 4222 |
+/// | `tls://[user:password@ or token@]host[:port]` | yes | 4222 |
+/// | `amqp://[user:password@]host[:port][/vhost]` | no | 5672 |
+/// | `amqps://[user:password@]host[:port][/vhost]` | yes | 5671 |
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServerUrl {
+    /// The kind of broker.
+    pub protocol: Protocol,
+    /// Whether the scheme requires TLS.
+    pub tls: bool,
+    /// The address, and the user and password if present.
+    pub server: Server,
+    /// The authentication token of a NATS URL.
+    pub token: Option<Secret>,
+}
+
+/// The wire protocol of a broker.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_enums, reason = "callers select an adapter for each")]
+pub enum Protocol {
+    /// NATS.
+    Nats,
+    /// AMQP 0-9-1.
+    Amqp {
+        /// The virtual host. Default: `/`.
+        vhost: VirtualHost,
+    },
+}
+
+impl FromStr for ServerUrl {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        Self::parse(text, true)
+    }
+}
+
+impl ServerUrl {
+    fn parse(text: &str, allow_token: bool) -> Result<Self, UrlError> {
+        let (scheme, rest) = split_scheme(text)?;
+        let (is_nats, tls, default_port, rest) = match (&*scheme, rest.strip_prefix("//")) {
+            ("nats", Some(rest)) => (true, false, 4222, rest),
+            ("tls", Some(rest)) => (true, true, 4222, rest),
+            ("amqp", Some(rest)) => (false, false, 5672, rest),
+            ("amqps", Some(rest)) => (false, true, 5671, rest),
+            _ => return fail_at(UrlErrorKind::ServerScheme, 0),
+        };
+        let is_token = |text: &str| !text.is_empty() && !text.contains([':', '/', '?', '#']);
+        let (token, rest) = match rest.split_once('@') {
+            Some((token, host)) if allow_token && is_nats && is_token(token) => {
+                (Some(Secret::new(decode_part(token, text.len() - rest.len())?)), host)
+            }
+            _ => (None, rest),
+        };
+        let (server, path, path_offset) =
+            parse_server(rest, text.len() - rest.len(), default_port)?;
+        let protocol = match (is_nats, path) {
+            (true, "") => Protocol::Nats,
+            (true, _) => return fail_at(UrlErrorKind::Path, path_offset),
+            (false, _) => Protocol::Amqp { vhost: parse_vhost(path, path_offset)? },
+        };
+        Ok(Self { protocol, tls, server, token })
+    }
+}
+
+/// Returns `text` without the login, query and fragment of any URL in it. Use it to print text that
+/// may be a URL by mistake, such as a path.
+///
+/// ```
+/// use mesh_core::credential::redact_url;
+///
+/// assert_eq!(redact_url("nats://ann:p@ss@bus:4222"), "nats://[redacted]@bus:4222");
+/// assert_eq!(redact_url("/etc/mesh/ann@home.json"), "/etc/mesh/ann@home.json");
+/// ```
+#[must_use]
+pub fn redact_url(text: &str) -> String {
+    // Normalising a path replaces `://` with `:/`.
+    let Some(colon) = text.find(":/") else { return text.to_owned() };
+    let rest = text[colon + 1..].trim_start_matches('/');
+    let prefix = &text[..text.len() - rest.len()];
+    let (login, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, rest)| ("[redacted]@", rest));
+    format!("{prefix}{login}{}", rest.split(['?', '#']).next().unwrap_or_default())
+}
+
+/// Returns the lowercased scheme and the text after its colon.
+fn split_scheme(text: &str) -> Result<(String, &str), UrlError> {
+    if let Some(offset) = text.bytes().position(|b| !b.is_ascii_graphic()) {
+        return fail_at(UrlErrorKind::Character, offset);
+    }
+    let (scheme, rest) = text.split_once(':').unwrap_or((text, ""));
+    Ok((scheme.to_ascii_lowercase(), rest))
+}
+
+fn parse_vhost(path: &str, offset: usize) -> Result<VirtualHost, UrlError> {
+    let vhost = match decode_part(path, offset)?.as_str() {
+        // RabbitMQ reads `amqps://host/` as the empty virtual host. Users mean the default one.
+        "" => VirtualHost::new("/"),
+        _ if path.contains('/') => Err(UrlErrorKind::VirtualHost),
+        name => VirtualHost::new(name),
+    };
+    vhost.or_else(|kind| fail_at(kind, offset))
 }
 
 impl BrokerUrl {

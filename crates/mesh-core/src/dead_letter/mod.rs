@@ -89,8 +89,7 @@ pub enum DeadLetterReason {
     Terminated,
     /// The message could not be decoded.
     Undecodable,
-    /// The source module that the event claims differs from the module in its subject (protocol
-    /// §3).
+    /// The subscriber could not verify the sender.
     Unverifiable,
     /// The stream removed the message before it could be read.
     AgedOut,

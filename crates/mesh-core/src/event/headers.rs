@@ -6,13 +6,13 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{EventError, EventErrorKind};
 use crate::message::{HeaderErrorKind, HeaderName, HeaderValue, is_broker_header};
-use crate::percent::{self, PercentError};
+use crate::percent;
 
 /// The event ID; required.
 pub const EVENT_ID: &str = "x-event-id";
-/// The emitting module; required.
+/// The claimed module, context or node; required.
 pub const SOURCE: &str = "x-source";
-/// The emitting node; required.
+/// The claimed machine; required.
 pub const NODE: &str = "x-node";
 /// The emission time; required.
 pub const TIME: &str = "x-time";
@@ -94,7 +94,7 @@ pub fn encode_header(text: &str) -> String {
     Cow::from(utf8_percent_encode(text, TEXT)).into_owned()
 }
 
-/// Decodes the value of an `x-` header for display. An invalid value is returned unchanged.
+/// Decodes the value of an `x-` header. An invalid value is returned unchanged.
 #[must_use]
 pub fn decode_header(value: &str) -> Cow<'_, str> {
     percent::decode(value).unwrap_or(Cow::Borrowed(value))
@@ -104,20 +104,6 @@ pub fn decode_header(value: &str) -> Cow<'_, str> {
 /// escapes.
 fn encode_unsafe_bytes(value: &str) -> String {
     Cow::from(utf8_percent_encode(value, WIRE)).into_owned()
-}
-
-/// Decodes the value of an `x-` header strictly.
-pub(super) fn decode_value<'a>(
-    name: &'static str,
-    value: &'a str,
-) -> Result<Cow<'a, str>, EventError> {
-    percent::decode(value).map_err(|error| {
-        let kind = match error {
-            PercentError::BadEscape { offset } => EventErrorKind::Escape { offset },
-            PercentError::NotUtf8 { offset } => EventErrorKind::Utf8 { offset },
-        };
-        EventError::new(name, kind)
-    })
 }
 
 /// Returns the offset of the first CR, LF or NUL.

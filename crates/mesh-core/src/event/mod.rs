@@ -34,11 +34,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::headers::{Headers, KNOWN, check_line, decode_value};
+use self::headers::{Headers, KNOWN, check_line};
 use crate::json::{JsonError, JsonText, Members, ObjectWriter};
-use crate::message::{PublishId, PublishIdError, is_broker_header};
-use crate::name::{ModuleName, NameError, NodeName};
-use crate::text::{Printable, impl_text};
+use crate::message::{HeaderErrorKind, HeaderValue, PublishId, PublishIdError, is_broker_header};
+use crate::name::{ModuleName, NodeName};
+use crate::text::impl_text;
 use crate::time::{Timestamp, TimestampError};
 
 pub use headers::{
@@ -51,8 +51,8 @@ pub use trace::{TraceContext, TraceParent, TraceParentError};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     id: EventId,
-    source: ModuleName,
-    node: NodeName,
+    source: Arc<str>,
+    node: Arc<str>,
     time: Timestamp,
     causation: Option<EventId>,
     schema: Option<String>,
@@ -77,8 +77,8 @@ impl Event {
     ) -> Self {
         Self {
             id,
-            source,
-            node,
+            source: source.into(),
+            node: node.into(),
             time,
             causation: None,
             schema: None,
@@ -95,10 +95,10 @@ impl Event {
         self
     }
 
-    /// Sets the schema version of the data.
+    /// Sets the schema version of the data. An empty text means no version.
     #[must_use]
     pub fn with_schema(mut self, schema: impl Into<String>) -> Self {
-        self.schema = Some(schema.into());
+        self.schema = Some(schema.into()).filter(|schema| !schema.is_empty());
         self
     }
 
@@ -127,15 +127,17 @@ impl Event {
         &self.id
     }
 
-    /// Returns the claimed source module. Check it with [`verify_source`](Self::verify_source).
+    /// Returns the module, context or node that the emitter claims as the source.
+    ///
+    /// This is untrusted text. The verified emitter is the module in the subject.
     #[must_use]
-    pub fn source(&self) -> &ModuleName {
+    pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Returns the claimed source node, which is not verified.
+    /// Returns the machine that the emitter claims to run on. This is untrusted text.
     #[must_use]
-    pub fn node(&self) -> &NodeName {
+    pub fn node(&self) -> &str {
         &self.node
     }
 
@@ -183,21 +185,7 @@ impl Event {
     /// # Errors
     /// Returns `Length` if the encoded ID exceeds 255 bytes. A UUID always fits.
     pub fn publish_id(&self, random: &EventId) -> Result<PublishId, PublishIdError> {
-        let id = encode_header(random.as_str());
-        PublishId::new([self.node.as_str(), self.source.as_str(), &id].join("."))
-    }
-
-    /// Checks that the claimed source equals `verified`, the module named in the subject. The
-    /// subject can be trusted, because the broker lets a module publish events only under its own
-    /// name.
-    ///
-    /// # Errors
-    /// Returns [`SourceMismatch`] if they differ.
-    pub fn verify_source(&self, verified: &ModuleName) -> Result<(), SourceMismatch> {
-        if self.source == *verified {
-            return Ok(());
-        }
-        Err(SourceMismatch { claimed: self.source.clone(), verified: verified.clone() })
+        PublishId::new(encode_header(&[self.node(), self.source(), random.as_str()].join(".")))
     }
 }
 
@@ -209,14 +197,14 @@ impl Event {
     #[must_use]
     pub fn headers(&self) -> HeaderPairs {
         let mut headers: HeaderPairs = vec![
-            (EVENT_ID.into(), encode_header(self.id().as_str())),
-            (SOURCE.into(), self.source().as_str().to_owned()),
-            (NODE.into(), self.node().as_str().to_owned()),
+            (EVENT_ID.into(), self.id().to_string()),
+            (SOURCE.into(), self.source().to_owned()),
+            (NODE.into(), self.node().to_owned()),
             (TIME.into(), self.time().to_string()),
             (CONTENT_TYPE.into(), JSON.into()),
         ];
         if let Some(cause) = self.causation() {
-            headers.push((CAUSATION_ID.into(), encode_header(cause.as_str())));
+            headers.push((CAUSATION_ID.into(), cause.to_string()));
         }
         if let Some(schema) = self.schema() {
             headers.push((SCHEMA.into(), encode_header(schema)));
@@ -230,8 +218,8 @@ impl Event {
         let mut body = Vec::new();
         ObjectWriter::write(&mut body, |object| {
             object.string("id", self.id().as_str());
-            object.string("source", self.source().as_str());
-            object.string("node", self.node().as_str());
+            object.string("source", self.source());
+            object.string("node", self.node());
             object.string("time", &self.time().to_string());
             object.string("contentType", JSON);
             if let Some(cause) = self.causation() {
@@ -260,7 +248,7 @@ impl Event {
     ///
     /// Header names are case-insensitive. If a name occurs in several spellings, the lowercase one
     /// takes precedence. Unknown headers become [`ExtraHeaders`]. Broker headers (`Nats-*`,
-    /// `Status`) are ignored.
+    /// `Status`) are ignored, and so is any optional or unknown header that is unreadable.
     ///
     /// # Errors
     /// Returns [`EventError`] with the header or key and the offset.
@@ -280,16 +268,23 @@ impl Event {
         }
         let data = JsonText::new(body)
             .map_err(|error| EventError::new("body", EventErrorKind::Json(error)))?;
-        let text = |name| match headers.single(name)? {
-            None => Ok(None),
-            Some(found) => decode_value(name, found).map(Some),
-        };
+        let text = |name| header_text(&headers, name);
         let field_names = [EVENT_ID, SOURCE, NODE, TIME, CAUSATION_ID, SCHEMA];
         build_event(field_names, text, &headers, data)
     }
 }
 
-/// Decodes structured mode. A header that contradicts the body is an error.
+/// Returns the text of an event header. Only the schema is percent-encoded: other emitters encode
+/// nothing, so decoding an ID would make `a%41` a duplicate of `aA`.
+fn header_text<'a>(
+    headers: &Headers<'a>,
+    name: &'static str,
+) -> Result<Option<Cow<'a, str>>, EventError> {
+    let decode = |value: &'a str| if name == SCHEMA { decode_header(value) } else { value.into() };
+    Ok(headers.single(name)?.map(decode))
+}
+
+/// Decodes structured mode. A header that contradicts the body makes its field unreadable.
 fn decode_structured(headers: &Headers<'_>, body: &Bytes) -> Result<Event, EventError> {
     let json = |error| EventError::new("body", EventErrorKind::Json(error));
     let fields = Members::parse(body).map_err(json)?;
@@ -306,8 +301,8 @@ fn decode_structured(headers: &Headers<'_>, body: &Bytes) -> Result<Event, Event
             "causationId" => CAUSATION_ID,
             _ => SCHEMA,
         };
-        match headers.single(header)? {
-            Some(header_value) if Some(decode_value(header, header_value)?) != found => {
+        match header_text(headers, header)? {
+            Some(text) if found.as_deref() != Some(&*text) => {
                 Err(EventError::new(header, EventErrorKind::Conflict))
             }
             _ => Ok(found),
@@ -333,55 +328,37 @@ fn build_event<'a>(
     headers: &Headers<'_>,
     data: JsonText,
 ) -> Result<Event, EventError> {
-    let required =
-        |field| text(field)?.ok_or_else(|| EventError::new(field, EventErrorKind::Missing));
-    let event_id = |field, found: Cow<'_, str>| {
-        EventId::new(found).map_err(|error| EventError::new(field, EventErrorKind::Id(error)))
+    let required = |field| {
+        let found = text(field)?.ok_or_else(|| EventError::new(field, EventErrorKind::Missing));
+        found.map(HeaderValue::escape)
     };
-    let timestamp = required(time)?
+    let optional = |field| text(field).ok().flatten().filter(|found| !found.is_empty());
+    let time = required(time)?
         .parse()
         .map_err(|error| EventError::new(time, EventErrorKind::Time(error)))?;
-    let mut event = Event::new(
-        event_id(id, required(id)?)?,
-        parse_name(source, &required(source)?)?,
-        parse_name(node, &required(node)?)?,
-        timestamp,
+    Ok(Event {
+        id: EventId::new(required(id)?)
+            .map_err(|error| EventError::new(id, EventErrorKind::Id(error)))?,
+        source: required(source)?.into(),
+        node: required(node)?.into(),
+        time,
+        causation: optional(causation).and_then(|found| EventId::new(found).ok()),
+        schema: optional(schema).map(Cow::into_owned),
+        trace: TraceContext::from_headers(headers),
+        extra: extra_headers(headers),
         data,
-    );
-    if let Some(found) = text(causation)? {
-        event = event.with_causation(event_id(causation, found)?);
-    }
-    if let Some(found) = text(schema)? {
-        event = event.with_schema(found);
-    }
-    let trace = TraceContext::from_headers(headers);
-    Ok(event.with_trace(trace)?.with_extra(extra_headers(headers)?))
+    })
 }
 
-fn parse_name<'a, T>(field: &'static str, text: &'a str) -> Result<T, EventError>
-where
-    T: TryFrom<&'a str, Error = NameError>,
-{
-    T::try_from(text).map_err(|error| EventError::new(field, EventErrorKind::Name(error)))
-}
-
-fn extra_headers(headers: &Headers<'_>) -> Result<ExtraHeaders, EventError> {
+fn extra_headers(headers: &Headers<'_>) -> ExtraHeaders {
     let mut extra = ExtraHeaders::default();
     for &(name, value) in &headers.0 {
-        if is_broker_header(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
-            continue;
+        if !is_broker_header(name) && !KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+            // A header that cannot be forwarded is omitted.
+            let _ = extra.insert_received(name, value);
         }
-        extra.insert_received(name, value).map_err(|kind| {
-            let kind = match kind {
-                ExtraHeaderError::LineBreak { offset } => EventErrorKind::LineBreak { offset },
-                ExtraHeaderError::Name { offset } => EventErrorKind::HeaderName { offset },
-                // Only `insert` returns these.
-                ExtraHeaderError::Reserved | ExtraHeaderError::Value(_) => EventErrorKind::Conflict,
-            };
-            EventError::new(name.to_owned(), kind)
-        })?;
     }
-    Ok(extra)
+    extra
 }
 
 /// Compares content types, ignoring parameters.
@@ -390,7 +367,9 @@ fn is_content_type(found: &str, expected: &str) -> bool {
     bare.trim_ascii().eq_ignore_ascii_case(expected)
 }
 
-/// An event or causation ID: 1 to 128 printable ASCII bytes. Cheap to clone.
+/// An event or causation ID: any [`HeaderValue`] that is not empty. Cheap to clone.
+///
+/// An ID is sent and compared exactly as written, without percent-encoding.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EventId(Arc<str>);
 
@@ -401,41 +380,24 @@ pub enum EventIdError {
     /// The text is empty.
     #[error("empty")]
     Empty,
-    /// More than 128 bytes.
-    #[error("{found} bytes long, at most {} are allowed", EventId::MAX_BYTES)]
-    TooLong {
-        /// The actual length in bytes.
-        found: usize,
-    },
-    /// A byte that is not printable ASCII.
-    #[error("expected printable ASCII at offset {offset}")]
-    NotPrintable {
-        /// The byte offset of the error.
-        offset: usize,
-    },
+    /// The text is not a valid [`HeaderValue`].
+    #[error("{0}")]
+    Value(HeaderErrorKind),
 }
 
 impl EventId {
-    /// The maximum length in bytes.
-    pub const MAX_BYTES: usize = 128;
-
     /// Validates `text`.
     ///
     /// # Errors
-    /// Returns [`EventIdError`] if the text is empty, too long or not printable ASCII.
+    /// Returns [`EventIdError`] if the text is empty, exceeds 16 KiB, contains a control character,
+    /// or starts or ends with whitespace.
     pub fn new(text: impl AsRef<str>) -> Result<Self, EventIdError> {
         let text = text.as_ref();
         if text.is_empty() {
             return Err(EventIdError::Empty);
         }
-        if text.len() > Self::MAX_BYTES {
-            return Err(EventIdError::TooLong { found: text.len() });
-        }
-        let printable = |byte: u8| matches!(byte, b' '..=b'~');
-        match text.bytes().position(|byte| !printable(byte)) {
-            Some(offset) => Err(EventIdError::NotPrintable { offset }),
-            None => Ok(Self(text.into())),
-        }
+        HeaderValue::check(text).map_err(EventIdError::Value)?;
+        Ok(Self(text.into()))
     }
 
     /// Creates a UUIDv7 from `time` and 80 random bits.
@@ -452,28 +414,13 @@ impl EventId {
     pub fn as_str(&self) -> &str {
         &self.0
     }
-
-    /// Encodes the ID for an `x-` header.
-    #[must_use]
-    pub fn to_header(&self) -> String {
-        encode_header(&self.0)
-    }
-
-    /// Decodes an ID from the value of an `x-` header.
-    ///
-    /// # Errors
-    /// Returns [`EventError`] for the header `name`.
-    pub fn from_header(name: &'static str, value: &str) -> Result<Self, EventError> {
-        let text = decode_value(name, value)?;
-        Self::new(text).map_err(|error| EventError::new(name, EventErrorKind::Id(error)))
-    }
 }
 
 impl_text!(EventId, EventIdError);
 
 /// The error returned for an invalid event. The message is dead-lettered without a retry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid event: {}: {kind}", Printable(.field))]
+#[error("invalid event: {field}: {kind}")]
 #[non_exhaustive]
 pub struct EventError {
     /// The header, the key of a structured body, or `"body"`.
@@ -492,36 +439,15 @@ pub enum EventErrorKind {
     /// The field occurs with conflicting values.
     #[error("repeated with conflicting values")]
     Conflict,
-    /// A `%` without two hexadecimal digits.
-    #[error("invalid percent-encoding at offset {offset}")]
-    Escape {
-        /// Byte offset of the `%`.
-        offset: usize,
-    },
-    /// Percent-encoded bytes that are not UTF-8.
-    #[error("not UTF-8 at offset {offset}")]
-    Utf8 {
-        /// Byte offset of the first invalid byte.
-        offset: usize,
-    },
     /// A header value contains CR, LF or NUL.
     #[error("line break or NUL at offset {offset}")]
     LineBreak {
         /// The byte offset of the error.
         offset: usize,
     },
-    /// A header name is invalid.
-    #[error("invalid header name at offset {offset}")]
-    HeaderName {
-        /// The byte offset of the error.
-        offset: usize,
-    },
     /// An event ID is invalid.
     #[error("{0}")]
     Id(EventIdError),
-    /// A name is invalid.
-    #[error("{0}")]
-    Name(NameError),
     /// The timestamp is invalid.
     #[error("{0}")]
     Time(TimestampError),
@@ -544,16 +470,4 @@ impl EventError {
         let field = field.into();
         Self { field, kind }
     }
-}
-
-/// The error returned when an event's claimed source differs from the module in its subject. The
-/// event is dead-lettered.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("unverifiable: x-source is {claimed}, but the subject names {verified}")]
-#[non_exhaustive]
-pub struct SourceMismatch {
-    /// The module in the event's metadata.
-    pub claimed: ModuleName,
-    /// The module in the subject.
-    pub verified: ModuleName,
 }

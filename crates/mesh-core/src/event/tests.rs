@@ -2,7 +2,6 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
-use crate::message::HeaderErrorKind;
 
 const REQUIRED_HEADERS: [(&str, &str); 5] = [
     ("x-event-id", "e-1"),
@@ -51,7 +50,7 @@ fn conflicting_duplicate_headers_are_rejected() {
     assert_eq!(error_with(&[("x-source", "a"), ("x-source", "b")]), expected);
     assert_eq!(error_with(&[("X-Source", "a"), ("X-SOURCE", "b")]), expected);
     assert!(decode_with(&[("x-source", "a"), ("x-source", "a")]).is_ok());
-    assert!(decode_with(&[("x-schema", "1"), ("x-schema", "2")]).is_err());
+    assert_eq!(decode_with(&[("x-schema", "1"), ("x-schema", "2")]), decode_with(&[]));
     let traces = decode_with(&[
         ("traceparent", "a"),
         ("traceparent", "b"),
@@ -67,44 +66,47 @@ fn conflicting_duplicate_headers_are_rejected() {
 fn invalid_values_report_header_and_offset() {
     for (header, value, message) in [
         ("x-event-id", "", "invalid event: x-event-id: empty"),
-        ("x-event-id", "a%0", "invalid event: x-event-id: invalid percent-encoding at offset 1"),
-        ("x-event-id", "a%ff", "invalid event: x-event-id: not UTF-8 at offset 1"),
-        ("x-event-id", "é", "invalid event: x-event-id: expected printable ASCII at offset 0"),
-        (
-            "x-source",
-            "ma*l",
-            "invalid event: x-source: module name: character '*' at offset 2 is not allowed",
-        ),
-        ("x-node", "enrol", "invalid event: x-node: node name: reserved by the mesh"),
         ("x-time", "2026-01-01", "invalid event: x-time: RFC 3339 time: expected `T` at offset 10"),
         (
             "content-type",
             "text/plain",
             "invalid event: content-type: expected application/json or application/vnd.mesh.event+json",
         ),
-        // A line break in a causation ID must not inject a header.
-        (
-            "x-causation-id",
-            "x%0D%0Ax-source: root",
-            "invalid event: x-causation-id: expected printable ASCII at offset 1",
-        ),
-        (
-            "x-causation-id",
-            "x\r\nx-source: root",
-            "invalid event: x-causation-id: expected printable ASCII at offset 1",
-        ),
-        ("x id", "1", "invalid event: x id: invalid header name at offset 1"),
-        ("x-é", "1", "invalid event: x-é: invalid header name at offset 2"),
-        ("user-agent", "a\0", "invalid event: user-agent: line break or NUL at offset 1"),
     ] {
         assert_eq!(error_with(&[(header, value)]), message);
     }
-    assert!(decode_with(&[("x-event-id", "a".repeat(129).leak())]).is_err());
-    assert!(EventId::new("x\r\nx-source: root").is_err());
-    assert!(
-        decode_with(&[("tracestate", "a\nb")]).unwrap().trace().is_empty(),
-        "an invalid trace state does not invalidate the event"
-    );
+    assert!(decode_with(&[("x-event-id", "a".repeat(16 * 1024 + 1).leak())]).is_err());
+}
+
+#[test]
+fn id_source_and_node_are_any_text() {
+    let long = &*"é".repeat(8 * 1024).leak();
+    let unchanged = ["disk-90%-1", "a%41", "a%ff", "\"a b\"", "Host.example.com", "enrol", long];
+    let escaped = [(" a\r\nb: c ", r"\u{20}a\u{d}\u{a}b: c\u{20}")];
+    for (text, expected) in unchanged.map(|text| (text, text)).into_iter().chain(escaped) {
+        let event = decode_with(&[(EVENT_ID, text), (SOURCE, text), (NODE, text)]).unwrap();
+        assert_eq!([event.id().as_str(), event.source(), event.node()], [expected; 3]);
+        assert_eq!(event.headers()[0].1, expected);
+        assert_eq!(round_trip(&event), event);
+        let received = HeaderValue::received(&EVENT_ID.parse().unwrap(), text.to_owned());
+        assert_eq!(received.unwrap().as_str(), expected);
+    }
+}
+
+#[test]
+fn unreadable_optional_and_unknown_headers_are_ignored() {
+    for header in [
+        ("x-causation-id", ""),
+        ("x-causation-id", "x\r\nx-source: root"),
+        ("x-schema", ""),
+        ("tracestate", "a\nb"),
+        ("x id", "1"),
+        ("x-é", "1"),
+        ("user-agent", "a\0"),
+    ] {
+        assert_eq!(decode_with(&[header]).unwrap(), decode_with(&[]).unwrap(), "{header:?}");
+    }
+    assert_eq!(decode_with(&[("x-schema", "50%")]).unwrap().schema(), Some("50%"));
 }
 
 #[test]
@@ -185,21 +187,11 @@ fn structured_body_must_be_an_object_with_json_data() {
 }
 
 #[test]
-fn source_must_match_subject_module() {
-    let event = decode_with(&[]).unwrap();
-    assert_eq!(event.verify_source(&"mail".parse().unwrap()), Ok(()));
-    let error = event.verify_source(&"ledger".parse().unwrap()).unwrap_err();
-    assert_eq!(error.to_string(), "unverifiable: x-source is mail, but the subject names ledger");
-}
-
-#[test]
 fn untrusted_text_cannot_inject_subjects_or_headers() {
     for text in ["a b", "a\tb", "a\0", "a\u{a0}b", "a\r\nb", "a.*", ">"] {
         let error = crate::name::EventName::new(text).unwrap_err();
         assert_eq!(error.context, "event name", "{text:?}");
-        if text != "a b" && text != "a.*" && text != ">" {
-            assert!(EventId::new(text).is_err(), "{text:?}");
-        }
+        assert_eq!(EventId::new(text).is_err(), text.contains(char::is_control), "{text:?}");
     }
 }
 
@@ -242,14 +234,6 @@ fn overlong_header_names_are_rejected() {
     assert_eq!(extra.insert(&fits, "a"), Ok(()));
     assert_eq!(extra.insert(&long, "a"), Err(ExtraHeaderError::Name { offset: 128 }));
     assert_eq!(extra.insert_received(&long, "a"), Err(ExtraHeaderError::Name { offset: 128 }));
-}
-
-/// Regression from fuzzing: an untrusted header name must not inject terminal escapes.
-#[test]
-fn header_names_in_errors_are_single_lines() {
-    let message = error_with(&[("a\u{5}\nb", "c")]);
-    assert!(!message.contains(char::is_control), "{message:?}");
-    assert!(message.contains(r"a\u{5}\nb"), "{message}");
 }
 
 #[test]

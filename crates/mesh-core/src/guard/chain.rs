@@ -274,6 +274,8 @@ pub enum Stage {
     Rate,
     /// 7. Applies the access policy.
     Policy,
+    /// 8. Uses a store. This stage is last, so that rejected messages cause no storage access.
+    Storage,
 }
 
 /// The effect of a guard's rejection.
@@ -343,8 +345,10 @@ pub struct GuardConfig {
     pub realm: RealmName,
     /// The key that prevents attackers from choosing hash collisions.
     pub secret: HashSecret,
-    /// The tolerated clock skew. See [`ExpiryGuard::with_leeway`].
+    /// How long a message is accepted after it has expired. Default: zero.
     pub leeway: Duration,
+    /// How far a timestamp may be in the future. Default: 2 min.
+    pub max_skew: Duration,
     /// Capacity limits for replay protection.
     pub replay: ReplayLimits,
     /// Rate limits for inbound messages.
@@ -363,6 +367,7 @@ impl GuardConfig {
             realm,
             secret,
             leeway: Duration::ZERO,
+            max_skew: ExpiryGuard::DEFAULT_MAX_SKEW,
             replay: ReplayLimits::default(),
             rate: RateLimits::default(),
             policy: None,
@@ -378,7 +383,7 @@ impl GuardConfig {
         };
         let mut guards: Vec<Arc<dyn Guard>> = vec![
             Arc::new(DestinationGuard::new(self.realm)),
-            Arc::new(ExpiryGuard::with_leeway(self.leeway)),
+            Arc::new(ExpiryGuard::new(self.leeway, self.max_skew)),
             Arc::new(RelayGuard),
             Arc::new(ReplayGuard::new(self.replay, self.secret.clone())),
             Arc::new(RateLimitGuard::new(&self.rate, self.secret)),

@@ -14,7 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::mx::{Envelope, LegacyReply, MsgType, Profile};
+use crate::mx::{Envelope, MsgType, Profile, ReplyEnvelopeLegacy};
 use crate::port::Clock;
 use crate::time::Timestamp;
 
@@ -208,6 +208,9 @@ pub struct Inbound<'a> {
     /// limiting and replay protection, since there can be no more of them than this realm has sent
     /// requests.
     pub awaited: bool,
+    /// Set by the gateway for an event or notice that is addressed to an active watch and comes from
+    /// the watched realm. A policy that denies by default must allow these for watches to work.
+    pub watched: bool,
 }
 
 impl Inbound<'_> {
@@ -229,6 +232,7 @@ impl Inbound<'_> {
             encoded_bytes: 0,
             authenticated: false,
             awaited: false,
+            watched: false,
         }
     }
 }
@@ -258,14 +262,15 @@ impl<'a> Inbound<'a> {
             encoded_bytes,
             authenticated: false,
             awaited: false,
+            watched: false,
         }
     }
 
     /// Creates a view of a legacy reply, which has no destination realm or path.
     #[must_use]
-    pub fn from_legacy_reply(reply: &'a LegacyReply<'_>, encoded_bytes: usize) -> Self {
+    pub fn from_legacy_reply(reply: &'a ReplyEnvelopeLegacy<'_>, encoded_bytes: usize) -> Self {
         Self {
-            profile: Profile::Legacy.name(),
+            profile: Profile::Matrix3.name(),
             from_realm: reply.from_realm.as_ref().map(AsRef::as_ref),
             correlation_id: Some(&reply.correlation_id),
             timestamp: reply.timestamp.map(to_timestamp),

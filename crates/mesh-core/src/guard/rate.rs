@@ -19,14 +19,15 @@ use super::{Guard, GuardResult, HashSecret, Inbound, Now, Refusal, Stage};
 use crate::mx::EdgeCode;
 use crate::name::RealmName;
 
-/// A rate limiter with one token bucket per realm and one for all realms together.
+/// A rate limiter with one token bucket per realm and one that all unlisted realms share.
 ///
+/// - A [listed](RateLimits::listed) realm takes no shared token, so its quota is reserved.
 /// - A realm over its own limit takes no shared token, so it cannot starve other realms. A message
 ///   rejected by the shared bucket still uses its realm's token.
 /// - Tokens are not refunded when a later guard rejects the message.
 /// - Attackers can invent realm names, so the number of buckets is limited. At the limit, messages
-///   from new realms are rejected until a bucket has refilled and can be removed.
-///   [Listed](RateLimits::listed) realms are not affected.
+///   from new realms are rejected until a bucket has refilled and can be removed. Listed
+///   realms are not affected.
 /// - An [awaited](Inbound::awaited) reply takes no token.
 pub struct RateLimitGuard {
     clock: ManualClock,
@@ -77,15 +78,16 @@ impl RateLimitGuard {
         }
     }
 
-    /// Takes a token from the realm's bucket and then from the shared bucket.
+    /// Takes a token from the realm's bucket and then, unless it is listed, from the shared bucket.
     fn take_token(&self, realm: &str) -> Result<(), (&AtomicU64, &'static str, NotUntil<Nanos>)> {
-        let realm_result = match self.listed.get(realm) {
+        let listed = self.listed.get(realm);
+        let realm_result = match listed {
             Some(bucket) => bucket.check(),
             None => self.unlisted.check_key(&self.secret.realm(realm)),
         };
         realm_result
             .map_err(|until| (&self.realm_refused, "rate limit exceeded for this realm", until))?;
-        match &self.total {
+        match self.total.as_ref().filter(|_| listed.is_none()) {
             Some(bucket) => bucket
                 .check()
                 .map_err(|until| (&self.total_refused, "global rate limit exceeded", until)),
@@ -191,9 +193,9 @@ impl Quota {
 pub struct RateLimits {
     /// The quota of each unlisted realm. Default: a burst of 100 and 50 per second.
     pub per_realm: Quota,
-    /// The quota of all realms together. Default: a burst of 1,000 and 500 per second.
+    /// The quota of all unlisted realms together. Default: a burst of 1,000 and 500 per second.
     pub total: Option<Quota>,
-    /// Realms with their own quotas. They do not count towards `max_realms`.
+    /// Realms with reserved quotas. They do not count towards `total` or `max_realms`.
     pub listed: BTreeMap<RealmName, Quota>,
     /// The maximum number of unlisted realms tracked at once. Default: 4,096.
     pub max_realms: usize,

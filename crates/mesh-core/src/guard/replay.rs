@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hashbrown::HashMap;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rustc_hash::FxBuildHasher;
 
 use super::hash::EntryKey;
@@ -37,7 +37,7 @@ use crate::name::RealmName;
 ///   drops it if its `ttlMs` has elapsed.
 pub struct ReplayGuard {
     secret: HashSecret,
-    limits: ReplayLimits,
+    limits: RwLock<ReplayLimits>,
     table: Mutex<ReplayTable>,
     /// Rejection counts, indexed by [`Rejection`].
     rejected: [AtomicU64; 5],
@@ -80,10 +80,26 @@ impl ReplayGuard {
     #[must_use]
     pub fn new(limits: ReplayLimits, secret: HashSecret) -> Self {
         let mut table = ReplayTable::default();
-        for realm in &limits.listed {
-            table.realms.insert(secret.realm(realm.as_str()), RealmShare { live: 0, listed: true });
-        }
-        Self { secret, limits, table: Mutex::new(table), rejected: Default::default() }
+        limits.listed.iter().for_each(|realm| table.list(secret.realm(realm.as_str())));
+        let (limits, table) = (RwLock::new(limits), Mutex::new(table));
+        Self { secret, limits, table, rejected: Default::default() }
+    }
+
+    /// Raises the limits as [`ReplayLimits::sized_for`] does, and keeps all entries.
+    pub fn grow_for(&self, rates: &RateLimits) {
+        let mut limits = self.limits.write();
+        *limits = limits.clone().sized_for(rates);
+        let mut table = self.table.lock();
+        limits.listed.iter().for_each(|realm| table.list(self.secret.realm(realm.as_str())));
+    }
+
+    /// Returns the time since the message's ID was recorded, or `None` if it has no live entry.
+    #[must_use]
+    pub fn age(&self, inbound: &Inbound<'_>, now: Now) -> Option<Duration> {
+        let (_, key) = self.key(inbound).ok()?;
+        let expires = self.table.lock().live.get(&key)?.expires;
+        let remaining = expires.checked_sub(now.nanos()).filter(|nanos| *nanos > 0)?;
+        Some(self.limits.read().lifetime.saturating_sub(Duration::from_nanos(remaining)))
     }
 
     /// Returns the current size and rejection counts.
@@ -112,7 +128,7 @@ impl ReplayGuard {
             Some(ReplayId::Reply(id)) => (1, id),
             None => return Err(Rejection::NoId),
         };
-        if id.len() > self.limits.max_id_bytes {
+        if id.len() > self.limits.read().max_id_bytes {
             return Err(Rejection::IdTooLong);
         }
         // Messages without a realm share the empty name, which is not a valid realm.
@@ -134,8 +150,10 @@ impl Guard for ReplayGuard {
         if inbound.awaited {
             return GuardResult::Pass;
         }
-        let reserve =
-            |(realm, key)| self.table.lock().reserve(realm, key, now.nanos(), &self.limits);
+        let reserve = |(realm, key)| {
+            let limits = self.limits.read();
+            self.table.lock().reserve(realm, key, now.nanos(), &limits)
+        };
         let rejection = match self.key(inbound).and_then(reserve) {
             Ok(number) => return GuardResult::Reserved(Reservation::new(number)),
             Err(rejection) => rejection,
@@ -236,9 +254,9 @@ impl ReplayLimits {
     #[must_use]
     pub fn sized_for(mut self, rates: &RateLimits) -> Self {
         let total = rates.total.map_or(usize::MAX, |quota| self.entries_for(quota));
-        let quotas = rates.listed.values().chain([&rates.per_realm]);
-        let largest = quotas.map(|quota| self.entries_for(*quota)).max().unwrap_or_default();
-        self.per_realm = self.per_realm.max(largest.min(total));
+        let unlisted = self.entries_for(rates.per_realm).min(total);
+        let listed = rates.listed.values().map(|quota| self.entries_for(*quota));
+        self.per_realm = listed.fold(self.per_realm.max(unlisted), usize::max);
         if rates.total.is_some() {
             self.pool = self.pool.max(total);
         }
@@ -310,6 +328,15 @@ struct RealmShare {
 const RECLAIMED_PER_INSERT: usize = 4;
 
 impl ReplayTable {
+    /// Gives a realm reserved capacity, and moves its entries out of the pool.
+    fn list(&mut self, realm: u64) {
+        let share = self.realms.entry(realm).or_insert(RealmShare { live: 0, listed: true });
+        if !share.listed {
+            share.listed = true;
+            self.pool_used -= share.live;
+        }
+    }
+
     /// Records an ID and returns the entry's number. Live entries are never evicted.
     fn reserve(
         &mut self,

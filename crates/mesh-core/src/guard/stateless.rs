@@ -44,19 +44,33 @@ impl Guard for DestinationGuard {
     }
 }
 
-/// Drops a message once the wall clock has reached its `timestamp + ttlMs` (protocol §8).
+/// Drops a message once the wall clock has reached its `timestamp + ttlMs` (protocol §8), and a
+/// request or event whose `timestamp` is too far in the future.
 ///
 /// A message without a timestamp or `ttlMs` does not expire.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub struct ExpiryGuard {
     leeway_ms: i64,
+    max_skew_ms: i64,
 }
 
 impl ExpiryGuard {
-    /// Extends every lifetime by `leeway` to tolerate clock skew.
+    /// The default limit on how far a timestamp may be in the future. It tolerates unsynchronised
+    /// clocks, and is short enough that a short-lived message expires before its replay entry.
+    pub const DEFAULT_MAX_SKEW: Duration = Duration::from_secs(120);
+
+    /// Creates a guard that extends every lifetime by `leeway`, and accepts timestamps up to
+    /// `max_skew` in the future.
     #[must_use]
-    pub fn with_leeway(leeway: Duration) -> Self {
-        Self { leeway_ms: i64::try_from(leeway.as_millis()).unwrap_or(i64::MAX) }
+    pub fn new(leeway: Duration, max_skew: Duration) -> Self {
+        let millis = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+        Self { leeway_ms: millis(leeway), max_skew_ms: millis(max_skew) }
+    }
+}
+
+impl Default for ExpiryGuard {
+    fn default() -> Self {
+        Self::new(Duration::ZERO, Self::DEFAULT_MAX_SKEW)
     }
 }
 
@@ -70,9 +84,13 @@ impl Guard for ExpiryGuard {
     }
 
     fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
-        let (Some(sent), Some(ttl_ms)) = (inbound.timestamp, inbound.ttl_ms) else {
-            return GuardResult::Pass;
-        };
+        let Some(sent) = inbound.timestamp else { return GuardResult::Pass };
+        // Dropping a reply would only hide the outcome of a command that has already run.
+        let latest = now.wall.as_millis().saturating_add(self.max_skew_ms);
+        if sent.as_millis() > latest && !inbound.kind.is_reply() {
+            return GuardResult::Refuse(Refusal::silent("timestamp is too far in the future"));
+        }
+        let Some(ttl_ms) = inbound.ttl_ms else { return GuardResult::Pass };
         let end = sent
             .as_millis()
             .saturating_add(i64::try_from(ttl_ms).unwrap_or(i64::MAX))

@@ -106,6 +106,12 @@ impl<'a> UnknownFields<'a> {
         self.0.is_empty()
     }
 
+    /// Sets a field, replacing any previous value.
+    pub fn insert(&mut self, key: &'a str, value: RawJson<'a>) {
+        self.remove(key);
+        self.push(key, value);
+    }
+
     /// Removes a field and returns its value.
     pub fn remove(&mut self, key: &str) -> Option<RawJson<'a>> {
         let index = self.0.iter().position(|(k, _)| k == key)?;

@@ -60,6 +60,8 @@ pub struct Bus {
     pub limits: ServerLimits,
     /// The login timeout. Default: 30 s, enough for bcrypt when all clients reconnect at once.
     pub authorization_timeout: Duration,
+    /// Whether every module is [legacy](super::Assignment::legacy). Default: `false`.
+    pub legacy: bool,
 }
 
 /// How the users and streams are divided among NATS accounts (protocol §4).
@@ -175,6 +177,7 @@ impl Default for Bus {
             events: EventLimits::default(),
             limits: ServerLimits::default(),
             authorization_timeout: Duration::from_secs(30),
+            legacy: false,
         }
     }
 }
@@ -283,6 +286,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "events",
             "limits",
             "authorization_timeout",
+            "legacy",
         ],
     );
     let tls = table.get("tls");
@@ -315,6 +319,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             .get("authorization_timeout")
             .duration(SECOND..=Duration::from_secs(120))
             .unwrap_or(default.authorization_timeout),
+        legacy: table.get("legacy").bool().unwrap_or_default(),
     };
     if bus.listen.port() == bus.monitor.port() {
         table.get("monitor").error(DiagnosticKind::SamePort(bus.monitor.port()));

@@ -403,13 +403,13 @@ diagnostic_kinds! {
         modules: String,
     } => "ambiguous-provider", "select one with `from`";
     /// A seat is claimed by a second module or on a second node.
-    #[error("seat {seat} is already claimed by {holder} at {earlier}")]
+    #[error("seat {seat} is also claimed by {holder} at {earlier}")]
     SeatTaken {
         /// The seat.
         seat: SeatName,
-        /// The current holder, such as `nats on n1`.
+        /// The other claimant, such as `nats on n1`.
         holder: String,
-        /// The location of the first claim, as `file:line:column`.
+        /// The location of the other claim, as `file:line:column`.
         earlier: String,
     } => "seat-taken", "a seat has one holder per mesh; remove one of the claims";
     /// An invalid realm path.

@@ -215,7 +215,9 @@ impl Mesh {
                 .iter()
                 .map(move |node| (node, name, filters.as_slice(), delivery.max_in_flight))
         });
-        Ok(Topology::from_distinct(self.nodes(), instances)?.with_event_limits(self.bus().events))
+        let topology =
+            Topology::from_distinct(self.nodes(), instances, &self.file.legacy_modules())?;
+        Ok(topology.with_event_limits(self.bus().events))
     }
 
     /// Returns the permissions of `principal`. An unknown principal has none.

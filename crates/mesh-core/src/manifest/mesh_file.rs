@@ -8,7 +8,7 @@ use super::module::read_tool_ref;
 use super::realms::read_realms;
 use super::source::Source;
 use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Severity, ToolRef};
-use crate::credential::ControllerKey;
+use crate::credential::{ControllerKey, LegacyModules};
 use crate::name::{ModuleName, NodeName, PersonName, TokenId};
 
 /// A parsed mesh file.
@@ -40,6 +40,9 @@ pub struct Assignment {
     pub manifest: String,
     /// The nodes that run the module. May be empty.
     pub nodes: Vec<NodeName>,
+    /// Whether the module implements only the legacy AMQP protocol (protocol §7). Default: `false`.
+    /// It has no effect on NATS.
+    pub legacy: bool,
 }
 
 /// A person and their access.
@@ -76,6 +79,16 @@ impl MeshFile {
         &self.source.file
     }
 
+    /// Returns the modules that an assignment or the `[bus]` table marks as legacy.
+    #[must_use]
+    pub fn legacy_modules(&self) -> LegacyModules {
+        if self.bus.legacy {
+            return LegacyModules::All;
+        }
+        let marked = self.assignments.iter().filter(|assignment| assignment.legacy);
+        LegacyModules::Listed(marked.map(|assignment| assignment.module.clone()).collect())
+    }
+
     /// Returns the line and column, from 1, of the field at `path` or of its closest ancestor.
     #[must_use]
     pub fn location(&self, path: &str) -> (usize, usize) {
@@ -100,7 +113,7 @@ impl MeshFile {
 fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
     root.expect_keys(&["nodes"], &["assignments", "people", "realms", "enrolments", "bus"]);
     let nodes = root.get("nodes").tables(&["name"], &[]);
-    let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &[]);
+    let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &["legacy"]);
     let people = root.get("people").tables(&["name"], &["administrator", "tools"]);
     let enrolments = root.get("enrolments").tables(&["token", "node", "controller_key"], &[]);
     for (tables, key) in [
@@ -131,7 +144,8 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
 fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
     let (module, manifest) = (table.get("module").parse(), table.get("manifest").text());
     let nodes = table.get("nodes").list(Field::parse);
-    Some(Assignment { module: module?, manifest: manifest?, nodes })
+    let legacy = table.get("legacy").bool().unwrap_or_default();
+    Some(Assignment { module: module?, manifest: manifest?, nodes, legacy })
 }
 
 fn read_person(table: &Field<'_>) -> Option<Person> {

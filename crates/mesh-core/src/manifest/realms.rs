@@ -34,6 +34,13 @@ pub struct Realm {
     pub components: Vec<Component>,
     /// The people who may use the gateways' admin API.
     pub operators: Vec<PersonName>,
+    /// The parent of the realm's router.
+    pub parent: Option<RealmName>,
+    /// The children of the realm's router. A realm without a parent or children has no router.
+    pub children: Vec<RealmName>,
+    /// Whether the gateways share their state in [key-value buckets](Self::STATE_BUCKETS). Each
+    /// gateway then has a third user.
+    pub shared_state: bool,
 }
 
 /// A component on a realm's internal bus.
@@ -49,6 +56,9 @@ pub struct Component {
 }
 
 impl Realm {
+    /// The default names of the buckets for leases, sessions and replay entries.
+    pub const STATE_BUCKETS: [&'static str; 3] = ["leases", "sessions", "marks"];
+
     /// Returns the realm's mailbox kinds.
     #[must_use]
     pub fn mailboxes(&self) -> Vec<MailboxKind> {
@@ -61,13 +71,25 @@ impl Realm {
 /// component's broker user name, as in `stock-inside.n1`.
 const MAX_COMPONENT_NAME: usize = 63 - "-inside".len();
 
-/// The maximum number of realms, limited by the number of accounts that can be allocated to them.
+/// The maximum number of realms on one server.
 const MAX_REALMS: usize = 256;
 
 pub(super) fn read_realms(array: &Field<'_>) -> Vec<Realm> {
     let tables = array.tables(
         &["name", "gateways"],
-        &["peers", "shards", "legacy", "calls", "emits", "subscribes", "components", "operators"],
+        &[
+            "peers",
+            "shards",
+            "legacy",
+            "calls",
+            "emits",
+            "subscribes",
+            "components",
+            "operators",
+            "parent",
+            "children",
+            "shared_state",
+        ],
     );
     if let Some(excess) = tables.get(MAX_REALMS) {
         excess.error(DiagnosticKind::TooMany(MAX_REALMS));
@@ -114,20 +136,23 @@ fn read_realm(table: &Field<'_>, components: &[Field<'_>]) -> Option<Realm> {
         None => vec![Shard::default()],
         Some(_) => table.get("shards").list(|field| field.convert(parse_shard)),
     };
-    let peers = table.get("peers").list(|field| {
-        let peer: RealmName = field.parse()?;
-        if name.as_ref() == Some(&peer) {
+    let other_realm = |field: &Field<'_>| {
+        let other: RealmName = field.parse()?;
+        if name.as_ref() == Some(&other) {
             field.error(DiagnosticKind::Duplicate {
-                value: peer.to_string(),
+                value: other.to_string(),
                 earlier: table.get("name").path,
             });
         }
-        Some(peer)
-    });
+        Some(other)
+    };
     Some(Realm {
         gateways: table.get("gateways").items().iter().filter_map(Field::parse).collect(),
         operators: table.get("operators").items().iter().filter_map(Field::parse).collect(),
-        peers,
+        peers: table.get("peers").list(other_realm),
+        parent: other_realm(&table.get("parent")),
+        children: table.get("children").list(other_realm),
+        shared_state: table.get("shared_state").bool().unwrap_or(false),
         shards,
         legacy,
         open: read_grants(table, name.as_ref()),

@@ -380,8 +380,8 @@ impl Mesh {
         holders.next()
     }
 
-    /// Checks that each seat is claimed only once. The seat goes to the first claiming module in
-    /// name order, on its first node, and all other claims are errors.
+    /// Checks that each seat is claimed only once. Every claim after the first, in name order, is
+    /// reported. The files do not say which claimant is the current holder.
     fn check_seats(&self, file: &MeshFile, diagnostics: &mut Vec<Diagnostic>) {
         let mut holders: BTreeMap<SeatName, (String, String)> = BTreeMap::new();
         for module in self.modules() {

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 
+use crate::event;
 use crate::text::impl_display;
 
 /// Message headers in insertion order. Received messages may repeat a name, but sent ones may not.
@@ -137,7 +138,7 @@ pub mod names {
     header_names! {
         /// The unique ID of an event (protocol §3).
         EVENT_ID = "x-event-id";
-        /// The module that emitted the event.
+        /// The module, context or node that the emitter names as the source of the event.
         SOURCE = "x-source";
         /// The node on which the event was emitted.
         NODE = "x-node";
@@ -303,12 +304,38 @@ impl HeaderValue {
         }
     }
 
+    /// Validates a received value of the header `name`.
+    ///
+    /// An event's ID, source and node are required and may be any text. In those headers, a
+    /// character that is not allowed is therefore replaced by its escape, such as `\u{a}`.
+    ///
+    /// # Errors
+    /// Returns [`HeaderError`] with the byte offset of the error.
+    pub fn received(name: &HeaderName, text: String) -> Result<Self, HeaderError> {
+        let is_free_text = matches!(name.as_str(), event::EVENT_ID | event::SOURCE | event::NODE);
+        Self::new(if is_free_text { Self::escape(text.into()) } else { text.into() })
+    }
+
+    /// Escapes the characters that a value cannot contain.
+    pub(crate) fn escape(text: Cow<'_, str>) -> Cow<'_, str> {
+        if Self::check(&text).is_ok() {
+            return text;
+        }
+        let escape = |(offset, c): (usize, char)| match Self::allows(&text, offset, c) {
+            true => c.to_string(),
+            false => c.escape_unicode().to_string(),
+        };
+        text.char_indices().map(escape).collect()
+    }
+
+    fn allows(text: &str, offset: usize, c: char) -> bool {
+        let is_outermost = offset == 0 || offset + c.len_utf8() == text.len();
+        !(c.is_control() || (is_outermost && c.is_whitespace()))
+    }
+
     /// Validates a header value.
     pub(crate) fn check(text: &str) -> Result<(), HeaderErrorKind> {
-        let last = text.char_indices().next_back().map_or(0, |(offset, _)| offset);
-        let is_invalid = |&(offset, c): &(usize, char)| {
-            c.is_control() || ((offset == 0 || offset == last) && c.is_whitespace())
-        };
+        let is_invalid = |&(offset, c): &(usize, char)| !Self::allows(text, offset, c);
         if let Some((offset, found)) = text.char_indices().find(is_invalid) {
             return Err(HeaderErrorKind::Character { found, offset });
         }

@@ -72,8 +72,8 @@ impl_text!(MxRealm<'_>);
 /// use mesh_core::mx::{MxPath, Plane};
 ///
 /// let path = MxPath::new("project/daemon.project.accepts.scan")?;
-/// assert_eq!(path.mounts().collect::<Vec<_>>(), ["project"]);
-/// assert_eq!((path.component(), path.plane(), path.message()), ("daemon.project", Plane::Accepts, "scan"));
+/// assert_eq!(path.mount_segments().collect::<Vec<_>>(), ["project"]);
+/// assert_eq!((path.component_path(), path.plane(), path.message_name()), ("daemon.project", Plane::Accepts, "scan"));
 ///
 /// let error = MxPath::new("project/>").unwrap_err();
 /// assert_eq!(error.to_string(), "path: character '>' at offset 8 is not allowed");
@@ -138,14 +138,14 @@ impl<'a> MxPath<'a> {
     }
 
     /// Returns the mounts (the `/`-separated segments before the component), outermost first.
-    pub fn mounts(&self) -> impl DoubleEndedIterator<Item = &str> {
+    pub fn mount_segments(&self) -> impl DoubleEndedIterator<Item = &str> {
         let mounts = self.0.rsplit_once('/').map(|(mounts, _)| mounts);
         mounts.into_iter().flat_map(|mounts| mounts.split('/'))
     }
 
     /// Returns the component's dot-separated labels.
     #[must_use]
-    pub fn component(&self) -> &str {
+    pub fn component_path(&self) -> &str {
         self.atom().0
     }
 
@@ -157,7 +157,7 @@ impl<'a> MxPath<'a> {
 
     /// Returns the command or event name.
     #[must_use]
-    pub fn message(&self) -> &str {
+    pub fn message_name(&self) -> &str {
         self.atom().2
     }
 

@@ -7,7 +7,8 @@ use std::fmt;
 
 use super::parse::{Entry, Field, ROOT_FIELD, RootFields, read_object};
 use super::{
-    DecodeError, DecodeErrorKind, EncodeError, LegacyReply, LegacyRequest, MxPath, MxRealm,
+    CrossRealmEnvelopeLegacy, DecodeError, DecodeErrorKind, EncodeError, MxPath, MxRealm,
+    ReplyEnvelopeLegacy,
 };
 use crate::json::{ObjectWriter, RawJson, UnknownFields, Value};
 use crate::text::impl_display;
@@ -20,8 +21,10 @@ pub const DEFAULT_MAX_BYTES: usize = 1 << 20;
 /// `Debug` omits the contents of `auth` and `body`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
+#[doc(alias = "MxEnvelopeV1")]
 pub struct Envelope<'a> {
     /// The message type, `msgType`.
+    #[doc(alias = "msgType")]
     pub kind: MsgType,
     /// The destination.
     pub to: Address<'a>,
@@ -458,6 +461,8 @@ pub enum EdgeCode {
     HandlerError,
     /// The request is invalid.
     BadRequest,
+    /// The request is a duplicate and was not handled. Its first copy may have been handled.
+    OutcomeUnknown,
 }
 
 impl EdgeCode {
@@ -468,6 +473,7 @@ impl EdgeCode {
         Self::Timeout,
         Self::HandlerError,
         Self::BadRequest,
+        Self::OutcomeUnknown,
     ];
 
     /// Returns the wire form.
@@ -479,6 +485,7 @@ impl EdgeCode {
             Self::Timeout => "MX.EDGE.TIMEOUT",
             Self::HandlerError => "MX.EDGE.HANDLER_ERROR",
             Self::BadRequest => "MX.EDGE.BAD_REQUEST",
+            Self::OutcomeUnknown => "MX.EDGE.OUTCOME_UNKNOWN",
         }
     }
 }
@@ -488,22 +495,23 @@ impl_display!(EdgeCode);
 /// An envelope encoding (protocol §8). [`decode`](super::decode) detects the profile from the
 /// fields that are present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[doc(alias = "WireProfile")]
 pub enum Profile {
-    /// The flat requests, replies and events that predate MXENV/1.
-    Legacy,
+    /// The legacy profile: the flat requests, replies and events that predate MXENV/1.
+    Matrix3,
     /// MXENV/1.
     MxEnv1,
 }
 
 impl Profile {
     /// All variants.
-    pub const ALL: &[Self] = &[Self::Legacy, Self::MxEnv1];
+    pub const ALL: &[Self] = &[Self::Matrix3, Self::MxEnv1];
 
-    /// Returns `legacy` or `mxenv1`, as used in `_mx.incomingProfile`.
+    /// Returns `matrix3` or `mxenv1`, as used in `_mx.incomingProfile`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Legacy => "legacy",
+            Self::Matrix3 => "matrix3",
             Self::MxEnv1 => "mxenv1",
         }
     }
@@ -521,10 +529,10 @@ impl Profile {
     pub fn encode(self, envelope: &Envelope<'_>) -> Result<Vec<u8>, EncodeError> {
         match (self, envelope.kind) {
             (Self::MxEnv1, _) => envelope.encode(),
-            (Self::Legacy, MsgType::Result | MsgType::Nack) => {
-                Ok(LegacyReply::from_envelope(envelope)?.encode())
+            (Self::Matrix3, MsgType::Result | MsgType::Nack) => {
+                Ok(ReplyEnvelopeLegacy::from_envelope(envelope)?.encode())
             }
-            (Self::Legacy, _) => Ok(LegacyRequest::from_envelope(envelope)?.encode()),
+            (Self::Matrix3, _) => Ok(CrossRealmEnvelopeLegacy::from_envelope(envelope)?.encode()),
         }
     }
 }
@@ -555,7 +563,7 @@ impl Envelope<'_> {
     }
 }
 
-impl LegacyRequest<'_> {
+impl CrossRealmEnvelopeLegacy<'_> {
     /// Returns the replay key.
     #[must_use]
     pub fn replay_key(&self) -> ReplayKey<'_> {

@@ -14,6 +14,7 @@ use crate::subject::Subject;
 /// A request to a component, published to `mx/1/<local>/<toPath>`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
+#[doc(alias = "InternalRequestWire")]
 pub struct InternalRequest<'a> {
     /// The ID that correlates a reply with its request.
     pub correlation_id: Cow<'a, str>,
@@ -42,6 +43,9 @@ pub struct LocalMeta<'a> {
     pub principal_key: Option<Cow<'a, str>>,
     /// The envelope's `traceId`.
     pub trace_id: Option<Cow<'a, str>>,
+    /// Whether the gateway authenticated the realm and found that the realm may assert the
+    /// principal. Otherwise both are only claims.
+    pub authenticated: bool,
 }
 
 impl<'a> InternalRequest<'a> {
@@ -127,6 +131,7 @@ impl<'a> LocalMeta<'a> {
             msg_id: envelope.msg_id.as_deref().map(Cow::Borrowed),
             principal_key: envelope.principal.as_ref().and_then(principal_key),
             trace_id: envelope.trace_id.as_deref().map(Cow::Borrowed),
+            authenticated: false,
         }
     }
 
@@ -136,15 +141,19 @@ impl<'a> LocalMeta<'a> {
         out.opt_string("msgId", self.msg_id.as_deref());
         out.opt_string("principalKey", self.principal_key.as_deref());
         out.opt_string("traceId", self.trace_id.as_deref());
+        if self.authenticated {
+            out.bool("authenticated", true);
+        }
     }
 
     fn read(entry: Entry<'a>) -> Result<Option<Self>, DecodeError> {
         let Some((mut scanner, offset)) = entry.object()? else {
             return Ok(None);
         };
-        let names = ["fromRealm", "incomingProfile", "msgId", "principalKey", "traceId"];
+        let names =
+            ["fromRealm", "incomingProfile", "msgId", "principalKey", "traceId", "authenticated"];
         let fields = Fields::read(&mut scanner, |key| names.iter().position(|n| *n == key));
-        let ([realm, profile, msg_id, key, trace_id], _) =
+        let ([realm, profile, msg_id, key, trace_id, authenticated], _) =
             fields.map_err(DecodeError::json("_mx"))?.into_parts();
         let realm = Entry::new("_mx.fromRealm", realm);
         let profile = Entry::new("_mx.incomingProfile", profile);
@@ -156,6 +165,7 @@ impl<'a> LocalMeta<'a> {
             msg_id: Entry::new("_mx.msgId", msg_id).string()?,
             principal_key: Entry::new("_mx.principalKey", key).string()?,
             trace_id: Entry::new("_mx.traceId", trace_id).string()?,
+            authenticated: Entry::new("_mx.authenticated", authenticated).bool()? == Some(true),
         }))
     }
 }
@@ -177,6 +187,7 @@ impl<'a> LocalMeta<'a> {
 ///
 /// # Errors
 /// Returns the error to forward to the caller.
+#[doc(alias = "InternalReply")]
 pub fn decode_reply(bytes: &[u8], max_bytes: usize) -> Result<RawJson<'_>, ErrorBody<'_>> {
     let too_deep = || handler_error("reply: nested too deeply to fit in an envelope");
     match interpret_reply(bytes, max_bytes) {

@@ -1,4 +1,4 @@
-//! The legacy profile and its conversion to and from [`Envelope`].
+//! The `matrix3` profile and its conversion to and from [`Envelope`].
 
 use std::borrow::Cow;
 
@@ -13,7 +13,8 @@ use crate::name::RealmName;
 /// A legacy request, or a legacy event: a request on an `emits` path without reply fields.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
-pub struct LegacyRequest<'a> {
+#[doc(alias = "EventEnvelopeLegacy")]
+pub struct CrossRealmEnvelopeLegacy<'a> {
     /// `fromRealm`, the claimed source realm.
     pub from_realm: MxRealm<'a>,
     /// `toPath`, the destination path.
@@ -43,7 +44,7 @@ pub struct LegacyRequest<'a> {
     pub unknown: UnknownFields<'a>,
 }
 
-impl<'a> LegacyRequest<'a> {
+impl<'a> CrossRealmEnvelopeLegacy<'a> {
     /// Creates a request with only the required fields.
     #[must_use]
     pub fn new(
@@ -101,9 +102,9 @@ impl<'a> LegacyRequest<'a> {
 
     /// Converts to an owned value.
     #[must_use]
-    pub fn into_owned(self) -> LegacyRequest<'static> {
+    pub fn into_owned(self) -> CrossRealmEnvelopeLegacy<'static> {
         let owned = |text: Cow<'a, str>| Cow::Owned(text.into_owned());
-        LegacyRequest {
+        CrossRealmEnvelopeLegacy {
             from_realm: self.from_realm.into_owned(),
             to_path: self.to_path.into_owned(),
             correlation_id: owned(self.correlation_id),
@@ -144,7 +145,7 @@ impl<'a> LegacyRequest<'a> {
 /// A legacy reply.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
-pub struct LegacyReply<'a> {
+pub struct ReplyEnvelopeLegacy<'a> {
     /// `correlationId` of the request.
     pub correlation_id: Cow<'a, str>,
     /// Whether the request succeeded.
@@ -162,7 +163,7 @@ pub struct LegacyReply<'a> {
     pub unknown: UnknownFields<'a>,
 }
 
-impl<'a> LegacyReply<'a> {
+impl<'a> ReplyEnvelopeLegacy<'a> {
     /// Creates a reply with only the required fields.
     #[must_use]
     pub fn new(correlation_id: impl Into<Cow<'a, str>>, ok: bool) -> Self {
@@ -198,8 +199,8 @@ impl<'a> LegacyReply<'a> {
 
     /// Converts to an owned value.
     #[must_use]
-    pub fn into_owned(self) -> LegacyReply<'static> {
-        LegacyReply {
+    pub fn into_owned(self) -> ReplyEnvelopeLegacy<'static> {
+        ReplyEnvelopeLegacy {
             correlation_id: Cow::Owned(self.correlation_id.into_owned()),
             ok: self.ok,
             from_realm: self.from_realm.map(MxRealm::into_owned),
@@ -224,7 +225,7 @@ impl<'a> LegacyReply<'a> {
     }
 }
 
-const LEGACY: Profile = Profile::Legacy;
+const LEGACY: Profile = Profile::Matrix3;
 
 impl<'a> Decoded<'a> {
     /// Converts a message received by the realm `mailbox` to an envelope. Returns `None` for a
@@ -241,7 +242,7 @@ impl<'a> Decoded<'a> {
     }
 }
 
-impl<'a> LegacyRequest<'a> {
+impl<'a> CrossRealmEnvelopeLegacy<'a> {
     /// Converts to a `Cmd` or `Evt` envelope. `toRealm` defaults to `mailbox`.
     #[must_use]
     pub fn into_envelope(self, mailbox: &RealmName) -> Envelope<'a> {
@@ -312,7 +313,7 @@ impl<'a> LegacyRequest<'a> {
     }
 }
 
-impl<'a> LegacyReply<'a> {
+impl<'a> ReplyEnvelopeLegacy<'a> {
     /// Converts a `Result` or `Nack` envelope. `to`, `from.path` and `msgId` are dropped, since
     /// legacy replies are routed by mailbox and `correlationId`.
     ///

@@ -32,6 +32,7 @@
 
 mod address;
 mod envelope;
+#[doc(alias = "mxesc1")]
 pub mod escape;
 mod internal;
 mod legacy;
@@ -49,7 +50,7 @@ pub use envelope::{
     Profile, ReplayKey,
 };
 pub use internal::{InternalRequest, LocalMeta, decode_reply, without_mx};
-pub use legacy::{LegacyReply, LegacyRequest};
+pub use legacy::{CrossRealmEnvelopeLegacy, ReplyEnvelopeLegacy};
 pub use parse::{DecodeError, DecodeErrorKind, Decoded, EncodeError, decode, principal_key};
 pub use reply::{RemoteReply, ReplyMetadata, ReplyRoute};
 pub use topic::{MailboxKind, ReplyId, Shard, Topic, TopicError};

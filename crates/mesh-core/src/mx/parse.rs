@@ -2,7 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::{Envelope, LegacyReply, LegacyRequest, MxPath, MxRealm, PathError, Profile, escape};
+use super::{
+    CrossRealmEnvelopeLegacy, Envelope, MxPath, MxRealm, PathError, Profile, ReplyEnvelopeLegacy,
+    escape,
+};
 use crate::json::{
     Fields, JsonError, JsonErrorKind, JsonKind, RawJson, Scanner, UnknownFields, Value,
     token_offset,
@@ -16,11 +19,11 @@ pub enum Decoded<'a> {
     /// An MXENV/1 envelope, recognised by a string `msgType` and an object `to`.
     MxEnv(Envelope<'a>),
     /// A legacy request, recognised by a string `toPath` and a `fromRealm`.
-    LegacyRequest(LegacyRequest<'a>),
+    LegacyRequest(CrossRealmEnvelopeLegacy<'a>),
     /// A legacy request on an `emits` path, without reply fields.
-    LegacyEvent(LegacyRequest<'a>),
+    LegacyEvent(CrossRealmEnvelopeLegacy<'a>),
     /// A legacy reply, recognised by a boolean `ok`, a `correlationId` and no `toPath`.
-    LegacyReply(LegacyReply<'a>),
+    LegacyReply(ReplyEnvelopeLegacy<'a>),
 }
 
 /// Decodes an envelope of any profile from at most `max_bytes` of strict JSON. Unknown fields are
@@ -37,10 +40,10 @@ pub fn decode(bytes: &[u8], max_bytes: usize) -> Result<Decoded<'_>, DecodeError
         return Envelope::read(root).map(Decoded::MxEnv);
     }
     if starts_with(Field::Ok, &['t', 'f'][..]) && has(Field::CorrelationId) && !has(Field::ToPath) {
-        return LegacyReply::read(root).map(Decoded::LegacyReply);
+        return ReplyEnvelopeLegacy::read(root).map(Decoded::LegacyReply);
     }
     if starts_with(Field::ToPath, &['"'][..]) && has(Field::FromRealm) {
-        let request = LegacyRequest::read(root)?;
+        let request = CrossRealmEnvelopeLegacy::read(root)?;
         return Ok(if request.is_event() {
             Decoded::LegacyEvent(request)
         } else {
@@ -56,7 +59,9 @@ impl Decoded<'_> {
     pub fn profile(&self) -> Profile {
         match self {
             Self::MxEnv(_) => Profile::MxEnv1,
-            Self::LegacyRequest(_) | Self::LegacyEvent(_) | Self::LegacyReply(_) => Profile::Legacy,
+            Self::LegacyRequest(_) | Self::LegacyEvent(_) | Self::LegacyReply(_) => {
+                Profile::Matrix3
+            }
         }
     }
 

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use super::{
-    Address, Decoded, EdgeCode, Envelope, ErrorBody, LegacyReply, MsgType, MxPath, MxRealm, Party,
-    Profile,
+    Address, Decoded, EdgeCode, Envelope, ErrorBody, MsgType, MxPath, MxRealm, Party, Profile,
+    ReplyEnvelopeLegacy,
 };
 use crate::json::RawJson;
 use crate::name::RealmName;
@@ -135,7 +135,7 @@ impl ReplyRoute {
             envelope.error = error;
             return envelope.write();
         }
-        let mut reply = LegacyReply::new(self.correlation_id.as_str(), outcome.is_ok());
+        let mut reply = ReplyEnvelopeLegacy::new(self.correlation_id.as_str(), outcome.is_ok());
         reply.from_realm = Some(self.from.realm.borrowed());
         reply.timestamp = Some(metadata.timestamp);
         reply.body = body;

@@ -193,7 +193,8 @@ impl MxUri<'_> {
             self.write_prefix(f)?;
             f.write_str("-")?;
             let path = &self.path;
-            for label in path.component().split('.').chain([path.plane().as_str(), path.message()])
+            for label in
+                path.component_path().split('.').chain([path.plane().as_str(), path.message_name()])
             {
                 write!(f, "/{}", percent::encode(label, is_path_literal))?;
             }
@@ -203,7 +204,7 @@ impl MxUri<'_> {
 
     fn write_prefix(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "matrix://{}/", percent::encode(self.realm.as_str(), is_realm_literal))?;
-        for mount in self.path.mounts() {
+        for mount in self.path.mount_segments() {
             match mount {
                 "-" => f.write_str("%2D/")?,
                 mount => write!(f, "{}/", percent::encode(mount, is_path_literal))?,

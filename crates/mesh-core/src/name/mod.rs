@@ -24,7 +24,7 @@ use crate::percent;
 use crate::subject::MAX_SUBJECT_BYTES;
 use crate::text::impl_text;
 
-/// Module names that would collide with inbox prefixes, dead letters or AMQP names.
+/// Module names that would collide with inbox prefixes, users, dead letters or AMQP names.
 const RESERVED_MODULES: &[&str] = &[
     "person",
     "enrol",
@@ -39,6 +39,7 @@ const RESERVED_MODULES: &[&str] = &[
     "replay",
     "events",
     "gateway",
+    "gateway-state",
 ];
 
 /// Node names that would collide with control subjects or AMQP users and queues.
@@ -69,6 +70,12 @@ macro_rules! name_type {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(Arc<str>);
+
+        impl From<$name> for Arc<str> {
+            fn from(name: $name) -> Self {
+                name.0
+            }
+        }
 
         impl $name {
             /// Validates `text`.

@@ -164,6 +164,17 @@ impl Permissions {
         Self { publish: Rules::allow(publish), subscribe: Rules::allow(subscribe), responses: None }
     }
 
+    /// Like [`for_gateway_state`](Self::for_gateway_state), but also allows creating the buckets.
+    ///
+    /// An existing bucket still cannot be changed. The creator chooses a missing bucket's settings,
+    /// so limit the account's streams and storage.
+    #[must_use]
+    pub fn for_gateway_state_creator(name: &InstanceName, buckets: &[BucketName]) -> Self {
+        let create = |bucket| Filter::from(BucketAddress::new(bucket).create_subject());
+        let publish = Rules::allow(buckets.iter().cloned().map(create));
+        Self::for_gateway_state(name, buckets).merge(Self { publish, ..Self::default() })
+    }
+
     /// Lets an administrator create and inspect a realm's state buckets.
     #[must_use]
     pub fn for_state_administrator(name: &InstanceName, buckets: &[BucketName]) -> Self {
@@ -287,15 +298,15 @@ impl Permissions {
         }
     }
 
-    /// Lets a router subscribe to its route inbox and publish to its neighbours' inboxes and its
-    /// realm's mailbox (protocol §8). Routers trust every message in the inbox, so grant
+    /// Lets a router subscribe to its route inbox and publish to it, to its neighbours' inboxes and to
+    /// its realm's mailbox (protocol §8). Routers trust every message in the inbox, so grant
     /// publishing there only to neighbours and the realm's gateway.
     #[must_use]
     pub fn for_router(name: &InstanceName, realm: &RealmName, neighbours: &[RealmName]) -> Self {
         let inbox = Inbox::for_principal(&Principal::Gateway { name: name.clone() });
         let route = |realm| Filter::from(Topic::route_inbox(realm, Shard::default()));
         let mailbox = Filter::from(MailboxKind::default().subject(realm));
-        let publish = [inbox.echo_filter(), mailbox];
+        let publish = [inbox.echo_filter(), mailbox, route(realm)];
         // A realm's routers share the load.
         let route_inbox = Rule { filter: route(realm), group: Some(QueueGroup::serve()) };
         Self {

@@ -296,9 +296,10 @@ fn router_reads_its_inbox_and_writes_to_neighbours_and_its_mailbox() {
         assert!(permissions.publish.permits(&subject(allowed)), "{allowed}");
         assert!(!permissions.subscribe.permits_filter(&filter(allowed), None), "{allowed}");
     }
-    for other in ["mx/route/1/a.b/00", "mx/route/1/z/00", "mx/in/1/a/00", "public.ingress.a%2Eb"] {
+    for other in ["mx/route/1/z/00", "mx/in/1/a/00", "public.ingress.a%2Eb"] {
         assert!(!permissions.publish.permits(&subject(other)), "{other}");
     }
+    assert!(permissions.publish.permits(&subject("mx/route/1/a.b/00")));
     let serve = QueueGroup::serve();
     assert!(permissions.subscribe.permits_filter(&filter("mx/route/1/a.b/00"), Some(&serve)));
 }

@@ -17,6 +17,7 @@ use crate::message::Message;
 pub struct Delivery {
     message: Message,
     info: DeliveryInfo,
+    sender_verified: bool,
     acker: Option<Box<dyn Acker>>,
 }
 
@@ -87,7 +88,22 @@ impl Delivery {
     /// Creates a delivery. Intended for adapters.
     #[must_use]
     pub fn new(message: Message, info: DeliveryInfo, acker: Box<dyn Acker>) -> Self {
-        Self { message, info, acker: Some(acker) }
+        Self { message, info, sender_verified: true, acker: Some(acker) }
+    }
+
+    /// Sets the result of [`is_sender_verified`](Self::is_sender_verified). Intended for adapters.
+    /// Default: `true`.
+    #[must_use]
+    pub fn with_sender_verified(mut self, verified: bool) -> Self {
+        self.sender_verified = verified;
+        self
+    }
+
+    /// Returns `false` if the transport accepted the message without proof of its sender, as it does
+    /// for [legacy modules](crate::credential::LegacyModules) on AMQP.
+    #[must_use]
+    pub fn is_sender_verified(&self) -> bool {
+        self.sender_verified
     }
 
     /// Returns the message, which has no reply address.

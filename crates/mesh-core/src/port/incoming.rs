@@ -112,8 +112,14 @@ pub enum RefusalReason {
     #[error("the acknowledgement address does not belong to this consumer")]
     ForeignAck,
     /// The message lacks the AMQP `user_id` property, which authenticates the sender (protocol §7).
-    #[error("missing `user_id`, so the sender cannot be verified")]
+    #[error(
+        "missing `user_id`, so the sender cannot be verified; if it is a legacy module, mark it as \
+         `legacy` in the mesh file or in this credential"
+    )]
     MissingUserId,
+    /// The AMQP `user_id` property names an account that may not send this message (protocol §7).
+    #[error("`user_id` names an account that may not send on this subject")]
+    WrongUserId,
     /// The message has an invalid header or subject.
     #[error("malformed header or subject")]
     Malformed,

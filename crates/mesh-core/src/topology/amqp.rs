@@ -198,6 +198,8 @@ pub enum AmqpQueueKind {
     Newest,
     /// A classic durable queue for requests and replies.
     Rpc,
+    /// A classic durable queue without arguments, so that a legacy module can declare it again.
+    Legacy,
 }
 
 impl ConsumerSpec {
@@ -215,6 +217,13 @@ impl ConsumerSpec {
             StreamName::EventsDead => {
                 bindings.push((AmqpExchange::EventsDead, match_all()?));
                 AmqpQueueKind::Quorum { delivery_limit: None }
+            }
+            StreamName::Events if self.legacy => {
+                let is_replay = |filter: &&Filter| filter.as_str().starts_with("mesh.replay.");
+                for filter in self.filters.iter().filter(|filter| !is_replay(filter)) {
+                    bindings.push((AmqpExchange::Events, event_binding(filter)?));
+                }
+                AmqpQueueKind::Legacy
             }
             StreamName::Events => {
                 for filter in &self.filters {
@@ -273,6 +282,19 @@ impl ConsumerRef {
 }
 
 impl AmqpQueue {
+    /// The number of provisioned reply queues per caller. Each connection that sends requests
+    /// occupies one.
+    pub const REPLY_QUEUES: usize = 8;
+
+    /// Returns the names of a user's provisioned reply queues: `reply.<user>`, `reply.<user>.2` and
+    /// so on.
+    pub fn reply_queue_names(user: &str) -> impl Iterator<Item = String> {
+        (1..=Self::REPLY_QUEUES).map(move |number| match number {
+            1 => format!("{REPLY_PREFIX}{user}"),
+            _ => format!("{REPLY_PREFIX}{user}.{number}"),
+        })
+    }
+
     /// Returns the request queue `serve.<module>.<tool>`, shared by all instances.
     ///
     /// # Errors
@@ -282,12 +304,12 @@ impl AmqpQueue {
         Self::rpc_queue(subject.to_amqp().key)
     }
 
-    /// Returns a caller's reply queue, `reply.<user>`.
+    /// Returns a caller's [provisioned reply queues](Self::reply_queue_names).
     ///
     /// # Errors
     /// Does not fail in practice, since names contain no wildcards.
-    pub fn for_replies(caller: &Principal) -> Result<Self, TranslationError> {
-        Self::rpc_queue(format!("{REPLY_PREFIX}{}", caller.amqp_user()))
+    pub fn for_replies(caller: &Principal) -> Result<Vec<Self>, TranslationError> {
+        Self::reply_queue_names(&caller.amqp_user()).map(Self::rpc_queue).collect()
     }
 
     /// Returns the owner of a reply queue or reply routing key.
@@ -300,7 +322,9 @@ impl AmqpQueue {
     /// ```
     #[must_use]
     pub fn reply_queue_owner(queue: &str) -> Option<Principal> {
-        Principal::from_amqp_user(queue.strip_prefix(REPLY_PREFIX)?)
+        let user = queue.strip_prefix(REPLY_PREFIX)?;
+        Principal::from_amqp_user(user)
+            .or_else(|| Principal::from_amqp_user(user.rsplit_once('.')?.0))
     }
 
     fn rpc_queue(name: String) -> Result<Self, TranslationError> {
@@ -422,6 +446,7 @@ impl Topology {
             filters: stream.subjects.clone(),
             config: ConsumerConfig::for_stream(stream.name),
             deliver_from: DeliverFrom::All,
+            legacy: false,
         });
         let mut known = std::collections::HashSet::new();
         for spec in self.consumers().iter().chain(&dead) {
@@ -472,6 +497,7 @@ impl AmqpQueue {
                 arguments.insert(AmqpArgument::OVERFLOW, Text("drop-head"));
             }
             AmqpQueueKind::Rpc => {}
+            AmqpQueueKind::Legacy => return arguments,
         }
         if self.kind != AmqpQueueKind::Newest {
             arguments.insert(AmqpArgument::MAX_BYTES, Number(stream.max_bytes));

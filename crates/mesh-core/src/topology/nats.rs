@@ -121,13 +121,6 @@ impl AckPrefix {
         Subject::from_checked(format!("{ACK}{}1.{}.0.0.0", self.0, i64::MAX))
     }
 
-    /// Builds the acknowledgement address of a delivery from its sequence numbers alone. It uses
-    /// the form without a domain and an account hash, which the server always accepts.
-    #[must_use]
-    pub fn address_for(&self, stream_sequence: u64, consumer_sequence: u64) -> Subject {
-        Subject::from_checked(format!("{ACK}{}1.{stream_sequence}.{consumer_sequence}.0.0", self.0))
-    }
-
     /// Parses `address` in either form if it belongs to this consumer.
     #[must_use]
     pub fn parse(&self, address: &str) -> Option<AckMetadata> {

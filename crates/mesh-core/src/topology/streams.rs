@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use crate::credential::LegacyModules;
 use crate::dead_letter::FailureRecord;
 use crate::manifest::EventLimits;
 use crate::name::{ConsumerName, ModuleName, NodeName};
@@ -76,6 +77,7 @@ impl Topology {
             filters,
             config: ConsumerConfig::for_stream(StreamName::Events),
             deliver_from: DeliverFrom::New,
+            legacy: false,
         }))
     }
 
@@ -85,6 +87,7 @@ impl Topology {
             filters: vec![Filter::from_checked(format!("mesh.node.{node}.declare"))],
             config: ConsumerConfig::for_stream(StreamName::Nodes),
             deliver_from: DeliverFrom::LastPerSubject,
+            legacy: false,
         }
     }
 
@@ -93,12 +96,14 @@ impl Topology {
     pub(crate) fn from_distinct<'a>(
         nodes: &[NodeName],
         modules: impl Iterator<Item = (&'a NodeName, &'a ModuleName, &'a [Filter], usize)>,
+        legacy: &LegacyModules,
     ) -> Result<Self, SubjectError> {
         let mut topology = Self::new();
         topology.consumers.extend(nodes.iter().map(Self::node_consumer));
         for (node, module, consumes, max_in_flight) in modules {
             if let Some(mut consumer) = Self::module_consumer(node, module, consumes)? {
                 consumer.config.max_ack_pending = max_in_flight;
+                consumer.legacy = legacy.contains(module);
                 topology.consumers.push(consumer);
             }
         }
@@ -263,6 +268,7 @@ fn work_consumer(topology: &Topology, stream: StreamName, name: &str) -> Consume
         filters,
         config: ConsumerConfig::for_stream(stream),
         deliver_from: DeliverFrom::All,
+        legacy: false,
     }
 }
 
@@ -432,6 +438,8 @@ pub struct ConsumerSpec {
     pub config: ConsumerConfig,
     /// The start position of a new consumer.
     pub deliver_from: DeliverFrom,
+    /// Whether a legacy module reads the consumer (protocol §7). It has an effect only on AMQP.
+    pub legacy: bool,
 }
 
 /// A consumer's acknowledgement and retry settings. Clients derive them from the stream name, since

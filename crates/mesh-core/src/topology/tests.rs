@@ -267,17 +267,13 @@ fn ack_addresses_parse_in_both_forms_and_are_granted_per_consumer() {
 }
 
 #[test]
-fn synthetic_ack_addresses_belong_to_their_consumer() {
+fn probe_address_belongs_to_its_consumer() {
     let mail = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail").unwrap());
     let prefix = AckPrefix::new(&mail);
-    let synthetic = prefix.address_for(17, 9);
-    assert_eq!(synthetic.as_str(), "$JS.ACK.EVENTS.n1_mail.1.17.9.0.0");
-    let [first, _] = AckAddress::filters(&mail);
-    for (address, sequence) in [(synthetic, 17), (prefix.probe_address(), i64::MAX as u64)] {
-        assert!(first.matches(&address), "{address}");
-        assert_eq!(AckAddress::parse(&address).unwrap().consumer, mail);
-        assert_eq!(prefix.parse(address.as_str()).unwrap().stream_sequence, sequence);
-    }
+    let ([first, _], address) = (AckAddress::filters(&mail), prefix.probe_address());
+    assert!(first.matches(&address), "{address}");
+    assert_eq!(AckAddress::parse(&address).unwrap().consumer, mail);
+    assert_eq!(prefix.parse(address.as_str()).unwrap().stream_sequence, i64::MAX as u64);
 }
 
 #[test]
@@ -308,7 +304,7 @@ fn consumers_and_calls_have_their_queues() {
     let tool = crate::name::ToolName::new("send").unwrap();
     assert_eq!(AmqpQueue::for_tool(&module("mail"), &tool).unwrap().name, "serve.mail.send");
     let mail = Principal::Module { node: node("n1"), module: module("mail") };
-    assert_eq!(AmqpQueue::for_replies(&mail).unwrap().name, "reply.n1.mail");
+    assert_eq!(AmqpQueue::for_replies(&mail).unwrap()[0].name, "reply.n1.mail");
 }
 
 #[test]

@@ -8,8 +8,8 @@ use futures_util::StreamExt as _;
 use mesh_core::message::Headers;
 use mesh_core::port::{
     self, AckKind, Acker, AppendAck, Call, Calls, Capabilities, CloseReport, ConnectionStates,
-    ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, Replier, Requests,
-    ServeOptions, Streams, SubscribeOptions, Transport, TransportError,
+    ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, ReceiveError, RefusalReason,
+    Replier, Requests, ServeOptions, Streams, SubscribeOptions, Transport, TransportError,
 };
 use mesh_core::topology::ConsumerRef;
 
@@ -34,6 +34,8 @@ pub(super) struct Faults {
     pub(super) refuse_failure_records: bool,
     /// Whether progress reports fail, as on a lost AMQP channel.
     pub(super) deliveries_lost: bool,
+    /// Whether deliveries and calls are refused, as AMQP messages without `user_id` are.
+    pub(super) refuse_messages: bool,
 }
 
 impl FakeTransport {
@@ -55,6 +57,12 @@ impl FakeTransport {
             .with_streams(Arc::clone(&fake) as _)
             .with_requests(fake);
         Broker::builder(connection).consumes([filter("mail.>")])
+    }
+
+    fn validate(&self, message: &Message) -> Result<(), ReceiveError> {
+        let (subject, reason) = (message.subject().clone(), RefusalReason::MissingUserId);
+        let refuse = self.faults.lock().refuse_messages;
+        if refuse { Err(ReceiveError::Refused { subject, reason }) } else { Ok(()) }
     }
 
     async fn begin(&self, operation: Operation) {
@@ -131,6 +139,7 @@ impl Streams for FakeTransport {
             let (inner, guard) = (delivery?, &guard);
             let fake = &guard.0;
             assert!(!fake.faults.lock().panic_on_delivery, "injected panic");
+            fake.validate(inner.message())?;
             let (message, mut info) = (inner.message().clone(), *inner.info());
             info.ack_wait = info.ack_wait.filter(|_| fake.capabilities.has(Capability::AckWait));
             Ok(Delivery::new(message, info, Box::new(Wrapped(inner, fake.clone()))))
@@ -158,6 +167,7 @@ impl Requests for FakeTransport {
         let scoped = self.capabilities.has(Capability::ScopedReplies);
         Ok(Incoming::new(calls.map(move |call| {
             let call = call?;
+            fake.validate(call.message())?;
             let (message, caller) =
                 (call.message().clone(), call.caller().filter(|_| scoped).cloned());
             Ok(Call::new(message, caller, Box::new(Wrapped(call, fake.clone()))))

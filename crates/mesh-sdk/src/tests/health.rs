@@ -108,3 +108,34 @@ async fn reader_panic_closes_subscription() {
     assert_eq!(describe_state(&audit), "closed: Broker");
     assert!(audit.subscribe("mail.lost", ok).await.is_err());
 }
+
+#[tokio::test]
+async fn refusals_are_counted_and_unhealthy_only_until_a_valid_event_or_a_timeout() {
+    let state = |broker: &Broker| (broker.health().refused_messages, broker.health().is_healthy());
+    for valid_event_arrives in [true, false] {
+        let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+        audit.subscribe("mail.sent", ok).await.unwrap();
+        fixture.append(Message::new(event("mail", "sent"), "undecodable")).await;
+        fixture.advance(59 * SECOND).await;
+        assert_eq!(state(&audit), (1, false));
+        if valid_event_arrives {
+            fixture.publish(()).await;
+            fixture.run_until_idle().await;
+        } else {
+            fixture.advance(SECOND).await;
+        }
+        fake.faults.lock().refuse_messages = true;
+        fixture.publish(()).await;
+        fixture.run_until_idle().await;
+        assert!(matches!(state(&audit), (2.., true)), "{:?}", audit.health());
+    }
+
+    let (fixture, audit) = Fixture::with_audit().await;
+    let fake = fixture.fake("mail");
+    fake.faults.lock().refuse_messages = true;
+    let mail = fake.builder().build().unwrap();
+    mail.handle("send", ok).await.unwrap();
+    drop(spawn_request(&audit, "send", (), SECOND));
+    fixture.run_until_idle().await;
+    assert_eq!(state(&mail), (1, true));
+}

@@ -32,12 +32,26 @@ async fn second_handler_for_a_pattern_is_rejected() {
 async fn invalid_event_is_dead_lettered_without_running_a_handler() {
     let (fixture, audit) = Fixture::with_audit().await;
     let runs = listen(&audit, "mail.sent", attempt, ok).await;
-    fixture.append(fixture.event("vault", "forged")).await;
-    fixture.expect_dead_letter(DeadLetterReason::Unverifiable, 1, "").await;
     fixture.append(Message::new(event("mail", "sent"), "not json")).await;
     fixture.expect_dead_letter(DeadLetterReason::Undecodable, 1, "").await;
     fixture.replay("e-1", 1).await;
     assert_eq!(runs.wait(1).await, ["#1"]);
+}
+
+#[tokio::test]
+async fn events_are_identified_by_verified_module_and_exact_id() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let describe = |event: &ReceivedEvent| format!("{} {}", event.module, event.event.id());
+    let runs = listen(&audit, "mail.sent", describe, ok).await;
+    let long = "é".repeat(4_000);
+    let ids = ["aA", "a%41", "disk-90%-1", &format!("{long} 1"), &format!("{long} 2")];
+    for id in ids {
+        fixture.append(fixture.event("billing", id)).await;
+        fixture.append(fixture.event("vault", id)).await;
+        fixture.replay(id, 1).await;
+        assert_eq!(fixture.backlog().await, (0, 0));
+    }
+    assert_eq!(runs.read(), ids.map(|id| format!("mail {id}")));
 }
 
 #[tokio::test]

@@ -82,7 +82,7 @@ async fn run_scenario() {
     mail.publish(sent, &(1, SECRET)).await.unwrap();
     fixture.advance(5 * SECOND).await;
     assert!(mail.publish("other", SECRET).await.is_err(), "the event is not in `emits`");
-    fixture.append(fixture.event("ledger", "forged")).await;
+    fixture.append(Message::new(event("mail", "sent"), SECRET)).await;
     fixture.advance(SECOND).await;
 
     // Calls that succeed, fail, panic, expire and are denied.

@@ -8,9 +8,7 @@ use super::{header_name, header_value, json_text, module_name, node_name, text, 
 /// publishers.
 pub fn event_id() -> impl Strategy<Value = EventId> {
     let uuid_v7 = (timestamp(), any::<[u8; 10]>()).prop_map(|(time, bits)| EventId::v7(time, bits));
-    let printable = prop::collection::vec(prop::char::range(' ', '~'), 1..=EventId::MAX_BYTES);
-    let arbitrary = printable
-        .prop_filter_map("always valid", |text| EventId::new(String::from_iter(text)).ok());
+    let arbitrary = header_value().prop_filter_map("empty", |text| EventId::new(text).ok());
     prop_oneof![2 => uuid_v7, 1 => arbitrary]
 }
 

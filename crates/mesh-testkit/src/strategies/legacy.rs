@@ -1,4 +1,4 @@
-use mesh_core::mx::{LegacyReply, LegacyRequest, MxPath};
+use mesh_core::mx::{CrossRealmEnvelopeLegacy, MxPath, ReplyEnvelopeLegacy};
 use proptest::prelude::*;
 
 use super::envelopes::{id, realm, unknown_fields, unsigned};
@@ -7,7 +7,7 @@ use super::{accepts_path, emits_path, envelope, error_body, mx_path, mx_principa
 /// Generates the fields that legacy requests and legacy events share.
 fn request_to(
     path: impl Strategy<Value = MxPath<'static>>,
-) -> impl Strategy<Value = LegacyRequest<'static>> {
+) -> impl Strategy<Value = CrossRealmEnvelopeLegacy<'static>> {
     let required = (realm(), path, id());
     let optional_routing = (prop::option::of(realm()), prop::option::of(mx_path()));
     let numbers = (prop::option::of(unsigned()), prop::option::of(unsigned()));
@@ -15,7 +15,7 @@ fn request_to(
     let rest = (prop::option::of(id()), unknown_fields());
     (required, optional_routing, numbers, raw_fields, rest).prop_map(
         |(required, optional_routing, numbers, raw_fields, rest)| {
-            let mut request = LegacyRequest::new(required.0, required.1, required.2);
+            let mut request = CrossRealmEnvelopeLegacy::new(required.0, required.1, required.2);
             (request.to_realm, request.from_path) = optional_routing;
             (request.timestamp, request.ttl_ms) = numbers;
             (request.principal, request.body) = raw_fields;
@@ -27,7 +27,7 @@ fn request_to(
 
 /// Generates legacy requests, addressed either to a command or, with a reply address, to an event
 /// path.
-pub fn legacy_request() -> impl Strategy<Value = LegacyRequest<'static>> {
+pub fn legacy_request() -> impl Strategy<Value = CrossRealmEnvelopeLegacy<'static>> {
     let reply = (prop::option::of(realm()), prop::option::of(mx_path()));
     let to_command = (request_to(accepts_path()), reply);
     let reply_target = prop_oneof![
@@ -44,12 +44,12 @@ pub fn legacy_request() -> impl Strategy<Value = LegacyRequest<'static>> {
 }
 
 /// Generates legacy events.
-pub fn legacy_event() -> impl Strategy<Value = LegacyRequest<'static>> {
+pub fn legacy_event() -> impl Strategy<Value = CrossRealmEnvelopeLegacy<'static>> {
     request_to(emits_path()).boxed()
 }
 
 /// Generates legacy replies, including successful ones that also have an `error` field.
-pub fn legacy_reply() -> impl Strategy<Value = LegacyReply<'static>> {
+pub fn legacy_reply() -> impl Strategy<Value = ReplyEnvelopeLegacy<'static>> {
     let parts = (
         prop::option::of(realm()),
         prop::option::of(raw_json()),
@@ -59,7 +59,7 @@ pub fn legacy_reply() -> impl Strategy<Value = LegacyReply<'static>> {
     );
     (id(), any::<bool>(), parts)
         .prop_map(|(id, ok, parts)| {
-            let mut reply = LegacyReply::new(id, ok);
+            let mut reply = ReplyEnvelopeLegacy::new(id, ok);
             (reply.from_realm, reply.body, reply.error, reply.timestamp, reply.unknown) = parts;
             reply
         })

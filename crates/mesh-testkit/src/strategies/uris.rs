@@ -94,7 +94,7 @@ fn encode(uri: &MxUri<'_>, segmented: bool, choose: Chooser<'_>) -> String {
     text.push_str("://");
     escape(&mut text, uri.realm().as_str(), choose);
     let path = uri.path();
-    for mount in path.mounts() {
+    for mount in path.mount_segments() {
         text.push('/');
         match mount {
             "-" => text.push_str("%2d"),
@@ -102,7 +102,8 @@ fn encode(uri: &MxUri<'_>, segmented: bool, choose: Chooser<'_>) -> String {
         }
     }
     text.push_str(if segmented { "/-/" } else { "/" });
-    let labels = path.component().split('.').chain([path.plane().as_str(), path.message()]);
+    let labels =
+        path.component_path().split('.').chain([path.plane().as_str(), path.message_name()]);
     for (index, label) in labels.enumerate() {
         if index > 0 {
             text.push(if segmented { '/' } else { '.' });

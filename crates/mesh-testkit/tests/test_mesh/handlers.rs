@@ -82,13 +82,13 @@ async fn shop_and_mail() -> TestMesh {
     single_node_mesh(&[("shop", "emits = ['sold', 'left']"), ("mail", mail)]).await
 }
 
-/// Appends an event without the SDK, so that its ID and source can be arbitrary.
-async fn append_raw_event(mesh: &TestMesh, id: &str, source: &str, publish_id: Option<&str>) {
+/// Appends an event without the SDK, so that its IDs can be arbitrary.
+async fn append_raw_event(mesh: &TestMesh, id: &str, publish_id: Option<&str>) {
     let connection = mesh.connect(module("n1", "shop")).unwrap();
     let mut message = Message::new(subject("mesh.events.shop.sold"), "{}");
     let headers = [
         ("x-event-id", id),
-        ("x-source", source),
+        ("x-source", "shop"),
         ("x-node", "n1"),
         ("x-time", "2026-01-01T00:00:00.000Z"),
         ("content-type", "application/json"),
@@ -160,9 +160,9 @@ fn duplicate_event_id_is_handled_once() {
         let mesh = shop_and_mail().await;
         let invocations =
             subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
-        append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
-        append_raw_event(&mesh, "e-1", "shop", Some("two")).await;
-        append_raw_event(&mesh, "e-2", "shop", Some("three")).await;
+        append_raw_event(&mesh, "e-1", Some("one")).await;
+        append_raw_event(&mesh, "e-1", Some("two")).await;
+        append_raw_event(&mesh, "e-2", Some("three")).await;
         let history = mesh.settle().await;
         assert_eq!(invocations.lock().len(), 2, "{history}");
         let trace = history.event(&EventId::new("e-1").unwrap());
@@ -177,26 +177,11 @@ fn retried_append_is_stored_once() {
         let mesh = shop_and_mail().await;
         let invocations =
             subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
-        append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
-        append_raw_event(&mesh, "e-1", "shop", Some("one")).await;
+        append_raw_event(&mesh, "e-1", Some("one")).await;
+        append_raw_event(&mesh, "e-1", Some("one")).await;
         let history = mesh.settle().await;
         assert_eq!(history.single_event("shop.sold").deliveries("mail"), 1, "{history}");
         assert_eq!(invocations.lock().len(), 1);
-    });
-}
-
-#[test]
-fn event_with_forged_source_is_dead_lettered() {
-    run(async {
-        let mesh = shop_and_mail().await;
-        let invocations =
-            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
-        append_raw_event(&mesh, "e-1", "vault", None).await;
-        let history = mesh.settle().await;
-        assert!(invocations.lock().is_empty(), "{history}");
-        history
-            .single_event("shop.sold")
-            .assert_dead_lettered("mail", DeadLetterReason::Unverifiable);
     });
 }
 
@@ -235,7 +220,7 @@ fn late_nak_does_not_affect_redelivery() {
                 connection.streams().unwrap().consume(consumer.clone(), options.clone()).await;
             readers.push((connection, deliveries.unwrap()));
         }
-        append_raw_event(&mesh, "e-1", "shop", None).await;
+        append_raw_event(&mesh, "e-1", None).await;
         let poll_delivery = |readers: &mut Vec<(_, Deliveries)>| {
             let mut items =
                 readers.iter_mut().filter_map(|(_, reader)| reader.next().now_or_never());

@@ -13,24 +13,26 @@ use mesh_core::topology::{AmqpExchange, AmqpRoute, ConsumerRef, MeshSubject, Str
 
 use crate::client::Client;
 use crate::convert;
+use crate::sender::{SenderPolicy, user_of};
 
 /// The routing key of messages that are published directly to the dead-letter stream.
 const DIRECT_DEAD_LETTER_KEY: &str = "dead";
 
-/// Decodes a delivery. Returns `Ok(None)` for a replay that is addressed to another consumer, and an
-/// error for a message that no consumer could accept.
+/// Decodes a delivery and returns whether its sender is verified. Returns `Ok(None)` for a replay
+/// that is addressed to another consumer, and an error for a message that no consumer could accept.
 pub(super) fn message(
     client: &Client,
     consumer: &ConsumerRef,
+    senders: SenderPolicy<'_>,
     delivery: Delivery,
-) -> Result<Option<Message>, ReceiveError> {
+) -> Result<Option<(Message, bool)>, ReceiveError> {
     let Delivery { exchange, routing_key, properties, data, .. } = delivery;
     // Refusing a dead letter would delete it, so any routing key is accepted.
     if consumer.stream == StreamName::EventsDead
         && let Ok(subject) = MeshSubject::DeadLetter.to_subject()
     {
         let message = Message::new(subject, data);
-        return Ok(Some(dead_letter(client, message, routing_key.as_str(), &properties)));
+        return Ok(Some((dead_letter(client, message, routing_key.as_str(), &properties), true)));
     }
     // Without a valid subject, the message can only be reported as lost.
     let key = Subject::new(routing_key.as_str()).map_err(|_| ReceiveError::Lagged { lost: 1 })?;
@@ -42,11 +44,12 @@ pub(super) fn message(
             .filter(|subject| MeshSubject::stream_for(subject) == Some(consumer.stream))
             .ok_or_else(malformed)
     };
-    let user = properties.user_id().as_ref().ok_or_else(|| refuse(RefusalReason::MissingUserId))?;
+    let user = user_of(&properties);
     // The subject of a host's report names its node. The routing key does not, so the node is taken
     // from the sender's user name.
     let subject = subject(match consumer.stream {
-        StreamName::Control => Principal::from_amqp_user(user.as_str()),
+        StreamName::Control if user.is_none() => return Err(refuse(RefusalReason::MissingUserId)),
+        StreamName::Control => senders.identify(user),
         _ => None,
     })?;
     // Replayed dead letters use the same exchange as events, so a wildcard binding can also match
@@ -56,7 +59,9 @@ pub(super) fn message(
     {
         return Ok(None);
     }
-    convert::decode_message(subject, &properties, data, false).map(Some).ok_or_else(malformed)
+    let verified = senders.check(&subject, user).map_err(refuse)?;
+    let message = convert::decode_message(subject, &properties, data, false);
+    Ok(Some((message.ok_or_else(malformed)?, verified)))
 }
 
 /// Returns how often a message has been delivered, including this delivery.

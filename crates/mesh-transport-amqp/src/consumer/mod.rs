@@ -7,6 +7,7 @@
 
 mod acks;
 mod channel;
+mod declare;
 mod decode;
 mod isolation;
 
@@ -31,6 +32,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::client::{Client, Handle, Registration, StreamGuard, register};
+use crate::sender::SenderPolicy;
 use crate::session::{IsOpen as _, Session};
 
 use acks::AckCounter;
@@ -125,6 +127,9 @@ struct State {
     ignore_delivery_count: bool,
     /// Whether a new channel starts in isolation.
     isolating: bool,
+    /// Whether the module declares or binds its own queue, which may then lack a dead-letter
+    /// exchange.
+    owns_queue: bool,
     /// Set when the stream has ended. Holds the error until the stream has yielded it.
     end: Option<Option<TransportError>>,
     waker: Option<Waker>,
@@ -157,6 +162,14 @@ impl State {
 impl Consumer {
     fn prefetch(&self) -> u16 {
         u16::try_from(self.max_in_flight).unwrap_or(u16::MAX)
+    }
+
+    /// Opens the first channel. Later channels declare nothing, so deleting the queue ends the stream.
+    async fn start(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
+        let declared = declare::own_queue(self, &session, deadline).await;
+        self.state.lock().owns_queue =
+            declared.map_err(|error| error.with_subject(self.reference.to_string()))?;
+        self.open(session, deadline).await
     }
 
     async fn open(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
@@ -216,11 +229,23 @@ impl Consumer {
             self.changed.notify_one();
         }
         let delivery_count = decode::delivery_count(&delivery, &mut state.ignore_delivery_count);
-        let message = match decode::message(&self.client, &self.reference, delivery) {
-            Ok(Some(message)) => message,
+        let Some(channel) = &state.channel else { return Ok(None) };
+        let senders = SenderPolicy::of(&channel.session);
+        let decoded = decode::message(&self.client, &self.reference, senders, delivery);
+        let requeue =
+            Action::RequeueAt { due: received_at + self.config.ack_wait, outlives_stream: false };
+        let (message, verified) = match decoded {
+            Ok(Some(decoded)) => decoded,
             Ok(None) => {
                 self.send(state, id, Action::Ack);
                 return Ok(None);
+            }
+            // A rejection could destroy the event of a legacy module that is not yet marked.
+            Err(error @ ReceiveError::Refused { reason: RefusalReason::MissingUserId, .. })
+                if state.owns_queue =>
+            {
+                self.send(state, id, requeue);
+                return Err(error);
             }
             Err(error) => {
                 self.send(state, id, Action::Reject);
@@ -231,8 +256,7 @@ impl Consumer {
         if !self.patterns.is_empty() && !self.patterns.iter().any(|filter| filter.matches(subject))
         {
             // Another instance of this consumer may have a pattern for it.
-            let due = received_at + self.config.ack_wait;
-            self.send(state, id, Action::RequeueAt { due, outlives_stream: false });
+            self.send(state, id, requeue);
             let reason = RefusalReason::UnexpectedSubject;
             return Err(ReceiveError::Refused { subject: subject.clone(), reason });
         }
@@ -240,7 +264,7 @@ impl Consumer {
         let info = DeliveryInfo { delivery_count, max_deliveries, ack_wait: None, sequence: None };
         state.in_flight.insert(id);
         let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at };
-        Ok(Some(Delivery::new(message, info, Box::new(acker))))
+        Ok(Some(Delivery::new(message, info, Box::new(acker)).with_sender_verified(verified)))
     }
 
     /// Settles a delivery on its channel. Returns `false` if that channel is lost.
@@ -515,7 +539,7 @@ impl Task {
         deadline: Instant,
         ready: oneshot::Sender<Result<(), TransportError>>,
     ) {
-        if let Err(error) = self.consumer.open(Arc::clone(&session), deadline).await {
+        if let Err(error) = self.consumer.start(Arc::clone(&session), deadline).await {
             drop(self);
             let _ = ready.send(Err(error));
             return;

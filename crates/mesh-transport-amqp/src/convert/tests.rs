@@ -31,7 +31,7 @@ proptest! {
     #[test]
     fn message_round_trips(message in strategies::message()) {
         prop_assume!(message.check(&Limits::default()).is_ok());
-        let sent = encode_properties(&message, &user(), true);
+        let sent = encode_properties(&message, Some(&user()), true);
         prop_assert_eq!(sent.user_id().as_ref(), Some(&user()));
         let (subject, payload) = (message.subject().clone(), message.payload().to_vec());
         let received = decode_message(subject, &sent, payload, true).unwrap();
@@ -41,7 +41,7 @@ proptest! {
 }
 
 #[test]
-fn content_type_is_property_and_other_headers_are_in_table() {
+fn headers_are_in_table_and_content_type_is_also_property() {
     let mut headers = Headers::default();
     for (name, value) in
         [("content-type", "application/json"), ("x-Event-id", "1"), ("x-node", "n1")]
@@ -50,14 +50,8 @@ fn content_type_is_property_and_other_headers_are_in_table() {
     }
     let sent = encode_headers(&headers);
     assert_eq!(sent.content_type().as_ref().unwrap().as_str(), "application/json");
-    let table = sent.headers().as_ref().unwrap();
-    assert_eq!(
-        table,
-        with_headers(&[("x-Event-id", long_string("1")), ("x-node", long_string("n1"))])
-            .headers()
-            .as_ref()
-            .unwrap()
-    );
+    let table: Vec<_> = headers.iter().map(|(name, value)| (name, long_string(value))).collect();
+    assert_eq!(sent.headers(), with_headers(&table).headers());
     assert_eq!(*encode_headers(&Headers::default()).headers(), None);
 }
 
@@ -72,10 +66,14 @@ fn long_content_type_is_stored_in_table() {
 }
 
 #[test]
-fn content_type_property_overrides_table_entry() {
+fn content_type_header_overrides_property() {
     let sent = with_headers(&[("content-type", long_string("text/plain"))])
         .with_content_type("a/b".into());
-    assert_eq!(pairs(&decode_headers(&sent)), [("content-type", "a/b")]);
+    assert_eq!(pairs(&decode_headers(&sent)), [("content-type", "text/plain")]);
+    assert_eq!(
+        pairs(&decode_headers(&sent.with_headers(FieldTable::default()))),
+        [("content-type", "a/b")]
+    );
 }
 
 #[test]
@@ -92,12 +90,26 @@ fn reserved_and_invalid_headers_are_skipped() {
         ("x-bytes", AMQPValue::LongString(vec![0xff].into())),
         ("x-broken", long_string("a\nb")),
         ("x y", long_string("a")),
-        ("x-number", AMQPValue::LongInt(-7)),
-        ("x-flag", AMQPValue::Boolean(true)),
-        ("x-node", long_string("n1")),
+        ("x-void", AMQPValue::Void),
+        ("x-node", long_string("n1\n")),
     ]);
     let headers = decode_headers(&received);
-    assert_eq!(pairs(&headers), [("x-flag", "true"), ("x-node", "n1"), ("x-number", "-7")]);
+    assert_eq!(pairs(&headers), [("x-node", r"n1\u{a}")]);
+}
+
+#[test]
+fn values_of_other_types_become_text() {
+    for (name, value, text) in [
+        ("x-flag", AMQPValue::Boolean(true), "true"),
+        ("x-event-id", AMQPValue::LongInt(-7), "-7"),
+        ("x-event-id", AMQPValue::Double(1.5), "1.5"),
+        ("x-event-id", AMQPValue::ByteArray(b"id".to_vec().into()), "id"),
+        ("x-event-id", AMQPValue::ByteArray(vec![0, 0xff].into()), "00ff"),
+        ("x-time", AMQPValue::Timestamp(1_700_000_000), "2023-11-14T22:13:20.000Z"),
+        ("x-time", AMQPValue::LongLongInt(1_700_000_000_123), "2023-11-14T22:13:20.123Z"),
+    ] {
+        assert_eq!(pairs(&decode_headers(&with_headers(&[(name, value)]))), [(name, text)]);
+    }
 }
 
 #[test]

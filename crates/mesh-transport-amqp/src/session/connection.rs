@@ -1,4 +1,4 @@
-//! A single AMQP connection over pinned TLS. lapin's own recovery is not used.
+//! A single AMQP connection in plain text or over TLS. lapin's own recovery is not used.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
@@ -7,26 +7,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use async_rs::traits::Reactor;
-use async_rs::util::{DummyIO, RuntimeParts};
+use async_rs::traits::{Executor, Reactor};
+use async_rs::util::{DummyIO, RuntimeParts, Task};
 use async_rs::{Runtime, Tokio};
 use futures_util::{AsyncRead, AsyncWrite, Stream, StreamExt as _};
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
-use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
+use lapin::types::ShortString;
+use lapin::uri::{AMQPQueryString, AMQPUri, AMQPUserInfo, SASLMechanism};
 use lapin::{AsyncTcpStream, Channel, ConnectionProperties, Event};
+use mesh_core::credential::{Protocol, VirtualHost};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_transport_util::tls::{Trust, stream_error};
+use mesh_transport_util::{Address, Auth, Endpoint};
 use parking_lot::Mutex;
-use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
+use tracing::instrument::WithSubscriber as _;
 
 use super::frame::{CloseReason, FrameFilter, Returns};
 use super::status::{Cached, Status};
-use crate::endpoint::Endpoint;
 use crate::error::{disconnected, from_lapin, sanitize};
 use crate::options::AmqpOptions;
 
@@ -36,7 +36,58 @@ const ERROR_GRACE: Duration = Duration::from_millis(200);
 /// How many unusable channel IDs a connection skips before it is replaced.
 const MAX_STALE_IDS: u32 = 64;
 
-type FilteredStream = FrameFilter<TlsStream<TcpStream>>;
+type FilteredStream = FrameFilter<Box<dyn ByteStream>>;
+
+/// A TCP or TLS stream.
+trait ByteStream: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin {}
+
+impl<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> ByteStream for S {}
+
+/// One server of an endpoint that is valid for AMQP.
+pub(crate) struct Target<'a> {
+    endpoint: &'a Endpoint,
+    server: &'a Address,
+    options: &'a AmqpOptions,
+    vhost: &'a VirtualHost,
+    /// The user and password, or `None` if the client certificate identifies the user.
+    login: Option<(&'a str, &'a str)>,
+}
+
+impl<'a> Target<'a> {
+    pub(crate) fn new(
+        endpoint: &'a Endpoint,
+        server: &'a Address,
+        options: &'a AmqpOptions,
+    ) -> Result<Self, TransportError> {
+        let Protocol::Amqp { vhost } = &endpoint.protocol else {
+            return Err(invalid("expected an amqp:// or amqps:// URL; use the NATS adapter"));
+        };
+        let has_certificate = endpoint.tls.as_ref().is_some_and(|tls| match &tls.trust {
+            Trust::Custom(config) => config.client_auth_cert_resolver.has_certs(),
+            _ => tls.client_certificate.is_some(),
+        });
+        let login = match &endpoint.auth {
+            Auth::Password(login) => Some((login.user(), login.password().expose())),
+            Auth::None if has_certificate => None,
+            Auth::None => Some(("guest", "guest")),
+            Auth::Token(_) | Auth::NKey(_) | Auth::CredsFile(_) => {
+                return Err(invalid(
+                    "tokens, nkeys and .creds files are for NATS; use a password or a client \
+                     certificate",
+                ));
+            }
+        };
+        Ok(Self { endpoint, server, options, vhost, login })
+    }
+
+    /// Returns the value of the `user_id` property.
+    pub(super) fn user_id(&self) -> Result<Option<ShortString>, TransportError> {
+        let Some((user, _)) = self.login else { return Ok(None) };
+        ShortString::try_new(user).map(Some).map_err(|_| {
+            invalid(format!("the user name is {} bytes; the maximum is 255", user.len()))
+        })
+    }
+}
 
 /// An open connection. Dropping it shuts the socket down.
 #[derive(Debug)]
@@ -52,9 +103,15 @@ pub(crate) struct Connection {
 /// A second handle to the TCP socket. Shutting it down stops lapin's I/O thread, which would
 /// otherwise wait for the broker.
 #[derive(Debug)]
-pub(crate) struct Socket(std::net::TcpStream);
+struct Socket(std::net::TcpStream);
 
 impl Socket {
+    fn duplicate(stream: TcpStream) -> io::Result<(TcpStream, Self)> {
+        let stream = stream.into_std()?;
+        let socket = Self(stream.try_clone()?);
+        Ok((TcpStream::from_std(stream)?, socket))
+    }
+
     fn shutdown(&self) {
         // Fails only if the socket is closed already.
         let _ = self.0.shutdown(Shutdown::Both);
@@ -70,24 +127,30 @@ impl Drop for Socket {
 impl Connection {
     /// Connects once, and reports the later loss of the connection to `status`.
     ///
-    /// The password is sent only after the broker has proved that it holds the key of a pinned
-    /// certificate.
+    /// With TLS, the password is sent only after the broker's certificate has been verified.
     pub(crate) async fn open(
-        endpoint: &Endpoint,
-        options: &AmqpOptions,
+        target: &Target<'_>,
         role: &str,
         status: &Arc<Status>,
         returns: Option<Arc<Returns>>,
     ) -> Result<Self, TransportError> {
-        let tls = mesh_transport_util::tls::client_config(endpoint.pinned());
-        let tls = tls.map_err(|error| connect_error(ErrorKind::Unsupported, error))?;
+        let mut stage = "TCP handshake";
         let opening = async {
-            let (stream, socket) = connect_tls(endpoint, tls.config).await?;
+            let stream = target.server.connect().await?;
+            let (stream, socket) = Socket::duplicate(stream).map_err(stream_error)?;
+            let stream: Box<dyn ByteStream> = match &target.endpoint.tls {
+                Some(tls) => {
+                    stage = "TLS handshake";
+                    Box::new(tls.handshake(&target.server.host, stream).await?)
+                }
+                None => Box::new(stream),
+            };
+            stage = "login";
             let stream = FrameFilter::new(stream, returns);
             let reason = Arc::clone(&stream.close_reason);
-            let (inner, stopped) = log_in(endpoint, options, role, stream)
+            let (inner, stopped) = log_in(target, role, stream)
                 .await
-                .map_err(|error| login_error(endpoint, reason.get().unwrap_or(&error)))?;
+                .map_err(|error| login_error(target, reason.get().unwrap_or(&error)))?;
             tokio::spawn(monitor(inner.events_listener(), stopped, Arc::clone(status), reason));
             Ok(Self {
                 inner,
@@ -97,16 +160,11 @@ impl Connection {
                 lookup_channel: Cached::default(),
             })
         };
-        let limit = options.connect_timeout;
-        let result = timeout(limit, opening).await.unwrap_or_else(|_| {
-            let stage = if tls.handshake.presented().is_some() { "login" } else { "TLS handshake" };
+        let limit = target.options.connect_timeout;
+        let result = timeout(limit, opening).await;
+        result.unwrap_or_else(|_| {
             let detail = format!("the broker did not complete the {stage} within {limit:?}");
             Err(TransportError::new(ErrorKind::TimedOut, Operation::Connect).with_detail(detail))
-        });
-        // The certificate verifier explains a rejection better than the TLS alert does.
-        result.map_err(|error| match tls.handshake.error() {
-            Some(rejection) => connect_error(ErrorKind::Denied, rejection),
-            None => error,
         })
     }
 
@@ -160,62 +218,29 @@ fn is_stale_id(error: &lapin::Error) -> bool {
     error.is_amqp_soft_error() || matches!(error.kind(), lapin::ErrorKind::InvalidChannelState(..))
 }
 
-/// Opens the socket and completes the TLS handshake.
-pub(crate) async fn connect_tls(
-    endpoint: &Endpoint,
-    config: ClientConfig,
-) -> Result<(TlsStream<TcpStream>, Socket), TransportError> {
-    let host = endpoint.host().to_string();
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let name = ServerName::try_from(host.to_owned())
-        .map_err(|error| connect_error(ErrorKind::Invalid, error))?;
-    let addresses = tokio::net::lookup_host((host, endpoint.port())).await.map_err(|error| {
-        disconnected(format!("cannot resolve the host name: {error}")).with_source(error)
-    })?;
-    let addresses: Vec<SocketAddr> = addresses.collect();
-    let connecting = async {
-        let stream = TcpStream::connect(addresses.as_slice()).await?.into_std()?;
-        stream.set_nodelay(true)?;
-        let socket = Socket(stream.try_clone()?);
-        let stream = TlsConnector::from(Arc::new(config))
-            .connect(name, TcpStream::from_std(stream)?)
-            .await?;
-        Ok((stream, socket))
-    };
-    connecting.await.map_err(|error: io::Error| {
-        let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(rustls::Error::InvalidMessage(_)) => "the peer does not use TLS".to_owned(),
-            Some(other) => sanitize(&format!("TLS handshake failed: {other}")),
-            None => return connect_error(ErrorKind::Disconnected, error),
-        };
-        connect_error(ErrorKind::Denied, error)
-            .with_detail(format!("{reason}; no password was sent"))
-    })
-}
-
 /// Authenticates and opens the virtual host. The receiver resolves when lapin's I/O thread exits.
 async fn log_in(
-    endpoint: &Endpoint,
-    options: &AmqpOptions,
+    target: &Target<'_>,
     role: &str,
     stream: FilteredStream,
 ) -> lapin::Result<(lapin::Connection, oneshot::Receiver<()>)> {
-    let uri = AMQPUri {
-        scheme: AMQPScheme::AMQPS,
-        authority: AMQPAuthority {
-            userinfo: AMQPUserInfo {
-                username: endpoint.login().user().to_owned(),
-                password: endpoint.login().password().expose().to_owned(),
-            },
-            host: endpoint.host().to_string(),
-            port: endpoint.port(),
+    // lapin ignores the address in the URI, because it receives an open stream.
+    let mut uri = AMQPUri {
+        vhost: target.vhost.as_str().to_owned(),
+        query: AMQPQueryString {
+            heartbeat: target.options.heartbeat_seconds(),
+            auth_mechanism: target.login.is_none().then_some(SASLMechanism::External),
+            ..Default::default()
         },
-        vhost: endpoint.vhost().as_str().to_owned(),
-        query: AMQPQueryString { heartbeat: options.heartbeat_seconds(), ..Default::default() },
+        ..Default::default()
     };
+    if let Some((user, password)) = target.login {
+        uri.authority.userinfo = AMQPUserInfo { username: user.into(), password: password.into() };
+    }
     let tokio = Tokio::current();
-    let runtime = Runtime::new(RuntimeParts::new(tokio.clone(), FilterReactor(tokio)));
-    let name = format!("{} ({role})", endpoint.principal());
+    let runtime =
+        Runtime::new(RuntimeParts::new(SilentExecutor(tokio.clone()), FilterReactor(tokio)));
+    let name = format!("{} ({role})", target.endpoint.principal);
     let properties = ConnectionProperties::default().with_connection_name(name.into());
     let stream = Mutex::new(Some(stream));
     let (running, stopped) = oneshot::channel::<()>();
@@ -232,14 +257,18 @@ async fn log_in(
     Ok((lapin::Connection::connector(uri, runtime, connector, properties).await?, stopped))
 }
 
-fn connect_error(
+fn invalid(detail: impl Into<String>) -> TransportError {
+    TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail.into())
+}
+
+pub(super) fn connect_error(
     kind: ErrorKind,
     cause: impl std::error::Error + Send + Sync + 'static,
 ) -> TransportError {
     TransportError::new(kind, Operation::Connect).with_detail(cause.to_string()).with_source(cause)
 }
 
-fn login_error(endpoint: &Endpoint, error: &lapin::Error) -> TransportError {
+fn login_error(target: &Target<'_>, error: &lapin::Error) -> TransportError {
     use AMQPErrorKind::{Hard, Soft};
     let error_with =
         |kind, detail: &str| connect_error(kind, error.clone()).with_detail(sanitize(detail));
@@ -250,16 +279,29 @@ fn login_error(endpoint: &Endpoint, error: &lapin::Error) -> TransportError {
         lapin::ErrorKind::ParsingError(_) | lapin::ErrorKind::InvalidProtocolVersion(_) => {
             return not_amqp();
         }
+        lapin::ErrorKind::IOError(cause) => {
+            return match cause.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+                Some(alert) => stream_error(io::Error::other(alert.clone())),
+                // RabbitMQ disconnects without a reason if it does not offer the mechanism.
+                None if target.login.is_none() => error_with(
+                    ErrorKind::Disconnected,
+                    &format!("{error}; check that the broker enables the EXTERNAL mechanism"),
+                ),
+                None => from_lapin(error, Operation::Connect),
+            };
+        }
         _ => return from_lapin(error, Operation::Connect),
     };
     let text = reply.get_message().as_str();
     match reply.kind() {
         Hard(AMQPHardError::FRAMEERROR) => not_amqp(),
         Soft(AMQPSoftError::ACCESSREFUSED) => {
-            let user = endpoint.login().user();
+            let user = target
+                .login
+                .map_or("the client certificate".into(), |(user, _)| format!("{user:?}"));
             error_with(
                 ErrorKind::Denied,
-                &format!("the broker rejected the login of {user:?}: {text}"),
+                &format!("the broker rejected the login of {user}: {text}"),
             )
         }
         Hard(AMQPHardError::NOTALLOWED) if text.ends_with("not found") => {
@@ -316,6 +358,33 @@ async fn monitor(
         }
         None => disconnected("the connection to the broker was lost"),
     });
+}
+
+/// Tokio's executor with logging disabled. lapin's tasks log an error if a clean close of the
+/// connection overtakes the close of a channel.
+#[derive(Debug, Clone)]
+struct SilentExecutor(Tokio);
+
+impl Executor for SilentExecutor {
+    type Task<T: Send + 'static> = <Tokio as Executor>::Task<T>;
+
+    fn block_on<T, F: Future<Output = T>>(&self, future: F) -> T {
+        self.0.block_on(future)
+    }
+
+    fn spawn<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        future: F,
+    ) -> Task<Self::Task<T>> {
+        self.0.spawn(future.with_subscriber(tracing::Dispatch::none()))
+    }
+
+    fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
+        &self,
+        call: F,
+    ) -> Task<Self::Task<T>> {
+        self.0.spawn_blocking(call)
+    }
 }
 
 /// Tokio's reactor with [`FilteredStream`] as its stream type, which is how lapin accepts a custom

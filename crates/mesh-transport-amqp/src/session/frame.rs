@@ -1,4 +1,4 @@
-//! A frame filter between TLS and lapin, which works around four defects of lapin 4.13:
+//! A frame filter between the socket and lapin, which works around four defects of lapin 4.13:
 //!
 //! - A parse error ends the connection, and RabbitMQ forwards routing keys and properties as the
 //!   publisher wrote them. Invalid UTF-8 and deeply nested headers are therefore [sanitized](sanitize).
@@ -230,7 +230,7 @@ impl<S: AsyncWrite + Unpin> futures_util::AsyncWrite for FrameFilter<S> {
 /// Parses the reply code and text of a `connection.close` method.
 fn close_reason(payload: &[u8]) -> Option<lapin::Error> {
     let (code, rest) = payload.strip_prefix(&CONNECTION_CLOSE)?.split_first_chunk()?;
-    let text = String::from_utf8_lossy(Parser(rest).short_string()?);
+    let text = String::from_utf8_lossy(rest.get(1..=usize::from(*rest.first()?))?);
     // Replacement characters can make the text longer than a short string.
     let text = ShortString::try_new(&text[..text.floor_char_boundary(255)]).ok()?;
     let reply = AMQPError::from_id(u16::from_be_bytes(*code), text)?;
@@ -240,7 +240,8 @@ fn close_reason(payload: &[u8]) -> Option<lapin::Error> {
 /// Rewrites a frame payload in place so that lapin can parse it, and returns the correlation ID of
 /// a content header.
 ///
-/// Invalid properties are erased. That includes `user_id`, so the receiver rejects the message.
+/// Invalid text and deep nesting affect only their own header or property. If the structure is
+/// corrupt, all properties are erased, including `user_id`.
 fn sanitize(kind: u8, payload: &mut [u8]) -> Option<&[u8]> {
     if kind == METHOD && payload.starts_with(&BASIC_DELIVER) {
         // The consumer tag; then, after the delivery tag and flags, the exchange and the routing key.
@@ -257,18 +258,10 @@ fn sanitize(kind: u8, payload: &mut [u8]) -> Option<&[u8]> {
     None
 }
 
-/// Replaces invalid UTF-8 in short strings with a control character, which no subject can contain.
-/// `gaps` holds the number of bytes to skip before each string.
-fn sanitize_strings(mut arguments: &mut [u8], gaps: &[usize]) -> Option<()> {
-    for &gap in gaps {
-        let (len, rest) = arguments.get_mut(gap..)?.split_first_mut()?;
-        let (text, rest) = rest.split_at_mut_checked(usize::from(*len))?;
-        if str::from_utf8(text).is_err() {
-            text.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = 0x1f);
-        }
-        arguments = rest;
-    }
-    Some(())
+/// Sanitizes short strings. `gaps` holds the number of bytes to skip before each string.
+fn sanitize_strings(arguments: &mut [u8], gaps: &[usize]) -> Option<()> {
+    let mut parser = Parser(arguments);
+    gaps.iter().try_for_each(|&gap| parser.take(gap).and_then(|_| parser.text()).map(drop))
 }
 
 /// Overwrites `properties` with padding of the same length.
@@ -294,26 +287,32 @@ fn erase_properties(properties: &mut [u8]) {
     }
 }
 
-/// A validating cursor over AMQP fields. Every method returns `None` on invalid input.
-struct Parser<'a>(&'a [u8]);
+/// A sanitizing cursor over AMQP fields. Every method returns `None` if the structure is corrupt.
+struct Parser<'a>(&'a mut [u8]);
 
 impl<'a> Parser<'a> {
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        self.0.split_off(..len)
+    fn take(&mut self, len: usize) -> Option<&'a mut [u8]> {
+        self.0.split_off_mut(..len)
     }
 
-    fn short_string(&mut self) -> Option<&'a [u8]> {
-        let len = *self.0.split_off_first()?;
+    fn short_string(&mut self) -> Option<&'a mut [u8]> {
+        let len = *self.0.split_off_first_mut()?;
         self.take(len.into())
     }
 
-    fn long_string(&mut self) -> Option<&'a [u8]> {
+    fn long_string(&mut self) -> Option<&'a mut [u8]> {
         let len = u32::from_be_bytes(self.take(4)?.try_into().ok()?);
         self.take(usize::try_from(len).ok()?)
     }
 
-    fn text(&mut self) -> Option<&'a str> {
-        str::from_utf8(self.short_string()?).ok()
+    /// Reads a short string and replaces invalid UTF-8 with a control character, which no subject
+    /// or header can contain.
+    fn text(&mut self) -> Option<&'a [u8]> {
+        let text = self.short_string()?;
+        if str::from_utf8(text).is_err() {
+            text.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = 0x1f);
+        }
+        Some(text)
     }
 
     /// Validates the whole input as message properties and locates the correlation ID.
@@ -361,7 +360,8 @@ impl<'a> Parser<'a> {
     }
 
     fn value(&mut self, depth: u32) -> Option<()> {
-        match self.0.split_off_first()? {
+        let tag = self.0.split_off_first_mut()?;
+        match *tag {
             b'V' => {}
             b't' | b'b' | b'B' => drop(self.take(1)?),
             b's' | b'U' | b'u' => drop(self.take(2)?),
@@ -371,6 +371,9 @@ impl<'a> Parser<'a> {
             b'S' | b'x' => drop(self.long_string()?),
             b'A' if depth < MAX_DEPTH => Parser(self.long_string()?).array(depth + 1)?,
             b'F' if depth < MAX_DEPTH => Parser(self.long_string()?).table(depth + 1)?,
+            // lapin does not look inside a byte array. The header keeps its name, so `x-death`
+            // cannot be hidden in this way.
+            b'A' | b'F' => self.long_string().map(|_| *tag = b'x')?,
             _ => return None,
         }
         Some(())
@@ -457,6 +460,23 @@ mod tests {
         let mut payload = content_header(&properties);
         assert_eq!(sanitize(HEADER, &mut payload), Some(&b"c"[..]));
         assert_eq!(payload, content_header(&properties));
+    }
+
+    #[test]
+    fn invalid_header_or_property_does_not_affect_the_others() {
+        let deep =
+            (0..20).fold(b"V".to_vec(), |inner, _| [&b"A"[..], &long_string(&inner)].concat());
+        let table = [&b"\x03x-a"[..], &deep, b"\x03x-\xfft\x01\x03x-bt\x01"].concat();
+        // The table, a binary message ID and a user ID.
+        let properties = [&[0x20, 0x90][..], &long_string(&table), b"\x01\xff\x01u"].concat();
+        let mut payload = [&[0; PROPERTIES_OFFSET], &properties[..]].concat();
+        sanitize(HEADER, &mut payload);
+        let (_, parsed) = parse_properties(&payload[PROPERTIES_OFFSET..]).unwrap();
+        assert_eq!(*parsed.user_id(), Some("u".into()));
+        assert_eq!(
+            Vec::from_iter(crate::convert::decode_headers(&parsed).iter()),
+            [("x-b", "true")]
+        );
     }
 
     #[test]

@@ -5,10 +5,12 @@
 //! and the reconnect loop opens a new one.
 
 mod connection;
+mod exchange;
 pub(crate) mod frame;
 mod publisher;
 mod status;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -19,16 +21,14 @@ use lapin::{Channel, Queue};
 use mesh_core::binding::BindingPattern;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpExchange;
-use mesh_transport_util::closed_error;
+use mesh_transport_util::{Address, Endpoint, closed_error};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::endpoint::Endpoint;
 use crate::error::{disconnected, is_channel_error, optional, session_lost, timed_out};
 use crate::options::AmqpOptions;
 
-pub(crate) use connection::Connection;
-#[cfg(test)]
-pub(crate) use connection::connect_tls;
+pub(crate) use connection::{Connection, Target};
 use publisher::Publisher;
 pub(crate) use publisher::{Confirmation, Publication, correlation_id};
 pub(crate) use status::{Cached, IsOpen, Status};
@@ -45,7 +45,10 @@ pub(crate) type Binding = (AmqpExchange, BindingPattern);
 pub(crate) struct Session {
     pub(crate) id: u64,
     opened_at: Instant,
-    /// The login name, which the broker compares with the `user_id` of every message.
+    /// The login name, which the broker compares with the `user_id` of every message. It is unknown
+    /// if the broker derives it from the client certificate.
+    pub(crate) user_id: Option<ShortString>,
+    /// The owner in the names of queues: the login name, if known.
     pub(crate) user: ShortString,
     pub(crate) status: Arc<Status>,
     pub(crate) publishing: Connection,
@@ -56,7 +59,11 @@ pub(crate) struct Session {
     /// connection, which can be replaced without interrupting consumers.
     auxiliary: Cached<Connection>,
     channel_errors: AtomicU32,
-    endpoint: Endpoint,
+    /// The exchanges that [`ensure_exchange`](Self::ensure_exchange) has found or declared.
+    exchanges: Mutex<HashSet<AmqpExchange>>,
+    pub(crate) endpoint: Endpoint,
+    /// The server of all connections.
+    server: Address,
     options: AmqpOptions,
 }
 
@@ -88,38 +95,46 @@ impl mesh_transport_util::Session for Session {
 }
 
 impl Session {
-    /// Opens both connections.
+    /// Opens both connections to the first server that accepts them.
     pub(crate) async fn open(
         id: u64,
         endpoint: &Endpoint,
         options: &AmqpOptions,
     ) -> Result<Arc<Self>, TransportError> {
-        let invalid = |detail: String| {
-            let error = TransportError::new(ErrorKind::Invalid, Operation::Connect);
-            error.with_subject(endpoint.to_string()).with_detail(detail)
-        };
-        options.validate().map_err(|error| invalid(error.to_string()).with_source(error))?;
-        let user = ShortString::try_new(endpoint.login().user());
-        let user = user.map_err(|error| invalid(error.to_string()))?;
+        let invalid = |error| connection::connect_error(ErrorKind::Invalid, error);
+        options.validate().map_err(|error| invalid(error).with_subject(endpoint.to_string()))?;
+        endpoint.connect_any(id, |server| Self::open_at(id, endpoint, server, options)).await
+    }
+
+    async fn open_at(
+        id: u64,
+        endpoint: &Endpoint,
+        server: Address,
+        options: &AmqpOptions,
+    ) -> Result<Arc<Self>, TransportError> {
+        let target = Target::new(endpoint, &server, options)?;
+        let user_id = target.user_id()?;
         let status = Arc::default();
         let publisher = Publisher::new(options.publish_window.get());
         let returns = Some(Arc::clone(&publisher.returns));
         let (consuming, publishing) = tokio::try_join!(
-            Connection::open(endpoint, options, "consuming", &status, None),
-            Connection::open(endpoint, options, "publishing", &status, returns),
-        )
-        .map_err(|error| error.with_subject(endpoint.to_string()))?;
+            Connection::open(&target, "consuming", &status, None),
+            Connection::open(&target, "publishing", &status, returns),
+        )?;
         Ok(Arc::new(Self {
             id,
             opened_at: Instant::now(),
-            user,
+            user: user_id.clone().unwrap_or_else(|| "external".into()),
+            user_id,
             status,
             publishing,
             consuming,
             publisher,
             auxiliary: Cached::default(),
             channel_errors: AtomicU32::new(0),
+            exchanges: Mutex::default(),
             endpoint: endpoint.clone(),
+            server,
             options: options.clone(),
         }))
     }
@@ -261,11 +276,12 @@ impl Session {
             return None;
         }
         let open = || async {
+            let target = Target::new(&self.endpoint, &self.server, &self.options)?;
             let (status, returns) = (Arc::default(), Some(Arc::clone(&self.publisher.returns)));
             tokio::select! {
                 biased;
                 reason = self.status.closed() => Err(session_lost(operation, reason)),
-                opened = Connection::open(&self.endpoint, &self.options, "auxiliary", &status, returns) => opened,
+                opened = Connection::open(&target, "auxiliary", &status, returns) => opened,
             }
         };
         let opened = self.auxiliary.get_or_create(operation, deadline, open).await;

@@ -170,7 +170,7 @@ impl Session {
             let _guard = publisher.lock_route(&publication.route).await;
             // An earlier trial may have used the same route.
             if !publisher.is_accepted(&publication.route) {
-                return Box::pin(self.trial(operation, deadline, publication)).await;
+                return Box::pin(self.trial_or_declare(operation, deadline, publication)).await;
             }
         }
         let is_request = operation == Operation::Request;
@@ -204,7 +204,23 @@ impl Session {
                 .with_source(cause));
         }
         let _guard = publisher.lock_route(&publication.route).await;
-        Box::pin(self.trial(operation, deadline, publication)).await
+        Box::pin(self.trial_or_declare(operation, deadline, publication)).await
+    }
+
+    /// Like [`trial`](Self::trial), but tries again after declaring a missing exchange.
+    async fn trial_or_declare(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        publication: &Publication,
+    ) -> Result<Confirmation, TransportError> {
+        match self.trial(operation, deadline, publication).await {
+            Err(error) if error.kind() == ErrorKind::NotFound && !self.endpoint.scoped => {
+                self.ensure_exchange(operation, deadline, publication.route.0).await?;
+                self.trial(operation, deadline, publication).await
+            }
+            result => result,
+        }
     }
 
     /// Publishes on a channel without other unconfirmed messages.

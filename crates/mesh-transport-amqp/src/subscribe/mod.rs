@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::client::{Handle, Registration, StreamGuard, register};
 use crate::convert;
+use crate::sender::{SenderPolicy, user_of};
 use crate::session::{Binding, IsOpen as _, Session, declare_passive};
 
 pub(crate) use queue::{ActiveQueue, QueueKind};
@@ -39,10 +40,13 @@ type Decode<T> = Box<dyn Fn(Received) -> Result<Option<T>, RefusalReason> + Send
 /// A message that matches its subscription's filter.
 pub(crate) struct Received {
     pub(crate) message: Message,
-    /// The sender's login name, verified by the broker.
-    pub(crate) user: String,
+    /// The sender's login name, verified by the broker. A legacy module may omit it.
+    pub(crate) user: Option<String>,
     /// The sender, if it is a member of the mesh.
     pub(crate) sender: Option<Principal>,
+    pub(crate) is_legacy_caller: bool,
+    /// The name of the reply queue, which need not be a valid subject if the caller is legacy.
+    pub(crate) reply_to: Option<ShortString>,
     pub(crate) correlation_id: Option<ShortString>,
 }
 
@@ -158,14 +162,18 @@ impl<T: Send> Router<T> {
     }
 
     /// Validates a delivery. Returns `Ok(None)` if a binding matches it but the filter does not.
-    fn validate(&self, key: &Subject, delivery: Delivery) -> Result<Option<T>, ReceiveError> {
+    fn validate(
+        &self,
+        senders: SenderPolicy<'_>,
+        key: &Subject,
+        delivery: Delivery,
+    ) -> Result<Option<T>, ReceiveError> {
         let Delivery { exchange, properties, data, .. } = delivery;
         let refuse =
             |subject: &Subject, reason| ReceiveError::Refused { subject: subject.clone(), reason };
         let unexpected = || refuse(key, RefusalReason::UnexpectedSubject);
-        let user = properties.user_id().as_ref().map(ToString::to_string);
-        let user = user.ok_or_else(|| refuse(key, RefusalReason::MissingUserId))?;
-        let sender = Principal::from_amqp_user(&user);
+        let user = user_of(&properties);
+        let sender = senders.identify(user);
         let exchange =
             AmqpExchange::NAMED.into_iter().find(|named| named.as_str() == exchange.as_str());
         let exchange = exchange.ok_or_else(unexpected)?;
@@ -176,11 +184,17 @@ impl<T: Send> Router<T> {
             let matches = |(bound, pattern): &Binding| *bound == exchange && pattern.matches(key);
             return if self.bindings.iter().any(matches) { Ok(None) } else { Err(unexpected()) };
         }
-        let message = convert::decode_message(subject.clone(), &properties, data, true);
+        senders.check(&subject, user).map_err(|reason| refuse(key, reason))?;
+        let is_legacy_caller = senders.is_legacy_caller(user);
+        let reply_to = properties.reply_to().clone();
+        let with_reply = !is_legacy_caller
+            || reply_to.as_ref().is_some_and(|queue| Subject::new(queue.as_str()).is_ok());
+        let message = convert::decode_message(subject.clone(), &properties, data, with_reply);
         let message = message.ok_or_else(|| refuse(&subject, RefusalReason::Malformed))?;
-        let correlation_id = properties.correlation_id().clone();
-        (self.decode)(Received { message, user, sender, correlation_id })
-            .map_err(|reason| refuse(&subject, reason))
+        let (user, correlation_id) = (user.map(str::to_owned), properties.correlation_id().clone());
+        let received =
+            Received { message, user, sender, is_legacy_caller, reply_to, correlation_id };
+        (self.decode)(received).map_err(|reason| refuse(&subject, reason))
     }
 }
 
@@ -261,7 +275,7 @@ impl<T: Send> Task<T> {
             tokio::select! {
                 biased;
                 next = queue.deliveries.next() => match next {
-                    Some(Ok(delivery)) => self.push(delivery),
+                    Some(Ok(delivery)) => self.push(&session, delivery),
                     _ if client.slot.is_closing() => return Exit::Stopped,
                     ended => {
                         if session.is_open() {
@@ -300,18 +314,18 @@ impl<T: Send> Task<T> {
     fn drain(&self, queue: &mut ActiveQueue) -> bool {
         while let Some(next) = queue.deliveries.next().now_or_never() {
             let Some(Ok(delivery)) = next else { return false };
-            self.push(delivery);
+            self.push(&queue.session, delivery);
         }
         true
     }
 
-    fn push(&self, delivery: Delivery) {
+    fn push(&self, session: &Session, delivery: Delivery) {
         let refused = &self.registration.client.refused;
         let Ok(key) = Subject::new(delivery.routing_key.as_str()) else {
             tracing::warn!("refused a message whose routing key is not a valid subject");
             return refused.increment();
         };
-        match self.router.validate(&key, delivery) {
+        match self.router.validate(SenderPolicy::of(session), &key, delivery) {
             Ok(Some(item)) => self.router.buffer.push(item),
             Ok(None) => {}
             Err(error) => {

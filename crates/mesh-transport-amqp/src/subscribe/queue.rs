@@ -29,7 +29,7 @@ const GROUP_QUEUE_EXPIRY: i64 = 60_000;
 pub(crate) enum QueueKind {
     /// An exclusive queue, `live.<user>.<random>`, or the provisioned `live.<user>.<filter>`.
     Subscriber(Filter),
-    /// An exclusive queue, `reply.<user>.<random>`, or the provisioned `reply.<user>`.
+    /// An exclusive queue, `reply.<user>.<random>`, or the first free provisioned reply queue.
     Replies,
     /// A queue shared by a queue group and deleted after its last member leaves.
     Group(String),
@@ -71,6 +71,13 @@ impl ActiveQueue {
         kind: &QueueKind,
         bindings: &[Binding],
     ) -> Result<Self, TransportError> {
+        let exchanges = match kind {
+            QueueKind::Replies => vec![AmqpExchange::Rpc],
+            _ => bindings.iter().map(|(exchange, _)| *exchange).collect(),
+        };
+        for exchange in exchanges {
+            Box::pin(session.ensure_exchange(operation, deadline, exchange)).await?;
+        }
         let opener = Opener { session, operation, deadline, bindings };
         let user = &opener.session.user;
         let mut restarts = 0;
@@ -78,10 +85,11 @@ impl ActiveQueue {
             let result = match kind {
                 QueueKind::Subscriber(filter) => {
                     let provisioned = AmqpQueue::for_subscription(user.as_str(), filter).name;
-                    return opener.exclusive("live", &provisioned).await;
+                    return opener.exclusive("live", &[provisioned]).await;
                 }
                 QueueKind::Replies => {
-                    return opener.exclusive("reply", &format!("reply.{user}")).await;
+                    let provisioned = Vec::from_iter(AmqpQueue::reply_queue_names(user.as_str()));
+                    return opener.exclusive("reply", &provisioned).await;
                 }
                 QueueKind::Group(name) => opener.group(name).await,
                 QueueKind::Tool(name) => opener.tool(name).await,
@@ -123,13 +131,13 @@ struct Opener<'a> {
 type Opened = Result<ActiveQueue, TransportError>;
 
 impl Opener<'_> {
-    async fn exclusive(&self, prefix: &str, provisioned: &str) -> Opened {
+    async fn exclusive(&self, prefix: &str, provisioned: &[String]) -> Opened {
         let name = format!("{prefix}.{}.{}", self.session.user, correlation_id());
         let options =
             QueueDeclareOptions { exclusive: true, auto_delete: true, ..Default::default() };
         let channel = match self.declare(&name, options, FieldTable::default()).await {
             Err(error) if error.kind() == ErrorKind::Denied => {
-                return self.provisioned(provisioned, true, error).await;
+                return self.first_free(provisioned, error).await;
             }
             declared => declared?,
         };
@@ -158,9 +166,7 @@ impl Opener<'_> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-expires".into(), AMQPValue::LongLongInt(GROUP_QUEUE_EXPIRY));
         match self.declare(name, options, arguments).await {
-            Err(error) if error.kind() == ErrorKind::Denied => {
-                self.provisioned(name, false, error).await
-            }
+            Err(error) if error.kind() == ErrorKind::Denied => self.provisioned(name, error).await,
             declared => self.consume(declared?, name, self.bindings, false).await,
         }
     }
@@ -185,11 +191,39 @@ impl Opener<'_> {
     }
 
     /// Consumes from a queue that the controller has declared and bound.
-    async fn provisioned(&self, name: &str, exclusive: bool, denial: TransportError) -> Opened {
+    async fn provisioned(&self, name: &str, denial: TransportError) -> Opened {
         if !self.exists(name).await? {
             return Err(self.not_provisioned(name, denial));
         }
-        self.consume(self.channel().await?, name, &[], exclusive).await
+        self.consume(self.channel().await?, name, &[], false).await
+    }
+
+    /// Consumes exclusively from the first of these provisioned queues that has no consumer.
+    async fn first_free(&self, names: &[String], denial: TransportError) -> Opened {
+        let mut in_use = Vec::new();
+        for name in names {
+            self.validate(name)?;
+            match self.session.queue_info(self.operation, self.deadline, name).await? {
+                None if in_use.is_empty() => return Err(self.not_provisioned(name, denial)),
+                // Hand-written definitions may provision fewer queues.
+                None => break,
+                Some(queue) if queue.consumer_count() > 0 => {}
+                Some(_) => match self.consume(self.channel().await?, name, &[], true).await {
+                    // Another connection took the queue first.
+                    Err(error) if error.kind() == ErrorKind::Broker && error.is_retryable() => {}
+                    result => return result,
+                },
+            }
+            in_use.push(name.as_str());
+        }
+        let detail = format!(
+            "every provisioned queue is in use ({}): close another connection of this user, or \
+             give this process its own user",
+            in_use.join(", ")
+        );
+        Err(TransportError::new(ErrorKind::Broker, self.operation)
+            .with_detail(detail)
+            .with_retryable(true))
     }
 
     fn not_provisioned(&self, name: &str, denial: TransportError) -> TransportError {
@@ -214,7 +248,10 @@ impl Opener<'_> {
         mut arguments: FieldTable,
     ) -> Result<Channel, TransportError> {
         let name = self.validate(name)?;
-        arguments.insert(AmqpArgument::TYPE.into(), AMQPValue::LongString("classic".into()));
+        // A legacy module declares a tool's queue without arguments, and must find it equivalent.
+        if options.auto_delete || self.session.endpoint.legacy.is_empty() {
+            arguments.insert(AmqpArgument::TYPE.into(), AMQPValue::LongString("classic".into()));
+        }
         let channel = self.channel().await?;
         let declare = channel.queue_declare(name, options, arguments);
         self.session.call(self.operation, self.deadline, declare).await?;

@@ -88,26 +88,30 @@ async fn full_queue_rejects_appends_and_keeps_its_messages() {
     }
     let controller = fixture.connect_new("substrate").await;
     assert_eq!(assert_topology(&controller, &topology).await, []);
-    let host = fixture.connect_new("host.n1").await;
-    for (subject, consumer) in [
-        ("mesh.control.n1.report", fixtures::consumer(StreamName::Control, "controller")),
-        ("mesh.events.shop.sold", events_of("n1_mail")),
+    for (user, subject, consumer) in [
+        (
+            "host.n1",
+            "mesh.control.n1.report",
+            fixtures::consumer(StreamName::Control, "controller"),
+        ),
+        ("n1.shop", "mesh.events.shop.sold", events_of("n1_mail")),
     ] {
+        let sender = fixture.connect_new(user).await;
         let mut stored = 0;
         let result = loop {
-            match try_append(&host, subject, &format!("{stored:01000}")).await {
+            match try_append(&sender, subject, &format!("{stored:01000}")).await {
                 // A quorum queue can overshoot its limit.
                 Ok(()) if stored < 10_000 => stored += 1,
                 other => break other,
             }
         };
         assert!(expect_error(result, ErrorKind::Full).is_retryable() && stored > 2, "{stored}");
-        publish(&host, subject, "a publish succeeds although the queue is full").await;
+        publish(&sender, subject, "a publish succeeds although the queue is full").await;
         let mut deliveries = consume(&controller, consumer).await;
         for number in 0..stored {
             ack(next(&mut deliveries, &format!("{number:01000}")).await).await;
         }
         // The publisher's channel learns asynchronously that the queue has space again.
-        wait(async { while try_append(&host, subject, "fits").await.is_err() {} }).await;
+        wait(async { while try_append(&sender, subject, "fits").await.is_err() {} }).await;
     }
 }

@@ -4,8 +4,8 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use mesh_core::port::ConnectionState;
-use mesh_tests::servers::rabbit::Account;
-use mesh_tests::servers::{Certificate, Validity};
+use mesh_tests::servers::rabbit::{Account, shared};
+use mesh_tests::servers::{Certificate, Proxy, Validity};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -16,7 +16,8 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
-use crate::connect;
+use crate::session::{AUXILIARY_THRESHOLD, Connection, Target};
+use crate::{Auth, connect};
 
 const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
 
@@ -84,14 +85,10 @@ async fn expect_connect_error(endpoint: &Endpoint, kind: ErrorKind, retryable: b
     let connect_timeout =
         if kind == ErrorKind::TimedOut { Duration::from_secs(5) } else { TIMEOUT };
     let options = AmqpOptions { connect_timeout, ..AmqpOptions::default() };
-    let opened =
-        crate::session::Connection::open(endpoint, &options, "test", &Arc::default(), None).await;
-    let error = expect_error(opened, kind);
+    let target = Target::new(endpoint, &endpoint.servers[0], &options).unwrap();
+    let error = expect_error(Connection::open(&target, "test", &Arc::default(), None).await, kind);
     assert_eq!(error.is_retryable(), retryable, "{error}");
-    assert!(
-        !format!("{error:?} {error}").contains(endpoint.login().password().expose()),
-        "{error}"
-    );
+    assert!(!format!("{error:?} {error}").contains("hunter2"), "{error}");
     error.to_string()
 }
 
@@ -99,9 +96,10 @@ async fn expect_connect_error(endpoint: &Endpoint, kind: ErrorKind, retryable: b
 async fn untrusted_certificate_is_rejected_before_login() {
     let (other, pin) = (Certificate::local().unwrap(), "07".repeat(32));
     let stolen = other.clone().with_wrong_key().unwrap();
-    for (certificate, pin, expected) in
-        [(&other, pin, other.fingerprint()), (&stolen, stolen.fingerprint(), "key".to_owned())]
-    {
+    for (certificate, pin, expected) in [
+        (&other, pin, other.fingerprint()),
+        (&stolen, stolen.fingerprint(), "lacks its key".to_owned()),
+    ] {
         let peer = Peer::start("127.0.0.1", Some(certificate), b"").await;
         let error =
             expect_connect_error(&endpoint_at(peer.address, &pin), ErrorKind::Denied, false).await;
@@ -133,7 +131,7 @@ async fn pinned_certificate_is_trusted_regardless_of_name_and_validity() {
 async fn peer_without_tls_never_receives_the_password() {
     for (response, kind, expected) in [
         (&b""[..], ErrorKind::TimedOut, "complete the TLS handshake"),
-        (PROTOCOL_HEADER, ErrorKind::Denied, "does not use TLS; no password was sent"),
+        (PROTOCOL_HEADER, ErrorKind::Denied, "did not start a TLS handshake"),
     ] {
         let peer = Peer::start("127.0.0.1", None, response).await;
         let endpoint = endpoint_at(peer.address, &"07".repeat(32));
@@ -158,7 +156,50 @@ async fn peer_with_another_protocol_is_reported() {
     }
 }
 
-/// No part of a URL falls back to `guest`, `localhost` or an empty name.
+#[tokio::test]
+async fn endpoint_that_is_not_for_amqp_is_invalid() {
+    let parse = |url: &str| url.parse::<Endpoint>().unwrap();
+    for (endpoint, expected) in [
+        (parse("nats://h"), "use the NATS adapter"),
+        (parse("amqp://h").with_auth(Auth::CredsFile("a.creds".into())), "are for NATS"),
+        (parse(&format!("amqp://{}:p@h", "u".repeat(256))), "256 bytes; the maximum is 255"),
+    ] {
+        let result = connect(endpoint, AmqpOptions::default()).await;
+        assert_contains(&expect_error(result, ErrorKind::Invalid), expected);
+    }
+}
+
+#[tokio::test]
+async fn connect_timeout_applies_to_each_server() {
+    let silent = || Peer::start("127.0.0.1", None, b"");
+    let peers = [silent().await, silent().await];
+    let urls = peers.each_ref().map(|peer| format!("amqp://{}", peer.address));
+    let options = AmqpOptions { connect_timeout: Duration::from_secs(2), ..AmqpOptions::default() };
+    let error = expect_error(connect(urls.join(",").as_str(), options).await, ErrorKind::TimedOut);
+    assert_contains(&error, &urls[1]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn all_connections_of_a_session_use_one_server() {
+    let fixture = Fixture::new().await;
+    let proxy = async || Proxy::start(fixture.address).await.unwrap();
+    let (first, second) = (proxy().await, proxy().await);
+    let at = |proxy: &Proxy| {
+        Endpoint::from_credential(&fixture.credential_at("n1.mail", proxy.address())).unwrap()
+    };
+    let mut endpoint = at(&first);
+    endpoint.servers.extend(at(&second).servers);
+    first.refuse(true).await.unwrap();
+    let session = Session::open(1, &endpoint, &AmqpOptions::default()).await.unwrap();
+    first.refuse(false).await.unwrap();
+    for _ in 0..=AUXILIARY_THRESHOLD {
+        session.queue_info(Operation::Inspect, deadline(), "missing").await.unwrap();
+    }
+    assert_eq!([first, second].map(|proxy| proxy.traffic().connections), [0, 3]);
+}
+
+/// No part of a credential's URL falls back to `guest`, `localhost` or an empty name.
 #[tokio::test]
 async fn incomplete_url_has_no_fallback() {
     let pin = "07".repeat(32);
@@ -194,7 +235,7 @@ fn credential_file_is_reread_and_errors_hide_the_password() {
     }
     let valid = document("amqps://u:s3cr3t@h/v");
     let too_long = " ".repeat(mesh_core::credential::MAX_DOCUMENT_BYTES) + &valid;
-    for invalid in [&document("tls://u:s3cr3t@h"), &valid[..valid.len() - 1], &too_long] {
+    for invalid in [&document("amqp://u:s3cr3t@h"), &valid[..valid.len() - 1], &too_long] {
         std::fs::write(&path, invalid).unwrap();
         expect_invalid();
     }
@@ -216,6 +257,13 @@ async fn login_errors_are_classified() {
         "access to vhost",
     );
 
+    let node = shared().await.unwrap().directory();
+    let tls = outsider.tls.clone().unwrap();
+    let tls = tls.with_client_certificate(node.join("cert.pem"), node.join("key.pem"));
+    let external = outsider.with_tls(tls).with_auth(Auth::None);
+    let error = expect_connect_error(&external, ErrorKind::Disconnected, true).await;
+    assert_contains(&error, "enables the EXTERNAL mechanism");
+
     // The test node has no default virtual host.
     let url = fixture.host.url_for("n1.mail", &password("n1.mail"));
     let (server, _) = url.rsplit_once('/').unwrap();
@@ -223,7 +271,7 @@ async fn login_errors_are_classified() {
         let result =
             connect(endpoint(&format!("{server}{path}"), pin), AmqpOptions::default()).await;
         let error = expect_error(result, ErrorKind::NotFound);
-        assert_contains(&error, &format!("(virtual host {name:?})"));
+        assert_contains(&error, &format!("/{}", name.replace('/', "%2F")));
         assert_contains(&error, &format!("vhost {name} not found"));
     }
 
@@ -308,8 +356,8 @@ async fn receivers_survive_frames_that_lapin_cannot_parse() {
     let mut subscription = subscribe(&mail, "mesh.events.mail.>").await.unwrap();
 
     let endpoint = Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap();
-    let tls = mesh_transport_util::tls::client_config(endpoint.pinned()).unwrap();
-    let (stream, _socket) = crate::session::connect_tls(&endpoint, tls.config).await.unwrap();
+    let (server, tls) = (&endpoint.servers[0], endpoint.tls.as_ref().unwrap());
+    let stream = tls.handshake(&server.host, server.connect().await.unwrap()).await.unwrap();
     let mut hostile = HostilePublisher(stream);
     hostile.log_in(fixture.host.name()).await;
     let header = |name: &[u8], value: &[u8]| {

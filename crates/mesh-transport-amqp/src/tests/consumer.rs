@@ -1,10 +1,10 @@
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
-use mesh_core::port::{AppendOptions, Connection, Deliveries, Reason};
+use mesh_core::port::{AppendOptions, Connection, Deliveries};
 use mesh_tests::servers::Proxy;
 
 use super::*;
 
-const SOLD: &str = "mesh.events.shop.sold";
+const SOLD: &str = "mesh.events.mail.sold";
 
 /// Declares a topology in which `n1.mail` consumes `pattern`, and returns the controller.
 async fn set_up(pattern: &str) -> (Fixture, Connection) {
@@ -40,7 +40,7 @@ fn forged_death(queue: &str, reason: &str) -> AMQPValue {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn dead_letter_ignores_forged_headers() {
-    let (fixture, controller) = set_up("shop.>").await;
+    let (fixture, controller) = set_up("mail.>").await;
     let mut dead = dead_letters(&controller).await;
     let (mail, mut deliveries) = mail_consumer(&fixture).await;
     let raw = RawClient::connect(&fixture, "n1.mail").await;
@@ -58,8 +58,8 @@ async fn dead_letter_ignores_forged_headers() {
             ("X-Dead-Consumer", text("n1_vault")),
             ("x-dead-error", text("forged")),
         ]);
-        raw.publish("mesh.events", "shop.sold", sent_by("n1.mail").with_headers(headers)).await;
-        next(&mut deliveries, "raw").await.terminate(Reason::new("invalid")).await.unwrap();
+        raw.publish("mesh.events", "mail.sold", sent_by("n1.mail").with_headers(headers)).await;
+        expect_refused(&mut deliveries, "mail.sold", RefusalReason::MissingUserId).await;
         let delivery = next(&mut dead, "raw").await;
         let letter = DeadLetter::parse(delivery.message()).unwrap();
         assert_eq!(letter.subject.unwrap().as_str(), SOLD);
@@ -71,7 +71,7 @@ async fn dead_letter_ignores_forged_headers() {
         // The broker records whole seconds.
         assert!(letter.time.as_millis() >= start.as_millis() - 1000);
         let replay = DeadLetter::replay(delivery.message(), 1).unwrap();
-        assert_eq!(replay.subject().as_str(), "mesh.replay.n1_mail.shop.sold");
+        assert_eq!(replay.subject().as_str(), "mesh.replay.n1_mail.mail.sold");
         let headers = Vec::from_iter(replay.headers().iter());
         assert_eq!(headers, [("x-event-id", "e-1"), ("x-replay-id", "1")]);
         ack(delivery).await;
@@ -89,7 +89,7 @@ async fn dead_letter_ignores_forged_headers() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn dead_letter_survives_more_requeues_than_the_default_delivery_limit() {
-    let (_fixture, controller) = set_up("shop.>").await;
+    let (_fixture, controller) = set_up("mail.>").await;
     let mut dead = dead_letters(&controller).await;
     append(&controller, "mesh.events.dead", "kept").await;
     for _ in 0..25 {
@@ -101,12 +101,12 @@ async fn dead_letter_survives_more_requeues_than_the_default_delivery_limit() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn message_without_user_id_is_refused_and_dead_lettered() {
-    let (fixture, controller) = set_up("shop.>").await;
+    let (fixture, controller) = set_up("mail.>").await;
     let mut dead = dead_letters(&controller).await;
     let (mail, mut deliveries) = mail_consumer(&fixture).await;
     let raw = RawClient::connect(&fixture, "n1.mail").await;
-    raw.publish("mesh.events", "shop.sold", BasicProperties::default()).await;
-    expect_refused(&mut deliveries, "shop.sold", RefusalReason::MissingUserId).await;
+    raw.publish("mesh.events", "mail.sold", BasicProperties::default()).await;
+    expect_refused(&mut deliveries, "mail.sold", RefusalReason::MissingUserId).await;
     let letter = next(&mut dead, "raw").await;
     assert_eq!(letter.message().headers().value("x-dead-reason"), Some("terminated"));
     assert_eq!(letter.message().headers().value("x-dead-consumer"), Some("n1_mail"));
@@ -116,15 +116,14 @@ async fn message_without_user_id_is_refused_and_dead_lettered() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn key_routed_by_cc_is_refused_and_requeued() {
-    let (fixture, _controller) = set_up("shop.>").await;
+    let (fixture, _controller) = set_up("mail.sold").await;
     let mail = fixture.connect("n1.mail").await;
-    let mut deliveries =
-        try_consume(&mail, events_of("n1_mail"), &["mesh.events.shop.>"]).await.unwrap();
+    let mut deliveries = try_consume(&mail, events_of("n1_mail"), &[SOLD]).await.unwrap();
     let raw = RawClient::connect(&fixture, "n1.mail").await;
-    let copied = sent_by("n1.mail").with_headers(table([("CC", array(text("shop.sold")))]));
-    raw.publish("mesh.events", "vault.opened", copied).await;
+    let copied = sent_by("n1.mail").with_headers(table([("CC", array(text("mail.sold")))]));
+    raw.publish("mesh.events", "mail.opened", copied).await;
     append(&mail, SOLD, "genuine").await;
-    expect_refused(&mut deliveries, "mesh.events.vault.opened", RefusalReason::UnexpectedSubject)
+    expect_refused(&mut deliveries, "mesh.events.mail.opened", RefusalReason::UnexpectedSubject)
         .await;
     ack(next(&mut deliveries, "genuine").await).await;
     drop(deliveries);
@@ -135,12 +134,12 @@ async fn key_routed_by_cc_is_refused_and_requeued() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn wide_binding_discards_replays_for_other_consumers() {
-    let (fixture, _controller) = set_up("*.>").await;
+    let (fixture, controller) = set_up("*.>").await;
     let (mail, mut deliveries) = mail_consumer(&fixture).await;
-    append(&mail, "mesh.replay.n1_crm.shop.sold", "other").await;
-    append(&mail, "mesh.replay.n1_mail.shop.sold", "own").await;
+    append(&controller, "mesh.replay.n1_crm.mail.sold", "other").await;
+    append(&controller, "mesh.replay.n1_mail.mail.sold", "own").await;
     let own = next(&mut deliveries, "own").await;
-    assert_eq!(own.message().subject().as_str(), "mesh.replay.n1_mail.shop.sold");
+    assert_eq!(own.message().subject().as_str(), "mesh.replay.n1_mail.mail.sold");
     ack(own).await;
     assert_eq!(mail.transport().close(TIMEOUT).await.lost, 0);
     assert_eq!(fixture.drain("n1.mail.events").await, [""; 0]);
@@ -149,7 +148,7 @@ async fn wide_binding_discards_replays_for_other_consumers() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn control_consumer_reads_all_its_queues() {
-    let (fixture, controller) = set_up("shop.>").await;
+    let (fixture, controller) = set_up("mail.>").await;
     let host = fixture.connect_new("host.n1").await;
     let mut deliveries =
         consume(&controller, fixtures::consumer(StreamName::Control, "controller")).await;
@@ -173,7 +172,7 @@ async fn classic_queue_ignores_a_forged_delivery_count() {
     let (_mail, mut deliveries) = mail_consumer(&fixture).await;
     let forged =
         sent_by("n1.mail").with_headers(table([("x-delivery-count", AMQPValue::LongLongInt(77))]));
-    RawClient::connect(&fixture, "n1.mail").await.publish("mesh.events", "shop.sold", forged).await;
+    RawClient::connect(&fixture, "n1.mail").await.publish("mesh.events", "mail.sold", forged).await;
     for count in [1, 2, 2] {
         let delivery = next(&mut deliveries, "raw").await;
         assert_eq!(delivery.info().delivery_count, count);
@@ -206,7 +205,7 @@ async fn consumer_follows_a_recreated_queue_and_ends_with_a_deleted_one() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn lost_session_redelivers_and_close_reports_unconfirmed_acks() {
-    let (fixture, _controller) = set_up("shop.>").await;
+    let (fixture, _controller) = set_up("mail.>").await;
     let proxy = Proxy::start(fixture.address).await.unwrap();
     let mail = connect_with(&fixture, proxy.address(), AmqpOptions::default()).await;
     let mut deliveries = consume(&mail, events_of("n1_mail")).await;
@@ -235,7 +234,7 @@ async fn lost_session_redelivers_and_close_reports_unconfirmed_acks() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn delayed_nak_outlives_its_stream_and_close_counts_it_with_prefetched_deliveries() {
-    let (fixture, controller) = set_up("shop.>").await;
+    let (fixture, controller) = set_up("mail.>").await;
     let (mail, mut deliveries) = mail_consumer(&fixture).await;
     for body in ["delayed", "prefetched", "prefetched"] {
         append(&mail, SOLD, body).await;
@@ -258,7 +257,7 @@ async fn delayed_nak_outlives_its_stream_and_close_counts_it_with_prefetched_del
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn nak_delay_beyond_consumer_timeout_requeues_at_once() {
-    let (fixture, _controller) = set_up("shop.>").await;
+    let (fixture, _controller) = set_up("mail.>").await;
     let consumer_timeout = Duration::from_secs(600);
     let options = AmqpOptions { consumer_timeout, ..AmqpOptions::default() };
     let mail = connect_with(&fixture, fixture.address, options).await;
@@ -273,7 +272,7 @@ async fn nak_delay_beyond_consumer_timeout_requeues_at_once() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn nak_does_not_requeue_a_superseded_declaration() {
-    let (fixture, controller) = set_up("shop.>").await;
+    let (fixture, controller) = set_up("mail.>").await;
     let host = fixture.connect_new("host.n1").await;
     let mut deliveries = consume(&host, fixtures::consumer(StreamName::Nodes, "n1")).await;
     append(&controller, "mesh.node.n1.declare", "old").await;

@@ -3,7 +3,7 @@ use mesh_tests::servers::Proxy;
 
 use super::*;
 
-const SOLD: &str = "mesh.events.shop.sold";
+const SOLD: &str = "mesh.events.mail.sold";
 
 /// Creates a queue of this type that holds redelivered messages, followed by new ones.
 async fn set_up(queue_type: &str, redelivered: &[&str], new: &[&str]) -> Fixture {

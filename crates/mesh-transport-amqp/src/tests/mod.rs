@@ -4,6 +4,7 @@ mod admin;
 mod connect;
 mod consumer;
 mod isolation;
+mod legacy;
 mod publish;
 mod request;
 mod subscribe;

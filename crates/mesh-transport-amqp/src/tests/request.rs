@@ -128,16 +128,15 @@ async fn request_uses_the_legacy_wire_format_and_ignores_forged_replies() {
         for (client, properties, origin) in [
             (&attacker, sent_by("n1.shop"), "forged"),
             (&attacker, BasicProperties::default(), "anonymous"),
+            (&responder, sent_by("n2.mail"), "rerouted"),
             (&responder, sent_by("n2.mail"), "genuine"),
         ] {
             let properties = properties.with_correlation_id(id.into());
-            client
-                .publish(
-                    "mesh.rpc",
-                    reply_to,
-                    properties.with_headers(table([("origin", text(origin))])),
-                )
-                .await;
+            let mut headers = table([("origin", text(origin))]);
+            if origin == "rerouted" {
+                headers.insert("x-death".into(), array(AMQPValue::FieldTable(table([]))));
+            }
+            client.publish("mesh.rpc", reply_to, properties.with_headers(headers)).await;
         }
     };
     let (reply, ()) = tokio::join!(request(&crm, TOOL), respond);

@@ -80,7 +80,7 @@ async fn provisioned_queue_has_one_consumer() {
     publish(&first, "test.a", "1").await;
     assert_eq!(receive(&mut subscription).await.payload(), "1");
     let error = expect_error(subscribe(&second, "test.a").await, ErrorKind::Broker);
-    assert!(error.is_retryable() && error.to_string().contains("exclusive"), "{error}");
+    assert!(error.is_retryable() && error.to_string().contains(QUEUE), "{error}");
     drop(subscription);
     flush(&first).await;
 

@@ -511,6 +511,7 @@ mod tests {
             filters: vec![Filter::new("mesh.events.mail.>").unwrap()],
             config: ConsumerConfig::for_stream(StreamName::Events),
             deliver_from: DeliverFrom::All,
+            legacy: false,
         };
         let (mut log, now, effects) = (Log::default(), Duration::ZERO, &mut Effects::default());
         let event = Message::new(Subject::new("mesh.events.mail.sent").unwrap(), "a");

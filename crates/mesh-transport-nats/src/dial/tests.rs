@@ -1,5 +1,4 @@
 use std::fmt::Display;
-use std::process::Command;
 
 use futures_util::StreamExt as _;
 use mesh_core::credential::Credential;
@@ -40,8 +39,13 @@ fn short_timeout() -> NatsOptions {
     NatsOptions { connect_timeout: Duration::from_secs(3), ..NatsOptions::default() }
 }
 
+async fn dial(endpoint: &Endpoint, options: &NatsOptions) -> Result<Client, TransportError> {
+    let dialer = Dialer { endpoint, options, members: &Members::default() };
+    dialer.dial(&endpoint.servers[0], drop).await
+}
+
 async fn connect(endpoint: &Endpoint) -> Client {
-    dial(endpoint, &NatsOptions::default(), drop).await.unwrap()
+    dial(endpoint, &NatsOptions::default()).await.unwrap()
 }
 
 async fn assert_fails(
@@ -50,7 +54,7 @@ async fn assert_fails(
     kind: ErrorKind,
     text: &str,
 ) -> TransportError {
-    let error = dial(endpoint, &options, drop).await.unwrap_err();
+    let error = dial(endpoint, &options).await.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(text), "{error}");
     assert!(!format!("{error} {error:?}").contains("hunter"), "{error}");
@@ -105,7 +109,7 @@ async fn rejects_unpinned_certificate_before_login() {
 async fn rejects_pinned_certificate_without_its_key() {
     let stolen = Certificate::local().unwrap().with_wrong_key().unwrap();
     let (server, endpoint) = start(FakeConfig::new().tls(stolen)).await;
-    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Denied, "its key").await;
+    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Denied, "lacks its key").await;
     assert_no_login(&server).await;
 }
 
@@ -120,7 +124,7 @@ async fn never_sends_login_to_a_plaintext_server() {
 async fn reports_tls_first_set_only_on_the_client() {
     for config in [with_tls(), FakeConfig::new()] {
         let (server, endpoint) = start(config).await;
-        assert_fails(&endpoint, tls_first(), ErrorKind::Denied, "tls_first is set").await;
+        assert_fails(&endpoint, tls_first(), ErrorKind::Denied, "did not start a TLS").await;
         assert_no_login(&server).await;
     }
 }
@@ -163,18 +167,29 @@ async fn refused_connection_is_retryable() {
     assert_fails(&endpoint, invalid, ErrorKind::Invalid, "ping_interval").await;
 }
 
-#[tokio::test]
-async fn rejects_old_servers() {
+#[test]
+fn consumers_require_a_recent_server() {
     for version in ["2.15.0", "2.15.1-RC.1", "2.15.0+ds1-1", "v2.15.10", "3.0.0-preview.1"] {
-        assert_eq!(check_version(version), Ok(()), "{version}");
+        assert_eq!(check_version(version, &CONSUMERS), Ok(()), "{version}");
     }
     for version in ["1.99.99", "2.14.6", "2.15.0-RC.1", "", "2.15", "2.15.x", "2.15.6.1", "latest"]
     {
-        assert!(check_version(version).unwrap_err().contains(version), "{version}");
+        assert!(check_version(version, &CONSUMERS).unwrap_err().contains(version), "{version}");
     }
-    let (server, endpoint) = start(with_tls().version("2.9.10")).await;
-    assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Unsupported, "2.9.10").await;
-    assert_connected_once(&server).await;
+}
+
+#[tokio::test]
+async fn members_announced_before_tls_are_ignored() {
+    let announce = |config: FakeConfig| config.info("connect_urls", vec!["192.0.2.1:4222", "a b"]);
+    for (config, tls_first, expected) in
+        [(with_tls(), false, 1), (with_tls().handshake_first(), true, 2)]
+    {
+        let (_server, endpoint) = start(announce(config)).await;
+        let (options, members) = (NatsOptions { tls_first, ..<_>::default() }, Members::default());
+        let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
+        dialer.dial(&endpoint.servers[0], drop).await.unwrap();
+        assert_eq!(members.add_to(&endpoint).servers.len(), expected);
+    }
 }
 
 #[tokio::test]
@@ -187,35 +202,6 @@ async fn client_never_reconnects() {
     server.disconnect_all();
     assert!(subscriber.next().await.is_none());
     assert_connected_once(&server).await;
-}
-
-/// async-nats loads the system CA bundle. Each case runs this test in a child process with a different
-/// environment.
-#[tokio::test]
-async fn needs_no_ca_bundle_and_reports_an_invalid_one() {
-    if let Ok(invalid) = std::env::var("MESH_TEST_INVALID_VARIABLE") {
-        let (server, endpoint) = start(with_tls()).await;
-        if invalid.is_empty() {
-            connect(&endpoint).await;
-        } else {
-            assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Invalid, &invalid).await;
-            assert_no_login(&server).await;
-        }
-        return;
-    }
-    let empty = tempfile::tempdir().unwrap();
-    let missing = empty.path().join("missing");
-    for (variable, path, invalid) in [
-        ("SSL_CERT_DIR", empty.path(), ""),
-        ("SSL_CERT_DIR", &missing, "SSL_CERT_DIR"),
-        ("SSL_CERT_FILE", &missing, "SSL_CERT_FILE"),
-    ] {
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        child.arg("needs_no_ca_bundle").env(variable, path);
-        let output = child.env("MESH_TEST_INVALID_VARIABLE", invalid).output().unwrap();
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        assert!(stdout.contains("ok. 1 passed"), "{stdout}");
-    }
 }
 
 async fn launch(config: NatsConfig) -> (NatsServer, Endpoint) {
@@ -233,7 +219,7 @@ async fn reports_tls_mismatch_with_a_real_server() {
 
     let tls = NatsConfig::new().tls(Certificate::local().unwrap());
     let (_tls_first, endpoint) = launch(tls.clone().handshake_first(HandshakeFirst::Yes)).await;
-    dial(&endpoint, &tls_first(), drop).await.unwrap();
+    dial(&endpoint, &tls_first()).await.unwrap();
     assert_fails(&endpoint, short_timeout(), ErrorKind::TimedOut, "tls_first is not set").await;
 
     let fallback = HandshakeFirst::WithFallback(Duration::from_millis(300));

@@ -10,16 +10,17 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::port::{CloseReport, TransportError};
+use mesh_core::port::{CloseReport, ErrorKind, Operation, TransportError};
 use mesh_core::store::{BucketName, StoreError};
 use mesh_core::topology::BucketAddress;
 
 pub use self::bucket::NatsBucket;
 use self::stream::BucketStream;
 pub use self::stream::{BucketSettings, BucketStorage};
+use crate::CredentialProvider;
 use crate::client::Handle;
 use crate::close;
-use crate::endpoint::CredentialProvider;
+use crate::dial::{BUCKETS, check_version};
 use crate::options::NatsOptions;
 
 /// A connection to the key-value buckets that the gateways of one realm share (protocol §8).
@@ -27,8 +28,8 @@ use crate::options::NatsOptions;
 /// Each realm's buckets need their own NATS account, separate from the backbone. The reason is that
 /// a user who can publish to any stream of an account can make the server send the publish
 /// acknowledgement to any subject in that account, and so write to another bucket. Gateways need
-/// [`Permissions::for_gateway_state`], and the administrator needs
-/// `Permissions::for_state_administrator`.
+/// [`Permissions::for_gateway_state`], or `Permissions::for_gateway_state_creator` to create missing
+/// buckets.
 ///
 /// The connection reconnects automatically. It closes when this value and its buckets are dropped.
 ///
@@ -38,14 +39,9 @@ use crate::options::NatsOptions;
 /// use mesh_transport_nats::{BucketSettings, CredentialProvider, NatsKv, NatsOptions};
 ///
 /// let name = BucketName::new("leases")?;
-/// // Once, as the administrator:
-/// let credential = CredentialProvider::from_file("admin.json");
-/// let admin = NatsKv::connect(credential, NatsOptions::default()).await?;
-/// admin.create(&name, BucketSettings::default()).await?;
-/// // In each gateway:
 /// let credential = CredentialProvider::from_file("state.json");
 /// let kv = NatsKv::connect(credential, NatsOptions::default()).await?;
-/// let leases = kv.bucket(&name).await?;
+/// let leases = kv.bucket_or_create(&name, BucketSettings::default()).await?;
 /// # Ok(()) }
 /// ```
 ///
@@ -61,12 +57,15 @@ impl NatsKv {
     /// Connects to the server.
     ///
     /// # Errors
-    /// See [`connect`](crate::connect()).
+    /// The errors of [`connect`](crate::connect()), and `Unsupported` if the server is older than 2.11.
     pub async fn connect(
         provider: impl Into<CredentialProvider>,
         options: NatsOptions,
     ) -> Result<Self, TransportError> {
         let handle = Handle::connect(provider.into(), options).await?;
+        check_version(&handle.server_version, &BUCKETS).map_err(|detail| {
+            TransportError::new(ErrorKind::Unsupported, Operation::Connect).with_detail(detail)
+        })?;
         Ok(Self { handle, timeout: Duration::from_secs(5), backlog: 8192 })
     }
 
@@ -94,11 +93,33 @@ impl NatsKv {
         NatsBucket::open(self.stream(name), self.backlog).await
     }
 
+    /// Opens a bucket, and creates it first if it is missing. An existing bucket keeps its settings.
+    ///
+    /// # Errors
+    /// The errors of [`bucket`](Self::bucket) and [`create`](Self::create).
+    pub async fn bucket_or_create(
+        &self,
+        name: &BucketName,
+        settings: BucketSettings,
+    ) -> Result<NatsBucket, StoreError> {
+        let stream = self.stream(name);
+        if !stream.exists().await? {
+            stream.create(settings).await?;
+        }
+        NatsBucket::open(stream, self.backlog).await
+    }
+
+    /// Returns whether the server is connected.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.handle.slot.current_session().is_some()
+    }
+
     /// Creates a bucket. Succeeds if it already exists with the same settings.
     ///
     /// # Errors
     /// `Unavailable` if the server is unreachable. `Full` if the account lacks storage. `Other` if the
-    /// user is not an administrator or the bucket exists with different settings.
+    /// user may not create it or the bucket exists with different settings.
     pub async fn create(
         &self,
         name: &BucketName,

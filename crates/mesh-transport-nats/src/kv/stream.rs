@@ -141,6 +141,14 @@ impl BucketStream {
         }
     }
 
+    pub(super) async fn exists(&self) -> Result<bool, StoreError> {
+        let (subject, deadline) = (self.address.info_subject(), deadline(self.timeout));
+        match self.call::<StreamInfo>(Operation::Inspect, &subject, None, deadline).await {
+            Err(error) if error_code(&error) == Some(ErrorCode::STREAM_NOT_FOUND) => Ok(false),
+            result => result.map(|_| true).map_err(store_error),
+        }
+    }
+
     pub(super) async fn info(&self) -> Result<StreamInfo, StoreError> {
         let (subject, deadline) = (self.address.info_subject(), deadline(self.timeout));
         self.call(Operation::Inspect, &subject, None, deadline).await.map_err(store_error)

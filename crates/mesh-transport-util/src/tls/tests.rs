@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use mesh_core::credential::{Fingerprint, Fingerprints};
-use rcgen::{Certificate, CertificateParams, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd,
+};
 use rustls::crypto::ring::{default_provider, sign::any_supported_type};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -15,7 +17,7 @@ use rustls::{
 };
 use sha2::{Digest, Sha256};
 
-use crate::tls::{PinnedConfig, VerifyError, client_config};
+use crate::tls::{Tls, Trust};
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
@@ -37,9 +39,9 @@ fn pin(certificate: &Certificate) -> Fingerprint {
     Fingerprint::from_bytes(Sha256::digest(certificate.der()).into())
 }
 
-fn pinned(certificates: &[&Certificate]) -> PinnedConfig {
+fn pinned(certificates: &[&Certificate]) -> Arc<ClientConfig> {
     let pins = certificates.iter().map(|certificate| pin(certificate)).collect();
-    client_config(&Fingerprints::new(pins).unwrap()).unwrap()
+    Tls::new(Trust::Pinned(Fingerprints::new(pins).unwrap())).client_config().unwrap()
 }
 
 /// Presents a certificate with any key. The rustls builder would reject a mismatched key.
@@ -109,10 +111,8 @@ fn accepts_pinned_certificate_despite_name_expiry_and_issuer() {
     let identity = identity();
     for version in VERSIONS {
         let pinned = pinned(&[&identity.certificate]);
-        let (client, _) = handshake(&pinned.config, &server_for(&identity, version)).unwrap();
+        let (client, _) = handshake(&pinned, &server_for(&identity, version)).unwrap();
         assert_eq!(client.protocol_version(), Some(version.version));
-        assert_eq!(pinned.handshake.error(), None);
-        assert_eq!(pinned.handshake.presented(), Some(pin(&identity.certificate)));
     }
 }
 
@@ -122,14 +122,9 @@ fn rejects_pinned_certificate_without_its_key() {
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
         let impostor = server(real.certificate.der().clone(), &attacker.key, version);
-        let error = handshake(&pinned.config, &impostor).unwrap_err();
+        let error = handshake(&pinned, &impostor).unwrap_err();
         let bad = rustls::Error::InvalidCertificate(CertificateError::BadSignature);
         assert_eq!(error, bad, "{version:?}");
-        let presented = pin(&real.certificate);
-        assert_eq!(
-            pinned.handshake.error(),
-            Some(VerifyError::Signature { presented, reason: bad })
-        );
     }
 }
 
@@ -138,16 +133,14 @@ fn rejects_unpinned_certificate_and_reports_both_fingerprints() {
     let (real, other) = (identity(), identity());
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
-        let error = handshake(&pinned.config, &server_for(&other, version)).unwrap_err();
+        let error = handshake(&pinned, &server_for(&other, version)).unwrap_err();
         let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         else {
             panic!("{error:?}");
         };
-        let verify_error = cause.downcast_ref::<VerifyError>().unwrap();
-        assert_eq!(pinned.handshake.error().as_ref(), Some(verify_error));
         let (presented, expected) = (pin(&other.certificate), pin(&real.certificate));
         assert_eq!(
-            verify_error.to_string(),
+            cause.to_string(),
             format!("the server's certificate has fingerprint {presented}, expected {expected}")
         );
     }
@@ -158,12 +151,9 @@ fn accepts_either_of_two_pins() {
     let (current, next, other) = (identity(), identity(), identity());
     let pinned = pinned(&[&current.certificate, &next.certificate]);
     for version in VERSIONS {
-        handshake(&pinned.config, &server_for(&next, version)).unwrap();
-        handshake(&pinned.config, &server_for(&current, version)).unwrap();
-        handshake(&pinned.config, &server_for(&other, version)).unwrap_err();
-        let (first, second) = (pin(&current.certificate), pin(&next.certificate));
-        let text = pinned.handshake.error().unwrap().to_string();
-        assert!(text.ends_with(&format!("expected {first} or {second}")), "{text}");
+        handshake(&pinned, &server_for(&next, version)).unwrap();
+        handshake(&pinned, &server_for(&current, version)).unwrap();
+        handshake(&pinned, &server_for(&other, version)).unwrap_err();
     }
 }
 
@@ -178,22 +168,32 @@ fn session_resumption_cannot_bypass_verification() {
         after.session_storage = Arc::clone(&before.session_storage);
         after.ticketer = Arc::clone(&before.ticketer);
         for _ in 0..2 {
-            let (client, _) = handshake(&pinned.config, &before).unwrap();
+            let (client, _) = handshake(&pinned, &before).unwrap();
             assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full), "{version:?}");
         }
-        handshake(&pinned.config, &Arc::new(after)).unwrap_err();
-        assert!(matches!(pinned.handshake.error(), Some(VerifyError::Fingerprint { .. })));
+        handshake(&pinned, &Arc::new(after)).unwrap_err();
     }
 }
 
 #[test]
-fn successful_handshake_clears_previous_error() {
-    let (real, other) = (identity(), identity());
-    let pinned = pinned(&[&real.certificate]);
-    handshake(&pinned.config, &server_for(&other, &TLS13)).unwrap_err();
-    assert!(pinned.handshake.error().is_some());
-    handshake(&pinned.config, &server_for(&real, &TLS13)).unwrap();
-    assert_eq!(pinned.handshake.error(), None);
+fn roots_verify_the_issuer_and_the_host_name() {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let issue = |name: &str| {
+        let (params, key) = (CertificateParams::new([name.into()]), KeyPair::generate().unwrap());
+        Identity { certificate: params.unwrap().signed_by(&key, &ca).unwrap(), key }
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let tls = Tls::new(Trust::Roots(file.path().into()));
+    let error = tls.client_config().unwrap_err().to_string();
+    assert!(error.contains("expected certificates in PEM format"), "{error}");
+
+    std::fs::write(&file, ca.pem()).unwrap();
+    let config = tls.client_config().unwrap();
+    handshake(&config, &server_for(&issue("bus.example"), &TLS13)).unwrap();
+    handshake(&config, &server_for(&issue("other.example"), &TLS13)).unwrap_err();
+    handshake(&config, &server_for(&identity(), &TLS13)).unwrap_err();
 }
 
 #[test]
@@ -201,13 +201,9 @@ fn rejects_malformed_certificate_even_if_pinned() {
     let malformed = CertificateDer::from(b"not a certificate".to_vec());
     let pin = Fingerprint::from_bytes(Sha256::digest(&malformed).into());
     for version in VERSIONS {
-        let pinned = client_config(&pin.into()).unwrap();
+        let pinned = Tls::new(Trust::Pinned(pin.into())).client_config().unwrap();
         let server = server(malformed.clone(), &identity().key, version);
-        handshake(&pinned.config, &server).unwrap_err();
-        assert!(
-            matches!(pinned.handshake.error(), Some(VerifyError::Signature { .. })),
-            "{version:?}"
-        );
+        handshake(&pinned, &server).unwrap_err();
     }
 }
 
@@ -222,6 +218,6 @@ fn prefers_tls_1_3() {
         .with_single_cert(vec![identity.certificate.der().clone()], key)
         .unwrap();
     let pinned = pinned(&[&identity.certificate]);
-    let (client, _) = handshake(&pinned.config, &Arc::new(server)).unwrap();
+    let (client, _) = handshake(&pinned, &Arc::new(server)).unwrap();
     assert_eq!(client.protocol_version(), Some(ProtocolVersion::TLSv1_3));
 }

@@ -9,7 +9,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
 use sha2::{Digest, Sha256};
 
-use crate::tls::{LastHandshake, VerifyError};
+#[derive(Debug, thiserror::Error)]
+#[error("the server's certificate has fingerprint {presented}, expected {}", pinned.join(" or "))]
+struct NotPinned {
+    presented: Fingerprint,
+    pinned: Vec<String>,
+}
 
 /// A certificate verifier that accepts only a server with a pinned certificate and its private key.
 ///
@@ -17,45 +22,15 @@ use crate::tls::{LastHandshake, VerifyError};
 /// name, validity period and OCSP response are ignored. The handshake signature is still verified
 /// by rustls; otherwise anyone with a copy of the public certificate could impersonate the server.
 #[derive(Debug)]
-pub struct PinnedVerifier {
+pub(super) struct PinnedVerifier {
     pinned: Fingerprints,
     algorithms: WebPkiSupportedAlgorithms,
-    handshake: LastHandshake,
 }
 
 impl PinnedVerifier {
     /// Creates a verifier that checks signatures with the algorithms of `provider`.
-    #[must_use]
-    pub fn new(pinned: Fingerprints, provider: &CryptoProvider) -> Self {
-        Self {
-            pinned,
-            algorithms: provider.signature_verification_algorithms,
-            handshake: LastHandshake::default(),
-        }
-    }
-
-    /// Returns a handle to the result of the most recent handshake.
-    #[must_use]
-    pub fn last_handshake(&self) -> LastHandshake {
-        self.handshake.clone()
-    }
-
-    /// Returns the error of the most recent handshake, or `None` if the server was accepted.
-    #[must_use]
-    pub fn last_error(&self) -> Option<VerifyError> {
-        self.handshake.error()
-    }
-
-    fn record_signature_result(
-        &self,
-        cert: &CertificateDer<'_>,
-        verified: Result<HandshakeSignatureValid, Error>,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verified.inspect_err(|reason| {
-            let presented = fingerprint(cert);
-            self.handshake
-                .record_error(VerifyError::Signature { presented, reason: reason.clone() });
-        })
+    pub(super) fn new(pinned: Fingerprints, provider: &CryptoProvider) -> Self {
+        Self { pinned, algorithms: provider.signature_verification_algorithms }
     }
 }
 
@@ -68,13 +43,12 @@ impl ServerCertVerifier for PinnedVerifier {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let presented = fingerprint(end_entity);
-        self.handshake.record_certificate(presented);
+        let presented = Fingerprint::from_bytes(Sha256::digest(end_entity).into());
         if self.pinned.contains(&presented) {
             return Ok(ServerCertVerified::assertion());
         }
-        let error = VerifyError::Fingerprint { presented, pinned: self.pinned.clone() };
-        self.handshake.record_error(error.clone());
+        let pinned = self.pinned.iter().map(ToString::to_string).collect();
+        let error = NotPinned { presented, pinned };
         Err(Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(error)))))
     }
 
@@ -84,10 +58,7 @@ impl ServerCertVerifier for PinnedVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.record_signature_result(
-            cert,
-            verify_tls12_signature(message, cert, dss, &self.algorithms),
-        )
+        verify_tls12_signature(message, cert, dss, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -96,17 +67,10 @@ impl ServerCertVerifier for PinnedVerifier {
         cert: &CertificateDer<'_>,
         dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.record_signature_result(
-            cert,
-            verify_tls13_signature(message, cert, dss, &self.algorithms),
-        )
+        verify_tls13_signature(message, cert, dss, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
     }
-}
-
-fn fingerprint(certificate: &CertificateDer<'_>) -> Fingerprint {
-    Fingerprint::from_bytes(Sha256::digest(certificate).into())
 }

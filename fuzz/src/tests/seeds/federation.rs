@@ -2,8 +2,8 @@
 
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
-    Address, Envelope, ErrorBody, LegacyRequest, MailboxKind, MsgType, MxPath, Party, Profile,
-    ReplyMetadata, ReplyRoute, Shard, Topic, decode,
+    Address, CrossRealmEnvelopeLegacy, Envelope, ErrorBody, MailboxKind, MsgType, MxPath, Party,
+    Profile, ReplyMetadata, ReplyRoute, Shard, Topic, decode,
 };
 use mesh_core::name::RealmName;
 use mesh_federation::discovery::Document;
@@ -55,7 +55,7 @@ pub(super) fn inbound() -> Seeds {
             }
         }
 
-        let mut legacy = LegacyRequest::new(&shop, MxPath::new(path)?, "c-1");
+        let mut legacy = CrossRealmEnvelopeLegacy::new(&shop, MxPath::new(path)?, "c-1");
         (legacy.to_realm, legacy.reply_to_realm) = (Some((&acme).into()), Some((&shop).into()));
         (legacy.timestamp, legacy.ttl_ms) = (Some(1_000), Some(60_000));
         legacy.body = Some(RawJson::new("[1]")?);
@@ -63,7 +63,7 @@ pub(super) fn inbound() -> Seeds {
         runs.push(vec![step.clone(), vec![6], step.clone(), vec![7], step.clone()]);
         runs.push(vec![step; 12]);
 
-        for (bytes, profile) in [(command, Profile::MxEnv1), (legacy.encode(), Profile::Legacy)] {
+        for (bytes, profile) in [(command, Profile::MxEnv1), (legacy.encode(), Profile::Matrix3)] {
             let request =
                 decode(&bytes, usize::MAX)?.into_envelope(&acme).ok_or("not a request")?;
             let route = ReplyRoute::for_request(&request, profile).ok_or("no reply route")?;

@@ -13,8 +13,7 @@ use crate::servers::ServerError;
 
 /// Hashes a password for a definitions file with `rabbit_password_hashing_sha256`: the base64
 /// encoding of the salt followed by SHA-256 of the salt and password.
-#[must_use]
-pub fn password_hash(password: &str, salt: [u8; 4]) -> String {
+fn password_hash(password: &str, salt: [u8; 4]) -> String {
     hash_with_salt(password, salt).as_str().to_owned()
 }
 
@@ -28,7 +27,8 @@ fn hash_with_salt(password: &str, salt: [u8; PasswordHash::SALT_LEN]) -> Passwor
 
 /// Hashes a user's password. The salt is derived from the name and password, so tests that use the
 /// same login produce the same hash.
-pub(super) fn user_hash(name: &str, password: &str) -> PasswordHash {
+#[must_use]
+pub fn user_hash(name: &str, password: &str) -> PasswordHash {
     let seed = digest(&SHA256, format!("{name}\0{password}").as_bytes());
     hash_with_salt(password, seed.as_ref().first_chunk().copied().unwrap_or_default())
 }

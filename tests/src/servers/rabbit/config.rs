@@ -1,4 +1,5 @@
 use std::fmt::{self, Write as _};
+use std::net::SocketAddr;
 
 use super::Definitions;
 use super::paths::NodePaths;
@@ -11,6 +12,7 @@ use crate::servers::Certificate;
 pub struct RabbitConfig {
     certificate: Option<Certificate>,
     definitions: Definitions,
+    plain_listener: Option<SocketAddr>,
     lines: String,
 }
 
@@ -25,6 +27,13 @@ impl RabbitConfig {
     #[must_use]
     pub fn tls(mut self, certificate: Certificate) -> Self {
         self.certificate = Some(certificate);
+        self
+    }
+
+    /// Also accepts connections without TLS on `address`.
+    #[must_use]
+    pub fn plain_listener(mut self, address: SocketAddr) -> Self {
+        self.plain_listener = Some(address);
         self
     }
 
@@ -55,8 +64,12 @@ impl RabbitConfig {
     /// Renders `rabbitmq.conf`.
     pub(super) fn render(&self, paths: &NodePaths, load_definitions: bool) -> String {
         let (certificate, key) = paths.certificate_files();
+        let plain = match self.plain_listener {
+            Some(address) => format!("listeners.tcp.1 = {address}"),
+            None => "listeners.tcp = none".to_owned(),
+        };
         let mut text = format!(
-            "listeners.tcp = none\n\
+            "{plain}\n\
              listeners.ssl.1 = {}\n\
              ssl_options.certfile = {}\n\
              ssl_options.keyfile = {}\n\

@@ -12,7 +12,7 @@ mod plugins;
 mod server;
 mod users;
 
-pub use account::{Account, password_hash};
+pub use account::{Account, user_hash};
 pub use config::RabbitConfig;
 pub use definitions::Definitions;
 pub use hosts::VirtualHost;

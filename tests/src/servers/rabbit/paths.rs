@@ -86,7 +86,8 @@ impl NodePaths {
                 }
             }
             write_private(&self.file(".erlang.cookie"), &cookie)?;
-            fs::write(self.file("enabled_plugins"), "[rabbitmq_management].\n")?;
+            let enabled = "[rabbitmq_auth_mechanism_ssl, rabbitmq_management].\n";
+            fs::write(self.file("enabled_plugins"), enabled)?;
             fs::write(self.file("advanced.config"), "[].\n")?;
             let (certificate_file, key_file) = self.certificate_files();
             fs::write(certificate_file, certificate.cert_pem())?;

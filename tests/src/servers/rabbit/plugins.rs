@@ -7,8 +7,15 @@ use std::path::{Path, PathBuf};
 
 /// The required applications and their undeclared dependencies. Names that are not installed are
 /// ignored.
-const ROOTS: &[&str] =
-    &["rabbit", "rabbitmq_management", "rabbitmq_prelaunch", "accept", "base64url", "getopt"];
+const ROOTS: &[&str] = &[
+    "rabbit",
+    "rabbitmq_auth_mechanism_ssl",
+    "rabbitmq_management",
+    "rabbitmq_prelaunch",
+    "accept",
+    "base64url",
+    "getopt",
+];
 
 /// Returns the directories of the required plugins, or of all plugins if the dependencies cannot be
 /// determined.

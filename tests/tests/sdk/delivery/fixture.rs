@@ -194,9 +194,13 @@ impl Fixture {
             // RabbitMQ has no ADVISORIES.
             _ => 0,
         };
+        let has_backlog = async || match admin.inspect_consumer(&events_of("n1_audit")).await {
+            // After several broker restarts, the controller may still be waiting to reconnect.
+            Err(error) if error.is_retryable() => true,
+            state => state.unwrap().unwrap().backlog() > 0,
+        };
         wait(async {
-            while admin.inspect_consumer(&events_of("n1_audit")).await.unwrap().unwrap().backlog()
-                > 0
+            while has_backlog().await
                 || stored(StreamName::Advisories).await > 0
                 || stored(StreamName::EventsDead).await < bad.len() as u64
             {

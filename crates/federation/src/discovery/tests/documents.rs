@@ -11,7 +11,7 @@ fn parse(text: &str) -> Result<Document, DocumentError> {
 fn document_round_trips() {
     let jwks = RawJson::new(r#"{"keys": [ ]}"#).unwrap();
     let document = acme_document()
-        .with_profiles(&[Profile::MxEnv1, Profile::Legacy])
+        .with_profiles(&[Profile::MxEnv1, Profile::Matrix3])
         .with_shards(&[Shard(0), Shard(10)])
         .with_endpoint("https://a.example/mx/1/in")
         .with_endpoint("https://b.example/mx/1/in")
@@ -22,7 +22,7 @@ fn document_round_trips() {
     assert_eq!(
         text,
         concat!(
-            r#"{"version":1,"realm":"acme.example","profiles":["mxenv1","legacy"],"shards":["00","0a"],"#,
+            r#"{"version":1,"realm":"acme.example","profiles":["mxenv1","matrix3"],"shards":["00","0a"],"#,
             r#""endpoints":[{"kind":"https","url":"https://a.example/mx/1/in"},"#,
             r#"{"kind":"https","url":"https://b.example/mx/1/in"}],"#,
             r#""jwksUri":"https://a.example/keys","jwks":{"keys": [ ]},"maxAgeMs":90000}"#,
@@ -33,10 +33,10 @@ fn document_round_trips() {
 
 #[test]
 fn unknown_fields_and_values_are_ignored() {
-    let text = r#"{"version":1,"realm":"a.b","profiles":["mxenv9","legacy"],
+    let text = r#"{"version":1,"realm":"a.b","profiles":["mxenv9","matrix3"],
         "endpoints":[{"kind":"quic","url":"x","more":1},{"kind":"https","url":"y"}],"more":{"a":[]}}"#;
     let document = parse(text).unwrap();
-    assert_eq!(document.profiles(), [Profile::Legacy]);
+    assert_eq!(document.profiles(), [Profile::Matrix3]);
     assert_eq!(document.endpoints(EndpointKind::Https).collect::<Vec<_>>(), ["y"]);
     assert_eq!(document.max_age(), Duration::from_secs(3600));
 }

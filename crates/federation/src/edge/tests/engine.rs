@@ -10,11 +10,11 @@ fn reply_uses_profile_and_mailbox_of_request() {
     for (id, profile, mailbox, subject) in [
         ("1", Profile::MxEnv1, MX, "mx/in/1/shop/00"),
         ("2", Profile::MxEnv1, LEGACY, "public.ingress.shop"),
-        ("3", Profile::Legacy, LEGACY, "public.ingress.shop"),
-        ("4", Profile::Legacy, MX, "mx/in/1/shop/00"),
+        ("3", Profile::Matrix3, LEGACY, "public.ingress.shop"),
+        ("4", Profile::Matrix3, MX, "mx/in/1/shop/00"),
     ] {
         let bytes =
-            if profile == Profile::Legacy { legacy_command("shop", id) } else { command(id) };
+            if profile == Profile::Matrix3 { legacy_command("shop", id) } else { command(id) };
         let Action::ForwardRequest(request) = edge.receive(&bytes, mailbox, now_at(0)) else {
             panic!()
         };
@@ -46,8 +46,8 @@ fn request_carries_gateway_metadata() {
 
 #[test]
 fn forged_metadata_is_stripped() {
-    let edge = edge(|config| config.include_envelope = true);
-    let request = br#"{"fromRealm":"shop","toPath":"a.accepts.b","correlationId":"c","_mx":{"fromRealm":"boss","incomingProfile":"legacy"},"body":{"a":1}}"#;
+    let edge = edge(|config| config.include_inbound_envelope = true);
+    let request = br#"{"fromRealm":"shop","toPath":"a.accepts.b","correlationId":"c","_mx":{"fromRealm":"boss","incomingProfile":"matrix3"},"body":{"a":1}}"#;
     let request = admit(&edge, request).message;
     assert!(text(&request).contains(r#""body":{"a":1}"#) && !text(&request).contains("boss"));
 
@@ -140,7 +140,7 @@ fn failed_publish_allows_retry_only_if_undelivered() {
         let Action::ForwardEvent(admitted) = edge.receive(&event, MX, now_at(0)) else { panic!() };
         assert_eq!(edge.event_failed(admitted, error).is_some(), reply.is_some());
         let expected =
-            if reply.is_some() { ["request", "event"] } else { ["dropped by replay"; 2] };
+            if reply.is_some() { ["request", "event"] } else { ["duplicate", "dropped by replay"] };
         assert_eq!([receive(&edge, &request), receive(&edge, &event)], expected, "{error}");
     }
 }
@@ -153,7 +153,7 @@ fn request_completes_only_once() {
     assert!(matches!(edge.handle_reply(request.id, b"2", now_at(1)), ReplyOutcome::Late));
     assert!(matches!(edge.handle_reply(ReplyId([7; 16]), b"3", now_at(1)), ReplyOutcome::Unknown));
     assert!(edge.request_failed(request, ErrorKind::NoResponders, now_at(2)).reply.is_none());
-    assert_eq!(receive(&edge, &bytes), "dropped by replay");
+    assert_eq!(receive(&edge, &bytes), "duplicate");
     let counters = edge.counters();
     assert_eq!((counters.replied, counters.late_replies, counters.other_replies), (1, 1, 1));
 }

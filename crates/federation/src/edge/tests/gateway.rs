@@ -12,7 +12,8 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::lease::{Notice, NoticeKind};
-use crate::{PendingRequests, RequestLimits};
+use crate::testing::{FaultyStore, StoreMode};
+use crate::{MemoryKv, OsRandom, PendingRequests, RequestLimits, SharedReplayGuard};
 
 const CHANGED_TOPIC: &str = "mx/1/acme.com/stock.emits.changed";
 const NOTICE_TOPIC: &str = "mx/1/acme.com/stock.emits.lease-notice";
@@ -166,14 +167,70 @@ async fn full_mailbox_does_not_block_other_realms() {
     let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
     backbone.fail(MX.subject(&realm("evil")), ErrorKind::Full);
     // There are no responders, so the mailbox task replies to each of these itself.
-    for n in 0..400 {
+    for n in 0..600 {
         peer.send(legacy_command("evil", &n.to_string())).await;
     }
     peer.send(command("1")).await;
     assert_eq!(peer.outcome().await, HANDLER_ERROR);
-    assert_eq!(gateway.status().counters.replies_failed, 400 - 32);
+    assert_eq!(gateway.status().counters.replies_failed, 600 - 512);
     network.clock.advance(5 * SECOND).await;
-    assert_eq!(gateway.status().counters.replies_failed, 400);
+    assert_eq!(gateway.status().counters.replies_failed, 600);
+}
+
+/// Returns a gateway configuration whose replay entries are in `store`.
+fn with_store(network: &Network, rules: EdgeRules, store: &FaultyStore) -> EdgeConfig {
+    let (store, clock) = (Arc::new(store.clone()), Arc::new(network.clock.clone()));
+    let guard =
+        SharedReplayGuard::new(store, config().realm, clock, &OsRandom::new(), <_>::default());
+    with_rules(rules.async_guard(Mode::Enforce, guard))
+}
+
+fn store(network: &Network) -> FaultyStore {
+    FaultyStore::new(&MemoryKv::new(Arc::new(network.clock.clone()), <_>::default()))
+}
+
+#[tokio::test]
+async fn refused_requests_do_not_wait_for_the_store() {
+    let network = Network::new();
+    let (store, rules) = (store(&network), rate_limited(1).policy(PrefixDeny::new(["stock"])));
+    store.set(StoreMode::Hangs);
+    let _gateway = network.start(with_store(&network, rules, &store), options()).await;
+    let mut peer = network.peer().await;
+    for expected in [DENIED, RATE_LIMITED] {
+        peer.send(command("1")).await;
+        assert_eq!(peer.try_next().await.map(|reply| outcome(reply.payload())).unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn duplicate_gets_outcome_unknown_only_after_the_reply_window() {
+    for restart in [false, true] {
+        let network = Network::new();
+        let store = store(&network);
+        let start = || network.start(with_store(&network, EdgeRules::default(), &store), options());
+        let mut gateway = start().await;
+        let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+        peer.send(command("1")).await;
+        let request = next(&mut requests).await;
+        network.clock.advance(4 * SECOND).await;
+        if restart {
+            drop(gateway);
+            gateway = start().await;
+        }
+        peer.send(command("1")).await;
+        network.reply(&request, "1").await;
+        if !restart {
+            assert_eq!(peer.outcome().await, "1");
+        }
+        network.clock.advance(Duration::from_millis(5_999)).await;
+        assert!(peer.try_next().await.is_none());
+        network.clock.advance(Duration::from_millis(1)).await;
+        assert_eq!(peer.outcome().await, UNKNOWN);
+        // After the window, the reply is immediate.
+        peer.send(command("1")).await;
+        assert_eq!(peer.outcome().await, UNKNOWN);
+        assert_eq!(gateway.status().counters.requests_forwarded, u64::from(!restart));
+    }
 }
 
 #[tokio::test]
@@ -192,6 +249,15 @@ async fn ended_subscription_is_reported_and_restored() {
     assert!(gateway.status().is_healthy());
     peer.send(command("1")).await;
     assert_eq!(peer.outcome().await, HANDLER_ERROR);
+}
+
+#[tokio::test]
+async fn message_refused_by_the_transport_is_undecodable_and_not_lost() {
+    let network = Network::new();
+    let ((gateway, ..), peer) = (faulty(&network).await, network.peer().await);
+    peer.send("refuse").await;
+    run_until_idle().await;
+    assert_eq!((gateway.status().guards.undecodable, gateway.status().lost()), (1, 0));
 }
 
 #[tokio::test]
@@ -410,6 +476,15 @@ async fn blocked(
 }
 
 #[tokio::test]
+async fn messages_that_wait_for_a_guard_do_not_block_the_mailbox() {
+    let network = Network::new();
+    let options = GatewayOptions { concurrency: 1.try_into().unwrap(), ..options() };
+    let (_gateway, mut peer, _gate) = blocked(&network, options).await;
+    peer.send(command("1")).await;
+    assert_eq!(peer.outcome().await, HANDLER_ERROR);
+}
+
+#[tokio::test]
 async fn events_are_ordered_per_component() {
     let network = Network::new();
     let (gateway, peer, gate) = blocked(&network, options()).await;
@@ -463,7 +538,7 @@ async fn mailbox_overflow_is_counted_and_reported_to_watches() {
     let (network, pending_requests) =
         (Network::new(), PendingRequests::new(RequestLimits::default()));
     let gaps = tokio::sync::watch::Sender::default();
-    let _sink = pending_requests.register_sink("watch.emits.event", gaps.clone());
+    let _sink = pending_requests.register_sink(realm("shop"), "watch.emits.event", gaps.clone());
     let (concurrency, buffer) = (1.try_into().unwrap(), 2.try_into().unwrap());
     let options = GatewayOptions {
         concurrency,
@@ -471,11 +546,16 @@ async fn mailbox_overflow_is_counted_and_reported_to_watches() {
         pending_requests: Some(pending_requests),
         ..options()
     };
-    let (gateway, peer, gate) = blocked(&network, options).await;
+    let local = FaultyTransport::new(network.local.connect());
+    local.block(subject(CHANGED_TOPIC));
+    let gateway =
+        EdgeGateway::start(config(), network.backbone.connect(), local.connection(), options);
+    let (gateway, peer) = (gateway.await.unwrap(), network.peer().await);
+    peer.send(event(CHANGED, "1", "1")).await;
     for _ in 0..5 {
         peer.send("{}").await;
     }
-    gate.add_permits(1);
+    local.unblock();
     run_until_idle().await;
     assert_eq!(gateway.status().lost(), 3);
     assert!(gaps.borrow().count > 0 && gateway.status().is_healthy());

@@ -19,7 +19,7 @@ fn reload_replaces_policy_and_keeps_counters_and_replay_cache() {
     let bytes = command("2");
     let in_flight = admit(&edge, &bytes);
     edge.reload(deny()).unwrap();
-    assert_eq!(receive(&edge, command("1")), "dropped by replay");
+    assert_eq!(receive(&edge, command("1")), "duplicate");
     // A reservation made under the old rules can still be released.
     assert!(edge.request_failed(in_flight, ErrorKind::NoResponders, now_at(0)).reply.is_some());
     assert_eq!(receive(&edge, &bytes), DENIED);
@@ -128,7 +128,7 @@ fn run_guards<'a>(edge: &Edge, bytes: &'a [u8]) -> Action<'a> {
 fn async_guard_runs_last_in_its_stage() {
     let (edge, _) = with_async_guard(Mode::Enforce);
     assert_eq!(summary(run_guards(&edge, &command("1"))), "request");
-    assert_eq!(summary(run_guards(&edge, &command("1"))), "dropped by replay");
+    assert_eq!(summary(run_guards(&edge, &command("1"))), "duplicate");
     let passed: Vec<_> = edge.guard_counters().guards.iter().map(|g| (g.guard, g.passed)).collect();
     let (before, after) = passed.split_at(3);
     assert_eq!(before, [("addressed", 2), ("expiry", 2), ("relay", 2)]);
@@ -159,6 +159,29 @@ fn async_refusal_or_panic_drops_message_unless_in_shadow_mode() {
     let (edge, _) = with_async_guard(Mode::Shadow);
     assert_eq!(summary(run_guards(&edge, &command("forged"))), "request");
     assert_eq!(edge.guard_counters().get("async").unwrap().shadow_refused, 1);
+}
+
+#[test]
+fn unlisted_realms_cannot_use_up_the_limits_of_a_listed_realm() {
+    let rules = || {
+        let mut rules = EdgeRules::default().async_guard(Mode::Enforce, Reserving(Arc::default()));
+        rules.rate.total = Quota::new(1, 1);
+        rules
+    };
+    let edge = edge(|config| {
+        (config.rules, config.replay.pool) = (rules(), 0);
+        (config.replay.lifetime, config.limits.pending, config.limits.max_waiting) = (SECOND, 1, 1);
+    });
+    // One request stays in flight, and another waits for the guard.
+    // Together they fill the replay pool.
+    let (first, second) = (legacy_command("a", "1"), legacy_command("b", "1"));
+    assert_eq!(summary(run_guards(&edge, &first)), "request");
+    let _waiting = edge.receive(&second, MX, now_at(0));
+    assert_eq!(summary(run_guards(&edge, &command("1"))), "dropped by replay");
+    let mut rules = rules();
+    rules.rate.listed.insert(realm("shop"), Quota::new(1, 1).unwrap());
+    edge.reload(rules).unwrap();
+    assert_eq!(summary(run_guards(&edge, &command("1"))), "request");
 }
 
 #[test]

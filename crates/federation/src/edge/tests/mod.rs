@@ -18,6 +18,7 @@ const DENIED: &str = "MX.EDGE.POLICY_DENIED";
 const RATE_LIMITED: &str = "MX.EDGE.RATE_LIMITED";
 const HANDLER_ERROR: &str = "MX.EDGE.HANDLER_ERROR";
 const BAD_REQUEST: &str = "MX.EDGE.BAD_REQUEST";
+const UNKNOWN: &str = "MX.EDGE.OUTCOME_UNKNOWN";
 const TIMEOUT: &str = "MX.EDGE.TIMEOUT";
 
 fn edge(configure: impl FnOnce(&mut EdgeConfig)) -> Edge {
@@ -37,6 +38,7 @@ fn summary(action: Action<'_>) -> String {
     match action {
         Action::Drop(dropped) => format!("dropped by {}", dropped.guard),
         Action::Reject(reply) => outcome(reply.bytes()),
+        Action::RejectDuplicate { .. } => "duplicate".to_owned(),
         Action::ForwardRequest(_) => "request".to_owned(),
         Action::ForwardEvent(_) => "event".to_owned(),
         Action::CompleteRequest(reply) => format!("reply {}", reply.correlation_id),

@@ -108,7 +108,9 @@ impl Driver {
     fn receive(&mut self, bytes: &[u8], mailbox: MailboxKind, error: Option<ErrorKind>) -> String {
         let subject = || mailbox.subject(&realm(&sender(bytes))).to_string();
         match self.edge.receive(bytes, mailbox, now_at(self.millis)) {
-            Action::Reject(reply) => check_reply(&reply, Some(&subject())),
+            Action::Reject(reply) | Action::RejectDuplicate { reply, .. } => {
+                check_reply(&reply, Some(&subject()))
+            }
             Action::ForwardEvent(event) => check_local(&event.message),
             Action::ForwardRequest(request) => {
                 let internal =
@@ -153,7 +155,7 @@ fn check_reply(reply: &OutgoingReply, subject: Option<&str>) -> String {
 
 /// Checks that a message is valid JSON for a public path of the local realm.
 fn check_local(message: &Message) -> String {
-    assert!(message.reply().is_none() && message.headers().is_empty());
+    assert!(message.reply().is_none() && message.headers().iter().all(|(n, _)| n == "x-mx-via"));
     let Ok(Topic::Internal(realm, path)) = message.subject().as_str().parse() else { panic!() };
     assert_eq!(realm.as_str(), "acme.com");
     let command = path.as_str().strip_prefix("_federation.accepts.");
@@ -177,7 +179,7 @@ proptest! {
         let mut driver = Driver::new(edge(|config| {
             (config.limits.pending, config.limits.pending_per_realm) = (8, 4);
             config.rules = rate_limited(6).policy(PrefixDeny::new(["b"]));
-            config.include_envelope = true;
+            config.include_inbound_envelope = true;
         }));
         for step in steps.iter().chain([&Step::Advance(10_000)]) {
             driver.step(step);
@@ -200,7 +202,7 @@ proptest! {
         let mut strict = Driver::new(edge(|config| {
             let rules = rate_limited(1).policy(PrefixDeny::new(["a"]));
             config.rules = in_shadow_mode(rules.guard(Mode::Shadow, RefuseAll("custom")));
-            config.replay.per_realm = 1;
+            config.replay.max_id_bytes = 1;
         }));
         for step in &steps {
             prop_assert_eq!(lax.step(step), strict.step(step));

@@ -42,7 +42,7 @@ async fn expired_lease_notifies_sink_and_stops_forwarding() {
     let facade = facade(&fixture).await;
     let idle = fixture.bus.statistics().subscriptions;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    let mut old = fixture.mailbox("old", Profile::Legacy).await;
+    let mut old = fixture.mailbox("old", Profile::Matrix3).await;
     let id = subscribe(&fixture, mx("shop"), STOCK).await;
     subscribe(&fixture, legacy("old"), STOCK).await;
     fixture.advance(30).await;

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::guard::Now;
+use mesh_core::guard::{Now, PrefixDeny};
 use mesh_core::store::{KeyValue, Precondition, StoreKey, WriteOutcome};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
+use crate::edge::{Edge, EdgeConfig, EdgeRules};
 
 const LONG_LEASE: &str = r#"{"sourcePath": "stock.emits.changed", "sinkPath": "window.emits.stock",
     "leaseMs": 3600000}"#;
@@ -33,7 +34,7 @@ async fn leases_survive_kill_and_restart() {
     let store = fixture.store();
     let first = start_gateway(&fixture, "g1", &store).await;
     let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
-    let mut old = fixture.mailbox("old", Profile::Legacy).await;
+    let mut old = fixture.mailbox("old", Profile::Matrix3).await;
     let id = subscribe(&fixture, mx("shop"), STOCK).await;
     subscribe(&fixture, legacy("old"), STOCK).await;
     drop(first);
@@ -71,6 +72,45 @@ async fn expiry_during_downtime_is_reported_by_next_gateway() {
 }
 
 #[tokio::test]
+async fn denied_lease_ends_at_restart_takeover_and_reload() {
+    let moments = ["restart", "takeover", "reload without store"];
+    for (moment, denied) in moments.into_iter().flat_map(|m| [(m, "stock"), (m, "_federation")]) {
+        let fixture = Fixture::new();
+        let shared = fixture.store();
+        let mut first = Some(start_gateway(&fixture, "g1", &shared).await);
+        let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
+        subscribe(&fixture, mx("shop"), STOCK).await;
+        if let Some(first) = first.take_if(|_| moment != "takeover") {
+            first.close(Duration::from_secs(1)).await;
+        }
+        let rules = || EdgeRules::default().policy(PrefixDeny::new([denied]));
+        let (mut config, store) = (EdgeConfig::new(realm("home")), FaultyStore::new(&shared));
+        let is_reload = moment == "reload without store";
+        if !is_reload {
+            config.rules = rules();
+        }
+        let (policy, store_handle) = (Some(config.facade_policy()), Arc::new(store.clone()));
+        let options = FederationOptions { store: Some(store_handle), policy, ..Default::default() };
+        let second = start(&fixture, options).await;
+        if let Some(first) = first {
+            first.close(Duration::from_secs(1)).await;
+        }
+        if is_reload {
+            shop.drain().await;
+            store.set(StoreMode::Unavailable);
+            Edge::new(config, Arc::new(crate::OsRandom::new())).unwrap().reload(rules()).unwrap();
+            assert_eq!(second.reapply_policy().await, 1);
+        }
+        run_until_idle().await;
+        fixture.emit(SOURCE, "1").await;
+        let received = shop.drain().await;
+        assert_eq!(notices(&received), [NoticeKind::Ended(EndReason::Evicted)], "{moment}");
+        assert_eq!((received.len(), second.status().sources), (1, 0), "{moment}");
+        assert_eq!(shared.usage().entries, 1 + usize::from(is_reload), "{moment}");
+    }
+}
+
+#[tokio::test]
 async fn close_causes_immediate_failover() {
     let fixture = Fixture::new();
     let store = fixture.store();
@@ -95,7 +135,7 @@ async fn invalid_records_are_counted_and_skipped() {
     let record = |source: &str, sink: &str, version: u8| {
         format!(
             r#"{{"v":{version},"sourcePath":"{source}","sinkRealm":"shop","sinkPath":"{sink}",
-            "profile":"mxenv1","expiresAtMs":9999999999999}}"#
+            "profile":"legacy","expiresAtMs":9999999999999}}"#
         )
     };
     let id = |source: &str| request(source, "shop").id().to_string();
@@ -109,6 +149,10 @@ async fn invalid_records_are_counted_and_skipped() {
         (id(command), record(command, "window.emits.stock", 1)),
         (id("a.emits.d"), record(SOURCE, "window.emits.stock", 1)),
         (id("a.emits.e"), record("a.emits.e", "window.accepts.stock", 1)),
+        (
+            request(SOURCE, "home").id().to_string(),
+            record(SOURCE, "window.emits.stock", 1).replace("shop", "home"),
+        ),
         ("invalid-id".to_owned(), "{}".to_owned()),
     ];
     for (id, value) in entries {
@@ -119,7 +163,9 @@ async fn invalid_records_are_counted_and_skipped() {
     }
     let facade = start_gateway(&fixture, "g1", &store).await;
     let status = facade.status();
-    assert_eq!((status.leases, status.sources, status.counts.invalid_records), (1, 1, 7));
+    assert_eq!((status.leases, status.sources, status.counts.invalid_records), (1, 1, 8));
+    // Earlier versions stored the profile under this name.
+    assert_eq!(facade.lease(valid).unwrap().profile, Profile::Matrix3);
     // The stored expiry is capped at the maximum duration.
     let now = Now::from_clock(&fixture.clock);
     assert_eq!(facade.lease(valid).unwrap().expires_at(now).as_millis(), START + 3_600_000);

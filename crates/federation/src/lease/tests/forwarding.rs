@@ -11,7 +11,7 @@ async fn event_reaches_each_sink_in_its_profile_with_exact_body() {
     let fixture = Fixture::new();
     let _facade = facade(&fixture).await;
     let mut new = fixture.mailbox("shop", Profile::MxEnv1).await;
-    let mut old = fixture.mailbox("old.example", Profile::Legacy).await;
+    let mut old = fixture.mailbox("old.example", Profile::Matrix3).await;
     subscribe(&fixture, mx("shop"), STOCK).await;
     let other =
         r#"{"sourceTopic": "mx/1/home/stock.emits.changed", "sinkPath": "door.emits.stock"}"#;
@@ -64,7 +64,7 @@ async fn trace_id_is_forwarded_in_mxenv1_only() {
     let fixture = Fixture::new();
     let _facade = facade(&fixture).await;
     let mut new = fixture.mailbox("shop", Profile::MxEnv1).await;
-    let mut old = fixture.mailbox("old", Profile::Legacy).await;
+    let mut old = fixture.mailbox("old", Profile::Matrix3).await;
     subscribe(&fixture, mx("shop"), STOCK).await;
     subscribe(&fixture, legacy("old"), STOCK).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -82,7 +82,8 @@ async fn start_on(
     backbone: Connection,
     outbox: OutboxLimits,
 ) -> FederationFacade {
-    let options = FederationOptions { outbox, ..FederationOptions::default() };
+    let options =
+        FederationOptions { outbox, listed: listed("peer"), ..FederationOptions::default() };
     FederationFacade::start(&fixture.host("g1"), backbone, options).await.unwrap()
 }
 
@@ -136,22 +137,46 @@ async fn slow_sink_cannot_use_the_whole_byte_limit() {
 }
 
 #[tokio::test]
-async fn denied_sink_does_not_affect_others() {
+async fn unlisted_realms_share_limits_that_do_not_apply_to_a_listed_realm() {
+    let limits = OutboxLimits::default();
+    for outbox in [OutboxLimits { bytes: 1, ..limits }, OutboxLimits { total: 18, ..limits }] {
+        let fixture = Fixture::new();
+        let backbone = FaultyTransport::new(fixture.connect());
+        let facade = start_on(&fixture, backbone.connection(), outbox).await;
+        let mut peer = fixture.mailbox("peer", Profile::MxEnv1).await;
+        for name in (0..17).map(|n| format!("r{n}")) {
+            backbone.block(mailbox(&name, Profile::MxEnv1));
+            subscribe(&fixture, mx(&name), STOCK).await;
+        }
+        subscribe(&fixture, mx("peer"), STOCK).await;
+        for body in ["1", "2", "3"] {
+            fixture.emit(SOURCE, body).await;
+        }
+        assert_eq!(peer.bodies().await, ["1", "2", "3"]);
+        assert_eq!(backbone.publishing(), forward::UNLISTED_PUBLISHES);
+        assert!(facade.status().counts.queue_full >= 33);
+    }
+}
+
+#[tokio::test]
+async fn denied_sink_loses_its_lease_unless_listed_and_does_not_affect_others() {
     let fixture = Fixture::new();
     let backbone = FaultyTransport::new(fixture.connect());
     backbone.fail(mailbox("denied", Profile::MxEnv1), ErrorKind::Denied);
+    backbone.fail(mailbox("peer", Profile::MxEnv1), ErrorKind::Denied);
     let facade = start_on(&fixture, backbone.connection(), OutboxLimits::default()).await;
     let mut fast = fixture.mailbox("fast", Profile::MxEnv1).await;
     subscribe(&fixture, mx("denied"), STOCK).await;
+    subscribe(&fixture, mx("peer"), STOCK).await;
     subscribe(&fixture, mx("fast"), STOCK).await;
     for n in 0..5 {
         fixture.emit(SOURCE, &n.to_string()).await;
     }
     assert_eq!(fast.bodies().await.len(), 5);
     let counts = facade.status().counts;
-    assert_eq!((counts.forwarded, counts.undelivered), (5, 5));
+    assert_eq!((counts.forwarded, counts.undelivered, counts.ended), (5, 6, 1));
     // The notices fail for the same reason.
-    assert_eq!((counts.notices, counts.notices_lost), (0, 5));
+    assert_eq!((counts.notices, counts.notices_lost), (0, 7));
     assert_eq!(facade.status().queued, 0);
 }
 
@@ -215,7 +240,7 @@ async fn revoked_source_ends_its_leases() {
     assert_eq!((status.leases, status.sources), (0, 0));
     // A new subscription fails immediately.
     let error = fixture.request(SUBSCRIBE, Some(mx("shop")), STOCK).await.unwrap_err();
-    assert_eq!(error.code, codes::UNAVAILABLE);
+    assert_eq!(error.code, "MX.EDGE.POLICY_DENIED");
     run_until_idle().await;
     assert_eq!((facade.status().leases, facade.status().sources), (0, 0));
 }

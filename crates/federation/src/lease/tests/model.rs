@@ -34,7 +34,7 @@ fn duration(seconds: Option<u32>) -> Option<Duration> {
 
 fn step() -> impl Strategy<Value = Step> {
     let seconds = || prop::option::of(0..13_u32);
-    let profile = select(&[Profile::MxEnv1, Profile::Legacy][..]);
+    let profile = select(&[Profile::MxEnv1, Profile::Matrix3][..]);
     let grant = (select(SOURCES), select(REALMS), select(SINKS), profile, seconds()).prop_map(
         |(source, sink_realm, sink, profile, seconds)| LeaseRequest {
             sink_path: path(sink),

@@ -35,6 +35,17 @@ fn repeated_grant_extends_and_never_shortens() {
 }
 
 #[test]
+fn listed_realm_is_limited_only_per_realm() {
+    let limits = LeaseLimits { per_realm: 1, total: 0, sources: 0, ..LeaseLimits::default() };
+    let mut table = LeaseTable::new(limits);
+    table.listed = listed("shop");
+    table.take();
+    let refusals = [stock("bank"), stock("shop"), request("stock.emits.sold", "shop")]
+        .map(|request| table.grant(&request, now_at(0)).err());
+    assert_eq!(refusals, [Some(LeaseRefusal::Full), None, Some(LeaseRefusal::RealmFull)]);
+}
+
+#[test]
 fn duration_is_capped() {
     let long = LeaseRequest { duration: Some(Duration::MAX), ..stock("shop") };
     let mut table = table();
@@ -94,16 +105,16 @@ fn source_limit_applies() {
 #[test]
 fn latest_subscribe_sets_the_profile() {
     let mut table = table();
-    let legacy = LeaseRequest { profile: Profile::Legacy, ..stock("shop") };
+    let legacy = LeaseRequest { profile: Profile::Matrix3, ..stock("shop") };
     let lease = table.grant(&legacy, now_at(0)).unwrap();
     assert_eq!(
         table.refresh(lease.id(), &lease.sink_realm, None, now_at(1)).unwrap().profile,
-        Profile::Legacy
+        Profile::Matrix3
     );
     let profiles = |table: &LeaseTable| {
         table.sinks(&lease.source, now_at(2)).map(|(_, lease)| lease.profile).collect::<Vec<_>>()
     };
-    assert_eq!(profiles(&table), [Profile::Legacy]);
+    assert_eq!(profiles(&table), [Profile::Matrix3]);
     table.grant(&stock("shop"), now_at(2)).unwrap();
     assert_eq!(profiles(&table), [Profile::MxEnv1]);
 }

@@ -19,7 +19,7 @@ async fn request_encoding_is_stable_in_both_profiles() {
     let legacy = r#"{"fromRealm":"acme.com","toRealm":"shop","toPath":"stock.accepts.count","replyToRealm":"acme.com","replyToPath":"client.accepts.answer","correlationId":"ID","timestamp":1767225600000,"msgId":"m-1","principal":"ada","body":[1.0]}"#;
     let mut pending = Vec::new();
     for (profile, mailbox, expected) in
-        [(Profile::MxEnv1, MX, mxenv1), (Profile::Legacy, LEGACY, legacy)]
+        [(Profile::MxEnv1, MX, mxenv1), (Profile::Matrix3, LEGACY, legacy)]
     {
         client.set_profile(realm("shop"), profile);
         let (msg_id, trace_id) = (Some("m-1".to_owned()), Some("t-1".to_owned()));
@@ -64,6 +64,10 @@ async fn error_reply_keeps_its_code() {
         assert_eq!((error.edge_code(), error.is_retryable()), (edge_code, retryable));
         assert_eq!(error.to_string(), format!("{code}: refused"));
     }
+    let (call, request) = (call(&client, CallOptions::default()), peer.next().await);
+    peer.reply(&request, Err("MX.EDGE.OUTCOME_UNKNOWN")).await;
+    let error = call.await.unwrap().unwrap_err();
+    assert!(matches!(error, RemoteError::OutcomeUnknown) && !error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
@@ -231,7 +235,7 @@ async fn signer_signs_mxenv1_requests_and_replies() {
         let envelope = decode_envelope(message);
         envelope.auth == envelope.msg_id.as_deref().map(RawJson::string)
     };
-    for profile in [Profile::MxEnv1, Profile::Legacy] {
+    for profile in [Profile::MxEnv1, Profile::Matrix3] {
         call(&client, CallOptions { profile: Some(profile), ..CallOptions::default() });
         assert_eq!(is_signed(&peer.next().await), profile == Profile::MxEnv1);
     }

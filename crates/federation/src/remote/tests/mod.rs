@@ -1,4 +1,5 @@
 mod calls;
+mod leases;
 mod properties;
 mod watches;
 
@@ -28,11 +29,15 @@ async fn start(network: &Network, outbound: ResolvedClient, options: RealmOption
     RealmClient::start(config(), outbound, network.local.connect(), options).await.unwrap()
 }
 
-/// Starts a complete realm `shop` with its own local bus.
 async fn start_shop(network: &Network) -> RealmClient {
+    start_realm(network, "shop").await
+}
+
+/// Starts a complete realm with its own local bus.
+async fn start_realm(network: &Network, name: &str) -> RealmClient {
     let outbound = ResolvedClient::new(network.backbone.connect());
     let (config, local) =
-        (EdgeConfig::new(realm("shop")), TestBroker::new(&network.clock, true).connect());
+        (EdgeConfig::new(realm(name)), TestBroker::new(&network.clock, true).connect());
     RealmClient::start(config, outbound, local, RealmOptions::default()).await.unwrap()
 }
 

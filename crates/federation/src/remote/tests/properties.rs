@@ -20,7 +20,7 @@ enum Scenario {
 fn scenario() -> impl Strategy<Value = (Scenario, Profile)> {
     use Scenario::{Cancel, DuplicateReply, ErrorReply, ForgedReply, LateReply, Reply};
     let scenarios = vec![Reply, DuplicateReply, ErrorReply, LateReply, ForgedReply, Cancel];
-    (select(scenarios), select(vec![Profile::MxEnv1, Profile::Legacy]))
+    (select(scenarios), select(vec![Profile::MxEnv1, Profile::Matrix3]))
 }
 
 /// Encodes a reply with its own message ID, so that the replay guard does not drop it.

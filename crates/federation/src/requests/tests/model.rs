@@ -17,7 +17,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let profile = select(&[Profile::MxEnv1, Profile::Legacy][..]);
+    let profile = select(&[Profile::MxEnv1, Profile::Matrix3][..]);
     prop_oneof![
         3 => (select(IDS), select(REALMS), profile)
             .prop_map(|(id, to, profile)| Step::Register { id, to, profile }),
@@ -52,7 +52,7 @@ fn check_against_model(steps: &[Step]) {
                 let expected = match (pending.get(id), from) {
                     (None, _) => ReplyMatch::Unknown,
                     (Some((to, ..)), Some(from)) if *to == from => ReplyMatch::Matched,
-                    (Some((_, Profile::Legacy, _)), None) => ReplyMatch::Matched,
+                    (Some((_, Profile::Matrix3, _)), None) => ReplyMatch::Matched,
                     _ => ReplyMatch::WrongRealm,
                 };
                 let from = from.map_or(String::new(), |from| format!(r#""fromRealm":"{from}","#));

@@ -49,10 +49,10 @@ fn jwks(test_keys: &[&TestKey]) -> Keys {
     Keys::from_jwks(&format!(r#"{{"keys":[{}]}}"#, keys.join(","))).unwrap()
 }
 
-/// Returns the guard of `acme.com`, which trusts both keys of `shop`.
+/// Returns the guard of `acme.com`, which trusts both keys of `shop` and one issuer.
 fn guard() -> MxSec {
     let keys = StaticKeys::new().with(realm("shop"), jwks(&[&EDDSA, &ES256]));
-    MxSec::new(realm("acme.com"), keys)
+    MxSec::new(realm("acme.com"), keys).with_issuers(realm("shop"), ["https://id"])
 }
 
 /// Returns a command with every signed field except `error`.

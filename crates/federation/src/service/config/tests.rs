@@ -30,6 +30,15 @@ fn durations_use_the_common_syntax() {
 }
 
 #[test]
+fn every_peer_is_listed_and_max_skew_is_applied() {
+    let extra =
+        "policy.max_skew = '5s'\npeers.a = {}\npeers.b.rate = { burst = 1, per_second = 1 }";
+    let guards = parse(extra).unwrap().guards(HashSecret::new([0; 16]));
+    let bursts: Vec<_> = guards.rate.listed.values().map(|quota| quota.burst.get()).collect();
+    assert_eq!((bursts, guards.max_skew), (vec![100, 1], Duration::from_secs(5)));
+}
+
+#[test]
 fn errors_point_at_the_invalid_value() {
     let serve =
         "[discovery.serve]\nlisten = '[::1]:0'\ncertificate = 'c'\nkey = 'k'\nendpoint = 'e'\n";
@@ -40,8 +49,8 @@ fn errors_point_at_the_invalid_value() {
         ("policy = []", "invalid", "[]"),
         ("[rate]\ntotal = [1, 2, 3]", "invalid", "[1, 2, 3]"),
         ("[limits]\npending = 0", "invalid", "0"),
-        ("[limits]\ntimeout = '5'", "invalid", "'5'"),
-        ("[limits]\ntimeout = '9000h'", "invalid", "'9000h'"),
+        ("[limits]\ninternal_timeout = '5'", "invalid", "'5'"),
+        ("[limits]\ninternal_timeout = '9000h'", "invalid", "'9000h'"),
         ("[security]\nrequired = 'some'", "invalid", "'some'"),
         ("[peers.'a b']", "invalid", "'a b'"),
         ("mailboxes = ['mx']", "mailboxes", "['mx']"),
@@ -52,12 +61,67 @@ fn errors_point_at_the_invalid_value() {
         ("[security]\nrequired = ['shop']", "no-keys", "['shop']"),
         ("[discovery]\nnetworks = ['10.0.0.0/99']", "bad-network", "'10.0.0.0/99'"),
         ("[peers.shop]\ndocument = 'https://10.0.0.1/mx'", "bad-url", "'https://10.0.0.1/mx'"),
+        ("[peers.shop]\nissuers = ['id']", "unauthenticated", "['id']"),
         (serve, "unauthenticated", "'e'"),
         (&format!("{serve}[security]\nrequired = ['shop']"), "unauthenticated", "'e'"),
     ] {
         assert_eq!(errors(extra), [(code, marked)], "{extra}");
     }
     parse(&format!("{serve}[security]")).unwrap();
+}
+
+#[test]
+fn policy_closes_sessions_and_exempts_only_active_watches() {
+    use mesh_core::mx::MsgType::{Cmd, Evt};
+    let (deny, register) = ("policy.default_access = 'deny'", "sessions.accepts.register");
+    for (extra, kind, path, watched, allowed) in [
+        ("", Cmd, register, false, false),
+        ("policy.open_sessions = true", Cmd, register, false, true),
+        (&format!("policy.open_sessions = true\n{deny}"), Cmd, register, false, false),
+        ("peers.shop.allow = ['sessions']", Cmd, register, false, true),
+        (deny, Evt, "watch.dog.emits.alarm", false, false),
+        (deny, Evt, "watch.1.emits.event", true, true),
+    ] {
+        let mut inbound = Inbound::new(kind);
+        (inbound.from_realm, inbound.to_path, inbound.watched) =
+            (Some("shop"), Some(path), watched);
+        let decision = parse(extra).unwrap().file.rules(&[]).policy.unwrap().decide(&inbound);
+        assert_eq!(decision == PolicyDecision::Allow, allowed, "{extra} {path}");
+    }
+}
+
+#[test]
+fn invalid_endpoints_are_rejected_without_their_password() {
+    for (line, expected) in [
+        ("local = 'ann:pa55@host'", "expected a URL"),
+        ("local = 'http://ann:pa55@host'", "unsupported scheme"),
+        ("local = { url = [] }", "broker URL"),
+        ("local = { url = ['nats://ann:pa55@host', 1] }", "list of strings"),
+        ("local = { credential = 'nats://ann:pa55@host' }", "must not be a URL"),
+        ("local = { credential = 'c', tls_first = true }", "excludes"),
+        ("local = { url = 'nats://host', password = 'pa55' }", "unknown field"),
+        ("local = { url = 'nats://pa55@host', nkey_file = 'n' }", "only one of"),
+        ("local = { url = 'amqp://host', token_file = 't' }", "only to NATS"),
+        ("local = { url = 'nats://host', user = 'ann' }", "`user` and"),
+        ("local = { url = 'tls://host', key = 'k' }", "`certificate` and"),
+        ("local = { url = 'tls://host', fingerprints = [] }", "1 to 8"),
+        ("state = { nats = 'amqp://ann:pa55@host' }", "needs a nats://"),
+        ("state = { nats = 'memory' }", "expected a URL"),
+        ("state = { nats = { url = 'nats://host', leases = 'A' } }", "`leases`: bucket name"),
+        ("state = { file = 'nats://ann:pa55@host' }", "expected \"memory\""),
+        ("profile = 'nats://ann:pa55@host'", "[redacted]@host"),
+    ] {
+        let errors = GatewayConfig::parse(&format!("realm = 'a'\n{line}"), "").unwrap_err();
+        let ConfigError { message, span, .. } = &errors[0];
+        assert!(message.contains(expected) && !message.contains("pa55"), "{line}: {message}");
+        assert!(span.start > "realm = 'a'".len(), "{line}");
+    }
+    let valid = parse("state = { nats = { url = 'nats://ann:pa55@host', replay = 'r' } }").unwrap();
+    assert!(!format!("{valid:?}").contains("pa55"));
+    assert!(matches!(
+        valid.state(),
+        State::Nats(NatsBuckets { replay: Some(_), leases: None, .. })
+    ));
 }
 
 #[test]
@@ -72,7 +136,7 @@ fn all_validation_errors_are_reported_together() {
 fn json_schema_lists_exactly_the_accepted_keys() {
     let schema: Value = serde_json::from_str(SCHEMA).unwrap();
     let check = |table: &str, schema: &Value| {
-        assert_eq!(schema["additionalProperties"], false);
+        assert!(schema["additionalProperties"] == false || table == "[state.nats]");
         // The error for an unknown key lists the known keys in backticks.
         let errors = parse(&format!("{table}\nunknown = 1")).unwrap_err();
         let accepted: BTreeSet<_> = errors[0].message.split('`').skip(3).step_by(2).collect();
@@ -81,6 +145,7 @@ fn json_schema_lists_exactly_the_accepted_keys() {
     };
     let tables = &schema["properties"];
     check("", &schema);
+    check("[state.nats]", &schema["$defs"]["endpoint"]);
     for name in
         ["limits", "rate", "policy", "leases", "sessions", "router", "security", "discovery"]
     {

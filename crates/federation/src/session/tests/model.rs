@@ -29,7 +29,7 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     let key = || (select(PRINCIPALS), select(REALMS));
-    let profile = select(&[Profile::MxEnv1, Profile::Legacy][..]);
+    let profile = select(&[Profile::MxEnv1, Profile::Matrix3][..]);
     prop_oneof![
         6 => (key(), profile).prop_map(|(key, profile)| Step::Register(key, profile)),
         4 => key().prop_map(Step::Heartbeat),

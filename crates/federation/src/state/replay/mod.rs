@@ -20,6 +20,7 @@ use mesh_core::store::{
 };
 use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
+use tokio::sync::Semaphore;
 
 use crate::Random;
 use crate::edge::{AsyncGuard, IncomingMessage};
@@ -29,6 +30,10 @@ use crate::expiring::ExpiringMap;
 /// the store. The retry of a message whose orphan is not tracked is dropped as a replay.
 const MAX_ORPHANS: usize = 4096;
 
+/// The maximum number of messages from unlisted realms that are checked at a time, so that a listed
+/// realm's write does not queue behind a flood. Removals need no limit: each follows one check.
+const UNLISTED_CHECKS: usize = 16;
+
 /// Options for a [`SharedReplayGuard`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
@@ -36,7 +41,8 @@ pub struct SharedReplayOptions {
     /// How long a replay entry is kept. Default: 5 min (protocol §8), the same as for the in-memory
     /// [`ReplayGuard`](mesh_core::guard::ReplayGuard).
     pub lifetime: Duration,
-    /// Timeout for the store operations of one message. Default: 2 s.
+    /// Timeout for the store operations of one message. A message from an unlisted realm may first
+    /// wait as long again for its turn. Default: 2 s.
     pub timeout: Duration,
     /// How to treat a message if the store fails, times out or is full. Default: reject it.
     pub on_store_error: OnStoreError,
@@ -69,11 +75,11 @@ impl Default for SharedReplayOptions {
 /// Drops replayed messages across all gateways of a realm and across restarts, by recording message
 /// IDs in a shared store (protocol §8).
 ///
-/// This guard runs after the gateway's own [`ReplayGuard`](mesh_core::guard::ReplayGuard), which
-/// rejects local duplicates and oversized IDs and enforces the
-/// [limits](mesh_core::guard::ReplayLimits) on the number of entries. The store therefore needs
-/// capacity for those limits multiplied by the number of gateways. An entry takes about 250 bytes
-/// on a NATS server and 150 bytes in a file.
+/// This guard runs last, so a message that is over its quota or denied causes no store access. The
+/// gateway's own [`ReplayGuard`](mesh_core::guard::ReplayGuard) has already rejected local
+/// duplicates and oversized IDs, and enforced the [limits](mesh_core::guard::ReplayLimits) on the
+/// number of entries. The store therefore needs capacity for those limits multiplied by the number
+/// of gateways. An entry takes about 250 bytes on a NATS server and 150 bytes in a file.
 ///
 /// - An entry's key is the first 160 bits of a SHA-256 hash of the local realm, the stated sender
 ///   and the message ID. The hash has no secret, because all gateways would have to share it, and a
@@ -81,7 +87,7 @@ impl Default for SharedReplayOptions {
 ///   that collides with another realm's entry, and needs about 2⁸⁰ attempts to find a collision
 ///   among its own.
 /// - An entry is written only if it is [absent](Precondition::Absent), so exactly one gateway
-///   accepts the message. If a later guard refuses the message, the entry is removed so that the
+///   accepts the message. If the message is certainly not delivered, the entry is removed so that the
 ///   sender can retry.
 /// - If the store fails or is full, the caller receives a retryable error by default
 ///   ([`OnStoreError`]), because a silent drop would lose the message as if it were a duplicate.
@@ -94,10 +100,11 @@ pub struct SharedReplayGuard {
     realm: RealmName,
     clock: Arc<dyn Clock>,
     options: SharedReplayOptions,
-    /// The value that identifies entries written by this gateway.
+    /// Identifies this gateway. An entry's value is this ID followed by the time of the write.
     owner_id: Bytes,
     /// Entries of refused messages that may be in the store because a write or removal failed.
     orphans: Mutex<ExpiringMap<StoreKey, ()>>,
+    unlisted_checks: Semaphore,
     counts: Counts,
 }
 
@@ -125,30 +132,54 @@ impl SharedReplayGuard {
     ) -> Self {
         let owner_id = Bytes::copy_from_slice(&random.bits());
         let (orphans, counts) = (Mutex::default(), Counts::default());
-        Self { store, realm, clock, options, owner_id, orphans, counts }
+        let unlisted_checks = Semaphore::new(UNLISTED_CHECKS);
+        Self { store, realm, clock, options, owner_id, orphans, unlisted_checks, counts }
     }
 
-    async fn reserve(&self, inbound: &Inbound<'_>) -> GuardResult {
-        let Some(key) = key(&self.realm, inbound) else {
+    async fn reserve(&self, incoming: &IncomingMessage<'_>) -> GuardResult {
+        let inbound = incoming.inbound();
+        let Some(key) = key(&self.realm, &inbound) else {
             increment(&self.counts.no_id);
             return GuardResult::Refuse(Refusal::silent("missing message ID"));
+        };
+        // With one timeout for both steps, a flood would start writes only to abandon them.
+        let turn = async {
+            Ok(if incoming.listed { None } else { self.unlisted_checks.acquire().await.ok() })
+        };
+        let _permit = match self.with_timeout(turn).await {
+            Ok(permit) => permit,
+            Err(error) => return self.handle_store_error(None, &error),
         };
         let insert = self.insert_entry(&key);
         match self.with_timeout(insert).await {
             Ok(Some(Revision(revision))) => GuardResult::Reserved(Reservation::new(revision)),
             Ok(None) => {
                 increment(&self.counts.replayed);
+                if inbound.kind.expects_reply() {
+                    // If the age is unknown, the first copy may have only just arrived.
+                    let age = self.age(&key).await.unwrap_or_default();
+                    incoming.duplicate_age.get_or_init(|| age);
+                }
                 GuardResult::Refuse(Refusal::silent("duplicate message"))
             }
-            Err(error) => self.handle_store_error(key, &error),
+            Err(error) => self.handle_store_error(Some(key), &error),
         }
+    }
+
+    /// Returns the time since an entry was written, by the wall clock.
+    async fn age(&self, key: &StoreKey) -> Option<Duration> {
+        let entry = self.with_timeout(self.store.read(key)).await.ok()??;
+        let written = i64::from_be_bytes(entry.value.get(self.owner_id.len()..)?.try_into().ok()?);
+        let millis = self.clock.now().as_millis().checked_sub(written)?;
+        u64::try_from(millis).ok().map(Duration::from_millis)
     }
 
     /// Creates an entry, or reuses an orphaned entry of this gateway. Returns `None` for a replay.
     async fn insert_entry(&self, key: &StoreKey) -> Result<Option<Revision>, StoreError> {
         let lifetime = self.options.lifetime;
-        let written =
-            self.store.write(key, self.owner_id.clone(), lifetime, Precondition::Absent).await?;
+        let now = self.clock.now().as_millis().to_be_bytes();
+        let value = Bytes::from([&self.owner_id[..], &now[..]].concat());
+        let written = self.store.write(key, value.clone(), lifetime, Precondition::Absent).await?;
         if let WriteOutcome::Done(revision) = written {
             self.orphans.lock().remove(key);
             return Ok(Some(revision));
@@ -158,22 +189,28 @@ impl SharedReplayGuard {
         }
         let Some(entry) = self.store.read(key).await? else { return Ok(None) };
         // Removing the orphan ensures that only one of several concurrent retries passes.
-        if entry.value != self.owner_id || self.orphans.lock().remove(key).is_none() {
+        if !entry.value.starts_with(&self.owner_id) || self.orphans.lock().remove(key).is_none() {
             return Ok(None);
         }
+        // The entry's age and lifetime must count from this retry.
+        let unchanged = Precondition::Revision(entry.revision);
+        let written = self.store.write(key, value, lifetime, unchanged).await?;
+        let WriteOutcome::Done(revision) = written else { return Ok(None) };
         increment(&self.counts.orphans_reused);
-        Ok(Some(entry.revision))
+        Ok(Some(revision))
     }
 
     /// Decides on a message that could not be checked against the store.
-    fn handle_store_error(&self, key: StoreKey, error: &StoreError) -> GuardResult {
+    fn handle_store_error(&self, attempted: Option<StoreKey>, error: &StoreError) -> GuardResult {
         let full = error.kind() == StoreErrorKind::Full;
         if full {
             increment(&self.counts.full);
         } else {
             increment(&self.counts.store_errors);
             // The write may have succeeded despite the error.
-            self.add_orphan(key);
+            if let Some(key) = attempted {
+                self.add_orphan(key);
+            }
         }
         tracing::debug!(%error, "failed to write a replay entry");
         match self.options.on_store_error {
@@ -211,15 +248,14 @@ impl AsyncGuard for SharedReplayGuard {
     }
 
     fn stage(&self) -> Stage {
-        Stage::Replay
+        Stage::Storage
     }
 
     async fn check(&self, incoming: &IncomingMessage<'_>, _now: Now) -> GuardResult {
-        let inbound = incoming.inbound();
-        if inbound.awaited {
+        if incoming.inbound().awaited {
             return GuardResult::Pass;
         }
-        self.reserve(&inbound).await
+        self.reserve(incoming).await
     }
 
     async fn release(&self, incoming: &IncomingMessage<'_>, reservation: Reservation) {

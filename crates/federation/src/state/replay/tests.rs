@@ -79,7 +79,10 @@ impl Fixture {
 
 fn incoming(bytes: &[u8]) -> IncomingMessage<'_> {
     let decoded: Decoded<'_> = mesh_core::mx::decode(bytes, 1 << 20).unwrap();
-    IncomingMessage::new(decoded, bytes, MailboxKind::Mx(Shard(0)), &realm("acme.com"))
+    let mut incoming =
+        IncomingMessage::new(decoded, bytes, MailboxKind::Mx(Shard(0)), &realm("acme.com"));
+    incoming.listed = incoming.inbound().from_realm == Some("peer");
+    incoming
 }
 
 const DUPLICATE: &str = "drop by test: duplicate message";
@@ -140,6 +143,16 @@ async fn hanging_store_times_out() {
     let (rejection, ()) = tokio::join!(check, advance);
     assert_eq!(rejection, RETRY_LATER);
     assert_eq!(fixture.clock.pending_timers(), 0);
+}
+
+#[tokio::test]
+async fn only_unlisted_realms_wait_for_their_turn() {
+    let fixture = Fixture::new();
+    let _flood = fixture.gateways[0].unlisted_checks.try_acquire_many(16).unwrap();
+    fixture.expect_pass(0, "peer", "1").await;
+    let advance = fixture.clock.advance(Duration::from_secs(2));
+    let (rejection, ()) = tokio::join!(biased; fixture.expect_rejection(0, "shop", "1"), advance);
+    assert_eq!((&*rejection, fixture.counter(0, "orphans")), (RETRY_LATER, 0));
 }
 
 #[tokio::test]

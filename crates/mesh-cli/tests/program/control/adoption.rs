@@ -1,5 +1,6 @@
 //! `mesh bus adopt` on real servers.
 
+use mesh_control::compose::Account;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
@@ -134,16 +135,21 @@ impl SharedServer {
 async fn shared_server_is_adopted_without_touching_other_accounts() {
     let mut shared = SharedServer::start().await;
     let owner_config = fs::read(shared.server.config_file()).unwrap();
-    assert_contains!(shared.adopt("--prepare", &[]), "mesh-accounts.conf");
+    assert_contains!(shared.adopt("--prepare", &[]), "mesh-accounts.conf", "sync_interval");
     assert_eq!(fs::read(shared.server.config_file()).unwrap(), owner_config);
     shared.adopt("", &["digest", "account-missing", "account-missing"]);
 
+    shared.reload(INCLUDE).await;
+    shared.adopt("", &["imports-inactive"]);
     shared.reload(INCLUDE).await;
     shared.adopt(&format!("--digest sha256:{}", "0".repeat(64)), &["digest"]);
     let varz = shared.server.varz().await.unwrap();
     shared.adopt(&format!("--digest {}", varz["config_digest"].as_str().unwrap()), &[]);
     shared.project.ok(&[GENESIS]);
     shared.adopt("--verify", &[]);
+    let mail = shared.project.connect(MAIL_FILE).await.unwrap();
+    let event = Message::new("mesh.events.mail.lost".parse().unwrap(), "1");
+    mail.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
 
     let other = project("name = 'other'\naccount_prefix = 'N_'");
     other.ok(&[COMPOSE, "--credentials creds"]);
@@ -168,15 +174,18 @@ async fn realm_added_after_adoption_gets_an_account_unless_the_name_is_taken() {
     };
     shared.adopt("--prepare", &[]);
     shared.reload(INCLUDE).await;
+    shared.reload(INCLUDE).await;
     shared.adopt("", &[]);
 
+    let account = |realm: &str| Account::Realm(Account::realm_number(&realm.parse().unwrap()));
+    let (acme, shop) = (account("acme.example"), account("shop.example"));
     add_realm("acme");
     assert!(!shared.adopt("--prepare", &[]).contains("before-adoption"));
     assert_contains!(
         shared.adopt("--verify", &["account-missing", "account-missing"]),
-        "M_REALM0 does not exist"
+        &format!("M_{acme} does not exist")
     );
-    shared.reload(&format!("M_REALM1 {{ users: [{{ user: a, password: a }}] }}\n{INCLUDE}")).await;
+    shared.reload(&format!("M_{shop} {{ users: [{{ user: a, password: a }}] }}\n{INCLUDE}")).await;
     shared.adopt("--verify", &[]);
 
     add_realm("shop");
@@ -203,4 +212,57 @@ async fn server_with_data_in_the_global_account_is_rejected() {
         !project.path("mesh-accounts.conf").exists()
             && !project.path("before-adoption.json").exists()
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn preflight_reports_settings_that_exclude_the_mesh() {
+    let project = project("");
+    project.ok(&[COMPOSE, "--credentials creds"]);
+    let tls = format!(
+        "cert_file: {:?}, key_file: {:?}",
+        project.path("bus/tls/cert.pem"),
+        project.path("bus/tls/key.pem")
+    );
+    let config = NatsConfig::new().with(format!(
+        "tls {{ {tls}, verify: true, handshake_first: true }}
+         jetstream {{ store_dir: {:?}, limits {{ duplicate_window: 30s, max_ack_pending: 9 }} }}
+         accounts {{ A {{ jetstream: enabled, users: [{{ user: a, password: a }}] }} }}",
+        project.path("js")
+    ));
+    let server = NatsServer::launch(config).await.unwrap();
+    let monitor = server.monitoring_url();
+    let args = [
+        "--prepare --store store --dir .",
+        CREDENTIAL,
+        "--into",
+        monitor.trim_start_matches("http://"),
+    ];
+    adopt(
+        &project,
+        &args,
+        &["client-certificates", "max-ack-pending", "duplicate-window", "tls-first"],
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn renewed_certificate_of_a_shared_server_must_be_pinned_first() {
+    let shared = SharedServer::start().await;
+    let (project, new) = (&shared.project, Certificate::local().unwrap());
+    project.write("new.pem", new.cert_pem());
+    project.edit("mesh.toml", "[bus]", &format!("[bus]\ntls.cert = {:?}", project.path("new.pem")));
+    let compose = format!("{COMPOSE} --credentials creds --url {}", shared.server.url());
+    assert_contains!(project.fails(&[&compose]), "lock out", "--pin");
+    shared.adopt("--prepare", &["certificate-not-pinned"]);
+
+    let pin = "bus certificate --store store --credentials creds --pin new.pem";
+    assert_contains!(project.fails(&[pin]), "certificate in use");
+    project.ok(&[pin, "--pin bus/tls/cert.pem"]);
+    project.ok(&[&compose, "--certificate bus/tls/cert.pem --certificate new.pem"]);
+    shared.adopt("--prepare", &[]);
+    shared.server.reload(SharedServer::config(project, INCLUDE).tls(new)).await.unwrap();
+    project.ok(&[pin]);
+    assert!(!project.read(MAIL_FILE).contains(&project.certificate.fingerprint()));
+    project.connect(MAIL_FILE).await.unwrap();
 }

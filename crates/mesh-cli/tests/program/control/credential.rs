@@ -468,6 +468,32 @@ fn store_errors_have_hints_and_corrupt_records_are_not_replaced() {
 }
 
 #[test]
+fn rabbitmq_credentials_follow_the_virtual_host_and_the_legacy_marks() {
+    let project = Project::new("");
+    let compose = "perm compose --store store --out bus --format rabbit --credentials creds";
+    assert_contains!(project.fails(&[compose]), "amqps://");
+    let url = "--url amqps://bus/first";
+    assert_contains!(project.fails(&[compose, url, "--vhost other"]), "--url is first");
+    project.ok(&[compose, url]);
+    let read = |file| serde_json::from_str::<Value>(&project.read(file)).unwrap();
+    let before = read("creds/n1.mail.json");
+
+    fs::remove_file(project.path("creds/person.bob.json")).unwrap();
+    project.edit("mesh.toml", "module = 'mail'", "legacy = true, module = 'mail'");
+    assert_contains!(project.ok(&[compose]), "cannot update the credential of person.bob");
+    assert_eq!(read("bus/rabbitmq-definitions.json")["vhosts"][0]["name"], "first");
+    let after = read("creds/n1.mail.json");
+    assert_eq!((&after["url"], &after["fingerprint"]), (&before["url"], &before["fingerprint"][0]));
+    assert_eq!(read("creds/person.ada.json")["legacy"][0], "mail");
+    project.ok(&[ROTATE_STORE_ONLY, "person.bob", url]);
+    assert_eq!(read("creds/person.bob.json")["legacy"][0], "mail");
+
+    project.edit("mesh.toml", "legacy = true, ", "");
+    project.ok(&[compose]);
+    assert_eq!(read("creds/n1.mail.json"), before);
+}
+
+#[test]
 fn rabbitmq_credentials_are_managed_in_the_store_only() {
     let project = Project::new("");
     let (compose, url) =

@@ -3,8 +3,12 @@
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 
+use mesh_core::credential::EnrolmentToken;
+use mesh_core::manifest::ModuleManifest;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
+use mesh_sdk::Broker;
+use rcgen::{CertificateParams, CustomExtension, KeyPair};
 
 use super::*;
 
@@ -230,6 +234,126 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
     project.place_order().await;
     wait_until(|| project.run(1, &["status"]).contains("n1_stock  2"));
     assert_contains!(project.ok(&["apply"]), "permissions are unchanged", "applied");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn renewed_certificate_is_not_activated_as_a_side_effect() {
+    let project = Project::initialised();
+    let mut up = project.up();
+    let credential = project.read(SHOP_FILE);
+    project.write(".mesh/bus/tls/cert.pem", project.certificate.cert_pem());
+    assert_contains!(project.fails(&["bus certificate --stage"]), "key.pem");
+    project.write(".mesh/bus/tls/key.pem", project.certificate.key_pem());
+    signal(up.child.id(), Signal::HUP);
+    for command in ["credential revoke host.n1", "perm compose", "credential rotate stock.n1"] {
+        project.ok(&[command]);
+        project.connect(".mesh/credentials/n1.stock.json").await.unwrap();
+    }
+    for command in ["apply", "status"] {
+        assert_contains!(project.ok(&[command]), "certificate is waiting");
+    }
+    signal(project.up_server_pid(), Signal::KILL);
+    up.child.wait().unwrap();
+    let _up = project.up();
+    assert_eq!(project.read(SHOP_FILE), credential);
+    project.place_order().await;
+    assert_contains!(project.ok(&["bus certificate --stage"]), &project.certificate.fingerprint());
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn full_tier_certificate_that_the_server_has_not_loaded_never_stays_active() {
+    let (project, active) = (Project::initialised(), ".mesh/bus/active.pem");
+    let up = project.up();
+    let original = project.read(active);
+    // Only the server rejects a repeated extension.
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    params.custom_extensions = vec![CustomExtension::from_oid_content(&[1, 2, 3], vec![5, 0]); 2];
+    project.write(".mesh/bus/tls/cert.pem", params.self_signed(&key).unwrap().pem());
+    project.write(".mesh/bus/tls/key.pem", key.serialize_pem());
+    project.ok(&["bus certificate --stage"]);
+    assert_contains!(project.fails(&["bus certificate --switch"]), "x509");
+    project.ok(&["credential revoke host.n1"]);
+    project.ok(&["bus certificate --rollback"]);
+
+    assert_contains!(project.fails(&["bus certificate --stage --generate"]), "unused key");
+    fs::remove_file(project.path(".mesh/bus/tls/key.pem")).unwrap();
+    project.ok(&["bus certificate --stage --generate"]);
+    project.edit("mesh.toml", "[bus]", "[bus]\nsync_interval = '2m'");
+    project.run(1, &["apply --yes"]);
+    assert_contains!(project.fails(&["bus certificate --switch"]), "needs a restart");
+    drop(up);
+    assert_contains!(project.fails(&["bus certificate --switch"]), "not running");
+    assert_eq!(project.read(active), original);
+
+    // An interrupted switch leaves these files.
+    project.write(".mesh/bus/previous.pem", original);
+    project.write(active, project.read(".mesh/bus/next.pem"));
+    assert_contains!(project.fails(&["bus certificate --finish"]), "not running");
+    project.ok(&["bus certificate --rollback"]);
+    assert_contains!(project.fails(&["bus certificate --pin .mesh/bus/tls/cert.pem"]), "omits");
+
+    fs::remove_file(project.path(active)).unwrap();
+    let mut run = project.command(&["bus run --dir .mesh/bus"]);
+    run.env("MESH_NATS_SERVER", find_program().unwrap());
+    let mut run = Supervisor::spawn(run);
+    wait_until(|| run.child.try_wait().unwrap().is_some());
+    assert_eq!((run.wait().0, project.path(active).exists()), (Some(2), false));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rotation() {
+    let (project, id) = (Project::initialised(), "n3-0123456789abcdef0123456789abcdef");
+    let enrolment = format!("token = '{id}', node = 'n3', controller_key = '{}'", "A".repeat(43));
+    let extra = format!("people = [{ADA}]\nenrolments = [{{ {enrolment} }}]\n");
+    project.write("mesh.toml", extra + &project.read("mesh.toml"));
+    let mut up = project.up();
+    project.ok(&["operator issue ada --plain --out ada.json"]);
+    let manifest = ModuleManifest::parse("shop.toml", &project.read(SHOP)).unwrap();
+    let connection = project.connect(SHOP_FILE).await.unwrap();
+    let shop = Broker::builder(connection).manifest(&manifest).build().unwrap();
+    let (login, original) = (project.login(SHOP_FILE), project.read(SHOP_FILE));
+
+    // Each step has the steps that are out of order before it, and the resulting number of pins.
+    for (rejected, step, pins) in [
+        ("--switch --rollback --stage", "--stage --generate", 2),
+        ("--finish", "--switch", 2),
+        ("", "--rollback", 1),
+        ("--switch", "--stage", 2),
+        ("", "--switch", 2),
+        ("", "--finish", 1),
+    ] {
+        for step in rejected.split_whitespace() {
+            project.fails(&["bus certificate", step]);
+        }
+        let output = project.ok(&["bus certificate", step]);
+        let expected = if step == "--switch" { "--rollback" } else { SHOP_FILE };
+        assert_contains!(output, expected, "not updated person.ada");
+        project.run(if step == "--rollback" { 2 } else { 0 }, &["bus certificate", step]);
+        assert_eq!(project.read(SHOP_FILE) == original, step == "--rollback");
+        project.ok(&["credential rotate stock.n1"]);
+        let [token, stock] = [&format!("enrol.{id}.token"), "n1.stock.json"]
+            .map(|name| project.read(&format!(".mesh/credentials/{name}")));
+        let token = EnrolmentToken::parse(&token).unwrap();
+        assert_eq!(token.fingerprints().iter().len(), pins, "{step}");
+        assert_eq!(Credential::parse(stock).unwrap().fingerprints(), token.fingerprints());
+        // Ada's credential pins only the first certificate.
+        let is_switched = ["--switch", "--finish"].contains(&step);
+        assert_eq!(project.connect("ada.json").await.is_err(), is_switched, "{step}");
+
+        shop.publish("order.placed", &step).await.unwrap();
+        drop(up);
+        up = project.up();
+        let deadline = Instant::now() + TIMEOUT;
+        while let Err(error) = shop.publish("order.placed", &step).await {
+            assert!(Instant::now() < deadline, "{step}: {error}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+    assert_eq!(project.login(SHOP_FILE), login);
+    assert_eq!(project.json(1, &["status"])["certificate"], Value::Null);
 }
 
 #[test]

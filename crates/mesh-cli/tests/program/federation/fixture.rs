@@ -5,12 +5,11 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use mesh_core::identity::Principal;
-use mesh_core::mx::{MailboxKind, MxPath, Shard, Topic};
+use mesh_core::mx::{MailboxKind, MxPath, Shard};
 use mesh_core::name::{InstanceName, RealmName};
-use mesh_core::permissions::{Permissions, RealmGrants, Rules};
+use mesh_core::permissions::{Permissions, RealmGrants};
 use mesh_core::port::QueueGroup;
 use mesh_core::store::BucketName;
-use mesh_core::subject::Filter;
 use mesh_core::topology::{AmqpExchange, AmqpQueue};
 use mesh_federation::{Call, ComponentHost, HostOptions, Registration};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
@@ -30,7 +29,7 @@ const MAILBOXES: [MailboxKind; 2] = [MailboxKind::Legacy, MailboxKind::Mx(Shard(
 const GATEWAY_COMMANDS: [(&str, &str); 3] = [
     ("_federation", "subscribe refresh unsubscribe"),
     ("sessions", "register heartbeat lookup"),
-    ("_operator", "leases evict sessions guards call watch watching unwatch"),
+    ("_operator", "leases evict sessions guards call emit watch watching unwatch"),
 ];
 
 #[derive(Clone, Copy)]
@@ -51,11 +50,9 @@ impl Realm {
         let peer: RealmName = [SHOP, ACME][usize::from(self.index)].name.parse().unwrap();
         let mailboxes = MAILBOXES.map(|kind| (peer.clone(), kind));
         let group = QueueGroup::new("mx-edge").unwrap();
-        let publish = Rules::allow([Filter::from(Topic::route_inbox(&realm, Shard::default()))]);
         let permissions =
             Permissions::for_shared_gateway(&name, &realm, &MAILBOXES, &mailboxes, &group)
-                .merge(Permissions::for_router(&name, &realm, &[peer]))
-                .merge(Permissions { publish, ..Permissions::default() });
+                .merge(Permissions::for_router(&name, &realm, &[peer]));
         (Principal::Gateway { name }, permissions)
     }
 
@@ -118,7 +115,7 @@ impl Realms {
             for (file, principal, permissions) in realm.local_users() {
                 let user = format!("{file}.{directory}");
                 layout = layout.with_user(
-                    User::named(user.clone(), Account::Realm(index), principal, permissions)
+                    User::named(user.clone(), Account::Realm(index.into()), principal, permissions)
                         .unwrap(),
                 );
                 files.push((format!("{directory}/{file}.json"), user));

@@ -1,89 +1,146 @@
-//! Follows the two-realm setup in docs/federation.md.
+//! Follows the setups in docs/federation.md.
 
 use std::fs;
 use std::process::Command;
 
 use mesh_core::json::RawJson;
+use mesh_core::port::Connection;
 use mesh_federation::{Call, ComponentHost, HostOptions};
-use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::{NatsConfig, NatsServer, ServerPaths};
+use mesh_tests::servers::Port;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
+use serde_json::json;
 
+use super::GONE;
 use super::fixture::Process;
 use crate::{TestDir, composed_server, text};
 
 const GUIDE: &str = include_str!("../../../../../docs/federation.md");
-const SERVER_CONF: &str = include_str!("../../../../../docs/federation-server.conf");
 const MESH: &str = include_str!("../../../../../docs/federation-mesh.toml");
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn hand_written_server_configuration_works() {
-    let configure = |paths: &ServerPaths| {
-        let (certificate, key) = paths.certificate.clone().unwrap();
-        let conf = SERVER_CONF
-            .replace("0.0.0.0:4222", &paths.client.to_string())
-            .replace("/etc/nats/cert.pem", certificate.to_str().unwrap())
-            .replace("/etc/nats/key.pem", key.to_str().unwrap());
-        // The fixture uses the monitoring port as its readiness check.
-        format!("http: \"{}\"\n{conf}", paths.monitoring)
-    };
-    let config = NatsConfig::composed(configure).tls(Certificate::local().unwrap());
-    let server = NatsServer::launch(config).await.unwrap();
-    let script = script("credential()").replace("127.0.0.1:4222", &server.address().to_string());
-    let script = format!("PIN={}\n{script}", server.fingerprint().unwrap());
-    follow_guide(&TestDir::new("federation-guide"), &script).await;
+async fn first_trial_works_on_an_unconfigured_nats_server() {
+    let server = NatsServer::launch(NatsConfig::new()).await.unwrap();
+    first_trial("federation-trial", &server.url(), "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn composed_server_configuration_works() {
+async fn full_tier_first_trial_works_on_an_unconfigured_rabbitmq() {
+    let port = Port::reserve().unwrap();
+    let config = RabbitConfig::new().plain_listener(port.address());
+    let server = RabbitServer::launch(config).await.unwrap();
+    let host = server.virtual_host().await.unwrap();
+    host.account(&Account::new("guest", "guest").all_permissions()).await.unwrap();
+    let url = format!("amqp://guest:guest@{}/{}", port.address(), host.name());
+    // With a name, `--config` connects as the same principal as the running gateway.
+    first_trial("federation-trial-amqp", &url, "gateway = \"g1\"\\n").await;
+}
+
+async fn first_trial(name: &str, url: &str, settings: &str) {
+    let section = section("A first trial").replace("nats://localhost:4222", url);
+    let section = section.replace("printf '", &format!("printf '{settings}"));
+    follow(&TestDir::new(name), &section, mesh_sdk::connect_endpoint(url).await.unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn secured_setup_works() {
     let dir = TestDir::new("federation-composed");
     let (mesh, _) = MESH.split_once("[bus]\n").unwrap();
     let (server, bus) = composed_server::launch(&dir, mesh).await;
     let recomposed = composed_server::compose(&dir.0, &bus, mesh);
     assert_eq!(recomposed, fs::read_to_string(server.config_file()).unwrap());
-    follow_guide(&dir, &script("gateway-inside.acme.json").replace("store acme", "acme")).await;
+    let stock = mesh_sdk::connect(dir.0.join("credentials/stock-inside.n1.json")).await.unwrap();
+    follow(&dir, section("A secured setup"), stock).await;
+    assert_eq!(server.jsz().await.unwrap()["streams"], 3);
     assert!(!server.log().contains("Permissions Violation"), "{}", server.log());
 }
 
-/// Returns the guide's shell block that contains `marker`, without the lines that the test replaces.
-fn script(marker: &str) -> String {
-    let mut blocks = GUIDE.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap());
-    let lines = blocks.find(|block| block.contains(marker)).unwrap().lines();
-    let is_replaced = |line: &str| {
-        ["mesh ", "nats-server ", "PIN="].iter().any(|start| line.trim_start().starts_with(start))
-    };
-    lines.filter(|line| !is_replaced(line)).collect::<Vec<_>>().join("\n")
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
+    let dir = TestDir::new("federation-routers");
+    let gone = "emits = ['stock.emits.gone']\nsubscribes = ['stock.emits.gone']";
+    let realms = [
+        ("acme", "parent = 'hub.example'", ""),
+        ("hub", "children = ['acme.example', 'shop.example']", "peers = ['shop.example']"),
+        ("shop", "parent = 'hub.example'", &format!("peers = ['hub.example']\n{gone}")),
+    ];
+    let mut mesh = "nodes = []\n".to_owned();
+    for (name, router, rest) in realms {
+        mesh += &format!(
+            "[[realms]]\nname = '{name}.example'\ngateways = ['{name}']\n{router}\n{rest}\n"
+        );
+        let file = format!(
+            "realm = '{name}.example'\nbackbone.credential = 'credentials/gateway.{name}.json'
+             local.credential = 'credentials/gateway-inside.{name}.json'\n[router]\n{router}"
+        );
+        dir.write(name, file);
+    }
+    let _server = composed_server::launch(&dir, &mesh).await;
+    let _gateways = ["acme", "hub", "shop"].map(|file| Process::serve(&dir, file));
+    let mut watch = Process::start(&dir, &format!("federation watch {GONE} --config hub"));
+    watch.wait_for("watching");
+    for realm in ["acme", "shop"] {
+        let (code, stdout, stderr) =
+            dir.run(&format!("--json federation emit {GONE} \"{realm}\" --config {realm}"));
+        assert!(code == 0 && stdout.contains("mesh.federation.emit/1"), "{stderr}");
+        assert_eq!(watch.wait_for("event")["body"], realm);
+    }
+    for (command, expected) in [
+        ("call matrix://shop.example/stock.accepts.count", "`peers`"),
+        ("emit matrix://acme.example/stock.emits.gone", "`emits`"),
+        ("emit matrix://acme.example/_edge.emits.answer", "only the gateway"),
+    ] {
+        let (code, _, stderr) = dir.run(&format!("federation {command} --config acme"));
+        assert!(code == 2 && stderr.contains(expected), "{command}: {stderr}");
+    }
 }
 
-/// Creates the credentials and gateways, then runs each `mesh federation` command of the guide.
-async fn follow_guide(dir: &TestDir, credentials: &str) {
-    let setup = format!("set -e\n{credentials}\n{}", script("for realm in"));
-    let run = Command::new("sh").args(["-c", &setup]).current_dir(&dir.0).output().unwrap();
+fn section(title: &str) -> &'static str {
+    GUIDE.split("\n## ").find(|section| section.starts_with(title)).unwrap()
+}
+
+/// Runs the shell blocks of a section. The broker is running, and `stock` is connected to it.
+async fn follow(dir: &TestDir, section: &str, stock: Connection) {
+    let blocks = section.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap());
+    let (programs, setup): (Vec<_>, Vec<_>) = blocks
+        .flat_map(str::lines)
+        .map(|line| line.split(" #").next().unwrap().trim())
+        .partition(|line| line.starts_with("mesh ") || line.starts_with("nats-server"));
+    let credential = setup.iter().find_map(|line| line.strip_prefix("export MESH_CREDENTIAL="));
+    let setup = setup.join("\n");
+    let run = Command::new("sh").args(["-ec", &setup]).current_dir(&dir.0).output().unwrap();
     assert!(run.status.success(), "{setup}\n{}", text(&run.stderr));
-    let _gateways =
-        ["acme/gateway.toml", "shop/gateway.toml"].map(|file| Process::serve(dir, file));
-    let bus = mesh_sdk::connect(dir.0.join("shop/stock.json")).await.unwrap();
-    let stock = ComponentHost::new("shop.example".parse().unwrap(), bus, HostOptions::default());
+    let stock = ComponentHost::new("shop.example".parse().unwrap(), stock, HostOptions::default());
     let count = |_: Call| async { Ok(RawJson::string("7 apples")) };
     let _count = stock.accept("stock.accepts.count".parse().unwrap(), count).await.unwrap();
 
-    let commands = GUIDE.lines().filter_map(|line| line.trim().strip_prefix("mesh federation "));
-    let commands: Vec<_> = commands.map(|line| line.split(" #").next().unwrap()).collect();
-    assert!(commands.len() >= 7, "{commands:?}");
-    for command in commands {
-        if command.starts_with("watch") {
-            let mut watch =
-                Process::start(dir, &format!("federation {command} --credential acme/ann.json"));
-            watch.wait_for("watching");
-            stock.emit(&"stock.emits.gone".parse().unwrap(), &RawJson::NULL).await.unwrap();
-            watch.wait_for("event");
-        } else if !command.starts_with("serve") || command.contains("--check") {
+    let (mut gateways, mut watch) = (Vec::new(), None);
+    for command in programs.iter().filter_map(|line| line.strip_prefix("mesh federation ")) {
+        if let Some(file) = command.strip_prefix("serve ").filter(|file| !file.starts_with('-')) {
+            gateways.push(Process::serve(dir, file));
+        } else if command.starts_with("watch") {
+            let option = credential.map_or(String::new(), |path| format!("--credential {path}"));
+            let process = Process::start(dir, &format!("federation {command} {option}"));
+            watch.insert(process).wait_for("watching");
+        } else {
             let mut program = crate::program();
-            program.current_dir(&dir.0).env("MESH_CREDENTIAL", "acme/ann.json");
-            let run = program.arg("federation").args(command.split_whitespace()).output().unwrap();
+            program.current_dir(&dir.0).envs(credential.map(|path| ("MESH_CREDENTIAL", path)));
+            program.arg("federation").args(command.split(' ').map(|word| word.trim_matches('\'')));
+            let run = program.output().unwrap();
             assert!(run.status.success(), "{command}: {}", text(&run.stderr));
             assert!(!command.starts_with("call") || run.stdout == b"\"7 apples\"\n");
+            if command.starts_with("emit") {
+                assert_eq!(
+                    watch.as_mut().unwrap().wait_for("event")["body"],
+                    json!({ "apples": 2 })
+                );
+            }
         }
     }
+    stock.emit(&"stock.emits.gone".parse().unwrap(), &RawJson::string("last")).await.unwrap();
+    assert_eq!(watch.unwrap().wait_for("event")["body"], "last");
 }

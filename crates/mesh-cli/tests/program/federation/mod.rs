@@ -67,7 +67,7 @@ async fn call_reports_replies_refusals_and_failures() {
 
     // The reply keeps its key order and number format, and control characters stay escaped.
     let body = r#"{"b":1.50,"a":"x\u001b[2J"}"#;
-    for profile in ["legacy", "mxenv1"] {
+    for profile in ["matrix3", "mxenv1"] {
         assert_eq!(text_output(&format!("{body} --profile {profile}")), format!("{body}\n"));
         assert_eq!(call(&realms, &format!("1 --profile {profile}")).1["reply"], profile);
     }
@@ -135,7 +135,7 @@ async fn watch_holds_a_lease_until_it_ends() {
 
     // The broker denies this subscription, and its error text must not reach the other realm.
     let (code, output) = realms.admin(ACME, "watch matrix://shop.example/stock.emits.secret");
-    assert_eq!((code, &output["refused"]["code"]), (1, &json!("MX.SUB.UNAVAILABLE")));
+    assert_eq!((code, &output["refused"]["code"]), (1, &json!("MX.EDGE.POLICY_DENIED")));
     assert!(!output["refused"].to_string().contains("mx/1/"), "{output}");
     assert_eq!(realms.admin(ACME, "watch matrix://unknown.example/a.emits.b").0, 2);
 
@@ -176,7 +176,7 @@ async fn reload_applies_the_policy_to_calls_and_leases() {
     assert_eq!(watch_refusal(), "MX.EDGE.POLICY_DENIED");
     assert!(realms.admin(SHOP, "guards").1["leases"]["denied"].as_u64() >= Some(3));
 
-    realms.configure(SHOP, &format!("shadow = ['policy']\nprofile = 'legacy'\n{deny}"));
+    realms.configure(SHOP, &format!("shadow = ['policy']\nprofile = 'matrix3'\n{deny}"));
     assert_eq!(shop.wait_for("reloaded")["restart"], json!(["profile"]));
     assert_eq!(call(&realms, "").0, 0);
     let (_, status) = realms.admin(SHOP, "guards");
@@ -195,10 +195,19 @@ async fn killed_gateway_restores_its_leases() {
         let mut watch = realms.watch("--count 1");
         assert_eq!(shop.signal(Signal::KILL).exit_code(), None);
 
-        let (_shop, listening) = realms.serve(SHOP);
+        let (mut shop, listening) = realms.serve(SHOP);
         assert_eq!(listening["leases"], 1, "{kind}");
         emit(&realms.stock().await, "3").await;
         assert_eq!(watch.wait_for("event")["body"], 3);
+
+        // A lease that the new policy denies is not restored.
+        let mut watch = realms.watch("");
+        assert_eq!(shop.signal(Signal::KILL).exit_code(), None);
+        let deny = "policy.default_access = 'deny'";
+        realms.configure(SHOP, &format!("state = {{ {kind} = {state} }}\n{deny}"));
+        let (_shop, listening) = realms.serve(SHOP);
+        assert_eq!(listening["leases"], 0, "{kind}");
+        assert!(watch.wait_for("ended")["reason"].as_str().unwrap().starts_with("refused"));
     }
 }
 

@@ -17,9 +17,12 @@ fn configuration_errors() {
     let dir = TestDir::new("federation-config");
     dir.write("example.toml", include_str!("../../../example/gateway.toml"));
     dir.write("memory.toml", MINIMAL);
+    dir.write("state.toml", format!("{MINIMAL}state.file = 'missing/state.db'"));
     dir.write("bad.toml", format!("{MINIMAL}[policy]\ndeny = ['a b']\n"));
     let commands = [
         "federation serve example.toml --check",
+        "federation serve memory.toml --check",
+        "federation serve state.toml",
         "federation serve bad.toml",
         "federation serve bad.toml --json",
         "federation guards --config memory.toml",
@@ -80,10 +83,14 @@ fn explain_uses_the_configured_policy() {
 fn password_in_the_wrong_file_is_not_printed() {
     let dir = TestDir::new("federation-misplaced");
     dir.write("credential", r#"{"url": "tls://ann:pa55@host", "kind": "person"}"#);
-    dir.write("bus", MINIMAL.replacen("memory", "tls://ann:pa55@host", 1));
-    dir.write("state", format!("{MINIMAL}state = {{ nats = 'tls://ann:pa55@host' }}"));
-    for file in ["credential", "bus", "state"] {
-        for command in ["federation serve", "--json federation serve", "check", "--json check"] {
+    dir.write("bus", MINIMAL.replacen("'memory'", "\"tls://ann:pa55 '@host\"", 1));
+    dir.write("state", format!("{MINIMAL}state = {{ nats = 'amqp://ann:pa55@host' }}"));
+    dir.write("inline", format!("{MINIMAL}state.nats = {{ url = 'nats://h', password = 'pa55' }}"));
+    for file in ["credential", "bus", "state", "inline", "nats://ann:pa55@host"] {
+        let guards = "federation guards --realm a --credential";
+        for command in
+            ["federation serve", "--json federation serve", "check", "--json check", guards]
+        {
             let (_, stdout, stderr) = dir.run(&format!("{command} {file}"));
             assert!(!(stdout + &stderr).contains("pa55"), "{command} {file}");
         }

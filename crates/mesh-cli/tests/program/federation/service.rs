@@ -4,11 +4,13 @@ use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use mesh_tests::servers::Port;
+use mesh_tests::servers::nats::{HandshakeFirst, NatsConfig, NatsServer};
+use mesh_tests::servers::{Certificate, Port};
 use rustix::process::Signal;
 
 use super::GONE;
 use super::fixture::{ACME, Process, Realms};
+use crate::TestDir;
 
 const SERVE: &str = "federation serve acme/gateway.toml";
 
@@ -44,12 +46,46 @@ async fn endpoints_follow_the_broker() {
     server.server().start().await.unwrap();
     wait_for_response(address, "/readyz", " 200 OK");
     wait_for_response(address, "/metrics", "\nmesh_ready 1\n");
-    wait_for_response(address, "/metrics", "\nmesh_federation_");
+    wait_for_response(address, "/metrics", "\nmesh_federation_guard_passed");
     server.server().stop().await.unwrap();
     wait_for_response(address, "/readyz", " 503 Service");
     server.server().start().await.unwrap();
     wait_for_response(address, "/readyz", " 200 OK");
     assert_eq!(gateway.signal(Signal::TERM).exit_code(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn readiness_follows_a_state_store_on_an_ordinary_server() {
+    let (dir, certificate) = (TestDir::new("service-state"), Certificate::local().unwrap());
+    let config = NatsConfig::new().jetstream().tls(certificate.clone());
+    let config = config.handshake_first(HandshakeFirst::Yes);
+    let with_token = |token: &str| {
+        dir.write("token", token);
+        config.clone().with(format!("authorization {{ token: {token} }}"))
+    };
+    let (server, port) =
+        (NatsServer::launch(with_token("old")).await.unwrap(), Port::reserve().unwrap());
+    dir.write("ca.pem", certificate.cert_pem());
+    let file = format!(
+        "realm = 'a'\nbackbone = 'memory'\nlocal = 'memory'
+         [state.nats]\nurl = '{}'\nroots = 'ca.pem'\ntls_first = true\ntoken_file = 'token'",
+        server.url()
+    );
+    dir.write("gateway.toml", file);
+    let command = format!("federation serve gateway.toml --http {}", port.address());
+    let mut gateway = Process::start_logging(&dir, &command, "");
+    assert_eq!(gateway.wait_for("listening")["state"], "nats");
+    assert_eq!(server.jsz().await.unwrap()["streams"], 3);
+    wait_for_response(port.address(), "/readyz", " 200 OK");
+
+    server.stop().await.unwrap();
+    wait_for_response(port.address(), "/readyz", " 503 Service");
+    server.configure(with_token("new")).unwrap();
+    server.start().await.unwrap();
+    wait_for_response(port.address(), "/readyz", " 200 OK");
+    let log = gateway.log_until("the gateway is ready again");
+    assert!(log.contains("not ready subscribed=true state_connected=false"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

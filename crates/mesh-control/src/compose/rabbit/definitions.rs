@@ -81,6 +81,13 @@ impl Definitions {
         self.push("vhosts", json!({ "name": name }))
     }
 
+    /// Adds a virtual host in which a queue without arguments is classic, whatever the node's
+    /// default queue type is.
+    pub(super) fn mesh_vhost(self, name: &str, description: &str) -> Self {
+        let metadata = json!({ "description": description, "default_queue_type": "classic" });
+        self.push("vhosts", json!({ "name": name, "metadata": metadata }))
+    }
+
     /// Adds a user. `tags` controls access to the management API: `administrator`, `monitoring`, or
     /// empty.
     #[must_use]
@@ -162,6 +169,21 @@ impl Definitions {
             "apply-to": "queues", "priority": 0, "definition": definition,
         });
         self.push("policies", row)
+    }
+
+    /// Adds a policy that applies only to queues that have no other policy.
+    pub(super) fn fallback_policy(
+        self,
+        vhost: &str,
+        name: &str,
+        pattern: &str,
+        definition: &Value,
+    ) -> Self {
+        let mut definitions = self.policy(vhost, name, pattern, definition);
+        if let Some(row) = definitions.sections.entry("policies").or_default().last_mut() {
+            row["priority"] = json!(-1);
+        }
+        definitions
     }
 
     /// Adds all rows of `other`.

@@ -3,7 +3,8 @@
 //! Each principal gets its own user without the `configure` permission. RabbitMQ applies one
 //! regular expression to both queue and exchange names, and a user that can declare an exchange can
 //! forge any event through an exchange-to-exchange binding. The definitions therefore also contain
-//! all queues, bindings and policies.
+//! all queues, bindings and policies. Legacy modules are the exception: they declare their own
+//! queues, so [`Definitions::findings`] reports their users and their classic event queues.
 //!
 //! Permission patterns are anchored, and the names in them are escaped. Every user has topic
 //! permissions for every topic exchange, because RabbitMQ allows all routing keys if there are

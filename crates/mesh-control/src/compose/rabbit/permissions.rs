@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesh_core::credential::LegacyModules;
 use mesh_core::identity::Principal;
+use mesh_core::manifest::{EventPattern, Mesh};
 use mesh_core::name::ConsumerName;
 use mesh_core::permissions::{Permissions, Rule, Rules};
 use mesh_core::subject::Filter;
@@ -10,6 +12,47 @@ use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, StreamNam
 
 #[cfg(test)]
 mod tests;
+
+/// Matches the queue names that RabbitMQ generates, and no binding key with a wildcard.
+const SERVER_NAMED: &str = r"amq\.gen\-[A-Za-z0-9_-]+";
+
+/// The permissions that a module needs because of legacy modules (protocol §7).
+#[derive(Debug, Clone, Default)]
+pub(super) struct LegacyGrants {
+    /// The queues that the module declares: an exchange, and patterns for a name and a binding key.
+    queues: Vec<(AmqpExchange, String, String)>,
+    /// Whether the module replies to server-named queues.
+    has_legacy_callers: bool,
+}
+
+impl LegacyGrants {
+    pub(super) fn new(mesh: &Mesh, legacy: &LegacyModules, principal: &Principal) -> Option<Self> {
+        let Principal::Module { node, module } = principal else { return None };
+        let manifest = &mesh.module(module)?.manifest;
+        let has_legacy_callers = !manifest.tools.is_empty()
+            && match legacy {
+                LegacyModules::All => true,
+                LegacyModules::Listed(names) => names
+                    .iter()
+                    .filter_map(|name| mesh.module(name))
+                    .any(|caller| caller.manifest.calls.iter().any(|tool| tool.module == *module)),
+            };
+        let mut queues = Vec::new();
+        if legacy.contains(module) {
+            let events = escape_regex(&format!("{node}.{module}.events"));
+            for filter in EventPattern::minimal_filters(&manifest.consumes) {
+                // A module that consumes every event may bind with a lone `#`.
+                let filter = if filter.as_str() == "*.>" { ">" } else { filter.as_str() };
+                queues.push((AmqpExchange::Events, events.clone(), key_pattern(filter)));
+            }
+            let tools = manifest.tools.iter();
+            let tools = tools.map(|tool| escape_regex(&format!("serve.{module}.{}", tool.name)));
+            let replies = (!manifest.calls.is_empty()).then(|| SERVER_NAMED.to_owned());
+            queues.extend(tools.chain(replies).map(|name| (AmqpExchange::Rpc, name.clone(), name)));
+        }
+        Some(Self { queues, has_legacy_callers })
+    }
+}
 
 /// Whether a user may declare its own queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +129,23 @@ impl UserPermissions {
         permissions: &Permissions,
         declare_policy: DeclarePolicy,
     ) -> Self {
+        Self::with_legacy(user, principal, permissions, declare_policy, &LegacyGrants::default())
+    }
+
+    pub(super) fn with_legacy(
+        user: &str,
+        principal: &Principal,
+        permissions: &Permissions,
+        declare_policy: DeclarePolicy,
+        legacy: &LegacyGrants,
+    ) -> Self {
         let mut builder = PermissionsBuilder::new(user, declare_policy);
+        for (exchange, queue, keys) in &legacy.queues {
+            builder.allow_declare(*exchange, queue, keys);
+        }
+        if legacy.has_legacy_callers {
+            builder.topic_patterns(AmqpExchange::Rpc).write.add(SERVER_NAMED);
+        }
         for filter in allowed_filters(&permissions.publish) {
             // Skip subjects in the user's own inbox. Only the NATS adapter publishes to them, to
             // send itself echo messages.
@@ -226,8 +285,8 @@ impl PermissionsBuilder {
                 self.write.add(escape_regex(AmqpExchange::Rpc.as_str()));
                 let reply_keys = match self.declare_policy {
                     // A mesh user's name has exactly two tokens.
-                    DeclarePolicy::Forbidden => r"reply\.[a-z0-9-]+\.[a-z0-9-]+",
-                    DeclarePolicy::OwnQueues => r"reply\..+",
+                    DeclarePolicy::Forbidden => reply_queues(r"[a-z0-9-]+\.[a-z0-9-]+"),
+                    DeclarePolicy::OwnQueues => r"reply\..+".to_owned(),
                 };
                 self.topic_patterns(AmqpExchange::Rpc).write.add(reply_keys);
             }
@@ -259,9 +318,8 @@ impl PermissionsBuilder {
                 self.allow_consume(exchange, &provisioned, &own, &key_pattern(&key));
             }
             Route::Replies => {
-                let provisioned = format!(r"reply\.{user}");
-                let own = format!(r"{provisioned}(?:\..+)?");
-                self.allow_consume(AmqpExchange::Rpc, &provisioned, &own, &own);
+                let own = format!(r"reply\.{user}(?:\..+)?");
+                self.allow_consume(AmqpExchange::Rpc, &reply_queues(&user), &own, &own);
             }
             Route::ConsumerQueues(consumer) => {
                 for queue in consumer.amqp_queues() {
@@ -277,14 +335,16 @@ impl PermissionsBuilder {
     fn allow_consume(&mut self, exchange: AmqpExchange, provisioned: &str, own: &str, keys: &str) {
         match self.declare_policy {
             DeclarePolicy::Forbidden => self.read.add(provisioned),
-            DeclarePolicy::OwnQueues => {
-                for permission in [&mut self.configure, &mut self.write, &mut self.read] {
-                    permission.add(own);
-                }
-                self.read.add(escape_regex(exchange.as_str()));
-                self.topic_patterns(exchange).read.add(keys);
-            }
+            DeclarePolicy::OwnQueues => self.allow_declare(exchange, own, keys),
         }
+    }
+
+    fn allow_declare(&mut self, exchange: AmqpExchange, queues: &str, keys: &str) {
+        for permission in [&mut self.configure, &mut self.write, &mut self.read] {
+            permission.add(queues);
+        }
+        self.read.add(escape_regex(exchange.as_str()));
+        self.topic_patterns(exchange).read.add(keys);
     }
 
     fn build(self) -> UserPermissions {
@@ -301,6 +361,11 @@ impl PermissionsBuilder {
         });
         UserPermissions { configure, write, read, topics: topics.collect() }
     }
+}
+
+/// Returns a pattern for the provisioned reply queues of the users that match `users`.
+fn reply_queues(users: &str) -> String {
+    format!(r"reply\.{users}(?:\.[2-{}])?", AmqpQueue::REPLY_QUEUES)
 }
 
 fn allowed_filters(rules: &Rules) -> impl Iterator<Item = &Filter> {

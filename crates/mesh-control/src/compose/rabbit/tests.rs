@@ -5,8 +5,6 @@ const MAIL: &str =
     "name = 'mail'\nversion = '1'\nemits = ['sent', 'lost']\ncalls = ['stock.count']";
 const STOCK: &str = "name = 'stock'\nversion = '1'\nconsumes = ['mail.>']
 tools = [{ name = 'count', description = 'Counts.' }, { name = 'price', description = 'Prices.' }]";
-const NATS: &str = "name = 'nats'\nversion = '1'\nclaims = ['mesh-broker']";
-const LAVIN: &str = "name = 'lavin'\nversion = '1'\nemits = ['x']\nclaims = ['mesh-broker']";
 
 fn compose(mesh: &str, manifests: &[(&str, &str)]) -> Composition {
     let manifests: Vec<Source<'_>> =
@@ -89,6 +87,41 @@ assignments = [{ module = 'stock', manifest = 'stock.toml', nodes = ['n1'] }]";
 }
 
 #[test]
+fn legacy_module_may_declare_only_its_own_queues() {
+    let definitions = |mail: bool, stock: bool| {
+        let mesh = format!(
+            "nodes = [{{ name = 'n1' }}]
+assignments = [{{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'], legacy = {mail} }},
+  {{ module = 'stock', manifest = 'stock.toml', nodes = ['n1'], legacy = {stock} }}]"
+        );
+        let composed = compose(&mesh, &[("mail.toml", MAIL), ("stock.toml", STOCK)]);
+        composed.rabbit_definitions("mesh", &hash).unwrap()
+    };
+    // Returns a field from all rows of a user.
+    let patterns = |definitions: &Definitions, section, user, field| -> String {
+        let rows = definitions.rows(section).iter().filter(|row| row["user"] == user);
+        rows.filter_map(|row| row[field].as_str()).collect()
+    };
+    let (caller, server) = (definitions(true, false), definitions(false, true));
+    let server_named = r"^(?:amq\.gen\-[A-Za-z0-9_-]+)\z";
+    let queues = r"^(?:n1\.stock\.events|serve\.stock\.count|serve\.stock\.price)\z";
+    let keys = r"^(?:mail\.[^\x00-\x20\x7f]+)\z^(?:serve\.stock\.count|serve\.stock\.price)\z";
+    for (definitions, user, configure, bind) in [
+        (&caller, "n1.mail", server_named, server_named),
+        (&caller, "n1.stock", "", ""),
+        (&server, "n1.mail", "", ""),
+        (&server, "n1.stock", queues, keys),
+    ] {
+        assert_eq!(patterns(definitions, "permissions", user, "configure"), configure);
+        assert_eq!(patterns(definitions, "topic_permissions", user, "read"), bind);
+    }
+    let replies = |definitions| patterns(definitions, "topic_permissions", "n1.stock", "write");
+    assert!(replies(&caller).contains("amq") && !replies(&server).contains("amq"));
+    let (user, queue) = ("n1.stock".to_owned(), "n1.stock.events".to_owned());
+    assert_eq!(server.findings(), [Finding::CanConfigure { user }, Finding::NotQuorum { queue }]);
+}
+
+#[test]
 fn missing_hash_error_names_users() {
     let mesh = "nodes = [{ name = 'n1' }]\nassignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]";
     let mail = "name = 'mail'\nversion = '1'";
@@ -98,31 +131,4 @@ fn missing_hash_error_names_users() {
     let message = composed.rabbit_definitions("mesh", &partial_hashes).unwrap_err().to_string();
     assert_eq!(message, "no password hash for controller, mail.n1");
     assert!(composed.rabbit_definitions("a\nb", &hash).is_err());
-}
-
-#[test]
-fn second_seat_claim_rejects_only_that_module() {
-    let mesh = "nodes = [{ name = 'n1' }]
-assignments = [{ module = 'nats', manifest = 'nats.toml', nodes = ['n1'] },
-  { module = 'lavin', manifest = 'lavin.toml', nodes = ['n1'] },
-  { module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]";
-    let mail = "name = 'mail'\nversion = '1'";
-    let files = [("nats.toml", NATS), ("lavin.toml", LAVIN), ("mail.toml", mail)];
-    let composed = compose(mesh, &files);
-    assert!(composed.user("lavin.n1").is_some() && composed.user("mail.n1").is_some());
-    assert!(composed.user("nats.n1").is_none());
-    let [rejected] = composed.rejected() else { panic!("{:?}", composed.rejected()) };
-    let message = rejected.diagnostics[0].to_string();
-    assert!(
-        message.contains("seat mesh-broker is already claimed by lavin on n1 at lavin.toml:4:11"),
-        "{message}"
-    );
-    // Assigning a seat holder to two nodes is an error in the mesh file.
-    let on_two_nodes = "nodes = [{ name = 'n1' }, { name = 'n2' }]
-assignments = [{ module = 'nats', manifest = 'nats.toml', nodes = ['n1', 'n2'] }]";
-    let mesh = Source { file: "mesh.toml", text: on_two_nodes };
-    let nats = [Source { file: "nats.toml", text: NATS }];
-    let message =
-        Composition::new(mesh, &nats, &ComposeOptions::default()).unwrap_err().to_string();
-    assert!(message.contains("assignments[0].nodes[1]: seat mesh-broker"), "{message}");
 }

@@ -2,16 +2,23 @@
 
 use std::collections::BTreeMap;
 
+use mesh_core::credential::LegacyModules;
 use mesh_core::identity::Principal;
+use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
 use mesh_core::subject::{Filter, MAX_SUBJECT_BYTES};
-use mesh_core::topology::{AmqpArgument, AmqpExchange, AmqpQueue, MeshSubject, Topology};
+use mesh_core::topology::{
+    AmqpArgument, AmqpExchange, AmqpQueue, MeshSubject, StreamName, StreamSpec, Topology,
+};
 use serde_json::{Map, Value, json};
 
+use super::permissions::LegacyGrants;
 use super::{DeclarePolicy, Definitions, PasswordHash, UserPermissions, VhostError};
 
-/// The name of the controller's user, which is the only one that may declare resources.
+/// The name of the controller's user, which may declare any resource.
 const CONTROLLER_USER: &str = "substrate";
+
+const EVENT_QUEUES: &str = r"^[^.]+\.[^.]+\.events\z";
 
 /// Limits on unconsumed messages in the predeclared queues.
 const MESSAGE_TTL_MS: u32 = 30_000;
@@ -24,6 +31,7 @@ pub struct VhostUser {
     principal: Principal,
     /// `None` means unrestricted.
     permissions: Option<Permissions>,
+    legacy: LegacyGrants,
     hash: PasswordHash,
 }
 
@@ -32,13 +40,28 @@ impl VhostUser {
     #[must_use]
     pub fn new(principal: Principal, permissions: Permissions, hash: PasswordHash) -> Self {
         let name = principal.amqp_user();
-        Self { name, principal, permissions: Some(permissions), hash }
+        Self {
+            name,
+            principal,
+            permissions: Some(permissions),
+            legacy: LegacyGrants::default(),
+            hash,
+        }
     }
 
     /// Creates the controller's user, `substrate`, which has full access to the virtual host.
     #[must_use]
     pub fn controller(principal: Principal, hash: PasswordHash) -> Self {
-        Self { name: CONTROLLER_USER.to_owned(), principal, permissions: None, hash }
+        let name = CONTROLLER_USER.to_owned();
+        Self { name, principal, permissions: None, legacy: LegacyGrants::default(), hash }
+    }
+
+    /// Lets a legacy module declare its queues, and lets the modules that it calls reply to it.
+    pub(crate) fn with_legacy(self, mesh: &Mesh, legacy: &LegacyModules) -> Self {
+        Self {
+            legacy: LegacyGrants::new(mesh, legacy, &self.principal).unwrap_or_default(),
+            ..self
+        }
     }
 
     /// Removes all restrictions. Tests use this to confirm that a denial is caused by permissions.
@@ -59,11 +82,12 @@ impl VhostUser {
     pub fn to_permissions(&self) -> UserPermissions {
         match &self.permissions {
             None => UserPermissions::unrestricted(),
-            Some(permissions) => UserPermissions::from_permissions(
+            Some(permissions) => UserPermissions::with_legacy(
                 &self.name,
                 &self.principal,
                 permissions,
                 DeclarePolicy::Forbidden,
+                &self.legacy,
             ),
         }
     }
@@ -91,7 +115,7 @@ impl VhostUser {
             ["mesh.tools.", "mesh.ask."].iter().any(|prefix| rule.as_str().starts_with(prefix))
         };
         if permissions.publish.allowed().iter().any(|rule| is_request(&rule.filter)) {
-            queues.extend(AmqpQueue::for_replies(&self.principal));
+            queues.extend(AmqpQueue::for_replies(&self.principal).unwrap_or_default());
         }
         match queues.iter().find(|queue| queue.name.len() > MAX_SUBJECT_BYTES) {
             Some(AmqpQueue { name, .. }) => {
@@ -117,6 +141,8 @@ pub struct VhostBuilder {
     /// The queues and their arguments, by name.
     queues: BTreeMap<String, (AmqpQueue, Value)>,
     delivery_limit: Option<u64>,
+    events: Option<StreamSpec>,
+    description: String,
 }
 
 impl VhostBuilder {
@@ -133,7 +159,16 @@ impl VhostBuilder {
             users: BTreeMap::new(),
             queues: BTreeMap::new(),
             delivery_limit: None,
+            events: None,
+            description: String::new(),
         })
+    }
+
+    /// Lists the legacy modules in the description of the virtual host.
+    pub(crate) fn describe(self, legacy: &LegacyModules) -> Self {
+        let description =
+            if legacy.is_empty() { String::new() } else { format!("legacy: {legacy}") };
+        Self { description, ..self }
     }
 
     /// Adds a user, with the queues for its requests, replies and subscriptions.
@@ -157,6 +192,7 @@ impl VhostBuilder {
     /// # Errors
     /// Returns [`VhostError::Topology`] if the topology cannot be represented on AMQP.
     pub fn topology(mut self, topology: &Topology) -> Result<Self, VhostError> {
+        self.events = topology.stream(StreamName::Events).cloned();
         for durable in topology.amqp_queues()? {
             if let Some(AmqpArgument::Number(limit)) =
                 durable.arguments.get(AmqpArgument::DELIVERY_LIMIT)
@@ -180,7 +216,7 @@ impl VhostBuilder {
     #[must_use]
     pub fn definitions(&self) -> Definitions {
         let vhost = self.name.as_str();
-        let mut definitions = Definitions::new().vhost(vhost);
+        let mut definitions = Definitions::new().mesh_vhost(vhost, &self.description);
         for exchange in AmqpExchange::NAMED {
             definitions = definitions.exchange(vhost, exchange.as_str(), "topic");
         }
@@ -214,10 +250,23 @@ impl VhostBuilder {
         let provisioned_pattern = r"^live\.[^.]+\.[^.]+\.";
         let subscription_policy =
             json!({ "message-ttl": MESSAGE_TTL_MS, "max-length": 100 * MAX_QUEUE_LENGTH });
-        let definitions = definitions
+        let mut definitions = definitions
             .policy(vhost, "serve", r"^serve\.", &request_policy)
-            .policy(vhost, "reply", r"^reply\.", &reply_policy)
+            .policy(vhost, "reply", r"^(?:reply\.|amq\.gen-)", &reply_policy)
             .policy(vhost, "live", provisioned_pattern, &subscription_policy);
+        if let Some(events) = &self.events {
+            // RabbitMQ skips the `events` policy for a classic queue, which has no delivery limit.
+            let mut limits = json!({
+                "dead-letter-exchange": AmqpExchange::EventsDead.as_str(),
+                "max-length-bytes": events.max_bytes,
+                "overflow": "reject-publish",
+            });
+            if let Some(age) = events.max_age {
+                limits["message-ttl"] = json!(age.as_millis());
+            }
+            definitions =
+                definitions.fallback_policy(vhost, "classic-events", EVENT_QUEUES, &limits);
+        }
         let Some(limit) = self.delivery_limit else { return definitions };
         let event_policy = json!({
             "delivery-limit": limit,
@@ -227,7 +276,7 @@ impl VhostBuilder {
             "overflow": "reject-publish",
         });
         let declaration_policy = json!({ "max-length": 1, "overflow": "drop-head" });
-        definitions.policy(vhost, "events", r"^[^.]+\.[^.]+\.events\z", &event_policy).policy(
+        definitions.policy(vhost, "events", EVENT_QUEUES, &event_policy).policy(
             vhost,
             "node",
             r"^node\.[^.]+\z",

@@ -84,6 +84,31 @@ fn missing_and_unassigned_manifests_are_rejected() {
 }
 
 #[test]
+fn conflicting_seat_claims_remove_no_account() {
+    let claims = manifests().map(|source| format!("claims = ['mesh-broker']\n{}", source.text));
+    let sources = manifests().into_iter().zip(&claims);
+    let sources: Vec<_> = sources.map(|(source, text)| Source { text, ..source }).collect();
+    let composed = compose(MESH, &sources);
+    assert_eq!(names(&composed), names(&compose(MESH, &manifests())));
+    let messages = warnings(&composed);
+    assert!(messages.iter().any(|w| w.contains("is also claimed by audit")), "{messages:?}");
+}
+
+#[test]
+fn manifest_cannot_take_over_or_remove_another_module() {
+    let [mail, audit, db] = manifests();
+    let impostor = Source { text: "name = 'mail'\nversion = '1'\nemits = ['all']", ..audit };
+    let mail_user = |mesh, sources: &[_]| compose(mesh, sources).user("mail.n1").cloned();
+    assert_eq!(mail_user(MESH, &[mail, impostor, db]), mail_user(MESH, &manifests()));
+    assert_eq!(mail_user(MESH, &[Source { text: "invalid", ..mail }, impostor, db]), None);
+    assert_eq!(mail_user(MESH, &[impostor, db]), None);
+    // A second assignment refers to the same file under another spelling.
+    let shared = MESH.replace(audit.file, "./modules/mail.toml");
+    let alias = Source { file: "./modules/mail.toml", ..mail };
+    assert!(mail_user(&shared, &[mail, alias, db]).is_some());
+}
+
+#[test]
 fn assigned_path_wins_among_duplicate_manifests() {
     let [mail, audit, db] = manifests();
     let other =

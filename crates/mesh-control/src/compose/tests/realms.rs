@@ -1,6 +1,6 @@
 //! The users of realms and enrolment tokens.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::compose::{Account, GrantSource, ServerOverrides, User};
 use mesh_core::manifest::Diagnostic;
@@ -9,22 +9,6 @@ use mesh_core::permissions::Rule;
 use super::*;
 
 const FILE: &str = include_str!("../../../../../docs/federation-mesh.toml");
-const REFERENCE_CONF: &str = include_str!("../../../../../docs/federation-server.conf");
-
-/// Returns the expected publish and subscribe permissions of each user.
-fn expected_permissions() -> BTreeMap<&'static str, [BTreeSet<String>; 2]> {
-    let users = REFERENCE_CONF.split("{ user: \"").skip(1);
-    let list = |text: &str| {
-        let list = text.split_once("allow: [").unwrap().1.split_once(']').unwrap().0;
-        list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
-    };
-    let parsed = users.map(|user| {
-        let (name, rest) = user.split_once('"').unwrap();
-        let (publish, subscribe) = rest.split_once("subscribe:").unwrap();
-        (name, [list(publish), list(subscribe)])
-    });
-    parsed.collect()
-}
 
 fn allow_lists(user: &User) -> [BTreeSet<String>; 2] {
     let permissions = user.permissions();
@@ -39,31 +23,35 @@ fn allow_lists(user: &User) -> [BTreeSet<String>; 2] {
 
 #[test]
 fn realm_users_have_the_expected_permissions() {
-    let composed = compose(FILE, &[]);
-    let expected = expected_permissions();
-    let names = [
-        ("acme", "gateway.acme", Account::Backbone),
-        ("shop", "gateway.shop", Account::Backbone),
-        ("acme-inside", "gateway-inside.acme", Account::Realm(0)),
-        ("ann", "person-inside.ann", Account::Realm(0)),
-        ("shop-inside", "gateway-inside.shop", Account::Realm(1)),
-        ("stock", "stock-inside.n1", Account::Realm(1)),
-    ];
-    assert_eq!(expected.len(), names.len());
-    for (reference_name, name, account) in names {
-        let user = composed.user(name).unwrap_or_else(|| panic!("{name}"));
-        assert_eq!(
-            (allow_lists(user), user.account()),
-            (expected[reference_name].clone(), account),
-            "{name}"
-        );
-    }
-    let realms = composed.users().iter().filter(|user| user.account().is_federation());
-    assert_eq!(realms.count(), names.len());
+    let routed = FILE.replace("operators =", "parent = 'hub'\nchildren = ['kid']\noperators =");
+    let composed = compose(&routed, &[]);
+    let users = composed.users().iter().filter(|user| user.account().is_federation());
+    let describe = |user: &User| {
+        let [publish, subscribe] = allow_lists(user).map(|list| Vec::from_iter(list).join(", "));
+        format!(
+            "{} in {}\n  publish {publish}\n  subscribe {subscribe}\n",
+            user.name(),
+            user.account()
+        )
+    };
+    insta::assert_snapshot!(users.map(describe).collect::<String>());
     let text = composed.render_nats(&hashes(&composed), &ServerOverrides::default()).unwrap();
-    for account in ["\"BACKBONE\" {", "\"REALM0\" {", "\"REALM1\" {"] {
-        assert!(text.contains(account), "{text}");
+    for part in ["\"BACKBONE\" {", "\"REALM_", "\"STATE_", "jetstream { max_streams: 3,"] {
+        assert!(text.contains(part), "{text}");
     }
+    // Only EDGE imports anything, and a service without a wildcard would route redirected PubAcks.
+    assert_eq!(text.matches("imports:").count(), 1, "{text}");
+    let services: Vec<_> = text.lines().filter(|line| line.contains("service:")).collect();
+    assert!(!services.is_empty() && services.iter().all(|it| it.contains(['*', '>'])), "{text}");
+}
+
+#[test]
+fn realm_accounts_do_not_depend_on_the_order_of_realms() {
+    let users = ["gateway-state.shop", "gateway-inside.shop"];
+    let account = |file: &str| users.map(|user| compose(file, &[]).user(user).unwrap().account());
+    let first = "[[realms]]\nname = 'first'\ngateways = ['first']\n[[realms]]";
+    assert_eq!(account(&FILE.replacen("[[realms]]", first, 1)), account(FILE));
+    assert_ne!(account(&FILE.replace("shop.example", "other.example")), account(FILE));
 }
 
 #[test]

@@ -159,6 +159,20 @@ fn raised_reply_limit_widens_and_lowered_one_does_not() {
 }
 
 #[test]
+fn legacy_mark_widens_and_qualifies_denials() {
+    let (plain, one) =
+        (composed(&[]), composed(&[("module = 'mail'", "legacy = true\nmodule = 'mail'")]));
+    let all = composed(&[("nodes = [{", "bus = { legacy = true }\nnodes = [{")]);
+    assert_eq!(summarize(&plain, &one), ("legacy: from no modules to mail".to_owned(), true));
+    assert!(summarize(&one, &all).1 && !summarize(&all, &one).1 && !summarize(&one, &plain).1);
+    let forge = crate::perm::Action::publish("mesh.events.vault.opened", None).unwrap();
+    for (mesh, expected) in [(&plain, false), (&one, true)] {
+        let notes = crate::perm::can(mesh, mesh.user("mail.n1").unwrap(), &forge).notes;
+        assert_eq!(notes.contains(&crate::perm::Note::Legacy), expected);
+    }
+}
+
+#[test]
 fn setting_changes_are_reported_and_public_listener_widens() {
     let bus = |lines: &str| {
         composed(&[(

@@ -78,7 +78,7 @@ fn messages_expire_at_timestamp_plus_ttl() {
     assert_eq!(guard.check(&inbound, time_at(0)), GuardResult::Pass);
     assert_eq!(guard.check(&inbound, time_at(1_499)), GuardResult::Pass);
     assert_eq!(expect_refusal(guard.check(&inbound, time_at(1_500))).reason(), "expired");
-    let lenient = ExpiryGuard::with_leeway(Duration::from_millis(100));
+    let lenient = ExpiryGuard::new(Duration::from_millis(100), Duration::ZERO);
     assert_eq!(lenient.check(&inbound, time_at(1_599)), GuardResult::Pass);
     assert_eq!(expect_refusal(lenient.check(&inbound, time_at(1_600))).code(), None);
 }
@@ -95,8 +95,20 @@ fn expiry_needs_both_timestamp_and_ttl() {
 }
 
 #[test]
+fn future_timestamp_is_rejected_except_in_a_reply() {
+    let guard = ExpiryGuard::default();
+    let mut inbound = command("a", "m-1");
+    inbound.timestamp = Some(Timestamp::from_millis(120_001));
+    assert_eq!(guard.check(&inbound, time_at(1)), GuardResult::Pass);
+    let refusal = expect_refusal(guard.check(&inbound, time_at(0)));
+    assert_eq!(refusal.reason(), "timestamp is too far in the future");
+    inbound.kind = MsgType::Result;
+    assert_eq!(guard.check(&inbound, time_at(0)), GuardResult::Pass);
+}
+
+#[test]
 fn extreme_times_do_not_overflow() {
-    let guard = ExpiryGuard::with_leeway(Duration::MAX);
+    let guard = ExpiryGuard::new(Duration::MAX, Duration::MAX);
     let mut inbound = command("a", "m-1");
     inbound.timestamp = Some(Timestamp::from_millis(i64::MAX));
     inbound.ttl_ms = Some(u64::MAX);

@@ -55,12 +55,13 @@ fn rejection_has_code_and_retry_delay() {
 }
 
 #[test]
-fn listed_realms_have_their_own_limit() {
-    let mut limits = limits((1, 1), None);
+fn listed_quota_is_outside_the_shared_bucket() {
+    let mut limits = limits((1, 1), Some((1, 1)));
     limits.listed.insert(realm("partner.org"), Quota::new(7, 1).unwrap());
     let guard = RateLimitGuard::new(&limits, SECRET);
-    assert_eq!(count_passed(&guard, "partner.org", 9, time_at(0)), 7);
+    assert_eq!(count_passed(&guard, "partner.org", 3, time_at(0)), 3);
     assert_eq!(count_passed(&guard, "other.org", 9, time_at(0)), 1);
+    assert_eq!(count_passed(&guard, "partner.org", 9, time_at(0)), 4);
 }
 
 #[test]

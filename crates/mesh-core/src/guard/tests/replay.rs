@@ -247,14 +247,26 @@ fn realm_within_rate_limit_never_fills_table() {
 
 #[test]
 fn sizing_for_rates_is_capped_and_never_shrinks() {
-    let mut rates = RateLimits::default();
-    rates.listed.insert("busy.example".parse().unwrap(), Quota::new(u32::MAX, u32::MAX).unwrap());
+    let per_realm = Quota::new(u32::MAX, u32::MAX).unwrap();
+    let rates = RateLimits { per_realm, ..RateLimits::default() };
     let sized = ReplayLimits::default().sized_for(&rates);
     assert_eq!((sized.per_realm, sized.pool), (500 * 300 + 1_000, 163_840));
     assert_eq!(sized.clone().sized_for(&rates), sized);
     let larger = ReplayLimits { per_realm: 1_000_000, pool: 2_000_000, ..ReplayLimits::default() };
     let same = larger.clone().sized_for(&RateLimits::default());
     assert_eq!(same, larger);
+}
+
+#[test]
+fn newly_listed_realm_keeps_its_entries_and_leaves_the_pool() {
+    let guard = ReplayGuard::new(ReplayLimits { pool: 1, ..ReplayLimits::default() }, SECRET);
+    assert!(passes(&guard, &command("a", "1"), time_at(0)));
+    let listed = [(realm("a"), Quota::new(1, 1).unwrap())].into();
+    guard.grow_for(&RateLimits { listed, total: None, ..RateLimits::default() });
+    let messages = [("b", "1"), ("c", "1"), ("a", "2"), ("a", "1")];
+    let passed = messages.map(|(from, id)| passes(&guard, &command(from, id), time_at(7)));
+    assert_eq!(passed, [true, false, true, false]);
+    assert_eq!(guard.age(&command("a", "1"), time_at(9)), Some(Duration::from_millis(9)));
 }
 
 #[test]

@@ -50,6 +50,8 @@ fn realm_errors_name_their_field() {
         ("'shop-1', ", "'acme', ", "realms[1].gateways[0]", "duplicate"),
         ("peers = ['shop", "peers = ['acme", "realms[0].peers[0]", "duplicate"),
         ("peers = ['shop", "peers = ['sh*p", "realms[0].peers[0]", "bad-name"),
+        ("peers = ['shop.example']", "parent = 'acme.example'", "realms[0].parent", "duplicate"),
+        ("peers = ['shop", "children = ['sh*p", "realms[0].children[0]", "bad-name"),
         ("'0a'", "'0A'", "realms[1].shards[1]", "bad-shard"),
         ("'00', '0a'", "", "realms[1].shards", "empty"),
         ("name = 'shop", "name = 'acme", "realms[1].name", "duplicate"),

@@ -229,7 +229,7 @@ fn duplicate_seat_claim_reports_both_lines() {
     assert_eq!(
         messages(&errors),
         [
-            "nats.toml:3:11: error: claims[0]: seat mesh-broker is already claimed by lavin on n2 at lavin.toml:3:11 \
+            "nats.toml:3:11: error: claims[0]: seat mesh-broker is also claimed by lavin on n2 at lavin.toml:3:11 \
           (a seat has one holder per mesh; remove one of the claims)"
         ]
     );
@@ -237,7 +237,7 @@ fn duplicate_seat_claim_reports_both_lines() {
     let errors = resolve("\"n1\", \"n2\"", "").unwrap_err();
     assert_eq!(
         messages(&errors)[0],
-        "mesh.toml:3:61: error: assignments[0].nodes[1]: seat mesh-broker is already claimed by nats on n1 at \
+        "mesh.toml:3:61: error: assignments[0].nodes[1]: seat mesh-broker is also claimed by nats on n1 at \
          mesh.toml:3:55 (a seat has one holder per mesh; remove one of the claims)"
     );
     // A module without nodes holds no seat.

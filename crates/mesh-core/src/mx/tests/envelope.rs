@@ -223,12 +223,12 @@ fn hops_and_expiry_are_never_converted() {
     envelope.ttl_ms = None;
     envelope.ttl = Some(8);
     assert!(Profile::MxEnv1.encode(&envelope).is_ok());
-    assert_eq!(Profile::Legacy.encode(&envelope), unsupported("ttl", Profile::Legacy));
+    assert_eq!(Profile::Matrix3.encode(&envelope), unsupported("ttl", Profile::Matrix3));
 
     let text = command(r#","ttlMs":6,"correlationId":"c""#);
     let Decoded::MxEnv(envelope) = decode_ok(&text) else { panic!("MXENV/1") };
     assert_eq!((envelope.ttl, envelope.ttl_ms), (None, None));
-    assert_eq!(Profile::Legacy.encode(&envelope), unsupported("unknown field", Profile::Legacy));
+    assert_eq!(Profile::Matrix3.encode(&envelope), unsupported("unknown field", Profile::Matrix3));
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn legacy_requests_round_trip_through_envelopes() {
     let envelope = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!(envelope.kind, MsgType::Cmd);
     assert_eq!(envelope.reply_to.as_ref().unwrap().realm.as_str(), "other");
-    assert_eq!(Profile::Legacy.encode(&envelope).unwrap(), text.as_bytes());
+    assert_eq!(Profile::Matrix3.encode(&envelope).unwrap(), text.as_bytes());
 
     let text = r#"{"fromRealm":"shop","toPath":"a.accepts.m","replyToPath":"b.accepts.r","correlationId":"c1"}"#;
     let envelope = decode_ok(text).into_envelope(&local()).unwrap();
@@ -250,16 +250,16 @@ fn legacy_requests_round_trip_through_envelopes() {
     let text = r#"{"fromRealm":"shop","toPath":"a.emits.m","correlationId":"c1"}"#;
     let mut event = decode_ok(text).into_envelope(&local()).unwrap();
     assert_eq!(event.kind, MsgType::Evt);
-    assert!(Profile::Legacy.encode(&event).is_ok());
+    assert!(Profile::Matrix3.encode(&event).is_ok());
     // An envelope that would decode as another type is rejected.
-    let kind = Err(EncodeError::UnsupportedType { profile: Profile::Legacy });
+    let kind = Err(EncodeError::UnsupportedType { profile: Profile::Matrix3 });
     event.kind = MsgType::Cmd;
-    assert_eq!(Profile::Legacy.encode(&event), kind);
+    assert_eq!(Profile::Matrix3.encode(&event), kind);
     event.kind = MsgType::Sub;
-    assert_eq!(Profile::Legacy.encode(&event), kind);
+    assert_eq!(Profile::Matrix3.encode(&event), kind);
     event.kind = MsgType::Evt;
     event.to.path = MxPath::new("a.accepts.m").unwrap();
-    assert_eq!(Profile::Legacy.encode(&event), kind);
+    assert_eq!(Profile::Matrix3.encode(&event), kind);
 }
 
 #[test]
@@ -274,7 +274,7 @@ fn fields_of_other_profiles_are_not_written() {
     let text = command(r#","correlationId":"c","toPath":"b.accepts.m""#).replace("Cmd", "Result");
     let Decoded::MxEnv(result) = decode_ok(&text) else { panic!("MXENV/1") };
     assert!(Profile::MxEnv1.encode(&result).is_ok());
-    assert!(Profile::Legacy.encode(&result).is_err());
+    assert!(Profile::Matrix3.encode(&result).is_err());
 }
 
 #[test]

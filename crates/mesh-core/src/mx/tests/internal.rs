@@ -135,7 +135,7 @@ fn invalid_requests_report_field_and_offset() {
         (r#"{"correlationId":"c"}"#, "replyTo at offset 0: missing"),
         (r#"{"correlationId":"c","replyTo":"a.*"}"#, "replyTo at offset 31: invalid subject"),
         (
-            r#"{"correlationId":"c","replyTo":"a","_mx":{"fromRealm":"a/b","incomingProfile":"legacy"}}"#,
+            r#"{"correlationId":"c","replyTo":"a","_mx":{"fromRealm":"a/b","incomingProfile":"matrix3"}}"#,
             "_mx.fromRealm at offset 54: realm: character '/' at offset 1 is not allowed",
         ),
         (

@@ -90,13 +90,14 @@ fn wire_names_are_stable() {
             "MX.EDGE.POLICY_DENIED",
             "MX.EDGE.TIMEOUT",
             "MX.EDGE.HANDLER_ERROR",
-            "MX.EDGE.BAD_REQUEST"
+            "MX.EDGE.BAD_REQUEST",
+            "MX.EDGE.OUTCOME_UNKNOWN"
         ]
     );
     for profile in Profile::ALL {
         assert_eq!(Profile::from_name(profile.name()), Some(*profile));
     }
-    assert_eq!(Profile::from_name("matrix3"), None);
+    assert_eq!(Profile::from_name("legacy"), None);
 }
 
 #[test]

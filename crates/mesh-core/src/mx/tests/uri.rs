@@ -29,10 +29,10 @@ fn both_uri_forms_are_equal() {
 fn uri_exposes_its_parts() {
     let uri = MxUri::parse("matrix://Acme.com/x.y/%2D/a.b.emits.m").unwrap();
     assert_eq!(uri.realm().as_str(), "Acme.com");
-    assert_eq!(uri.path().mounts().collect::<Vec<_>>(), ["x.y", "-"]);
-    assert_eq!(uri.path().component(), "a.b");
+    assert_eq!(uri.path().mount_segments().collect::<Vec<_>>(), ["x.y", "-"]);
+    assert_eq!(uri.path().component_path(), "a.b");
     assert_eq!(uri.path().plane(), Plane::Emits);
-    assert_eq!(uri.path().message(), "m");
+    assert_eq!(uri.path().message_name(), "m");
     assert_eq!(uri.to_string(), "matrix://Acme.com/x.y/%2D/a.b.emits.m");
     assert_eq!(uri.segmented().to_string(), "matrix://Acme.com/x.y/%2D/-/a/b/emits/m");
     let realm = RealmName::new("a:80@b?c").unwrap();

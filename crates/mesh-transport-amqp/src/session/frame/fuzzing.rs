@@ -77,7 +77,7 @@ pub fn method(payload: &[u8]) {
     let Some(arguments) = output.strip_prefix(&BASIC_DELIVER) else {
         return assert_eq!(output, payload);
     };
-    let mut parser = Parser(arguments);
+    let mut parser = Parser(&mut arguments.to_vec());
     let complete =
         [0, 9, 0].into_iter().all(|gap| parser.take(gap).and(parser.short_string()).is_some());
     assert_eq!(parse_deliver(arguments).is_ok(), complete, "{arguments:?}");

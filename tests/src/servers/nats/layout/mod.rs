@@ -129,7 +129,7 @@ impl Layout {
         gateways: &[InstanceName],
         buckets: &[BucketName],
     ) -> Result<Self, ServerError> {
-        let account = Account::State(realm);
+        let account = Account::State(realm.into());
         let administrator = instance_name("administrator")?;
         let permissions = Permissions::for_state_administrator(&administrator, buckets);
         let mut users = vec![(Principal::Controller { name: administrator }, permissions)];

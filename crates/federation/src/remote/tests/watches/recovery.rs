@@ -68,7 +68,7 @@ async fn check_recovery(seed: u64, steps: &[Step]) {
     for _ in 0..18 {
         test.network.clock.advance(TICK).await;
         while let Some(request) = test.peer.try_next().await {
-            assert_ne!(decode_envelope(&request).to.path.message(), "unsubscribe");
+            assert_ne!(decode_envelope(&request).to.path.message_name(), "unsubscribe");
             grant(&test.network, &test.peer, &request, 60_000).await;
             lease_end = test.network.clock.monotonic() + 60 * SECOND;
         }
@@ -88,7 +88,7 @@ async fn check_recovery(seed: u64, steps: &[Step]) {
 
     drop(test.watch);
     let request = test.peer.next().await;
-    assert_eq!(decode_envelope(&request).to.path.message(), "unsubscribe");
+    assert_eq!(decode_envelope(&request).to.path.message_name(), "unsubscribe");
     test.peer.reply(&request, Ok("null")).await;
     assert_eq!(test.network.resources().await, test.idle);
 }

@@ -33,9 +33,9 @@ fn module_grants_translate_to_anchored_patterns() {
     );
     assert_eq!(amqp.configure, "");
     assert_eq!(amqp.write, r"^(?:mesh\.events|mesh\.rpc)\z");
-    assert_eq!(amqp.read, r"^(?:n1\.m2\.events|reply\.n1\.m2|serve\.m2\.boom)\z");
+    assert_eq!(amqp.read, r"^(?:n1\.m2\.events|reply\.n1\.m2(?:\.[2-8])?|serve\.m2\.boom)\z");
     assert_eq!(topic(&amqp, "mesh.events"), (r"^(?:m2\.happened)\z", ""));
-    let calls = r"^(?:reply\.[a-z0-9-]+\.[a-z0-9-]+|serve\.m1\.echo)\z";
+    let calls = r"^(?:reply\.[a-z0-9-]+\.[a-z0-9-]+(?:\.[2-8])?|serve\.m1\.echo)\z";
     assert_eq!(topic(&amqp, "mesh.rpc"), (calls, ""));
     for exchange in ["mesh.live", "mesh.alive", "mesh.events.dead"] {
         assert_eq!(topic(&amqp, exchange), ("", ""), "a missing row would allow all routing keys");

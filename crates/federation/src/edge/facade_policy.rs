@@ -1,0 +1,54 @@
+//! The gateway's current policy, as it applies to leases and sessions.
+
+use std::sync::Arc;
+
+use mesh_core::guard::{Inbound, Mode, Policy, PolicyDecision};
+use parking_lot::RwLock;
+
+use super::guards::{AsyncGuard, EdgeRules};
+use crate::session::facade::is_session_command;
+
+/// See [`EdgeConfig::facade_policy`](super::EdgeConfig::facade_policy).
+#[derive(Debug, Default)]
+pub(super) struct FacadePolicy(pub(super) RwLock<FacadeRules>);
+
+#[derive(Debug, Default)]
+pub(super) struct FacadeRules {
+    leases: Option<Arc<dyn Policy>>,
+    sessions: Option<Arc<dyn Policy>>,
+    guards: Vec<Arc<dyn AsyncGuard>>,
+}
+
+impl From<&EdgeRules> for FacadeRules {
+    fn from(rules: &EdgeRules) -> Self {
+        let enforced = rules.async_guards.iter().filter(|(mode, _)| *mode == Mode::Enforce);
+        Self {
+            leases: rules.enforced_policy(),
+            sessions: rules.policy.clone(),
+            guards: enforced.map(|(_, guard)| Arc::clone(guard)).collect(),
+        }
+    }
+}
+
+impl Policy for FacadePolicy {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
+        let rules = self.0.read();
+        if inbound.to_path.is_some_and(is_session_command) {
+            let asserted = rules.guards.iter().all(|guard| guard.allows_principal(inbound));
+            return match rules.sessions.as_ref().filter(|_| asserted) {
+                Some(policy) => policy.decide(inbound),
+                None => PolicyDecision::Deny("sessions are not open to this realm".into()),
+            };
+        }
+        let Some(policy) = &rules.leases else { return PolicyDecision::Allow };
+        // A realm that may no longer subscribe loses its leases. The gateway has already checked
+        // the authentication of the original command.
+        let mut subscribe = *inbound;
+        (subscribe.to_path, subscribe.authenticated) =
+            (Some("_federation.accepts.subscribe"), true);
+        match policy.decide(inbound) {
+            PolicyDecision::Allow => policy.decide(&subscribe),
+            denied @ PolicyDecision::Deny(_) => denied,
+        }
+    }
+}

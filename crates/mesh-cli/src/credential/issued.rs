@@ -1,0 +1,123 @@
+//! The unencrypted credentials and enrolment tokens in a directory.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use mesh_control::secrets::{Overwrite, StoreError, write_private};
+use mesh_core::credential::{
+    BrokerUrl, Credential, EnrolmentToken, Fingerprints, Host, MAX_DOCUMENT_BYTES,
+};
+
+use super::accounts::read_fingerprint;
+use super::certificate::PIN_HINT;
+use crate::shell::{Failure, input};
+
+/// The names of the controller's credential on NATS and on RabbitMQ.
+const CONTROLLER_FILES: [&str; 2] = ["controller.json", "substrate.json"];
+
+#[derive(Debug)]
+pub(super) enum Document {
+    Credential(Credential),
+    Token(EnrolmentToken),
+}
+
+impl Document {
+    fn read(path: &Path) -> Option<Self> {
+        let bytes = input::read_regular(path, MAX_DOCUMENT_BYTES).ok()?;
+        let token = || EnrolmentToken::parse(str::from_utf8(&bytes).ok()?).ok().map(Self::Token);
+        Credential::parse(&bytes).ok().map(Self::Credential).or_else(token)
+    }
+
+    /// Reads the documents in `dir`. The controller's comes last, so that an interrupted update
+    /// can be detected and resumed.
+    pub(super) fn read_all(dir: &Path) -> Result<Vec<(PathBuf, Self)>, StoreError> {
+        let paths: io::Result<Vec<_>> =
+            fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+        let mut paths = paths.map_err(|error| StoreError::Io(dir.to_owned(), error))?;
+        paths.sort();
+        paths.sort_by_key(|path| CONTROLLER_FILES.iter().any(|name| path.ends_with(name)));
+        Ok(paths.into_iter().filter_map(|path| Self::read(&path).map(|it| (path, it))).collect())
+    }
+
+    pub(super) fn url(&self) -> &BrokerUrl {
+        match self {
+            Self::Credential(credential) => credential.url(),
+            Self::Token(token) => token.url(),
+        }
+    }
+
+    pub(super) fn pins(&self) -> &Fingerprints {
+        match self {
+            Self::Credential(credential) => credential.fingerprints(),
+            Self::Token(token) => token.fingerprints(),
+        }
+    }
+
+    /// Returns the user name, or the public key of an NKey.
+    pub(super) fn user(&self) -> Option<&str> {
+        match self {
+            Self::Credential(credential) => Some(credential.url().server()?.login()?.user()),
+            Self::Token(token) => Some(token.login().user()),
+        }
+    }
+
+    /// Writes the document with another address and other pins. The secret is kept.
+    pub(super) fn write(
+        &self,
+        path: &Path,
+        url: &BrokerUrl,
+        pins: &Fingerprints,
+    ) -> Result<(), StoreError> {
+        let login = self.url().server().and_then(|server| server.login()).cloned();
+        let (url, pins) =
+            (login.into_iter().fold(url.clone(), BrokerUrl::with_login), pins.clone());
+        let text = match self {
+            Self::Credential(old) => {
+                let new = Credential::new(old.principal().clone(), url, pins)?;
+                let new = old.mesh().cloned().into_iter().fold(new, Credential::with_mesh);
+                new.with_legacy(old.legacy().clone()).to_document()?
+            }
+            Self::Token(old) => {
+                let (id, secret, node) =
+                    (old.id().clone(), old.secret().clone(), old.node().clone());
+                EnrolmentToken::new(id, secret, node, url, pins, *old.controller_key())?
+                    .to_text()?
+            }
+        };
+        write_private(path, &text, Overwrite::Replace).map(drop)
+    }
+}
+
+pub(super) fn read_controller(dir: &Path) -> Option<Credential> {
+    let read = |name| input::read_regular(&dir.join(name), MAX_DOCUMENT_BYTES).ok();
+    Credential::parse(CONTROLLER_FILES.into_iter().find_map(read)?).ok()
+}
+
+pub(super) fn address(url: &BrokerUrl) -> Option<(&Host, u16)> {
+    url.server().map(|server| (server.host(), server.port()))
+}
+
+pub(super) fn overlap(first: &Fingerprints, second: &Fingerprints) -> bool {
+    first.iter().any(|pin| second.contains(pin))
+}
+
+/// Returns whether both files are readable and the credential does not pin the certificate.
+pub(crate) fn rejects(credential: &Path, certificate: &Path) -> bool {
+    let pair = Document::read(credential).zip(read_fingerprint(certificate).ok());
+    pair.is_some_and(|(document, fingerprint)| !document.pins().contains(&fingerprint))
+}
+
+/// Fails if the credentials in `dir` are for the server at `url` and pin none of `certificates`.
+pub(super) fn check_pinned(
+    dir: &Path,
+    url: &BrokerUrl,
+    certificates: &Fingerprints,
+) -> Result<(), Failure> {
+    let controller = read_controller(dir).filter(|it| address(it.url()) == address(url));
+    if controller.is_none_or(|controller| overlap(controller.fingerprints(), certificates)) {
+        return Ok(());
+    }
+    let message = "the issued credentials do not pin the server's certificate, so loading it would \
+                   lock out every client";
+    Err(Failure::new(message, PIN_HINT).with_location(dir.display()))
+}

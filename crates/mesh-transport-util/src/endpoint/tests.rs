@@ -1,0 +1,94 @@
+use std::future::ready;
+
+use mesh_core::credential::MAX_DOCUMENT_BYTES;
+use parking_lot::Mutex;
+
+use super::*;
+use crate::CredentialProvider;
+
+fn document(url: &str) -> String {
+    let pin = "ab".repeat(32);
+    format!(r#"{{"url": "{url}", "fingerprint": "{pin}", "node": "n1", "module": "mail"}}"#)
+}
+
+#[test]
+fn url_selects_protocol_tls_and_authentication() {
+    let password = Auth::Password(Login::new("u", Secret::new("s3@cr3t")).unwrap());
+    for (text, expected, auth) in [
+        ("nats://localhost", "nats://localhost:4222", Auth::None),
+        ("tls://s3%40cr3t@[::1]:1", "tls://[::1]:1", Auth::Token(Secret::new("s3@cr3t"))),
+        ("amqp://u:s3%40cr3t@h", "amqp://h:5672/%2F", password.clone()),
+        ("amqps://a/v, amqps://u:s3%40cr3t@b/v", "amqps://a:5671/v,amqps://b:5671/v", password),
+    ] {
+        let endpoint: Endpoint = text.parse().unwrap();
+        assert_eq!((endpoint.to_string().as_str(), &endpoint.auth), (expected, &auth));
+        assert!(!format!("{endpoint:?}").contains("cr3t"));
+    }
+}
+
+#[test]
+fn invalid_urls_are_rejected_without_quoting_them() {
+    for (text, expected) in [
+        ("", "unsupported scheme"),
+        ("http://u:s3cr3t@h", "unsupported scheme"),
+        ("amqp://s3cr3t@h", "missing password"),
+        ("nats://u:s3cr3t,s3cr3t@h", "invalid port"),
+        ("tls://a,nats://u:s3cr3t@b", "same scheme"),
+        ("amqp://a/x,amqp://b/y", "virtual host"),
+        ("nats://s3cr3t@a,nats://other@b", "same login"),
+    ] {
+        let error = format!("{0} {0:?}", text.parse::<Endpoint>().unwrap_err());
+        assert!(error.contains(expected) && !error.contains("s3cr3t"), "{text}: {error}");
+    }
+}
+
+#[test]
+fn credential_always_requires_pinned_tls() {
+    let credential = Credential::parse(document("nats://u:p@bus.example")).unwrap();
+    let endpoint = Endpoint::from_credential(&credential).unwrap();
+    assert_eq!(endpoint.to_string(), "tls://bus.example:4222");
+    assert!(endpoint.legacy.is_empty());
+    let trust = endpoint.tls.unwrap().trust;
+    assert!(matches!(trust, Trust::Pinned(pins) if pins == *credential.fingerprints()));
+}
+
+#[tokio::test]
+async fn each_session_starts_with_the_next_server() {
+    let endpoint: Endpoint = "nats://a,nats://b,nats://c".parse().unwrap();
+    for (session, expected) in [(1, "abc"), (2, "bca"), (6, "cab")] {
+        let tried = Mutex::new(String::new());
+        let connect = |server: Address| {
+            let host = server.host.to_string();
+            tried.lock().push_str(&host);
+            let kind = if host == "b" { ErrorKind::Denied } else { ErrorKind::TimedOut };
+            ready(Err::<(), _>(TransportError::new(kind, Operation::Connect)))
+        };
+        let error = endpoint.connect_any(session, connect).await.unwrap_err();
+        assert_eq!(*tried.lock(), expected);
+        assert_eq!((error.kind(), error.subject()), (ErrorKind::Denied, Some("nats://b:4222")));
+    }
+}
+
+#[test]
+fn credential_file_is_reread_and_named_in_errors() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("mail.json");
+    let provider = CredentialProvider::from_file(&path);
+    let assert_invalid = |provider: &CredentialProvider, expected: &str| {
+        let error = provider.read().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Invalid);
+        let text = format!("{error} {error:?}");
+        assert!(text.contains(expected) && !text.contains("s3cr3t"), "{text}");
+    };
+    assert_invalid(&provider, "No such file");
+    assert_invalid(&CredentialProvider::from_file("nats://u:s3cr3t@h"), "found a URL");
+    for host in ["one.example", "two.example"] {
+        std::fs::write(&path, document(&format!("tls://u:s3cr3t@{host}"))).unwrap();
+        assert_eq!(provider.read().unwrap().to_string(), format!("tls://{host}:4222"));
+    }
+    let valid = document("tls://u:s3cr3t@h");
+    for invalid in [valid[..40].to_owned(), " ".repeat(MAX_DOCUMENT_BYTES) + &valid] {
+        std::fs::write(&path, invalid).unwrap();
+        assert_invalid(&provider, "mail.json");
+    }
+}

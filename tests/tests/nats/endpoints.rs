@@ -1,0 +1,108 @@
+//! Servers that were not set up for a mesh: URLs, authentication methods, TLS and failover.
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use mesh_core::credential::Secret;
+use mesh_tests::servers::Certificate;
+use mesh_tests::servers::nats::Cluster;
+use mesh_transport_nats::{Auth, Endpoint, Tls, Trust, connect};
+use nkeys::KeyPair;
+use serde_json::{Value, json};
+
+use crate::fixture::*;
+
+async fn assert_round_trip(endpoint: Endpoint) {
+    let client = Client::new(endpoint, options()).await;
+    let mut messages = client.subscribe("greeting").await.unwrap();
+    client.publish("greeting", "hello").await.unwrap();
+    assert_eq!(payload_text(&next(&mut messages).await), "hello");
+}
+
+async fn assert_denied(endpoint: Endpoint, expected: &str) {
+    let error = connect(endpoint, options()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Denied && error.to_string().contains(expected), "{error}");
+}
+
+/// Returns a JWT in which `issuer` vouches for `subject`.
+fn jwt(issuer: &KeyPair, subject: &KeyPair, mut nats: Value) -> String {
+    nats["version"] = 2.into();
+    let header = json!({ "typ": "JWT", "alg": "ed25519-nkey" });
+    let claims = json!({ "iss": issuer.public_key(), "sub": subject.public_key(), "nats": nats });
+    let signed = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
+    let signature = issuer.sign(signed.join(".").as_bytes()).unwrap();
+    format!("{}.{}", signed.join("."), BASE64_URL_SAFE_NO_PAD.encode(signature))
+}
+
+#[tokio::test]
+async fn connects_with_a_token_an_nkey_or_a_creds_file() {
+    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let user = KeyPair::new_user();
+    let limits = json!({ "subs": -1, "data": -1, "payload": -1, "conn": -1 });
+    let operator_mode = format!(
+        "operator: {:?}, resolver: MEMORY, resolver_preload: {{ {}: {:?} }}",
+        jwt(&operator, &operator, json!({ "type": "operator" })),
+        account.public_key(),
+        jwt(&operator, &account, json!({ "type": "account", "limits": limits })),
+    );
+    let claims = json!({ "type": "user", "subs": -1, "data": -1, "payload": -1 });
+    let (user_jwt, seed) = (jwt(&account, &user, claims), user.seed().unwrap());
+    let block = |name: &str, text: &str| {
+        format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n")
+    };
+    let creds = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&creds, block("NATS USER JWT", &user_jwt) + &block("USER NKEY SEED", &seed))
+        .unwrap();
+
+    let nkey_user = format!("authorization {{ users: [{{ nkey: {} }}] }}", user.public_key());
+    for (config, auth) in [
+        ("authorization { token: t0k3n }", Auth::Token(Secret::new("t0k3n"))),
+        (&nkey_user, Auth::NKey(Secret::new(seed))),
+        (&operator_mode, Auth::CredsFile(creds.path().into())),
+    ] {
+        let server = NatsServer::launch(NatsConfig::new().with(config)).await.unwrap();
+        let endpoint: Endpoint = server.url().parse().unwrap();
+        assert_denied(endpoint.clone(), "rejected the login").await;
+        assert_round_trip(endpoint.with_auth(auth)).await;
+    }
+}
+
+#[tokio::test]
+async fn connects_with_root_and_client_certificates() {
+    let directory = tempfile::tempdir().unwrap();
+    let [[server_cert, server_key], [client_cert, client_key]] = ["server", "client"].map(|name| {
+        let certificate = Certificate::local().unwrap();
+        [("pem", certificate.cert_pem()), ("key", certificate.key_pem())].map(|(extension, pem)| {
+            let path = directory.path().join(name).with_extension(extension);
+            std::fs::write(&path, pem).unwrap();
+            path
+        })
+    });
+    let config = format!(
+        "tls {{ cert_file: {server_cert:?}, key_file: {server_key:?}, ca_file: {client_cert:?}, \
+         verify: true, timeout: 30 }}"
+    );
+    let server = NatsServer::launch(NatsConfig::new().with(config)).await.unwrap();
+    let endpoint: Endpoint = format!("nats://{}", server.address()).parse().unwrap();
+    let error = connect(endpoint.clone(), options()).await.unwrap_err();
+    assert!(error.to_string().contains("use a tls:// URL"), "{error}");
+    let with_tls = |tls| endpoint.clone().with_tls(tls);
+
+    assert_denied(with_tls(Tls::new(Trust::Roots(client_cert.clone()))), "certificate").await;
+    let trusted = Tls::new(Trust::Roots(server_cert));
+    assert_denied(with_tls(trusted.clone()), "CertificateRequired").await;
+    assert_round_trip(with_tls(trusted.with_client_certificate(client_cert, client_key))).await;
+}
+
+#[tokio::test]
+async fn fails_over_to_a_listed_server_and_then_to_an_announced_member() {
+    let cluster = Cluster::launch(NatsConfig::new()).await.unwrap();
+    let members = cluster.members();
+    let urls = cluster.urls()[..2].join(",");
+    members[0].kill().unwrap();
+    let client = Client::new(urls.parse::<Endpoint>().unwrap(), options()).await;
+    let mut messages = client.subscribe("greeting").await.unwrap();
+
+    client.reconnect_after(async { members[1].kill().unwrap() }).await;
+    assert!(matches!(next_error(&mut messages).await, ReceiveError::Interrupted));
+    client.publish("greeting", "hello").await.unwrap();
+    assert_eq!(payload_text(&next(&mut messages).await), "hello");
+}
