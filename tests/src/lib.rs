@@ -10,6 +10,7 @@
 
 pub mod amqp;
 pub mod amqp_endpoint;
+pub mod cutover;
 pub mod harness;
 pub mod health;
 pub mod servers;

@@ -8,7 +8,7 @@ mod test;
 
 use std::process::ExitCode;
 
-use process::{cargo, run};
+use process::{cargo, command, run};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -20,6 +20,8 @@ Tasks:
   test --full [FILTER]...    Also run the slow tests; without a filter, also test the oldest
                              supported brokers, check each Cargo feature and run cargo-deny
   lint                       Check formatting, clippy, documentation and crate dependencies
+  demo                       Move a running mesh from a private RabbitMQ to a private nats-server
+  bench cutover [PLOT.svg]   Measure the pauses of a cutover, and plot each broker's throughput
   bench [ARG]...             Compare the adapters with hand-written code (ARGs go to cargo bench)
   fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
@@ -31,6 +33,8 @@ fn main() -> ExitCode {
         ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
         ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
         ["lint"] => lint::all(),
+        ["demo"] => cutover("debug", &[]),
+        ["bench", "cutover", plot @ ..] => cutover("release", &[&["--bench"], plot].concat()),
         ["bench", arguments @ ..] => bench(arguments),
         ["fuzz", arguments @ ..] if arguments.iter().all(is_filter) => fuzz::fuzz(arguments),
         [] | ["-h" | "--help" | "help"] => {
@@ -49,6 +53,15 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Builds and runs `cutover-demo`. `profile` is `debug` or `release`.
+fn cutover(profile: &str, arguments: &[&str]) -> Result {
+    // One invocation builds both programs, so that their dependencies are compiled once.
+    let build = "build --locked -p mesh-cli -p mesh-tests --bin mesh --bin cutover-demo";
+    run(cargo(build).args((profile == "release").then_some("--release")))?;
+    let programs = std::env::current_exe()?.with_file_name("..").join(profile);
+    run(command(programs.join("cutover-demo"), "").args(arguments))
 }
 
 fn bench(arguments: &[&str]) -> Result {

@@ -30,6 +30,7 @@ pub(crate) fn full(filters: &[&str]) -> Result {
     }
     let broker_tests = "--test conformance --test amqp";
     timed(tests(true, broker_tests)?.args(["--skip", "full_tier"]))?;
+    timed(tests(true, "--test program")?.arg("cutover::"))?;
 
     let each_feature = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
     run(&mut cargo_tool("hack", "0.6.45", each_feature)?)?;

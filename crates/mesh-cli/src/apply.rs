@@ -79,10 +79,13 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
         let hint = "run `mesh up`; for RabbitMQ or an adopted server, use `mesh perm compose`";
         Failure::new("this mesh has never been started", hint)
     })?)?;
+    if !args.dry_run && (args.prune || !old.files.is_same_except_event_limits(&new.files)) {
+        project.refuse_during_cutover("change anything but `[bus.events]`")?;
+    }
     let mut changes = diff::compare(&old, &new);
     let changed_consumers = std::mem::take(&mut changes.needs_genesis);
     shell.print(&changes)?;
-    for note in notes(&old, &new) {
+    for note in notes(&old, &new).into_iter().chain(project.cutover_note()) {
         shell.print_note(&note);
     }
     if let Some(step) = pending_step(&bus, &new.mesh.bus().tls) {

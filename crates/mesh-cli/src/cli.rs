@@ -4,7 +4,7 @@ use clap::{Parser, Subcommand};
 
 use crate::shell::{EXIT_CODES, OutputOptions};
 #[cfg(unix)]
-use crate::{apply, credential, status, up};
+use crate::{apply, credential, cutover, status, up};
 use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm, simulate};
 
 /// Validate, inspect, simulate and operate a mesh: modules that exchange messages over NATS or
@@ -29,6 +29,8 @@ pub(crate) enum Command {
     #[cfg(unix)]
     Status(status::StatusArgs),
     Dlq(dlq::Dlq),
+    #[cfg(unix)]
+    Cutover(cutover::CutoverArgs),
     Check(check::Check),
     Demo(demo::Demo),
     Bus(bus::Bus),

@@ -1,243 +1,159 @@
-//! `mesh demo`: runs three modules on the in-memory broker and prints their activity.
+//! `mesh demo`: moves a running mesh between two in-memory brokers and counts its events.
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::fmt;
-use std::future::ready;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::dead_letter::DeadLetter;
-use mesh_core::manifest::{Mesh, ModuleManifest};
-use mesh_core::name::NodeName;
-use mesh_core::port::Position;
-use mesh_core::tool::ToolFailure;
-use mesh_core::topology::{MeshSubject, StreamName};
-use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RequestError, RetryPolicy, ToolCall};
+use mesh_control::cutover::{Command, Progress};
+use mesh_core::port::Clock as _;
+use mesh_core::topology::StreamName;
+use mesh_simulation::clock::ManualClock;
+use mesh_simulation::cutover::{Rehearsal, Totals, Traffic, TrafficTotals};
 use mesh_transport_mem::InMemoryMesh;
-use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
+use serde::Serialize;
 
-use crate::runtime::{error_chain, until_interrupted};
-use crate::shell::style::{FAINT, STRONG};
+use crate::runtime::error_chain;
+use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
-const SHOP: &str = "
-name = 'shop'
-version = '1.0.0'
-emits = ['order.placed']
-calls = ['stock.count']";
-
-const MAIL: &str = "
-name = 'mail'
-version = '1.0.0'
-consumes = ['shop.order.placed']";
-
-const STOCK: &str = "
-name = 'stock'
-version = '1.0.0'
-tools = [{ name = 'count', description = 'Returns the stock of an article.' }]";
-
 const INTRODUCTION: &str = "\
-Three modules run on an in-memory broker. Each may do only what its manifest declares:
-  shop   emits order.placed, calls stock.count
-  mail   consumes shop.order.placed
-  stock  serves count
-";
+Four modules move from RabbitMQ (the source) to NATS (the target) while they run.
+Here, both brokers are in-memory models and time is simulated.
+shop publishes 50 orders a second and calls stock. billing publishes an invoice for each
+order, and mail handles both kinds of event.";
 
-const NEXT_STEPS: &str = "
-Next: `cargo run -p mesh-examples --example quickstart` is a small program of this kind.
-The examples `on_nats` and `on_amqp` use real brokers.
-";
+const NEXT_STEPS: &str = "\
+Next: `cargo xtask demo` runs a cutover on real brokers, and docs/cutover.md explains
+how to move your own mesh.";
 
-/// Short delays keep the demo under a second.
-const RETRY: RetryPolicy = RetryPolicy {
-    max_attempts: 10,
-    initial_delay: Duration::from_millis(20),
-    max_delay: Duration::from_millis(100),
-};
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const STEPS: [(Option<Command>, &str); 4] = [
+    (None, "every module uses RabbitMQ"),
+    (Some(Command::Arm), "every module also connects to NATS, where its consumer is paused"),
+    (Some(Command::Switch), "publishers move first, then each consumer once its queue is empty"),
+    (Some(Command::Finish), "the modules leave RabbitMQ"),
+];
 
-/// Run a small in-memory demo that shows an event, a retry, a dead letter, a call and a denied
-/// call.
+/// The simulated time for which the traffic is measured after each step.
+const OBSERVATION: Duration = Duration::from_secs(3);
+
+/// Move a running mesh between two in-memory brokers, and count lost, duplicated and reordered
+/// events.
 #[derive(Debug, Args)]
 pub(crate) struct Demo {}
 
-#[derive(Debug, Serialize, Deserialize)]
-struct Order {
-    number: u32,
-}
-
-/// One delivery to the `mail` module, and the error of its handler.
-struct Attempt {
-    order: u32,
-    number: u32,
-    error: Option<&'static str>,
-    retry: bool,
-}
-
-/// A demo scenario and the steps that were observed in it.
 #[derive(Debug, Serialize)]
-struct Scenario {
-    scenario: &'static str,
-    description: &'static str,
+struct Report {
     steps: Vec<Step>,
+    totals: TrafficTotals,
 }
 
 #[derive(Debug, Serialize)]
 struct Step {
-    actor: &'static str,
-    observed: String,
+    command: Option<Command>,
+    description: &'static str,
+    progress: Vec<Progress>,
+    /// The number of events that each broker stored during [`OBSERVATION`].
+    source_events: u64,
+    target_events: u64,
 }
 
-impl Scenario {
-    fn new(scenario: &'static str, description: &'static str) -> Self {
-        Self { scenario, description, steps: Vec::new() }
+impl Report {
+    fn is_clean(&self) -> bool {
+        let TrafficTotals { events, failed_publishes, failed_calls, .. } = self.totals;
+        events.lost + events.duplicated + events.reordered + failed_publishes + failed_calls == 0
     }
-
-    fn record(&mut self, actor: &'static str, observed: String) {
-        self.steps.push(Step { actor, observed });
-    }
 }
 
-impl CommandOutput for Scenario {
-    const SCHEMA: &'static str = "mesh.demo/2";
+impl CommandOutput for Report {
+    const SCHEMA: &'static str = "mesh.demo/3";
 }
 
-impl fmt::Display for Scenario {
+impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n{STRONG}{}{STRONG:#}: {}", self.scenario, self.description)?;
-        for Step { actor, observed } in &self.steps {
-            writeln!(f, "  {FAINT}{actor:6}{FAINT:#} {observed}")?;
+        writeln!(f, "{INTRODUCTION}\n")?;
+        for Step { command, description, progress, source_events, target_events } in &self.steps {
+            let name = command.map_or("start".to_owned(), |command| command.to_string());
+            writeln!(f, "{STRONG}{name}{STRONG:#}: {description}")?;
+            for Progress { user, message, .. } in progress {
+                // Hosts and builders have credentials too, but do not run in the demo.
+                if let Some(module) = user.as_deref().and_then(|user| user.strip_prefix("n1.")) {
+                    writeln!(f, "  {FAINT}{module:7}{FAINT:#} {message}")?;
+                }
+            }
+            writeln!(
+                f,
+                "  events in the next {OBSERVATION:?}: RabbitMQ {source_events}, NATS {target_events}\n"
+            )?;
         }
-        Ok(())
+        let TrafficTotals { events, failed_publishes, calls, failed_calls, .. } = self.totals;
+        let Totals { published, handled, lost, duplicated, reordered, .. } = events;
+        let style = if self.is_clean() { GOOD } else { ERROR };
+        writeln!(
+            f,
+            "published {published}, handled {handled} (each order has two consumers), tool calls {calls}"
+        )?;
+        writeln!(
+            f,
+            "{style}lost {lost}, duplicated {duplicated}, reordered {reordered}, \
+             failed publishes {failed_publishes}, failed calls {failed_calls}{style:#}\n\n{NEXT_STEPS}"
+        )
     }
 }
 
 type DemoResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 pub(crate) fn run(_: &Demo, shell: &mut Shell) -> Result<Exit, Failure> {
-    until_interrupted(async {
-        let result = tokio::time::timeout(TIMEOUT, run_scenarios()).await;
-        let scenarios = result.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
-            Failure::new(
-                format!("the demo failed: {}", error_chain(&*error)),
-                "set MESH_LOG=debug for details",
-            )
-        })?;
-        let (before, after) = if shell.is_json() { ("", "") } else { (INTRODUCTION, NEXT_STEPS) };
-        shell.print_raw(before.as_bytes())?;
-        scenarios.iter().try_for_each(|scenario| shell.print(scenario))?;
-        shell.print_raw(after.as_bytes())
-    })
+    let report = simulate().map_err(|error| {
+        let message = format!("the demo failed: {}", error_chain(&*error));
+        Failure::new(message, "set MESH_LOG=debug for details")
+    })?;
+    shell.print(&report)?;
+    Ok(if report.is_clean() { Exit::Success } else { Exit::Failed })
 }
 
-async fn run_scenarios() -> DemoResult<[Scenario; 5]> {
-    let node = NodeName::new("n1")?;
-    let manifests = [
-        ModuleManifest::parse("shop.toml", SHOP)?,
-        ModuleManifest::parse("mail.toml", MAIL)?,
-        ModuleManifest::parse("stock.toml", STOCK)?,
-    ];
-    let mesh = InMemoryMesh::start(Mesh::on_one_node(&node, manifests.clone())?).await?;
-    let [shop, mail, stock] = manifests.each_ref().map(|manifest| -> DemoResult<Broker> {
-        let connection = mesh.module(&node, &manifest.name)?;
-        Ok(Broker::builder(connection).manifest(manifest).retry(RETRY).build()?)
-    });
-    let (shop, mail, stock) = (shop?, mail?, stock?);
-    let mut attempts = subscribe_to_orders(&mail).await?;
-    stock.handle("count", |call: ToolCall| ready(count(&call))).await?;
-
-    let mut event =
-        Scenario::new("Event", "the broker stores it until the consumer acknowledges it");
-    place_order(&shop, 1, &mut attempts, &mut event).await?;
-
-    let mut retry = Scenario::new("Retry", "a failed delivery is repeated after a delay");
-    place_order(&shop, 2, &mut attempts, &mut retry).await?;
-
-    let mut dead = Scenario::new("Dead letter", "a rejected event is kept for inspection");
-    place_order(&shop, 3, &mut attempts, &mut dead).await?;
-    let letter = wait_for_dead_letter(&mesh).await?;
-    let (subject, error) = letter.subject.zip(letter.error).ok_or("incomplete dead letter")?;
-    dead.record("broker", format!("stored {subject} as a dead letter: {error}"));
-
-    let mut call = Scenario::new("Call", "a request to a tool of another module");
-    let reply: u32 = shop.request(("stock", "count"), "lamp").await?;
-    call.record("shop", format!("called stock.count(\"lamp\") and received {reply}"));
-
-    let mut denial = Scenario::new("Denial", "mail's manifest does not list stock.count");
-    match mail.request::<_, _, u32>(("stock", "count"), "lamp").await {
-        Err(RequestError::Denied(_)) => {
-            denial.record("mail", "called stock.count(\"lamp\"): permission denied".to_owned());
-        }
-        other => return Err(format!("expected a denial, got {other:?}").into()),
-    }
-
-    for module in [shop, mail, stock] {
-        module.close(TIMEOUT).await;
-    }
-    Ok([event, retry, dead, call, denial])
+/// Runs the cutover on a clock that advances whenever every task is idle.
+fn simulate() -> DemoResult<Report> {
+    let clock = ManualClock::new();
+    let idle_clock = clock.clone();
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.on_thread_park(move || _ = idle_clock.jump()).build()?.block_on(run_steps(clock))
 }
 
-fn count(call: &ToolCall) -> Result<u32, ToolFailure> {
-    Ok(if call.decode::<String>()? == "lamp" { 7 } else { 0 })
-}
-
-/// Installs a handler that fails twice for order 2 and rejects order 3, and returns its attempts.
-async fn subscribe_to_orders(mail: &Broker) -> DemoResult<mpsc::Receiver<Attempt>> {
-    let (sender, attempts) = mpsc::channel(8);
-    let handler = move |event: ReceivedEvent| {
-        let sender = sender.clone();
-        async move {
-            let Order { number: order } = event.decode()?;
-            let (error, retry) = match (order, event.attempt) {
-                (2, ..=2) => (Some("mail server is busy"), true),
-                (3, _) => (Some("no email address"), false),
-                _ => (None, false),
-            };
-            sender.send(Attempt { order, number: event.attempt, error, retry }).await?;
-            match error {
-                Some(error) if retry => Err(HandlerError::retry(error)),
-                Some(error) => Err(HandlerError::reject(error)),
-                None => Ok(()),
-            }
-        }
-    };
-    mail.subscribe("shop.order.placed", handler).await?;
-    Ok(attempts)
-}
-
-/// Publishes an order and records each delivery until one is final.
-async fn place_order(
-    shop: &Broker,
-    number: u32,
-    attempts: &mut mpsc::Receiver<Attempt>,
-    scenario: &mut Scenario,
-) -> DemoResult<()> {
-    shop.publish("order.placed", &Order { number }).await?;
-    scenario.record("shop", format!("published order.placed for order {number}"));
-    loop {
-        let attempt = attempts.recv().await.ok_or("the subscription ended")?;
-        let outcome = match attempt.error {
-            Some(error) if attempt.retry => format!("failed ({error})"),
-            Some(error) => format!("rejected ({error})"),
-            None => "handled".to_owned(),
+async fn run_steps(clock: ManualClock) -> DemoResult<Report> {
+    let rehearsal = Rehearsal::start(Traffic::mesh()?, Arc::new(clock.clone())).await?;
+    let mut traffic = Traffic::new(rehearsal.clone());
+    traffic.start().await?;
+    let (sender, progress) = mpsc::channel();
+    let cutover = rehearsal.cutover().with_progress(move |step| _ = sender.send(step.clone()));
+    let (source, target, nobody) = (rehearsal.source(), rehearsal.target(), BTreeSet::new());
+    let mut steps = Vec::new();
+    for (command, description) in STEPS {
+        let status = match command {
+            Some(Command::Arm) => cutover.arm().await?,
+            Some(Command::Switch) => cutover.switch(&nobody).await?,
+            Some(Command::Finish) => cutover.finish(&nobody).await?,
+            _ => cutover.status().await?,
         };
-        let Attempt { order, number, .. } = attempt;
-        scenario.record("mail", format!("received order {order}, attempt {number}: {outcome}"));
-        if !attempt.retry {
-            return Ok(());
+        if !status.complete && command != Some(Command::Arm) {
+            return Err(format!("the cutover is still {}", status.phase).into());
         }
+        let before = (stored_events(source).await?, stored_events(target).await?);
+        clock.sleep(OBSERVATION).await;
+        steps.push(Step {
+            command,
+            description,
+            progress: progress.try_iter().collect(),
+            source_events: stored_events(source).await? - before.0,
+            target_events: stored_events(target).await? - before.1,
+        });
     }
+    Ok(Report { steps, totals: traffic.finish().await })
 }
 
-async fn wait_for_dead_letter(mesh: &InMemoryMesh) -> DemoResult<DeadLetter> {
-    let admin = mesh.controller().administration()?;
-    loop {
-        let last = Position::LastBySubject(MeshSubject::DeadLetter.to_subject()?);
-        if let Some(stored) = admin.read(StreamName::EventsDead, last).await? {
-            return Ok(DeadLetter::parse(&stored.message)?);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+async fn stored_events(mesh: &InMemoryMesh) -> DemoResult<u64> {
+    let events = mesh.controller().administration()?.inspect(StreamName::Events).await?;
+    Ok(events.and_then(|events| events.last_sequence).unwrap_or(0))
 }

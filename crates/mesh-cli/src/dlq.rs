@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
+use mesh_control::cutover::Phase;
 use mesh_control::dead_letters::{self, Entry, Refusal, ScanError, Selection};
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::name::{ConsumerName, NameError};
@@ -116,6 +117,17 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         let hint = "pass IDs from `mesh dlq list`, a filter such as --consumer, or --all";
         return Err(Failure::new("no dead letters selected", hint));
     }
+    if matches!(command, Command::Replay(_)) {
+        // After the switch, `finish` may need room for the old dead letters.
+        let project = args.controller.mesh.project()?;
+        if !matches!(project.cutover_phase()?, Phase::Switched | Phase::Finishing) {
+            project.refuse_during_cutover("replay dead letters")?;
+        }
+    }
+    let phase = args.controller.mesh.project().and_then(|project| project.cutover_phase());
+    if phase.is_ok_and(Phase::is_active) {
+        shell.print_note("until `mesh cutover finish`, each broker has its own dead letters");
+    }
     until_interrupted(async {
         let controller = connect_broker(&args.controller.credential()?).await?;
         let result = execute(command, &controller, &selection, shell).await;
@@ -204,6 +216,12 @@ impl Printer<'_> {
         if self.count == 0 && !self.shell.is_json() {
             let suffix = if *selection == Selection::default() { "" } else { " match the filters" };
             self.shell.print_raw(format!("no dead letters{suffix}\n").as_bytes())?;
+            // RabbitMQ names the node first, so the order is easy to confuse.
+            if let Some((node, module)) = selection.consumer.as_ref().and_then(|name| name.module())
+            {
+                self.shell
+                    .print_note(&format!("--consumer selects module {module} on node {node}"));
+            }
         }
         Ok(())
     }

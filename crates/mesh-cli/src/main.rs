@@ -7,6 +7,8 @@ mod check;
 mod cli;
 #[cfg(unix)]
 mod credential;
+#[cfg(unix)]
+mod cutover;
 mod demo;
 mod dlq;
 mod explain;
@@ -51,6 +53,8 @@ fn main() -> ExitCode {
         Command::Apply(args) => apply::run(&args, &mut shell),
         #[cfg(unix)]
         Command::Status(args) => status::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Cutover(args) => cutover::run(&args, &mut shell),
         Command::Bus(args) => bus::run(&args, &mut shell),
         Command::Check(args) => check::run(&args, &mut shell),
         Command::Demo(args) => demo::run(&args, &mut shell),

@@ -109,6 +109,19 @@ impl MeshFiles {
         self.sources.iter().map(|(_, text)| text).eq(other.sources.iter().map(|(_, text)| text))
     }
 
+    /// Returns whether the files define the same mesh, apart from `[bus.events]`.
+    #[cfg(unix)]
+    pub(crate) fn is_same_except_event_limits(&self, other: &Self) -> bool {
+        let key = |Self { sources, file, .. }: &Self| {
+            let MeshFile { nodes, assignments, people, realms, enrolments, mut bus, .. } =
+                file.clone();
+            bus.events = self.file.bus.events;
+            let texts: Vec<_> = sources.manifests.iter().map(|(_, text)| text.clone()).collect();
+            (nodes, assignments, people, realms, enrolments, bus, texts)
+        };
+        key(self) == key(other)
+    }
+
     /// Computes the users, permissions and topology of the mesh.
     pub(crate) fn compose(&self, options: &ComposeOptions) -> Result<Composition, Failure> {
         let manifests: Vec<_> = self.sources.manifests.iter().map(source).collect();

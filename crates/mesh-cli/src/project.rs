@@ -6,6 +6,7 @@
 //!   applied.json    the mesh files as last applied
 //!   bus/            the server's configuration, certificate and streams
 //!   credentials/    one file per user
+//!   cutover/        the journal of `mesh cutover`
 //!   floors.json     the consumers' acknowledgement floors
 //!   secrets/        the secret store
 //! ```
@@ -16,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use clap::Args;
+use mesh_control::cutover::Phase;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
@@ -73,6 +75,42 @@ impl Project {
 
     pub(crate) fn store_dir(&self) -> PathBuf {
         self.state_dir().join("secrets")
+    }
+
+    pub(crate) fn cutover_dir(&self) -> PathBuf {
+        self.state_dir().join("cutover")
+    }
+
+    pub(crate) fn cutover_phase(&self) -> Result<Phase, Failure> {
+        #[cfg(not(unix))]
+        return Ok(Phase::Idle);
+        #[cfg(unix)]
+        mesh_control::cutover::FileJournal::phase(&self.cutover_dir()).map_err(|error| {
+            let hint = "restore the journal; the state of the cutover is unknown without it";
+            Failure::new(error.to_string(), hint).with_location(self.cutover_dir().display())
+        })
+    }
+
+    /// Fails during a cutover, which depends on unchanged accounts, credentials and consumers.
+    pub(crate) fn refuse_during_cutover(&self, action: &str) -> Result<(), Failure> {
+        if !self.cutover_phase()?.is_active() {
+            return Ok(());
+        }
+        let hint = "finish the cutover or roll it back first; see `mesh cutover status`";
+        Err(Failure::new(format!("cannot {action} during a cutover"), hint))
+    }
+
+    /// Explains why consumers may be paused and EVENTS fenced. `None` if no cutover is the cause.
+    pub(crate) fn cutover_note(&self) -> Option<String> {
+        let state = match self.cutover_phase() {
+            Ok(Phase::Idle) if self.cutover_dir().join("journal.json").exists() => {
+                "was rolled back, so this bus delivers no events".to_owned()
+            }
+            Ok(Phase::Idle | Phase::Finished) => return None,
+            Ok(phase) => format!("is {phase}, so consumers may be paused"),
+            Err(_) => "journal is unreadable".to_owned(),
+        };
+        Some(format!("the cutover {state}; see `mesh cutover status`"))
     }
 
     /// Returns the files that `mesh up` or `mesh apply` last applied, if any.

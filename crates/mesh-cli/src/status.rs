@@ -8,17 +8,20 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanBytes;
-use mesh_control::genesis::{Alarm, ConsumerStatus, Status, StreamStatus};
+use mesh_control::genesis::{Alarm, ConsumerStatus, Report, Status, StreamStatus};
 use mesh_control::monitor::{Health, Monitor, Varz};
 use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadReport};
 use mesh_core::manifest::Bus;
+use mesh_core::port::BrokerAccounts as _;
 use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
+use mesh_transport_amqp::management::ManagementApi;
 use serde::Serialize;
 
 use crate::bus::genesis::{genesis_for, layout_warning, write_notes};
 use crate::credential::certificate::pending_step;
+use crate::cutover::credentials::vhost;
 use crate::perm::files::LoadedMesh;
 use crate::project::{ControllerArgs, is_same_file, require_controller};
 use crate::runtime::{connect_broker, until_interrupted};
@@ -56,6 +59,9 @@ pub(crate) struct StatusArgs {
     /// Do not warn about dead letters from before this RFC 3339 time.
     #[arg(long, value_name = "TIME")]
     ignore_dead_letters_before: Option<Timestamp>,
+    /// Check the queues of legacy modules, using the RabbitMQ management URL in this JSON file.
+    #[arg(long, value_name = "FILE")]
+    management: Option<PathBuf>,
 }
 
 pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -110,11 +116,25 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
         (require_controller(controller)?, genesis_for(&loaded.mesh, &project));
     let mut status =
         Status::inspect(&genesis, &controller, args.ignore_dead_letters_before).await?;
+    if let Some(file) = &args.management {
+        let failure = |error| Failure::new(format!("{error}"), "check the --management file");
+        let vhost = vhost(&credential, "omit --management")?;
+        let api = ManagementApi::from_file(file, &vhost).map_err(failure)?;
+        for spec in loaded.mesh.topology().consumers().iter().filter(|spec| spec.legacy) {
+            let queue = api.queue(&spec.reference).await.map_err(failure)?;
+            if queue.is_some_and(|queue| queue.dead_letter_exchange.is_none()) {
+                let message = format!("{} has no dead-letter exchange", spec.reference);
+                alarms.push(Alarm::new(message, "rejected events are lost: import the policies"));
+            }
+        }
+        status.genesis.unsupported.retain(|check| *check != Report::POLICIES_UNSUPPORTED);
+    }
     let invalid = |error| Alarm::new(format!("invalid manifest: {error}"), "run `mesh check`");
     alarms.extend(loaded.manifest_errors().iter().map(invalid));
     status.alarms.splice(..0, alarms);
     let (ok, warning) = (status.alarms.is_empty(), layout_warning(&loaded.mesh));
-    Ok(Output { ok, server, status, unapplied, certificate, warning })
+    let cutover = project.cutover_note();
+    Ok(Output { ok, server, status, unapplied, certificate, cutover, warning })
 }
 
 #[derive(Debug, Serialize)]
@@ -237,6 +257,7 @@ struct Output {
     unapplied: bool,
     /// The next step of a certificate rotation.
     certificate: Option<&'static str>,
+    cutover: Option<String>,
     warning: Option<&'static str>,
 }
 
@@ -283,6 +304,7 @@ impl fmt::Display for Output {
             writeln!(f, "{HINT}note{HINT:#}: the mesh files have changed; run `mesh apply`")?;
         }
         self.certificate.iter().try_for_each(|step| writeln!(f, "{HINT}note{HINT:#}: {step}"))?;
+        self.cutover.iter().try_for_each(|note| writeln!(f, "{HINT}note{HINT:#}: {note}"))?;
         for Alarm { message, hint } in &status.alarms {
             writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(message))?;
             writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
@@ -301,6 +323,7 @@ fn consumer_row(status: &ConsumerStatus) -> [String; 5] {
     };
     let backlog = if status.exists { cell(status.pending) } else { "missing".to_owned() };
     let subscriber = status.has_subscriber.map(|subscribed| if subscribed { "yes" } else { "no" });
+    let subscriber = if status.paused { Some("paused") } else { subscriber };
     [name, backlog, cell(status.in_flight), cell(status.dead_letters), cell(subscriber)]
 }
 
@@ -314,7 +337,7 @@ fn stream_row(status: &StreamStatus) -> [String; 5] {
     ]
 }
 
-fn cell(value: Option<impl fmt::Display>) -> String {
+pub(crate) fn cell(value: Option<impl fmt::Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 

@@ -24,7 +24,7 @@ use crate::perm::files::LoadedMesh;
 use crate::project::Project;
 use crate::runtime::{self, connect_broker};
 use crate::service::{Service, ServiceArgs};
-use crate::shell::style::{GOOD, STRONG, WARNING};
+use crate::shell::style::{GOOD, HINT, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const AFTER_HELP: &str = "\
@@ -63,9 +63,14 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
     let service = runtime.block_on(Service::start(&args.service))?;
     // The store stays locked until startup has finished, which makes `mesh apply` wait.
     let store = local::lock_store(&project, "mesh up", shell)?;
+    local::refuse_rabbitmq(&project, &store)?;
     let applied = project.applied()?.map(LoadedMesh::new).transpose()?;
-    let kept = applied.filter(|applied| Diff::new(&applied.mesh, &edited.mesh).widens());
-    let (needs_apply, loaded) = (kept.is_some(), kept.unwrap_or(edited));
+    let frozen = project.cutover_phase()?.is_active();
+    let kept = applied.filter(|applied| frozen || Diff::new(&applied.mesh, &edited.mesh).widens());
+    let (needs_apply, loaded) = (kept.is_some() && !frozen, kept.unwrap_or(edited));
+    if frozen && project.differs_from(&loaded.files) {
+        tracing::warn!("a cutover is under way; starting with the last applied files");
+    }
     if needs_apply {
         tracing::warn!("the mesh files widen permissions; starting with the last applied files");
     }
@@ -182,6 +187,7 @@ struct Ready {
     credentials: Vec<PathBuf>,
     /// Whether the mesh files were not applied because they widen permissions.
     needs_apply: bool,
+    cutover: Option<String>,
 }
 
 impl Ready {
@@ -195,7 +201,8 @@ impl Ready {
             let name = credential_file_name(&user.name().parse().ok()?, user.principal(), false);
             Some(project.credentials_dir().join(name))
         });
-        Self { url: local::url(loaded.mesh.bus()), credentials: files.collect(), needs_apply }
+        let (url, cutover) = (local::url(loaded.mesh.bus()), project.cutover_note());
+        Self { url, credentials: files.collect(), needs_apply, cutover }
     }
 }
 
@@ -206,6 +213,9 @@ impl CommandOutput for Ready {
 impl fmt::Display for Ready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{GOOD}ready{GOOD:#}: the bus is running at {}; Ctrl-C stops it", self.url)?;
+        if let Some(note) = &self.cutover {
+            return writeln!(f, "{HINT}note{HINT:#}: {note}");
+        }
         writeln!(f, "\nStart each module with its credential:")?;
         for path in self.credentials.iter().take(Self::LISTED) {
             writeln!(f, "  MESH_CREDENTIAL={}", Printable(&path.to_string_lossy()))?;

@@ -2,13 +2,15 @@
 
 #[cfg(all(feature = "supervisor", unix))]
 pub mod adoption;
-#[cfg(all(any(feature = "supervisor", feature = "secrets"), unix))]
+#[cfg(all(any(feature = "supervisor", feature = "secrets", feature = "cutover"), unix))]
 mod atomic_write;
 pub mod compose;
 // Public only for the fuzz targets and the tests against a real server.
 #[cfg(all(feature = "supervisor", unix))]
 #[doc(hidden)]
 pub mod conf;
+#[cfg(feature = "cutover")]
+pub mod cutover;
 #[cfg(feature = "genesis")]
 pub mod dead_letters;
 #[cfg(all(feature = "supervisor", unix))]

@@ -6,12 +6,15 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
+use mesh_core::identity::Principal;
+use mesh_core::port::{ClientDirectory, ErrorKind, Operation, TransportError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -105,10 +108,6 @@ impl Monitor {
             #[serde(default)]
             stream_detail: Vec<StreamInfo>,
         }
-        #[derive(Deserialize)]
-        struct Connz {
-            connections: Vec<ConnectionInfo>,
-        }
 
         let server = self.varz().await?;
         let Accountz { accounts } = self.get("/accountz").await?;
@@ -117,17 +116,21 @@ impl Monitor {
             .await?;
         let streams =
             jsz.account_details.into_iter().map(|account| (account.name, account.stream_detail));
+        let connections = self.connections().await?;
+        let closed = self.get::<Connz>("/connz?state=closed&limit=100000").await?.connections;
+        Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
+    }
+
+    async fn connections(&self) -> Result<Vec<ConnectionInfo>, MonitorError> {
         let mut connections = Vec::new();
         loop {
             let offset = connections.len();
             let path = format!("/connz?auth=true&limit={CONNECTIONS_PER_PAGE}&offset={offset}");
             connections.extend(self.get::<Connz>(&path).await?.connections);
             if connections.len() < offset + CONNECTIONS_PER_PAGE {
-                break;
+                return Ok(connections);
             }
         }
-        let closed = self.get::<Connz>("/connz?state=closed&limit=100000").await?.connections;
-        Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
     }
 
     /// Fetches the subjects that have a subscription in `account`, including its service imports.
@@ -180,6 +183,44 @@ impl Monitor {
     fn error(&self, path: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> MonitorError {
         MonitorError { address: self.address, path: path.to_owned(), source: source.into() }
     }
+}
+
+/// The [`ClientDirectory`] of a nats-server, which counts each connection as one process.
+#[derive(Clone, Debug)]
+pub struct Clients {
+    monitor: Monitor,
+    logins: BTreeMap<String, Principal>,
+}
+
+impl Clients {
+    /// Creates a directory. `logins` maps each user name or nkey public key to its principal.
+    /// Connections with other logins are ignored.
+    #[must_use]
+    pub fn new(monitor: Monitor, logins: BTreeMap<String, Principal>) -> Self {
+        Self { monitor, logins }
+    }
+}
+
+#[async_trait]
+impl ClientDirectory for Clients {
+    async fn clients(&self) -> Result<BTreeMap<Principal, usize>, TransportError> {
+        let connections = self.monitor.connections().await.map_err(|error| {
+            TransportError::new(ErrorKind::Disconnected, Operation::Inspect)
+                .with_detail(error.to_string())
+        })?;
+        let mut clients = BTreeMap::new();
+        for connection in connections {
+            if let Some(principal) = self.logins.get(&connection.authorized_user) {
+                *clients.entry(principal.clone()).or_default() += 1;
+            }
+        }
+        Ok(clients)
+    }
+}
+
+#[derive(Deserialize)]
+struct Connz {
+    connections: Vec<ConnectionInfo>,
 }
 
 /// The fields of `/varz` that this crate uses.

@@ -1,5 +1,7 @@
 //! Connects to the broker that a credential file selects.
 
+#[cfg(all(feature = "nats", feature = "amqp"))]
+mod cutover;
 #[cfg(any(feature = "nats", feature = "amqp"))]
 mod state;
 
@@ -98,6 +100,19 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// The [identity](crate::Broker::principal) comes only from the file. If `MESH_NODE` or
 /// `MESH_MODULE` disagrees with it, the variable is ignored and a warning is logged.
 ///
+/// # Moving to NATS
+/// With both the `amqp` and `nats` features, an AMQP connection other than the controller's is a
+/// [`CutoverConnection`](crate::CutoverConnection) that checks two files every second:
+///
+/// | `<path>` | `<path>.move` | Brokers in use |
+/// |---|---|---|
+/// | AMQP | Absent | RabbitMQ |
+/// | AMQP | NATS, with the same principal and mesh ID | Both |
+/// | NATS | Ignored | NATS. Returning to RabbitMQ requires a restart. |
+///
+/// An invalid file or an unreachable NATS server changes nothing, and is reported in the log and in
+/// [`Health::cutover`](crate::Health::cutover).
+///
 /// # State directory
 /// On NATS and RabbitMQ, the connection of a module has a
 /// [deduplication store](Connection::dedup_store) in `<state>/<mesh>/<node>.<module>.db`, which all
@@ -125,6 +140,12 @@ pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError>
     let connection = match credential.url() {
         #[cfg(feature = "memory")]
         BrokerUrl::Memory { .. } => mesh_transport_mem::connect(&credential)?,
+        #[cfg(all(feature = "nats", feature = "amqp"))]
+        BrokerUrl::Amqps { .. }
+            if !matches!(credential.principal(), Principal::Controller { .. }) =>
+        {
+            cutover::connect(path, credential.clone()).await?
+        }
         #[cfg(any(feature = "nats", feature = "amqp"))]
         BrokerUrl::Nats { .. } | BrokerUrl::Amqps { .. } => {
             connect_endpoint(crate::CredentialProvider::from_file(path)).await?

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
-use std::future::ready;
+use std::future::{pending, ready};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,8 +36,6 @@ use crate::worker::{Outcome, Release, Slot};
 
 /// How long an event waits for a handler to be registered (protocol §3).
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The interval between progress reports if the transport gives no acknowledgement timeout.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
 /// How many distinct event names get a "no handler" warning. This is limited because publishers
 /// choose the names.
@@ -110,8 +108,6 @@ pub(crate) struct Dispatcher {
     clock: Arc<dyn Clock>,
     pub(crate) pool: Arc<HandlerPool>,
     pub(crate) runner: Runner,
-    /// Whether the broker redelivers an event unless progress is reported.
-    has_ack_wait: bool,
     /// Whether the broker can delay a redelivery.
     has_delayed_nak: bool,
 
@@ -149,7 +145,6 @@ impl Dispatcher {
             runner: Runner::new(consumer.clone(), broker, &labels),
             consumer,
             clock: Arc::clone(clock),
-            has_ack_wait: capabilities.has(Capability::AckWait),
             has_delayed_nak: capabilities.has(Capability::DelayedNak),
             handlers: Mutex::new(Some(Vec::new())),
             pending: Mutex::default(),
@@ -284,7 +279,7 @@ impl Dispatcher {
         let (ack, outcome) = tokio::select! {
             biased;
             ack = work => ack.map_or((REQUEUE, Outcome::Released), |ack| (ack, Outcome::Finished)),
-            never = self.report_progress(&delivery), if self.has_ack_wait => match never {},
+            never = self.report_progress(&delivery) => match never {},
         };
         // The permit is held until the acknowledgement is queued, so that an event that runs alone
         // can flush it.
@@ -351,9 +346,10 @@ impl Dispatcher {
         }
     }
 
+    /// Keeps extending the ack wait, if the delivery has one.
     async fn report_progress(&self, delivery: &Delivery) -> Infallible {
-        let interval = delivery.info().ack_wait.map_or(PROGRESS_INTERVAL, |wait| wait / 3);
-        let interval = interval.max(MIN_PROGRESS_INTERVAL);
+        let Some(ack_wait) = delivery.info().ack_wait else { return pending().await };
+        let interval = (ack_wait / 3).max(MIN_PROGRESS_INTERVAL);
         loop {
             self.clock.sleep(interval).await;
             let report = delivery.progress();
@@ -381,7 +377,7 @@ impl Dispatcher {
             matches.push(self.missing_handler(name));
         }
         let info = *task.delivery.info();
-        task.permit.when_busy = self.when_busy(matches, info);
+        task.permit.when_busy = Self::when_busy(matches, info);
 
         let (mut retry, mut failure) = (None::<Duration>, None);
         for Match { handler, ticket } in matches.iter() {
@@ -413,8 +409,8 @@ impl Dispatcher {
 
     /// Returns how the event waits for a permit. A release counts as a delivery, so only the first
     /// quarter of the broker's limit may be spent on releases. Ordered events keep their position.
-    fn when_busy(&self, matches: &[Match], info: DeliveryInfo) -> WhenBusy {
-        if !self.has_ack_wait || matches.iter().any(|matched| matched.ticket.is_some()) {
+    fn when_busy(matches: &[Match], info: DeliveryInfo) -> WhenBusy {
+        if info.ack_wait.is_none() || matches.iter().any(|matched| matched.ticket.is_some()) {
             WhenBusy::Wait
         } else if info.max_deliveries.is_some_and(|max| info.delivery_count >= max / 4) {
             WhenBusy::Pause

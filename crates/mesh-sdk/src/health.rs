@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use mesh_core::name::ToolName;
-use mesh_core::port::{ConnectionState, TransportError};
+use mesh_core::port::{ConnectionState, CutoverState, TransportError};
 use mesh_core::subject::Filter;
 
 use crate::broker::{Broker, State};
@@ -49,6 +49,8 @@ impl SubscriptionState {
 pub struct Health {
     /// The connection state, or `None` if the transport does not report it immediately.
     pub connection: Option<ConnectionState>,
+    /// The brokers in use, if the connection can move from one broker to another.
+    pub cutover: Option<CutoverState>,
     /// The subscribed patterns. They share one consumer and therefore one state.
     pub subscriptions: BTreeMap<Filter, SubscriptionState>,
     /// The served tools.
@@ -122,6 +124,7 @@ impl<S: Scope> Broker<S> {
             .collect();
         let mut health = Health {
             connection: inner.connection.transport().states().next().now_or_never().flatten(),
+            cutover: inner.connection.transport().cutover(),
             subscriptions: BTreeMap::new(),
             tools,
             draining: matches!(*inner.state.lock(), State::Draining),

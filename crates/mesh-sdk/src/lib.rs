@@ -37,6 +37,8 @@ pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeEr
 pub use event::{HandlerError, ReceivedEvent};
 pub use health::{Health, SubscriptionState};
 pub use mesh_core::manifest::RetryPolicy;
+#[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
+pub use mesh_transport_util::CutoverConnection;
 pub use observe::{Propagator, describe_metrics};
 pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;

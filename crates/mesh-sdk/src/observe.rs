@@ -46,6 +46,9 @@ pub(crate) const CALLS_IN_FLIGHT: &str = "mesh.calls.in_flight";
 pub(crate) const EXPIRED_CALLS: &str = "mesh.calls.expired";
 pub(crate) const FAILED_REPLIES: &str = "mesh.replies.failed";
 pub(crate) const SUBSCRIPTION_ACTIVE: &str = "mesh.subscription.active";
+pub(crate) const CUTOVER_CONNECTED: &str = "mesh.cutover.connected";
+pub(crate) const CUTOVER_PUBLISHING: &str = "mesh.cutover.publishing";
+pub(crate) const CUTOVER_ERROR: &str = "mesh.cutover.error";
 const REFUSED: &str = "mesh.messages.refused";
 
 /// How long refused events can make a broker unhealthy.
@@ -88,6 +91,9 @@ pub fn describe_metrics() {
         Unit::Count,
         "1 while the broker is delivering, otherwise 0."
     );
+    describe_gauge!(CUTOVER_CONNECTED, Unit::Count, "1 while this broker is in use and connected.");
+    describe_gauge!(CUTOVER_PUBLISHING, Unit::Count, "1 if events are sent to this broker first.");
+    describe_gauge!(CUTOVER_ERROR, Unit::Count, "1 while the credential files cannot be applied.");
     describe_histogram!(OPERATION_DURATION, Unit::Seconds, "Duration of a publish or request.");
     describe_histogram!(PROCESS_DURATION, Unit::Seconds, "Duration of a handler run.");
 }

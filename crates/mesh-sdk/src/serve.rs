@@ -195,9 +195,10 @@ impl Server {
     /// Returns whether to pass `item` on to the worker. Reports of failed replies and unauthorised
     /// calls are logged and dropped. An unauthorised call gets no reply (protocol §4).
     fn admit(&self, item: &Result<Call, ReceiveError>) -> bool {
+        let is_scoped = self.scoped_replies || item.as_ref().is_ok_and(Call::has_scoped_reply);
         match item {
             Err(ReceiveError::ReplyFailed { error, .. }) => self.report_failed_reply(error),
-            Ok(call) if !is_authorized(&self.subject, call.caller(), self.scoped_replies) => {
+            Ok(call) if !is_authorized(&self.subject, call.caller(), is_scoped) => {
                 let (tool, caller) = (&self.subject, call.caller());
                 tracing::warn!(%tool, ?caller, "dropped a call that only the controller may make");
             }

@@ -132,7 +132,10 @@ impl<S: Has<Events>> Broker<S> {
         };
         let shared = Arc::clone(&dispatcher);
         let dispatch = move |delivery, slot| shared.dispatch(delivery, slot);
-        let worker = Worker::start(source, prefetch, dispatch).await?;
+        // The target of a cutover may push the consumer's whole limit.
+        let may_move = connection.transport().cutover().is_some();
+        let max_tasks = if may_move { delivery.max_in_flight } else { prefetch };
+        let worker = Worker::start(source, max_tasks, dispatch).await?;
         Ok((dispatcher, self.0.add_worker(worker, Operation::Subscribe)?))
     }
 }

@@ -2,6 +2,8 @@
 #![cfg_attr(not(feature = "simulator"), doc = "A manual clock, fault injection and an event log.")]
 
 pub mod clock;
+#[cfg(feature = "cutover")]
+pub mod cutover;
 pub mod faults;
 pub mod trace;
 

@@ -204,6 +204,7 @@ impl Administration for Admin {
             in_flight: None,
             redelivered: None,
             has_subscriber: Some(queues.iter().any(|queue| queue.consumer_count() > 0)),
+            paused: false,
         }))
     }
 

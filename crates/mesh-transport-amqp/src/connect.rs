@@ -140,6 +140,10 @@ impl Transport for Ports {
         self.handle.client.slot.states()
     }
 
+    fn session(&self) -> u64 {
+        self.handle.client.slot.latest_session()
+    }
+
     async fn publish(
         &self,
         message: Message,

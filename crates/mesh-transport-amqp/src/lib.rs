@@ -6,6 +6,8 @@ mod connect;
 mod consumer;
 mod convert;
 mod error;
+#[cfg(feature = "management")]
+pub mod management;
 mod options;
 mod publish;
 mod request;

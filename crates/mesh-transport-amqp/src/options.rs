@@ -34,6 +34,10 @@ pub struct AmqpOptions {
     /// an unacknowledged delivery. A `nak` whose delay would exceed it fails and requeues the
     /// message immediately. Default: 30 min, as on the broker.
     pub consumer_timeout: Duration,
+    /// Whether to set the client property `mesh_cutover`, which shows `mesh cutover` that this
+    /// process can move to NATS without a restart. Set it only for the source of a
+    /// [`CutoverConnection`](mesh_transport_util::CutoverConnection). Default: `false`.
+    pub cutover: bool,
 }
 
 const fn nonzero(value: usize) -> NonZeroUsize {
@@ -52,6 +56,7 @@ impl Default for AmqpOptions {
             reconnect_max: Duration::from_secs(10),
             publish_window: nonzero(256),
             consumer_timeout: Duration::from_secs(30 * 60),
+            cutover: false,
         }
     }
 }

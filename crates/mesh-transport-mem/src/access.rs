@@ -5,10 +5,10 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_core::permissions::{AccessDecision, Permissions, ResponseBudget};
-use mesh_core::port::{ErrorKind, Operation, QueueGroup, TransportError};
+use mesh_core::port::{ErrorKind, Operation, QueueGroup, Restrictions, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{
-    Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, api_filter,
+    Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, StreamName, api_filter,
 };
 use parking_lot::{Mutex, RwLock};
 
@@ -58,11 +58,15 @@ pub(crate) struct Access {
     permissions: RwLock<Option<Permissions>>,
     replies: Mutex<ReplyGrants>,
     hint: Option<DenialHint>,
+    /// The restrictions that the user has had since the current session began.
+    pub(crate) restrictions: Mutex<Restrictions>,
+    /// Whether the client has announced that it can change brokers while it runs.
+    pub(crate) switches_live: bool,
 }
 
 impl Access {
     pub(crate) fn new(permissions: Permissions, hint: Option<DenialHint>) -> Self {
-        Self { permissions: RwLock::new(Some(permissions)), replies: Mutex::default(), hint }
+        Self { permissions: RwLock::new(Some(permissions)), hint, ..Self::default() }
     }
 
     /// Applies a server reload. This revokes every temporary permission to reply to a received
@@ -91,6 +95,9 @@ impl Access {
         operation: Operation,
         now: Duration,
     ) -> Result<(), TransportError> {
+        if operation == Operation::Append && self.restrictions.lock().deny_append {
+            return Err(self.denied(operation, Denial::Publish(subject)));
+        }
         let Some(permissions) = &*self.permissions.read() else { return Ok(()) };
         let reserved_reply = match permissions.check_publish(subject, reply) {
             AccessDecision::Allowed => false,
@@ -149,7 +156,8 @@ impl Access {
         let delivery = DeliverySubject::new(consumer.clone()).to_subject().into();
         let allowed = self
             .allows(|permissions| permissions.subscribe.permits_filter(&delivery, group.as_ref()))
-            && self.may_acknowledge(consumer);
+            && self.may_acknowledge(consumer)
+            && !(consumer.stream == StreamName::Events && self.restrictions.lock().deny_consume);
         allowed
             .then_some(())
             .ok_or_else(|| self.denied(Operation::Consume, Denial::Consume(consumer)))

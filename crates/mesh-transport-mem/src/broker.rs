@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
-    AppendAck, Capabilities, Clock, ConnectionState, ErrorKind, Operation, TransportError,
+    AppendAck, Capabilities, Clock, ConnectionState, ErrorKind, Operation, ReceiveError,
+    Restrictions, TransportError,
 };
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
@@ -26,6 +28,9 @@ use crate::stream::{Append, Consumer, Effects, Log, ReaderHandle, Stream, Termin
 use crate::subscribe::{EndReason, Publication, Subscriber, Subscribers};
 use crate::timer::Timer;
 use crate::users::Login;
+
+/// The time that an interrupted client takes to reconnect.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// A snapshot of a broker's resources and counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -52,6 +57,10 @@ pub(crate) struct Broker {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) epoch: Timestamp,
     pub(crate) discard_settled: bool,
+    pub(crate) like_rabbitmq: bool,
+    /// The restrictions that apply to each user's new sessions.
+    pub(crate) restrictions: Mutex<BTreeMap<Principal, Restrictions>>,
+    pub(crate) sessions_created: AtomicU64,
     pub(crate) rng: Mutex<StdRng>,
     pub(crate) subscribers: Subscribers,
     pub(crate) pending: PendingRequests,
@@ -74,6 +83,9 @@ impl Broker {
             epoch: clock.now(),
             clock,
             discard_settled: false,
+            like_rabbitmq: false,
+            restrictions: Mutex::default(),
+            sessions_created: AtomicU64::new(0),
             rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
             subscribers: Subscribers::new(),
             pending: PendingRequests::default(),
@@ -113,19 +125,21 @@ impl Broker {
             state: watch::Sender::new(ConnectionState::Connected),
             broker: Arc::clone(self),
             resources: Mutex::default(),
+            session: AtomicU64::new(0),
         });
+        client.begin_session();
         self.clients.lock().insert(client.id, Arc::downgrade(&client));
         client
     }
 
-    fn clients(&self) -> Vec<Arc<Client>> {
+    pub(crate) fn clients(&self) -> Vec<Arc<Client>> {
         self.clients.lock().values().filter_map(Weak::upgrade).collect()
     }
 
     /// Disconnects the selected clients and returns their number.
     pub(crate) fn disconnect(&self, select: impl Fn(&Client) -> bool) -> usize {
         let mut clients = self.clients();
-        clients.retain(|client| client.state.borrow().is_connected() && select(client));
+        clients.retain(|client| is_open(&client.state.borrow()) && select(client));
         for client in &clients {
             client.end(ConnectionState::Disconnected(disconnected(Operation::Connect)));
         }
@@ -342,6 +356,7 @@ pub(crate) struct Client {
     pub(crate) state: watch::Sender<ConnectionState>,
     pub(crate) broker: Arc<Broker>,
     resources: Mutex<Resources>,
+    session: AtomicU64,
 }
 
 /// The subscriptions and readers that end with their connection.
@@ -365,7 +380,65 @@ impl Client {
         match *self.state.borrow() {
             ConnectionState::Connected => Ok(()),
             ConnectionState::Closed => Err(TransportError::new(ErrorKind::Closed, operation)),
+            ref state if is_open(state) => Err(interrupted(operation)),
             _ => Err(disconnected(operation)),
+        }
+    }
+
+    pub(crate) fn session(&self) -> u64 {
+        self.session.load(Ordering::Relaxed)
+    }
+
+    fn begin_session(&self) {
+        let restrictions = self.broker.restrictions.lock().get(&*self.principal).copied();
+        *self.access.restrictions.lock() = restrictions.unwrap_or_default();
+        self.session.fetch_add(1, Ordering::Relaxed);
+        self.broker.sessions_created.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Ends the session and requeues its deliveries. The client then reconnects by itself.
+    pub(crate) fn interrupt(self: &Arc<Self>) {
+        let mut resources = self.resources.lock();
+        if !self.state.borrow().is_connected() {
+            return;
+        }
+        self.state.send_replace(ConnectionState::Disconnected(interrupted(Operation::Connect)));
+        for subscriber in resources.subscribers.values() {
+            self.broker.subscribers.remove(subscriber);
+        }
+        resources.readers.retain(|_, reader| {
+            self.broker.with_consumer(&reader.consumer, |consumer, log, effects| {
+                consumer.suspend_reader(reader.id, log, effects);
+            });
+            reader.end.get().is_none()
+        });
+        self.broker.pending.fail_all(self.id, &interrupted(Operation::Request));
+        let (client, clock) = (Arc::downgrade(self), Arc::clone(&self.broker.clock));
+        tokio::spawn(async move {
+            clock.sleep(RECONNECT_DELAY).await;
+            client.upgrade().inspect(|client| client.reconnect());
+        });
+    }
+
+    /// Begins a new session, and resumes the subscriptions and readers that it still allows.
+    fn reconnect(&self) {
+        self.begin_session();
+        self.enforce_permissions();
+        let resources = self.resources.lock();
+        if !is_open(&self.state.borrow()) {
+            return;
+        }
+        self.state.send_replace(ConnectionState::Connected);
+        for subscriber in resources.subscribers.values() {
+            match self.broker.subscribers.add(subscriber) {
+                Ok(()) => subscriber.report(ReceiveError::Interrupted),
+                Err(error) => subscriber.end(Some(error)),
+            }
+        }
+        for reader in resources.readers.values() {
+            self.broker.with_consumer(&reader.consumer, |consumer, _, effects| {
+                consumer.resume_reader(reader.id, effects);
+            });
         }
     }
 
@@ -467,6 +540,17 @@ impl Drop for Client {
     fn drop(&mut self) {
         self.broker.clients.lock().remove(&self.id);
     }
+}
+
+/// Returns whether a client in this state is connected or will reconnect.
+pub(crate) fn is_open(state: &ConnectionState) -> bool {
+    state.is_connected()
+        || matches!(state, ConnectionState::Disconnected(error) if error.is_retryable())
+}
+
+pub(crate) fn interrupted(operation: Operation) -> TransportError {
+    TransportError::new(ErrorKind::Disconnected, operation)
+        .with_detail("the broker closed the session")
 }
 
 fn disconnected(operation: Operation) -> TransportError {

@@ -111,6 +111,7 @@ impl InMemoryDurableBroker {
             epoch: None,
             seed: None,
             discard_settled: false,
+            like_rabbitmq: false,
         }
     }
 
@@ -197,6 +198,7 @@ pub struct InMemoryDurableBrokerBuilder {
     epoch: Option<Timestamp>,
     seed: Option<u64>,
     discard_settled: bool,
+    like_rabbitmq: bool,
 }
 
 impl InMemoryDurableBrokerBuilder {
@@ -230,13 +232,25 @@ impl InMemoryDurableBrokerBuilder {
         self
     }
 
+    /// Imitates two limitations of RabbitMQ that matter in a cutover. Appends are not deduplicated,
+    /// and a consumer's state counts only the ready messages, including requeued ones.
+    #[must_use]
+    pub fn like_rabbitmq(mut self) -> Self {
+        self.like_rabbitmq = true;
+        self
+    }
+
     /// Creates the broker.
     #[must_use]
     pub fn build(self) -> InMemoryDurableBroker {
-        let capabilities = Capabilities::new(self.limits, Capability::ALL);
+        let supported = Capability::ALL
+            .into_iter()
+            .filter(|capability| !self.like_rabbitmq || *capability != Capability::Deduplication);
+        let capabilities = Capabilities::new(self.limits, supported);
         let mut broker = Broker::new(capabilities, self.clock, self.seed);
         broker.epoch = self.epoch.unwrap_or(broker.epoch);
         broker.discard_settled = self.discard_settled;
+        broker.like_rabbitmq = self.like_rabbitmq;
         InMemoryDurableBroker(Arc::new(broker))
     }
 }

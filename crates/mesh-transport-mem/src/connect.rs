@@ -28,7 +28,7 @@ use tokio::sync::oneshot;
 use tokio::task::coop;
 
 use crate::access::Origin;
-use crate::broker::{Broker, Client};
+use crate::broker::{Broker, Client, is_open};
 use crate::consumer::consume;
 use crate::pending::PendingRequest;
 use crate::stream::{Append, Effects, Mode, State, reconcile};
@@ -178,10 +178,13 @@ impl Transport for Ports {
             let mut states = states?;
             states.changed().await.ok()?;
             let state = states.borrow_and_update().clone();
-            // An in-memory connection never recovers.
-            let next = state.is_connected().then_some(states);
+            let next = is_open(&state).then_some(states);
             Some((state, next))
         }))
+    }
+
+    fn session(&self) -> u64 {
+        self.0.session()
     }
 
     async fn publish(
@@ -342,17 +345,18 @@ impl Streams for Ports {
         options: AppendOptions,
     ) -> Result<AppendAck, TransportError> {
         let (broker, operation) = (&self.0.broker, Operation::Append);
+        // Yield first, so that the session cannot end between the checks and the append.
+        coop::consume_budget().await;
         self.validate(&message, operation)?;
         self.authorize(&message, operation)?;
-        coop::consume_budget().await;
         let Some(stream) = broker.stream_for(Origin::Account(self.0.account), message.subject())
         else {
             return Err(TransportError::new(ErrorKind::NotFound, operation)
                 .with_subject(message.subject())
                 .with_detail("no stream matches this subject"));
         };
-        let append =
-            Append { id: options.id.as_ref(), expected_last: options.expected_last, operation };
+        let id = options.id.as_ref().filter(|_| !broker.like_rabbitmq);
+        let append = Append { id, expected_last: options.expected_last, operation };
         let appended = broker.append(&stream, &message, append)?;
         if !appended.duplicate {
             broker.subscribers.deliver(self.0.publication(message)).await;
@@ -417,7 +421,26 @@ impl Administration for Ports {
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerState>, TransportError> {
         let broker = self.admin(Operation::Inspect)?;
-        Ok(broker.with_consumer(consumer, |consumer, log, _| consumer.state(log)))
+        Ok(broker.with_consumer(consumer, |consumer, log, _| {
+            let state = consumer.state(log);
+            if !broker.like_rabbitmq {
+                return state;
+            }
+            let pending = state.backlog() - consumer.delivered();
+            ConsumerState { pending, in_flight: None, redelivered: None, ..state }
+        }))
+    }
+
+    async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<(), TransportError> {
+        let found =
+            self.admin(Operation::Pause)?.with_consumer(consumer, |consumer, _, effects| {
+                consumer.paused = paused;
+                consumer.wake(effects);
+            });
+        found.ok_or_else(|| {
+            TransportError::new(ErrorKind::NotFound, Operation::Pause)
+                .with_subject(consumer.to_string())
+        })
     }
 
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {

@@ -13,7 +13,7 @@ use mesh_core::topology::{ConsumerRef, DeliverySubject};
 use tokio::task::coop;
 
 use crate::access::Origin;
-use crate::broker::Client;
+use crate::broker::{Client, interrupted};
 use crate::stream::{DeliveryTag, Next, ReaderHandle};
 
 /// Starts reading from a consumer.
@@ -108,7 +108,8 @@ impl futures_util::Stream for DeliveryStream {
         let item = match next.flatten() {
             Some(Next::Pending) => return Poll::Pending,
             Some(Next::Message(message, info, tag)) => {
-                Some(Ok(Delivery::new(message, info, Box::new(MemoryAcker { reader, tag }))))
+                let acker = MemoryAcker { session: reader.client.session(), reader, tag };
+                Some(Ok(Delivery::new(message, info, Box::new(acker))))
             }
             Some(Next::Unexpected(subject)) => Some(Err(ReceiveError::Refused {
                 subject,
@@ -147,9 +148,20 @@ impl Drop for DeliveryStream {
 struct MemoryAcker {
     reader: Reader,
     tag: DeliveryTag,
+    session: u64,
 }
 
 impl MemoryAcker {
+    fn check(&self, operation: Operation) -> Result<(), TransportError> {
+        self.reader.check(operation)?;
+        if self.is_stale() { Err(interrupted(operation)) } else { Ok(()) }
+    }
+
+    /// Returns whether the delivery was requeued when an earlier session ended.
+    fn is_stale(&self) -> bool {
+        self.session != self.reader.client.session()
+    }
+
     fn apply(&self, kind: AckKind) {
         let Reader { client, handle } = &self.reader;
         let now = client.broker.clock.monotonic();
@@ -163,13 +175,13 @@ impl MemoryAcker {
 #[async_trait]
 impl Acker for MemoryAcker {
     async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
-        self.reader.check(Operation::Settle)?;
+        self.check(Operation::Settle)?;
         self.apply(kind);
         Ok(())
     }
 
     async fn progress(&self) -> Result<(), TransportError> {
-        self.reader.check(Operation::Progress)?;
+        self.check(Operation::Progress)?;
         let Reader { client, handle } = &self.reader;
         let now = client.broker.clock.monotonic();
         client
@@ -179,6 +191,8 @@ impl Acker for MemoryAcker {
     }
 
     fn release(self: Box<Self>) {
-        self.apply(AckKind::Nak { delay: None });
+        if !self.is_stale() {
+            self.apply(AckKind::Nak { delay: None });
+        }
     }
 }

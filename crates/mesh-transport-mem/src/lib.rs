@@ -5,6 +5,7 @@ mod broker;
 mod brokers;
 mod connect;
 mod consumer;
+mod cutover;
 mod listen;
 mod mesh;
 mod pending;

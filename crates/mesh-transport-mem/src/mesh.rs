@@ -219,10 +219,27 @@ impl InMemoryMesh {
     /// `Denied` if the principal is revoked or has no user after a reload. See also
     /// [`start`](Self::start).
     pub fn connect(&self, principal: Principal) -> Result<Connection, TransportError> {
+        self.connect_process(principal, false)
+    }
+
+    /// Connects as a process that can change brokers while it runs. A cutover regards the
+    /// connections of [`connect`](Self::connect) as restart-only.
+    ///
+    /// # Errors
+    /// See [`connect`](Self::connect).
+    pub fn connect_live(&self, principal: Principal) -> Result<Connection, TransportError> {
+        self.connect_process(principal, true)
+    }
+
+    fn connect_process(
+        &self,
+        principal: Principal,
+        live: bool,
+    ) -> Result<Connection, TransportError> {
         let access = self.users.read().access_for(&self.mesh, &principal);
         let access = access.map_err(|error| invalid(Operation::Connect, error))?;
         let access = access.ok_or_else(|| unknown_user(&principal.to_string()))?;
-        self.connect_with_access(principal, access)
+        self.connect_with_access(principal, access, live)
     }
 
     /// Connects as a user that was passed to [`reload`](Self::reload).
@@ -232,22 +249,25 @@ impl InMemoryMesh {
     pub fn log_in(&self, user: &str) -> Result<Connection, TransportError> {
         let found = self.users.read().find_by_name(user);
         let found = found.ok_or_else(|| unknown_user(user))?;
-        self.connect_with_access(found.principal.clone(), found.access())
+        self.connect_with_access(found.principal.clone(), found.access(), false)
+    }
+
+    /// Returns whether `principal` has a user.
+    pub(crate) fn has_user(&self, principal: &Principal) -> bool {
+        matches!(self.users.read().access_for(&self.mesh, principal), Ok(Some(_)))
     }
 
     fn connect_with_access(
         &self,
         principal: Principal,
         access: UserAccess,
+        switches_live: bool,
     ) -> Result<Connection, TransportError> {
         let UserAccess { account, login, permissions } = access;
         let hint = denial_hint(Arc::clone(&self.mesh), principal.clone());
-        self.broker.connect_as(
-            principal,
-            account,
-            Some(login),
-            Access::new(permissions, Some(hint)),
-        )
+        let mut access = Access::new(permissions, Some(hint));
+        access.switches_live = switches_live;
+        self.broker.connect_as(principal, account, Some(login), access)
     }
 
     /// Connects as `module` on `node`.

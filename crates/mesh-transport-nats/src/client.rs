@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::credential::Protocol;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{
@@ -143,6 +144,11 @@ async fn reconnect(
     let backoff = Backoff { min: shared.options.reconnect_min, max: shared.options.reconnect_max };
     let open = |id| async move {
         let endpoint = &provider.read_for(&shared.principal)?;
+        if endpoint.protocol != Protocol::Nats {
+            return Err(TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(
+                "the credential is no longer for NATS; restart the process to use it",
+            ));
+        }
         // Other servers may belong to another cluster.
         if std::mem::replace(&mut *servers.lock(), endpoint.servers.clone()) != endpoint.servers {
             members.clear();

@@ -84,6 +84,10 @@ impl Transport for Ports {
         self.handle.slot.states()
     }
 
+    fn session(&self) -> u64 {
+        self.handle.slot.latest_session()
+    }
+
     async fn publish(
         &self,
         message: Message,

@@ -2,6 +2,7 @@
 
 mod clock;
 mod credential;
+mod cutover;
 #[cfg(feature = "tls")]
 mod endpoint;
 mod in_flight;
@@ -18,6 +19,7 @@ pub mod tls;
 
 pub use clock::SystemClock;
 pub use credential::{credential_error, insecure_file_mode, read_credential_file};
+pub use cutover::CutoverConnection;
 #[cfg(feature = "tls")]
 pub use endpoint::{Address, Auth, Endpoint};
 pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};

@@ -60,6 +60,7 @@ pub struct ConnectionSlot<S> {
     states: watch::Sender<ConnectionState>,
     stage: watch::Sender<CloseStage>,
     next_id: AtomicU64,
+    latest_session: AtomicU64,
     subscriptions: SubscriptionRegistry,
     in_flight: Arc<InFlight>,
     runtime: Handle,
@@ -72,6 +73,7 @@ impl<S: Session> ConnectionSlot<S> {
     #[must_use]
     pub fn new(first: Arc<S>) -> Arc<Self> {
         Arc::new(Self {
+            latest_session: AtomicU64::new(first.id()),
             phase: watch::Sender::new(Phase::Connected(first)),
             states: watch::Sender::new(ConnectionState::Connected),
             stage: watch::Sender::new(CloseStage::Open),
@@ -85,6 +87,12 @@ impl<S: Session> ConnectionSlot<S> {
     /// Returns a new subscription ID.
     pub fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns the ID of the latest established session, even if that session has ended. The ID
+    /// changes before any operation can use the new session.
+    pub fn latest_session(&self) -> u64 {
+        self.latest_session.load(Ordering::SeqCst)
     }
 
     /// Returns the registry of subscriptions.
@@ -316,6 +324,9 @@ impl<S: Session> ConnectionSlot<S> {
         let open = self.phase.send_if_modified(|phase| {
             let open = !matches!(phase, Phase::Closed);
             if open {
+                if let Phase::Connected(session) = &next {
+                    self.latest_session.store(session.id(), Ordering::SeqCst);
+                }
                 *phase = next;
             }
             open

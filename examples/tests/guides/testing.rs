@@ -6,7 +6,7 @@ use mesh_core::dead_letter::DeadLetterReason;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeError};
 use mesh_testkit::faults::Plan;
 use mesh_testkit::mesh::harnesses::DurableHarness;
-use mesh_testkit::mesh::{Source, TestMesh};
+use mesh_testkit::mesh::{Phase, Source, TestMesh};
 use mesh_testkit::model;
 use mesh_testkit::strategies::{fault_plan, model_operations};
 use parking_lot::Mutex;
@@ -62,6 +62,23 @@ async fn order_is_handled_or_dead_lettered() {
     history.event(&no_address.id).assert_dead_lettered("mail", DeadLetterReason::Terminated);
     history.assert_denied("shop.order.cancelled");
     assert_eq!(*sent.lock(), ["bob"]);
+}
+
+#[tokio::test]
+async fn receipts_survive_a_cutover() {
+    let mesh = TestMesh::from_sources(MESH, &MANIFESTS).await.unwrap();
+    let (mesh, rehearsal) = mesh.with_cutover().await.unwrap();
+    let (shop, cutover, sent) = (mesh.broker("shop"), rehearsal.cutover(), Sent::default());
+    shop.publish("order.placed", "ada").await.unwrap();
+    mesh.run_until(cutover.arm()).await.unwrap();
+
+    // `mail` starts during the cutover, with a backlog on the source.
+    serve(&mesh.broker("mail"), Arc::clone(&sent)).await.unwrap();
+    let status = mesh.run_until(cutover.switch(&Default::default())).await.unwrap();
+    assert_eq!(status.phase, Phase::Switched);
+    mesh.run_until(shop.publish("order.placed", "bob")).await.unwrap();
+    mesh.settle().await;
+    assert_eq!(*sent.lock(), ["ada", "bob"]);
 }
 
 /// Uses a single-threaded runtime, so that runs are deterministic.

@@ -9,7 +9,6 @@ use std::env;
 use std::error::Error;
 use std::process::{Command, ExitCode};
 
-use mesh_tests::servers::ServerError;
 use mesh_tests::servers::install::{self, RabbitInstallation};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer, SHARED_NODE_VARIABLE};
 
@@ -27,18 +26,13 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     let oldest = arguments.next_if(|argument| argument == "--oldest").is_some();
     let program = arguments.next().ok_or("usage: with-brokers [--oldest] COMMAND...")?;
 
-    let nats = or_install(install::find_nats_server(), install::NATS_VARIABLE, || {
-        install::install_nats_server(install::NATS_CURRENT)
-    })?;
+    let nats = install::ensure_nats_server()?;
     let rabbitmq = if oldest {
         RabbitInstallation::install(install::RABBITMQ_OLDEST)?
     } else {
-        or_install(RabbitInstallation::find(), install::RABBITMQ_VARIABLE, || {
-            RabbitInstallation::install(install::RABBITMQ_CURRENT)
-        })?
+        install::ensure_rabbitmq()?
     };
-    let python =
-        or_install(install::find_python(), install::PYTHON_VARIABLE, install::install_python)?;
+    let python = install::ensure_python()?;
 
     eprintln!("using {} and RabbitMQ {}", nats.display(), rabbitmq.version);
     let sbin = rabbitmq.root.join("sbin");
@@ -54,14 +48,4 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
         .status()
         .map_err(|error| format!("cannot run {}: {error}", program.display()))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
-}
-
-/// Calls `install` if the program was not found. If the environment variable `variable` is set,
-/// nothing is installed and the lookup error is returned instead.
-fn or_install<T>(
-    found: Result<T, ServerError>,
-    variable: &str,
-    install: impl FnOnce() -> Result<T, ServerError>,
-) -> Result<T, ServerError> {
-    if found.is_err() && env::var_os(variable).is_none() { install() } else { found }
 }

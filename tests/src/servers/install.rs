@@ -27,6 +27,32 @@ pub const RABBITMQ_CURRENT: &str = "4.2.5";
 /// The oldest supported RabbitMQ version.
 pub const RABBITMQ_OLDEST: &str = "3.10.8";
 
+/// Finds nats-server, or installs it.
+pub fn ensure_nats_server() -> Result<PathBuf, ServerError> {
+    or_install(find_nats_server(), NATS_VARIABLE, || install_nats_server(NATS_CURRENT))
+}
+
+/// Finds RabbitMQ, or installs it.
+pub fn ensure_rabbitmq() -> Result<RabbitInstallation, ServerError> {
+    let install = || RabbitInstallation::install(RABBITMQ_CURRENT);
+    or_install(RabbitInstallation::find(), RABBITMQ_VARIABLE, install)
+}
+
+/// Finds Python with the client libraries, or installs them.
+pub fn ensure_python() -> Result<PathBuf, ServerError> {
+    or_install(find_python(), PYTHON_VARIABLE, install_python)
+}
+
+/// Calls `install` if the program was not found. If the environment variable `variable` is set,
+/// nothing is installed and the lookup error is returned instead.
+fn or_install<T>(
+    found: Result<T, ServerError>,
+    variable: &str,
+    install: impl FnOnce() -> Result<T, ServerError>,
+) -> Result<T, ServerError> {
+    if found.is_err() && env::var_os(variable).is_none() { install() } else { found }
+}
+
 /// Returns the nats-server to test with: `MESH_NATS_SERVER`, then `target/tools`, then `PATH`.
 ///
 /// # Errors

@@ -7,7 +7,7 @@ pub mod install;
 mod members;
 pub mod nats;
 mod port;
-mod process;
+pub(crate) mod process;
 mod proxy;
 pub mod rabbit;
 mod tls;

@@ -8,11 +8,12 @@ use mesh_control::compose::{
     Account, Accounts, ComposeError, ComposeOptions, Composition, ServerOverrides, Source,
     Verifier, Verifiers as _,
 };
+use mesh_control::monitor::{Clients, Monitor};
 use mesh_control::secrets::{Endpoint, Method, Minted, SecretStore};
 use mesh_core::credential::{Credential, Fingerprint, Login};
 use mesh_core::manifest::{Bus, ONE_ACCOUNT_SENTENCE};
 use mesh_core::permissions::Permissions;
-use mesh_core::port::ErrorKind;
+use mesh_core::port::{ClientDirectory as _, ErrorKind};
 use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, RequestError, ToolCall};
 use mesh_tests::servers::Certificate;
@@ -144,6 +145,13 @@ async fn generated_secrets_grant_the_permissions_of_the_manifest() {
             log.request::<_, _, Value>(("shop", "echo"), &()).await,
             Err(RequestError::Denied(_))
         ));
+
+        let principal = |user| bus.credential(user).principal().clone();
+        let logins = ["shop.n1", "log.n2"]
+            .map(|user| (bus.secrets[user].login().user().to_owned(), principal(user)));
+        let address = bus.server.monitoring_url().replace("http://", "").parse().unwrap();
+        let clients = Clients::new(Monitor::new(address), logins.into()).clients().await;
+        assert_eq!(clients.unwrap(), [(principal("shop.n1"), 1)].into());
     }
 }
 

@@ -449,6 +449,8 @@ async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
             published.await.unwrap().unwrap();
         }
     };
+    let paused = consumer(Events, "n1_log");
+    bus.controller.administration().unwrap().set_paused(&paused, true).await.unwrap();
     let closed = message(CLOSED, "kept");
     shop.streams().unwrap().append(closed, AppendOptions::default()).await.unwrap();
     tokio::select! {

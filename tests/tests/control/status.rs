@@ -1,6 +1,6 @@
 //! The health report.
 
-use mesh_control::genesis::{Genesis, Mode, Status};
+use mesh_control::genesis::{Genesis, Mode, Status, events_fenced, set_events_fenced};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::port::{AppendOptions, ConsumeOptions, Limits};
 use mesh_core::time::Timestamp;
@@ -44,11 +44,26 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
         .then_some(())
     })
     .await;
-    bus.call("PAUSE", "EVENTS/n1_mail", json!({ "pause_until": "2999-01-01T00:00:00Z" })).await;
-    assert!(has_alarm(
-        &inspect(&bus, None).await,
-        "n1_mail has 1 pending messages and no subscriber"
-    ));
+    bus.controller.administration().unwrap().set_paused(&mail_consumer(), true).await.unwrap();
+    bus.reconfigure("EVENTS/n1_mail", json!({ "max_ack_pending": 7 }), false).await;
+    assert_eq!(bus.genesis(Mode::Reconcile).await.drift.len(), 1);
+    let status = inspect(&bus, None).await;
+    assert!(has_alarm(&status, "n1_mail has 1 pending messages and is paused for a cutover"));
+    assert_eq!(status.genesis.drift, []);
+}
+
+#[tokio::test]
+async fn fence_refuses_events_and_is_drift_only_outside_a_cutover() {
+    let (bus, topology) = (TestBus::provisioned().await, topology());
+    let (admin, shop) = (&**bus.controller.administration().unwrap(), bus.connect("shop.n1").await);
+    for fenced in [true, true, false] {
+        set_events_fenced(admin, &topology, fenced).await.unwrap();
+        let genesis = Genesis::new(&topology).with_fence(true);
+        assert_eq!(genesis.run(&bus.controller, Mode::Reconcile).await.drift, []);
+        assert_eq!(has_alarm(&inspect(&bus, None).await, "subjects"), fenced);
+        assert_eq!(events_fenced(admin, &topology).await.unwrap(), fenced);
+        assert_eq!(publish(&shop, "1").await.is_err(), fenced);
+    }
 }
 
 #[tokio::test]

@@ -95,6 +95,30 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
 }
 
 #[tokio::test]
+async fn replaced_credential_moves_the_process_to_nats() {
+    let (old, new) = (Backend::start(Kind::Amqp).await, Backend::start(Kind::Nats).await);
+    let (mail, (_audit, mut events)) = (old.broker("mail").await, start_audit(&new).await);
+    let state = || mail.health().cutover.unwrap();
+    let has_error = |text| state().error.is_some_and(|error| error.to_string().contains(text));
+    for (staged, expected) in [
+        (new.write("mail", &new.credential("mail")), "the mesh ID is"),
+        (old.write("other", &new.credential("audit")), "is for module audit"),
+        (old.write("amqp", &old.credential("mail")), "expected a nats://"),
+    ] {
+        std::fs::rename(staged, old.dir.path().join("mail.json.move")).unwrap();
+        wait_until(|| has_error(expected)).await;
+        assert!(mail.health().is_healthy() && state().target.is_none());
+    }
+    old.write("mail", &new.credential("mail"));
+    wait_until(|| state().source.is_none()).await;
+    mail.publish("sent", &1).await.unwrap();
+    assert_eq!(wait(events.recv()).await.unwrap(), "n1 1");
+    std::fs::remove_file(old.dir.path().join("mail.json.move")).unwrap();
+    old.write("mail", &old.credential("mail"));
+    wait_until(|| has_error("restart it")).await;
+}
+
+#[tokio::test]
 async fn credential_overrides_the_environment() {
     const CHILD: &str = "MESH_TEST_ENVIRONMENT_CHILD";
     if std::env::var_os(CHILD).is_some() {

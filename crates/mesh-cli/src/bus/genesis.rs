@@ -78,6 +78,7 @@ pub(crate) fn genesis_for<'a>(mesh: &'a Composition, project: &Project) -> Genes
         .filter_map(|rejected| ModuleName::new(rejected.module.as_deref()?).ok());
     Genesis::new(mesh.topology())
         .with_invalid_modules(invalid)
+        .with_fence(project.cutover_note().is_some())
         .with_floors(FloorFile::new(project.floors_file()))
 }
 
@@ -104,6 +105,9 @@ impl From<GenesisError> for Failure {
 pub(super) fn run(args: &GenesisArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let project = args.controller.mesh.project()?;
     let loaded = LoadedMesh::new(project.read_applied(shell)?)?;
+    if !args.retire.is_empty() {
+        project.refuse_during_cutover("retire a consumer")?;
+    }
     for approval in &args.accept {
         let hint = "`mesh bus genesis --dry-run` lists the settings that need approval";
         approval

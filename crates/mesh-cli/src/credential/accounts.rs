@@ -167,7 +167,7 @@ pub(super) fn to_pins(mut pins: Vec<Fingerprint>) -> Result<Fingerprints, Failur
 }
 
 /// Creates a directory of mode 700 if it is missing, and removes stale temporary files from it.
-pub(super) fn prepare_dir(dir: &Path) -> Result<(), StoreError> {
+pub(crate) fn prepare_dir(dir: &Path) -> Result<(), StoreError> {
     match DirBuilder::new().mode(0o700).create(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
             Err(StoreError::Io(dir.to_owned(), error))

@@ -76,6 +76,7 @@ pub(crate) struct RotationArgs {
 
 pub(crate) fn run(args: &RotationArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let project = args.mesh.project()?;
+    project.refuse_during_cutover("rotate the certificate")?;
     let store = args.store.clone().unwrap_or_else(|| project.store_dir());
     // The lock keeps other commands from issuing credentials with outdated pins.
     let store = wait_for_store(&store, "mesh bus certificate", shell)?;

@@ -64,7 +64,7 @@ fn format_of(store: &SecretStore) -> Format {
 fn unknown_user(user: &UserName) -> Failure {
     Failure::new(
         format!("the mesh has no user {user}"),
-        "check the mesh file, and the user's manifest with `mesh check`",
+        "`mesh credential list` shows the names; `mesh check` validates the user's manifest",
     )
 }
 
@@ -143,6 +143,7 @@ pub(super) struct Rotate {
 
 pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> {
     let recipients = args.credential.recipients()?;
+    args.deploy.mesh.project()?.refuse_during_cutover("rotate credentials")?;
     let deployment = Deployment::open(&args.deploy, "mesh credential rotate", shell)?;
     let (store, format) = (&deployment.store, format_of(&deployment.store));
     if format == Format::Rabbit && deployment.dir.is_some() {

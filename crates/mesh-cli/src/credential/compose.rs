@@ -104,6 +104,9 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
         rebind_store: args.rebind_store,
         credential: &args.credential,
     };
+    if args.format == Format::Rabbit && !args.check && !composer.is_preview() {
+        project.refuse_during_cutover("compose RabbitMQ definitions")?;
+    }
     let mut store = match &args.store {
         Some(path) => SecretStore::open(path, "mesh perm compose")?,
         None => lock_store(&project, "mesh perm compose", shell)?,

@@ -311,7 +311,9 @@ impl From<StoreError> for Failure {
                 "pass --rotate to issue a new secret"
             }
             StoreError::NoVerifier(_) => "run `mesh credential rotate` to issue a new secret",
-            StoreError::UnknownUser(_) => "run `mesh credential list` to see all users",
+            StoreError::UnknownUser(_) => {
+                "NATS users are named MODULE.NODE; see `mesh credential list`"
+            }
             StoreError::FileExists(_) | StoreError::NotAFile(_) => "choose another path",
             StoreError::Credential(_) => "check the broker's URL",
             _ => "check the path, its permissions and the free disk space",

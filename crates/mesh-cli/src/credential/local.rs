@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mesh_control::secrets::{SecretStore, StoreError};
+use mesh_core::credential::BrokerUrl;
 use mesh_core::manifest::Bus;
 
 use super::accounts::{CredentialArgs, Format, prepare_dir};
@@ -16,7 +17,7 @@ use crate::shell::{Failure, Shell};
 
 /// How long to wait for the lock on a store. This is longer than another command holds the lock
 /// while it waits for a reload with the default timeout.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Opens a store, and waits if another command has locked it.
 pub(super) fn wait_for_store(
@@ -41,6 +42,19 @@ pub(crate) fn lock_store(
     prepare_dir(&project.state_dir())?;
     prepare_dir(&project.store_dir())?;
     Ok(wait_for_store(&project.store_dir(), purpose, shell)?)
+}
+
+/// Fails if the state directory belongs to a mesh on RabbitMQ, whose credentials `mesh up` would
+/// overwrite.
+pub(crate) fn refuse_rabbitmq(project: &Project, store: &SecretStore) -> Result<(), Failure> {
+    let documents = Document::read_all(&project.credentials_dir()).unwrap_or_default();
+    let is_amqp = |(_, it): &(_, Document)| matches!(it.url(), BrokerUrl::Amqps { .. });
+    if !store.is_rabbitmq() && !documents.iter().any(is_amqp) {
+        return Ok(());
+    }
+    let hint = "for a cutover, copy the mesh files to another directory and run `mesh up` there";
+    let failure = Failure::new("contains the credentials of a mesh on RabbitMQ", hint);
+    Err(failure.with_location(project.state_dir().display()))
 }
 
 /// Returns the URL at which clients on this machine reach the server.

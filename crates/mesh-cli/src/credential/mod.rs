@@ -11,6 +11,7 @@ mod list;
 pub(crate) mod local;
 mod rabbit;
 
+pub(crate) use accounts::prepare_dir;
 use clap::{Args, Subcommand};
 pub(crate) use deploy::{compose_failure, write_deactivated};
 

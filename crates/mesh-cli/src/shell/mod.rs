@@ -167,6 +167,10 @@ impl Shell {
         Self { options, stdout: AutoStream::new(io::stdout(), options.color()) }
     }
 
+    pub(crate) fn options(&self) -> OutputOptions {
+        self.options
+    }
+
     pub(crate) fn is_json(&self) -> bool {
         self.options.json
     }

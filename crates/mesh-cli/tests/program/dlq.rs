@@ -230,6 +230,14 @@ async fn commands_work_on_rabbitmq() {
     host.management().post(&path, &body).await.unwrap();
     let shown = project.dlq(0, "show");
     assert!(shown.contains("unreadable") && shown.contains("(hex)\n  ff\n"), "{shown}");
+
+    // `audit` is now a legacy module. Its new queue has no policy.
+    let queue = ["queues", host.name(), "dlq.audit.events"];
+    host.management().delete(&queue).await.unwrap();
+    host.management().put(&queue, &json!({ "durable": true })).await.unwrap();
+    project.dir.write("api.json", json!({ "url": host.management().url() }).to_string());
+    let (_, status, _) = project.dir.run("status --management api.json");
+    assert!(status.contains("dlq_audit has no dead-letter exchange"), "{status}");
     assert_eq!(project.list("").len(), 1);
 }
 

@@ -10,6 +10,8 @@ mod composed_server;
 #[cfg(unix)]
 mod control;
 #[cfg(unix)]
+mod cutover;
+#[cfg(unix)]
 mod dlq;
 mod explain;
 #[cfg(unix)]

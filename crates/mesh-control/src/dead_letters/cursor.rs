@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WINDOW: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1_999);
 
 /// A position in the dead letters that existed when the cursor was opened.
-pub(super) struct Cursor<'a> {
+pub(crate) struct Cursor<'a> {
     controller: &'a Connection,
     selection: &'a Selection,
     source: Source,
@@ -38,7 +38,7 @@ enum Source {
 }
 
 impl<'a> Cursor<'a> {
-    pub(super) async fn open(
+    pub(crate) async fn open(
         controller: &'a Connection,
         selection: &'a Selection,
     ) -> Result<Self, ScanError> {
@@ -49,13 +49,26 @@ impl<'a> Cursor<'a> {
                 let wanted = (!selection.ids.is_empty()).then(|| ids.collect());
                 Source::Log(Log { current: 0, last, wanted })
             }
-            None => Source::Queue(Queue::open(controller).await?),
+            None => {
+                let name = ConsumerName::new("controller").map_err(|_| ScanError::Missing)?;
+                return Self::backlog(controller, selection, ConsumerRef::new(STREAM, name)).await;
+            }
         };
         Ok(Self { controller, selection, source })
     }
 
+    /// Opens a cursor over the messages that are ready for `consumer`.
+    pub(crate) async fn backlog(
+        controller: &'a Connection,
+        selection: &'a Selection,
+        consumer: ConsumerRef,
+    ) -> Result<Self, ScanError> {
+        let source = Source::Queue(Queue::open(controller, consumer).await?);
+        Ok(Self { controller, selection, source })
+    }
+
     /// Returns the next selected dead letter.
-    pub(super) async fn next(&mut self) -> Result<Option<Entry>, ScanError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Entry>, ScanError> {
         loop {
             let next = match &mut self.source {
                 Source::Log(log) => log.next(self.controller).await?,
@@ -70,7 +83,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Deletes the dead letter that [`next`](Self::next) has just returned.
-    pub(super) async fn remove(&mut self) -> Result<(), ScanError> {
+    pub(crate) async fn remove(&mut self) -> Result<(), ScanError> {
         match &mut self.source {
             Source::Log(log) => {
                 self.controller.administration()?.delete(STREAM, log.current).await?;
@@ -85,7 +98,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Confirms the removals and releases the other dead letters.
-    pub(super) async fn close(self) -> Result<(), ScanError> {
+    pub(crate) async fn close(self) -> Result<(), ScanError> {
         if let Source::Queue(Queue { subscription, held, .. }) = self.source {
             // Unsubscribe first, or the broker would deliver the released messages again.
             drop(subscription);
@@ -136,9 +149,8 @@ struct Queue {
 
 impl Queue {
     /// Waits until the queue has no subscriber, because its length excludes unsettled deliveries.
-    async fn open(controller: &Connection) -> Result<Self, ScanError> {
-        let name = ConsumerName::new("controller").map_err(|_| ScanError::Missing)?;
-        let (consumer, clock) = (ConsumerRef::new(STREAM, name), controller.clock());
+    async fn open(controller: &Connection, consumer: ConsumerRef) -> Result<Self, ScanError> {
+        let clock = controller.clock();
         let deadline = clock.monotonic() + TIMEOUT;
         loop {
             let state = controller.administration()?.inspect_consumer(&consumer).await?;
@@ -179,26 +191,26 @@ impl Queue {
         self.held.push(delivery);
         self.received += 1;
         self.subscription = Some((deliveries, limit));
-        Ok(Some((content_id(&message), message)))
+        Ok(Some((content_id(&message, 6), message)))
     }
 
     async fn subscribe(&self, controller: &Connection) -> Result<Deliveries, ScanError> {
-        let config =
-            ConsumerConfig { max_ack_pending: WINDOW.get(), ..ConsumerConfig::for_stream(STREAM) };
+        let defaults = ConsumerConfig::for_stream(self.consumer.stream);
+        let config = ConsumerConfig { max_ack_pending: WINDOW.get(), ..defaults };
         let options =
             ConsumeOptions { prefetch: WINDOW, config: Some(config), ..ConsumeOptions::default() };
         Ok(controller.streams()?.consume(self.consumer.clone(), options).await?)
     }
 }
 
-/// Returns an ID that is the same on every read. The time of dead-lettering is not part of it,
-/// because the adapter substitutes the current time for an implausible one.
-fn content_id(message: &Message) -> String {
+/// Returns a hash of `bytes` bytes that is the same on every read. The time of dead-lettering is not
+/// part of it, because the adapter substitutes the current time for an implausible one.
+pub(crate) fn content_id(message: &Message, bytes: usize) -> String {
     let mut hash = Sha256::new();
     for name in [names::DEAD_CONSUMER, names::DEAD_SUBJECT, names::EVENT_ID, names::REPLAY_ID] {
         hash.update(message.headers().value(name.as_str()).unwrap_or_default());
         hash.update("\n");
     }
     hash.update(message.payload());
-    hash.finalize().iter().take(6).map(|byte| format!("{byte:02x}")).collect()
+    hash.finalize().iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
 }

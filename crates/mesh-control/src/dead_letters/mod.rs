@@ -6,7 +6,7 @@
 //! RabbitMQ cannot read a queue without consuming from it. A call therefore holds the dead letters
 //! until it returns, and a concurrent call waits for it.
 
-mod cursor;
+pub(crate) mod cursor;
 #[cfg(test)]
 mod tests;
 

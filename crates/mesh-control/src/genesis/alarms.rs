@@ -18,6 +18,8 @@ use super::status::{Alarm, ConsumerStatus, DeadLetters};
 pub(super) const ALARM_PERCENT: u64 = 80;
 /// The time within which maintenance normally forwards a failure record.
 const FORWARDING_TIME: Duration = Duration::from_secs(5);
+const PAUSED: &str = "paused for a cutover";
+const PAUSED_HINT: &str = "run `mesh cutover status` to see what the cutover is waiting for";
 
 pub(super) fn percent(part: u64, limit: u64) -> u64 {
     part.saturating_mul(100) / limit.max(1)
@@ -47,6 +49,12 @@ impl Progress<'_> {
         let Self { status, config, since_ack } = self;
         let (consumer, subscriber) = (&status.consumer, subscriber(&status.consumer));
         let pending = status.pending.filter(|pending| *pending > 0)?;
+        if status.paused {
+            return Some(Alarm::new(
+                format!("consumer {consumer} has {pending} pending messages and is {PAUSED}"),
+                PAUSED_HINT,
+            ));
+        }
         let in_flight = status.in_flight.unwrap_or(0);
         let acked_within = |limit| since_ack.is_some_and(|elapsed| elapsed < limit);
         // A saturated process unsubscribes while it works through its deliveries.
@@ -54,10 +62,7 @@ impl Progress<'_> {
         if status.has_subscriber == Some(false) && !is_busy {
             return Some(Alarm::new(
                 format!("consumer {consumer} has {pending} pending messages and no subscriber"),
-                format!(
-                    "check that {subscriber} is connected, that its handlers are not hung and \
-                     that the consumer is not paused"
-                ),
+                format!("check that {subscriber} is connected and that its handlers are not hung"),
             ));
         }
         let seconds = status.oldest_unsettled_seconds?;
@@ -159,6 +164,7 @@ async fn largest_backlog(
                 let hint = match (state, topology.consumer(consumer)) {
                     (None, _) => "the consumer is missing: run `mesh apply`".to_owned(),
                     (_, None) => "delete the undeclared consumer with `mesh apply --prune`".into(),
+                    (Some(state), _) if state.paused => format!("it is {PAUSED}: {PAUSED_HINT}"),
                     _ => format!("check that {} is running and keeping up", subscriber(consumer)),
                 };
                 (state.map_or(stored, |state| state.backlog().min(stored)), hint)
@@ -210,10 +216,7 @@ pub(super) async fn dead_letter_exchanges(
     let (legacy, others): (Vec<_>, Vec<_>) =
         event_consumers(topology).cloned().partition(|spec| spec.legacy);
     if !legacy.is_empty() {
-        report.unsupported.push(
-            "dead-letter exchanges of legacy modules: AMQP cannot read policies; run \
-             `rabbitmqctl list_queues name effective_policy_definition`",
-        );
+        report.unsupported.push(Report::POLICIES_UNSUPPORTED);
     }
     let queues = streams_only(topology.stream(StreamName::Events)).with_consumers(others);
     let mut drift = admin.reconcile(&queues, &[]).await?;
@@ -271,6 +274,7 @@ mod tests {
                 in_flight: Some(in_flight),
                 redelivered: None,
                 has_subscriber: Some(has_subscriber),
+                paused: false,
                 dead_letters: None,
                 oldest_unsettled_seconds: Some(age),
             };

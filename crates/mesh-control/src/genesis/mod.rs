@@ -10,6 +10,7 @@
 
 mod alarms;
 mod drift;
+mod fence;
 pub(crate) mod floors;
 mod plan;
 mod run;
@@ -18,6 +19,7 @@ mod status;
 pub use drift::{
     Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
 };
+pub use fence::{events_fenced, set_events_fenced};
 pub use floors::FloorFile;
 pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged};
 pub use status::{Alarm, ConsumerStatus, DeadLetterGroup, DeadLetters, Status, StreamStatus};

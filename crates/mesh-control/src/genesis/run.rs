@@ -14,6 +14,7 @@ use mesh_core::topology::{
 use serde::Serialize;
 
 use super::drift::{Approval, DriftReport, DriftStatus, Usage};
+use super::fence::is_events_subjects;
 use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers};
 use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
 use crate::serde_text;
@@ -61,6 +62,9 @@ impl Report {
     /// The entry of [`unsupported`](Self::unsupported) for a dry run that could not check drift.
     pub const DRIFT_UNSUPPORTED: &str =
         "drift: this broker cannot check it without declaring resources";
+    /// The entry of [`unsupported`](Self::unsupported) for a status that could not check policies.
+    pub const POLICIES_UNSUPPORTED: &str =
+        "dead-letter exchanges of legacy modules: AMQP cannot read policies; pass `--management`";
 
     /// Returns whether the broker now matches the topology.
     #[must_use]
@@ -139,13 +143,15 @@ pub struct Genesis<'a> {
     floors: Option<FloorFile>,
     approvals: Vec<Approval>,
     invalid_modules: BTreeSet<ModuleName>,
+    fenced: bool,
 }
 
 impl<'a> Genesis<'a> {
     /// Creates a genesis for a topology.
     #[must_use]
     pub fn new(topology: &'a Topology) -> Self {
-        Self { topology, floors: None, approvals: Vec::new(), invalid_modules: BTreeSet::new() }
+        let (approvals, invalid_modules) = (Vec::new(), BTreeSet::new());
+        Self { topology, floors: None, approvals, invalid_modules, fenced: false }
     }
 
     /// Records the event consumers in `floors`, and recreates a recorded consumer after its ack
@@ -167,6 +173,13 @@ impl<'a> Genesis<'a> {
     #[must_use]
     pub fn with_invalid_modules(self, modules: impl IntoIterator<Item = ModuleName>) -> Self {
         Self { invalid_modules: modules.into_iter().collect(), ..self }
+    }
+
+    /// Sets whether a cutover may have [fenced](super::set_events_fenced) EVENTS. If so, genesis
+    /// neither restores the stream's subjects nor reports them as drift. Default: `false`.
+    #[must_use]
+    pub fn with_fence(self, fenced: bool) -> Self {
+        Self { fenced, ..self }
     }
 
     /// Runs genesis on the controller's connection. It is idempotent and resumes an interrupted run.
@@ -203,6 +216,7 @@ impl<'a> Genesis<'a> {
             let part = existing_part(topology, &existing);
             let mut drift = admin.assert(&part, DriftMode::Report).await?;
             drift.retain(|drift| !(opens_events && is_events_size(drift)));
+            drift.retain(|drift| !(self.fenced && is_events_subjects(drift)));
             let usage = Usage { admin, topology, now: connection.clock().now() };
             report.drift = self.handle_drift(&usage, &part, drift, mode).await?;
         }

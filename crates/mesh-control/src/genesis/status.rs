@@ -208,6 +208,8 @@ pub struct ConsumerStatus {
     pub redelivered: Option<u64>,
     /// Whether the consumer has a subscriber and is not paused.
     pub has_subscriber: Option<bool>,
+    /// Whether the consumer is paused, as it is during a cutover until its handover.
+    pub paused: bool,
     /// For an event consumer, the number of its dead letters among those that were read.
     pub dead_letters: Option<u64>,
     /// For an event consumer with a backlog, the age in seconds of its oldest unsettled event.
@@ -238,6 +240,7 @@ impl ConsumerStatus {
             in_flight: state.and_then(|state| state.in_flight),
             redelivered: state.and_then(|state| state.redelivered),
             has_subscriber: state.and_then(|state| state.has_subscriber),
+            paused: state.is_some_and(|state| state.paused),
             dead_letters: None,
             oldest_unsettled_seconds: oldest
                 .map(|event| now.saturating_since(event.time).as_secs()),

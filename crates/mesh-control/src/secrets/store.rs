@@ -473,6 +473,14 @@ impl SecretStore {
         })
     }
 
+    /// Replaces the [mesh ID](mesh_core::credential::Credential::mesh) of future credentials.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn set_mesh_id(&mut self, id: &InstanceName) -> Result<(), StoreError> {
+        self.write(MESH_ID_FILE, serde_json::to_string(id))
+    }
+
     pub(super) fn staged_path(&self, user: &UserName) -> PathBuf {
         self.path.join(format!(".{user}{STAGED_SUFFIX}"))
     }

@@ -243,6 +243,25 @@ impl Credential {
         self.mesh.as_ref()
     }
 
+    /// Returns the name that selects the mesh's state on this machine: the [ID](Self::mesh), or else
+    /// a name derived from the broker's host, port and virtual host. Returns `None` for `mem:`.
+    #[must_use]
+    pub fn mesh_id(&self) -> Option<InstanceName> {
+        let server = self.url.server()?;
+        if self.mesh.is_some() {
+            return self.mesh.clone();
+        }
+        let (host, port) = (server.host().to_string().to_ascii_lowercase(), server.port());
+        let vhost = match &self.url {
+            BrokerUrl::Amqps { vhost, .. } => vhost.as_str(),
+            _ => "",
+        };
+        // The hash keeps names distinct, although the readable part is sanitised and truncated.
+        let hash = siphasher::sip::SipHasher24::new().hash(format!("{host}/{vhost}").as_bytes());
+        let host = host.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        InstanceName::new(format!("{port}-{host:.32}-{hash:016x}")).ok()
+    }
+
     /// Returns the principal.
     #[must_use]
     pub fn principal(&self) -> &Principal {

@@ -95,6 +95,19 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// - `retire_returns_false_if_absent`.
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError>;
 
+    /// Pauses or resumes a consumer's deliveries. A paused consumer accumulates messages until it is
+    /// resumed, even across restarts. Fails with `NotFound` if the consumer does not exist.
+    ///
+    /// - `pause_withholds_messages_until_resumed`: asserting the topology neither reports nor ends
+    ///   the pause. \[`Sequences`, else `Unsupported`]
+    async fn set_paused(
+        &self,
+        _consumer: &ConsumerRef,
+        _paused: bool,
+    ) -> Result<(), TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Pause))
+    }
+
     /// Deletes one stored message. Returns `true` if it existed.
     ///
     /// - `delete_removes_one_message`. \[`Sequences`, else `Unsupported`]
@@ -283,6 +296,8 @@ pub struct ConsumerState {
     /// Whether a subscriber is currently receiving from the consumer, if the broker reports it.
     /// This is `false` for a paused consumer, even if a subscriber is connected.
     pub has_subscriber: Option<bool>,
+    /// Whether the consumer is [paused](Administration::set_paused).
+    pub paused: bool,
 }
 
 impl ConsumerState {

@@ -19,6 +19,7 @@ pub struct Delivery {
     info: DeliveryInfo,
     sender_verified: bool,
     acker: Option<Box<dyn Acker>>,
+    _guard: Option<Box<dyn Send + Sync>>,
 }
 
 /// The broker's metadata for a [`Delivery`].
@@ -88,7 +89,14 @@ impl Delivery {
     /// Creates a delivery. Intended for adapters.
     #[must_use]
     pub fn new(message: Message, info: DeliveryInfo, acker: Box<dyn Acker>) -> Self {
-        Self { message, info, sender_verified: true, acker: Some(acker) }
+        Self { message, info, sender_verified: true, acker: Some(acker), _guard: None }
+    }
+
+    /// Keeps `guard` until the delivery is settled or dropped. Intended for decorators.
+    #[must_use]
+    pub fn with_guard(mut self, guard: impl Send + Sync + 'static) -> Self {
+        self._guard = Some(Box::new(guard));
+        self
     }
 
     /// Sets the result of [`is_sender_verified`](Self::is_sender_verified). Intended for adapters.

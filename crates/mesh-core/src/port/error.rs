@@ -120,6 +120,8 @@ pub enum Operation {
     Retire,
     Delete,
     Purge,
+    Pause,
+    Manage,
 }
 
 impl fmt::Display for Operation {
@@ -143,6 +145,8 @@ impl fmt::Display for Operation {
             Self::Retire => "retire",
             Self::Delete => "delete",
             Self::Purge => "purge",
+            Self::Pause => "pause",
+            Self::Manage => "manage",
         })
     }
 }

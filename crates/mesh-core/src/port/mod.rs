@@ -1,5 +1,6 @@
 #![doc = include_str!("README.md")]
 
+mod accounts;
 mod administration;
 mod capabilities;
 mod clock;
@@ -16,6 +17,10 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
+pub use accounts::{
+    Activity, Binding, BrokerAccounts, ClientDirectory, Inventory, Processes, Publisher, QueueInfo,
+    Restrictions,
+};
 pub use administration::{
     AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage,
     StreamState,
@@ -30,6 +35,6 @@ pub use options::{
     AppendOptions, ConsumeOptions, PublishOptions, QueueGroup, ServeOptions, SubscribeOptions,
 };
 pub use requests::{Call, Calls, Replier, Requests};
-pub use state::{CloseReport, ConnectionState, ConnectionStates};
+pub use state::{CloseReport, ConnectionState, ConnectionStates, CutoverState};
 pub use streams::{AppendAck, Deliveries, Streams};
 pub use transport::{Subscription, Transport};

@@ -71,7 +71,9 @@ pub struct Call {
     message: Message,
     caller: Option<Principal>,
     received_at: Option<Duration>,
+    scoped_reply: bool,
     replier: Box<dyn Replier>,
+    _guard: Option<Box<dyn Send + Sync>>,
 }
 
 /// The reply handle behind a [`Call`], implemented by adapters.
@@ -87,7 +89,27 @@ impl Call {
     /// Creates a call. Adapters must set `caller` only if the broker has authenticated it.
     #[must_use]
     pub fn new(message: Message, caller: Option<Principal>, replier: Box<dyn Replier>) -> Self {
-        Self { message, caller, received_at: None, replier }
+        Self { message, caller, received_at: None, scoped_reply: false, replier, _guard: None }
+    }
+
+    /// Keeps `guard` until the reply is sent or the call is dropped. Intended for decorators.
+    #[must_use]
+    pub fn with_guard(self, guard: impl Send + Sync + 'static) -> Self {
+        Self { _guard: Some(Box::new(guard)), ..self }
+    }
+
+    /// Sets the result of [`has_scoped_reply`](Self::has_scoped_reply). Default: `false`.
+    #[must_use]
+    pub fn with_scoped_reply(self, scoped_reply: bool) -> Self {
+        Self { scoped_reply, ..self }
+    }
+
+    /// Returns `true` if this call has the guarantees of
+    /// [`ScopedReplies`](super::Capability::ScopedReplies), although its transport cannot declare
+    /// that capability for all calls.
+    #[must_use]
+    pub fn has_scoped_reply(&self) -> bool {
+        self.scoped_reply
     }
 
     /// Sets the [receive time](Self::received_at). Intended for adapters.

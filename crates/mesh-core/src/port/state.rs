@@ -29,6 +29,21 @@ impl ConnectionState {
     }
 }
 
+/// The state of a connection that can move from a source broker to a target broker.
+#[derive(Debug, Clone)]
+#[expect(clippy::exhaustive_structs, reason = "the connection decorator builds it")]
+pub struct CutoverState {
+    /// The state of the connection to the source, or `None` once the cutover has finished.
+    pub source: Option<ConnectionState>,
+    /// The state of the connection to the target, or `None` until the connection is armed.
+    pub target: Option<ConnectionState>,
+    /// Whether the next event goes straight to the target.
+    pub publishes_to_target: bool,
+    /// Why the connection does not follow its credential files, such as an invalid file or an
+    /// unreachable target.
+    pub error: Option<TransportError>,
+}
+
 /// A stream of connection states, starting with the current one. A slow receiver skips to the
 /// latest state.
 pub struct ConnectionStates {

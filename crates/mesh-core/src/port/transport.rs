@@ -4,8 +4,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::{
-    Capabilities, CloseReport, ConnectionStates, Incoming, PublishOptions, SubscribeOptions,
-    TransportError,
+    Capabilities, CloseReport, ConnectionStates, CutoverState, Incoming, PublishOptions,
+    SubscribeOptions, TransportError,
 };
 use crate::message::Message;
 use crate::subject::Filter;
@@ -27,6 +27,17 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// - `states_start_with_current_state`.
     /// - `states_end_with_closed`: after `close`, the stream yields `Closed` and ends.
     fn states(&self) -> ConnectionStates;
+
+    /// Returns the number of the latest session, which increases whenever a lost connection has been
+    /// replaced. The default, 1, suits a transport that never reconnects.
+    fn session(&self) -> u64 {
+        1
+    }
+
+    /// Returns the brokers in use, if this connection can move to another broker. Default: `None`.
+    fn cutover(&self) -> Option<CutoverState> {
+        None
+    }
 
     /// Publishes a message to the current subscribers, at most once. A stream that matches the subject
     /// may also store it; a full stream drops it without an error.

@@ -5,12 +5,11 @@ use std::fs::DirBuilder;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mesh_core::credential::{BrokerUrl, Credential};
+use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_core::store::StoreErrorKind;
 use mesh_store::{OpenError, Store, StoreOptions};
-use sha2::{Digest as _, Sha256};
 
 use super::ConnectError;
 
@@ -22,7 +21,7 @@ pub(super) async fn attach_store(
     env: impl Fn(&'static str) -> Option<OsString> + Send,
 ) -> Result<Connection, ConnectError> {
     let (Principal::Module { node, module }, Some(mesh)) =
-        (connection.principal(), mesh_directory(credential))
+        (connection.principal(), credential.mesh_id())
     else {
         return Ok(connection);
     };
@@ -31,7 +30,7 @@ pub(super) async fn attach_store(
     let is_default = configured.is_none();
     let cause = match configured.or_else(move || default_directory(env)) {
         None => "the user has no home directory".to_owned(),
-        Some(state) => match open(&connection, state.join(mesh), &file).await {
+        Some(state) => match open(&connection, state.join(mesh.as_str()), &file).await {
             Ok(store) => return Ok(connection.with_dedup_store(Arc::new(store))),
             Err(error) if is_default && is_unwritable(&error) => error.to_string(),
             Err(error) => return Err(error),
@@ -75,23 +74,6 @@ fn default_directory(env: impl Fn(&'static str) -> Option<OsString>) -> Option<P
         absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")))?
     };
     Some(base.join("mesh"))
-}
-
-/// Returns the name of the mesh's subdirectory, or `None` for an in-process broker.
-fn mesh_directory(credential: &Credential) -> Option<String> {
-    let server = credential.url().server()?;
-    if let Some(mesh) = credential.mesh() {
-        return Some(mesh.to_string());
-    }
-    let (host, port) = (server.host().to_string(), server.port());
-    let vhost = match credential.url() {
-        BrokerUrl::Amqps { vhost, .. } => vhost.as_str(),
-        _ => "",
-    };
-    // The hash keeps names distinct, although the readable part is sanitised and truncated.
-    let hash = Sha256::digest(format!("{host}/{vhost}"));
-    let hash: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    Some(format!("{:.64}_{port}_{hash}", host.replace(['[', ']', ':'], "_")))
 }
 
 #[cfg(test)]
@@ -157,8 +139,11 @@ mod tests {
 
     #[test]
     fn directory_without_mesh_id_depends_only_on_address_and_vhost() {
-        let name = |url| mesh_directory(&credential(url));
-        assert_eq!(name("amqps://u:p@[::1]/..%2Fa").unwrap(), "___1__5671_00b8eb7d660e39fa");
+        let name = |url| credential(url).mesh_id();
+        assert_eq!(
+            name("amqps://u:p@[::1]/..%2Fa").unwrap().as_str(),
+            "5671----1--62e48b7b5f8edb10"
+        );
         assert_eq!(name("amqps://u:p@h/a"), name("amqps://other:rotated@h/a"));
         for other in ["amqps://u:p@h/b", "amqps://u:p@h:1/a", "amqps://u:p@g/a"] {
             assert_ne!(name("amqps://u:p@h/a"), name(other));

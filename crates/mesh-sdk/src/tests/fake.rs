@@ -51,12 +51,15 @@ impl FakeTransport {
     }
 
     pub(super) fn builder(&self) -> BrokerBuilder {
+        Broker::builder(self.connection()).consumes([filter("mail.>")])
+    }
+
+    pub(super) fn connection(&self) -> Connection {
         let fake = Arc::new(self.clone());
         let (principal, clock) = (self.inner.principal().clone(), Arc::clone(self.inner.clock()));
-        let connection = Connection::new(principal, clock, Arc::clone(&fake) as _)
+        Connection::new(principal, clock, Arc::clone(&fake) as _)
             .with_streams(Arc::clone(&fake) as _)
-            .with_requests(fake);
-        Broker::builder(connection).consumes([filter("mail.>")])
+            .with_requests(fake)
     }
 
     fn validate(&self, message: &Message) -> Result<(), ReceiveError> {

@@ -2,6 +2,7 @@
 
 mod busy;
 mod close;
+mod cutover;
 mod dedup;
 mod fake;
 mod health;
@@ -67,7 +68,10 @@ struct Fixture {
 
 impl Fixture {
     async fn new() -> Self {
-        let clock = ManualClock::new();
+        Self::on_clock(ManualClock::new()).await
+    }
+
+    async fn on_clock(clock: ManualClock) -> Self {
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
         let controller = broker.connect(controller(), Permissions::allow_all()).unwrap();
         let mail = mail_builder(&broker).build().unwrap();

@@ -167,9 +167,9 @@ impl Inbound for Call {
 
     fn intercept(self, context: &Context, _: &Arc<Abandoned>) -> Self {
         let (message, caller) = (self.message().clone(), self.caller().cloned());
-        let arrived = self.received_at();
+        let (arrived, is_scoped) = (self.received_at(), self.has_scoped_reply());
         let replier = FaultyReplier { context: context.clone(), call: self };
-        let call = Self::new(message, caller, Box::new(replier));
+        let call = Self::new(message, caller, Box::new(replier)).with_scoped_reply(is_scoped);
         match arrived {
             Some(at) => call.with_received_at(at),
             None => call,

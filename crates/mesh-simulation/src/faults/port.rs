@@ -186,6 +186,14 @@ impl Transport for Port {
         }))
     }
 
+    fn cutover(&self) -> Option<mesh_core::port::CutoverState> {
+        self.inner.transport().cutover()
+    }
+
+    fn session(&self) -> u64 {
+        self.inner.transport().session()
+    }
+
     async fn publish(&self, message: Message, options: PublishOptions) -> Result<()> {
         let send = || self.inner.transport().publish(message.clone(), options.clone());
         let result = if options.check(&message).is_ok() {
@@ -324,6 +332,11 @@ impl Administration for Port {
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool> {
         let future = self.inner.administration()?.retire(consumer);
         self.forward(Operation::Retire, &consumer.to_string(), future).await
+    }
+
+    async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<()> {
+        let future = self.inner.administration()?.set_paused(consumer, paused);
+        self.forward(Operation::Pause, &consumer.to_string(), future).await
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool> {

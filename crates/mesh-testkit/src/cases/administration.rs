@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::port::{Capability, Drift, DriftMode, Position, Resource, StoredMessage};
+use futures_util::FutureExt as _;
+use mesh_core::port::{Capability, Drift, DriftMode, ErrorKind, Position, Resource, StoredMessage};
 use mesh_core::topology::{DeliverFrom, StreamName, Topology};
 
 use super::consume::with_prefetch;
@@ -12,7 +13,7 @@ use super::support::{
 };
 use crate::context::{
     Case, CaseResult, Context, Failure, Fixture, TimedResult, case, ensure, ensure_eq,
-    ensure_same_message, ensure_unsupported, payload_text,
+    ensure_error, ensure_same_message, ensure_unsupported, payload_text,
 };
 use crate::fixtures::{consumer, consumer_spec, event, filter, message, with_stream};
 
@@ -36,6 +37,7 @@ pub(super) const CASES: &[Case] = &[
     case!(read_finds_last_message_by_subject, Sequences),
     case!(read_finds_next_message, Sequences),
     case!(read_returns_none_if_absent, Sequences),
+    case!(pause_withholds_messages_until_resumed, Sequences, else pause_is_unsupported),
     case!(delete_removes_one_message, Sequences, else delete_is_unsupported),
     case!(purge_removes_messages_through_sequence, Sequences, else purge_is_unsupported),
     case!(subjects_counts_stored_messages, Sequences, else subjects_is_unsupported),
@@ -389,6 +391,10 @@ impl Fixture {
         self.with_timeout("delete", self.admin().delete(StreamName::Events, sequence)).await
     }
 
+    async fn set_paused(&self, module: &str, paused: bool) -> TimedResult<()> {
+        self.with_timeout("pause", self.admin().set_paused(&event_consumer(module), paused)).await
+    }
+
     async fn ack_floor(&self, module: &str) -> Result<u64, Failure> {
         let floors = self.admin().ack_floors(StreamName::Events);
         let floors = self.with_timeout("ack floors", floors).await??;
@@ -466,6 +472,29 @@ async fn read_finds_next_message(context: &Context<'_>) -> CaseResult {
     let sold = fixture.sequences(StreamName::Events, Some("mesh.events.*.sold")).await?;
     ensure_eq!(sold, [3, 4], "matching messages");
     Ok(())
+}
+
+async fn pause_withholds_messages_until_resumed(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    ensure_error(fixture.set_paused("absent", true).await?, ErrorKind::NotFound, "pause")?;
+    fixture.set_paused("mail", true).await??;
+    let topology = topology(context.time_unit() * 100);
+    ensure_eq!(fixture.assert_topology(&topology, DriftMode::Reconcile).await?, [], "drift");
+    let (_mail, mut deliveries) = fixture.reader("mail").await?;
+    fixture.append_all(&["1", "2"]).await?;
+    let early = fixture.receive(&mut deliveries).now_or_never();
+    ensure!(early.is_none(), "a paused consumer delivered a message");
+    let state = fixture.consumer_state("mail").await?.map(|state| (state.paused, state.pending));
+    ensure_eq!(state, Some((true, 2)), "paused flag and undelivered messages");
+    fixture.set_paused("mail", false).await??;
+    let paused = fixture.consumer_state("mail").await?.map(|state| state.paused);
+    ensure_eq!(paused, Some(false), "paused flag after resuming");
+    fixture.expect_all(&mut deliveries, &["1", "2"]).await
+}
+
+async fn pause_is_unsupported(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    ensure_unsupported(fixture.set_paused("mail", true).await?, Capability::Sequences)
 }
 
 async fn delete_removes_one_message(context: &Context<'_>) -> CaseResult {

@@ -84,4 +84,6 @@ mod test_mesh;
 pub use files::{SetupError, in_memory_user};
 pub use history::{EventTrace, History};
 pub use mesh_control::compose::Source;
+pub use mesh_control::cutover::Phase;
+pub use mesh_simulation::cutover::Rehearsal;
 pub use test_mesh::TestMesh;

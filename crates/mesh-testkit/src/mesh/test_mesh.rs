@@ -11,9 +11,10 @@ use mesh_control::compose::{Composition, Source};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::AssignedModule;
-use mesh_core::port::{Clock as _, Connection, Position, TransportError};
+use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, Position, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_sdk::Broker;
+use mesh_simulation::cutover::Rehearsal;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
 use parking_lot::Mutex;
 
@@ -39,8 +40,9 @@ pub struct TestMesh {
     log: EventLog,
     faults: Faults,
     brokers: Mutex<BTreeMap<Instance, Broker>>,
-    /// The sequence number of the last dead letter in the log.
-    dead_letters: Mutex<u64>,
+    /// For each broker, the sequence number of the last dead letter in the log.
+    dead_letters: Mutex<[u64; 2]>,
+    rehearsal: Option<Rehearsal>,
 }
 
 impl TestMesh {
@@ -83,7 +85,53 @@ impl TestMesh {
             faults: Faults::new(Plan::default()),
             brokers: Mutex::default(),
             dead_letters: Mutex::default(),
+            rehearsal: None,
         })
+    }
+
+    /// Runs the mesh on the two brokers of a [`Rehearsal`], so that a test can perform a cutover
+    /// under its own handlers. [`mesh`](Self::mesh) then returns the source broker.
+    ///
+    /// Call this before the first call to [`broker`](Self::broker).
+    ///
+    /// ```
+    /// use mesh_testkit::mesh::{Phase, Source, TestMesh};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let file = "nodes = [{ name = 'n1' }]
+    ///     assignments = [{ module = 'shop', manifest = 'shop.toml', nodes = ['n1'] }]";
+    /// let shop = "name = 'shop'\nversion = '1'\nemits = ['sold']\nconsumes = ['shop.sold']";
+    /// let manifests = [Source { file: "shop.toml", text: shop }];
+    /// let mesh = TestMesh::from_sources(Source { file: "mesh.toml", text: file }, &manifests);
+    /// let (mesh, rehearsal) = mesh.await?.with_cutover().await?;
+    /// let (shop, cutover) = (mesh.broker("shop"), rehearsal.cutover());
+    /// shop.subscribe("shop.sold", |_| async { Ok(()) }).await?;
+    ///
+    /// mesh.run_until(cutover.arm()).await?;
+    /// let status = mesh.run_until(cutover.switch(&Default::default())).await?;
+    /// assert_eq!(status.phase, Phase::Switched);
+    /// let sold = mesh.run_until(shop.publish("sold", &())).await?;
+    /// mesh.settle().await.event(&sold.id).assert_handled_by(&["shop"]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`SetupError::Broker`] if an in-memory broker rejects the configuration.
+    pub async fn with_cutover(self) -> Result<(Self, Rehearsal), SetupError> {
+        let clock = Arc::new(self.clock.clone());
+        let rehearsal = Rehearsal::start(self.composition.mesh().clone(), clock).await?;
+        for mesh in [rehearsal.source(), rehearsal.target()] {
+            mesh.reload(self.composition.users().iter().filter_map(files::in_memory_user))?;
+        }
+        let mesh = rehearsal.source().clone();
+        Ok((Self { mesh, rehearsal: Some(rehearsal.clone()), ..self }, rehearsal))
+    }
+
+    /// Returns the mesh, followed by the target of its cutover if it has one.
+    fn meshes(&self) -> impl Iterator<Item = &InMemoryMesh> {
+        [&self.mesh].into_iter().chain(self.rehearsal.as_ref().map(Rehearsal::target))
     }
 
     /// Injects the faults of `plan` into the mesh's connections. The event log records each
@@ -229,7 +277,11 @@ impl TestMesh {
     /// # Errors
     /// Returns `Denied` if the files define no user for the principal.
     pub fn connect(&self, principal: Principal) -> Result<Connection, TransportError> {
-        Ok(self.faults.wrap_logged(self.mesh.connect(principal)?, &self.log))
+        let connection = match &self.rehearsal {
+            Some(rehearsal) => rehearsal.connect(principal)?,
+            None => self.mesh.connect(principal)?,
+        };
+        Ok(self.faults.wrap_logged(connection, &self.log))
     }
 
     /// Runs all tasks and advances time until the mesh is idle, then returns its history.
@@ -241,7 +293,10 @@ impl TestMesh {
         let deadline = self.clock.monotonic().saturating_add(MAX_VIRTUAL_TIME);
         loop {
             self.run_until_idle().await;
-            let backlogs = self.backlogs().await;
+            let mut backlogs = Vec::new();
+            for mesh in self.meshes() {
+                backlogs.extend(Self::backlogs(mesh).await);
+            }
             let requests = self.log.read(open_requests);
             let is_idle = requests == 0 && !backlogs.iter().any(|backlog| backlog.is_running);
             if let Some(due) = self.clock.next_deadline().filter(|due| !is_idle && *due <= deadline)
@@ -249,7 +304,9 @@ impl TestMesh {
                 self.clock.advance(due - self.clock.monotonic()).await;
                 continue;
             }
-            self.log_dead_letters().await;
+            for (index, mesh) in self.meshes().enumerate() {
+                self.log_dead_letters(index, mesh).await;
+            }
             let mut entries = self.log.read(<[_]>::to_vec);
             // Drop the `Appending` entries: each is followed by an entry with the result of the
             // append, which is all that the history needs.
@@ -304,33 +361,42 @@ impl TestMesh {
     }
 
     /// Returns the modules that have unsettled events.
-    async fn backlogs(&self) -> Vec<Backlog> {
+    async fn backlogs(mesh: &InMemoryMesh) -> Vec<Backlog> {
         let mut all = Vec::new();
-        for instance in self.composition.mesh().instances() {
+        for instance in mesh.mesh().instances() {
             let consumer = ConsumerRef::new(StreamName::Events, instance.consumer());
-            let Ok(administration) = self.mesh.controller().administration() else { continue };
+            let Ok(administration) = mesh.controller().administration() else { continue };
             // A module that consumes no events has no consumer.
             let Ok(Some(state)) = administration.inspect_consumer(&consumer).await else {
                 continue;
             };
-            let is_running = state.has_subscriber == Some(true) || state.in_flight.unwrap_or(0) > 0;
-            let pending = state.backlog();
+            // The source of a cutover reports unsettled deliveries only in its statistics.
+            let Ok(Some(queue)) = mesh.queue(&consumer).await else { continue };
+            let in_flight = state.in_flight.unwrap_or(queue.unacknowledged);
+            let is_running = state.has_subscriber == Some(true) || in_flight > 0;
+            let pending = queue.messages;
             all.extend((pending > 0).then_some(Backlog { instance, pending, is_running }));
         }
         all
     }
 
     /// Adds new dead letters to the log.
-    async fn log_dead_letters(&self) {
-        let Ok(administration) = self.mesh.controller().administration() else { return };
+    async fn log_dead_letters(&self, index: usize, mesh: &InMemoryMesh) {
+        let Ok(administration) = mesh.controller().administration() else { return };
         loop {
-            let position = Position::Next { from: *self.dead_letters.lock() + 1, filter: None };
+            let position =
+                Position::Next { from: self.dead_letters.lock()[index] + 1, filter: None };
             let Ok(Some(stored)) = administration.read(StreamName::EventsDead, position).await
             else {
                 return;
             };
-            *self.dead_letters.lock() = stored.sequence;
+            self.dead_letters.lock()[index] = stored.sequence;
             let Ok(letter) = DeadLetter::parse(&stored.message) else { continue };
+            // A cutover moves the source's dead letters, which may be in the log already.
+            let is_same = |event: &TraceEvent| matches!(&event.kind, TraceKind::DeadLettered(logged) if **logged == letter);
+            if index > 0 && self.log.read(|log| log.iter().any(is_same)) {
+                continue;
+            }
             let mut instances = self.composition.mesh().instances();
             let Some(instance) = instances.find(|i| i.consumer() == letter.consumer.consumer)
             else {

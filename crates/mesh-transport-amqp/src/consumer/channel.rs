@@ -7,7 +7,6 @@ use std::task::{Context, Poll};
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions};
-use lapin::types::FieldTable;
 use lapin::{Channel, Consumer};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use tokio::time::Instant;
@@ -44,12 +43,6 @@ pub(super) struct Delayed {
     pub(super) outlives_stream: bool,
 }
 
-/// Starts a consumer of `queue` with the channel's prefetch.
-pub(super) async fn start_consumer(channel: &Channel, queue: &str) -> lapin::Result<Consumer> {
-    let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
-    channel.basic_consume(queue.into(), "".into(), options, arguments).await
-}
-
 impl ConsumerChannel {
     /// Starts consuming from `queues`. The first queue must exist; any other that is missing is
     /// skipped. With `isolate`, there must be only one queue, and no consumer is started yet.
@@ -81,7 +74,8 @@ impl ConsumerChannel {
             channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
             let mut sources = Vec::new();
             for queue in existing {
-                sources.push(start_consumer(&channel, queue).await?);
+                let options = BasicConsumeOptions::default();
+                sources.push(session.consume(&channel, queue, options).await?);
             }
             Ok(sources)
         };

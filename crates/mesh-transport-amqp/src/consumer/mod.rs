@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use lapin::options::{BasicCancelOptions, BasicGetOptions, BasicQosOptions};
+use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
 use mesh_core::port::{
     AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
     Operation, ReceiveError, RefusalReason, TransportError,
@@ -36,7 +36,7 @@ use crate::sender::SenderPolicy;
 use crate::session::{IsOpen as _, Session};
 
 use acks::AckCounter;
-use channel::{ConsumerChannel, Delayed, start_consumer};
+use channel::{ConsumerChannel, Delayed};
 
 const CONSUME: Operation = Operation::Consume;
 
@@ -200,7 +200,10 @@ impl Consumer {
         let delivery = session.call(CONSUME, deadline, get).await?.map(|message| message.delivery);
         let source = match &delivery {
             Some(delivery) if delivery.redelivered => None,
-            _ => Some(session.call(CONSUME, deadline, start_consumer(&channel, &queue)).await?),
+            _ => {
+                let consume = session.consume(&channel, &queue, BasicConsumeOptions::default());
+                Some(session.call(CONSUME, deadline, consume).await?)
+            }
         };
         let state = &mut *self.state.lock();
         state.isolating = source.is_none();

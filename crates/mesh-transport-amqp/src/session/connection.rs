@@ -241,7 +241,10 @@ async fn log_in(
     let runtime =
         Runtime::new(RuntimeParts::new(SilentExecutor(tokio.clone()), FilterReactor(tokio)));
     let name = format!("{} ({role})", target.endpoint.principal);
-    let properties = ConnectionProperties::default().with_connection_name(name.into());
+    let mut properties = ConnectionProperties::default().with_connection_name(name.into());
+    if target.options.cutover {
+        properties = properties.with_client_property("mesh_cutover".into(), "true".into());
+    }
     let stream = Mutex::new(Some(stream));
     let (running, stopped) = oneshot::channel::<()>();
     // lapin runs this closure on its I/O thread and drops it when the thread exits.

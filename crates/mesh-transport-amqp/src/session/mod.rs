@@ -11,18 +11,20 @@ mod publisher;
 mod status;
 
 use std::collections::HashSet;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use lapin::options::{QueueBindOptions, QueueDeclareOptions};
+use lapin::options::{BasicConsumeOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
-use lapin::{Channel, Queue};
+use lapin::{Channel, Consumer, Queue};
 use mesh_core::binding::BindingPattern;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpExchange;
 use mesh_transport_util::{Address, Endpoint, closed_error};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::{disconnected, is_channel_error, optional, session_lost, timed_out};
@@ -59,6 +61,8 @@ pub(crate) struct Session {
     /// connection, which can be replaced without interrupting consumers.
     auxiliary: Cached<Connection>,
     channel_errors: AtomicU32,
+    /// Held while a consumer that acknowledges is starting; see [`consume`](Self::consume).
+    starting: Arc<tokio::sync::Mutex<()>>,
     /// The exchanges that [`ensure_exchange`](Self::ensure_exchange) has found or declared.
     exchanges: Mutex<HashSet<AmqpExchange>>,
     pub(crate) endpoint: Endpoint,
@@ -132,6 +136,7 @@ impl Session {
             publisher,
             auxiliary: Cached::default(),
             channel_errors: AtomicU32::new(0),
+            starting: Arc::default(),
             exchanges: Mutex::default(),
             endpoint: endpoint.clone(),
             server,
@@ -212,6 +217,37 @@ impl Session {
             self.expendable_channel(&self.consuming, operation, deadline).await?;
         let result = self.call(operation, deadline, call(channel)).await;
         result.inspect_err(|error| self.record_error(error))
+    }
+
+    /// Starts a consumer of `queue`. If the future is dropped, `channel` is closed.
+    ///
+    /// lapin keeps a consumer whose `basic.consume` was abandoned, and it would take messages until
+    /// the connection ends. The next consumer waits for the close, so as not to overtake them.
+    pub(crate) async fn consume(
+        &self,
+        channel: &Channel,
+        queue: &str,
+        options: BasicConsumeOptions,
+    ) -> lapin::Result<Consumer> {
+        let starting = Arc::clone(&self.starting);
+        let guard = if options.no_ack { None } else { Some(starting.lock_owned().await) };
+        let (channel, queue, status) = (channel.clone(), queue.into(), Arc::clone(&self.status));
+        let (sender, receiver) = oneshot::channel();
+        let start = async move {
+            let result = channel.basic_consume(queue, "".into(), options, FieldTable::default());
+            if let Err(Ok(_abandoned)) = sender.send(result.await) {
+                let _ = channel.close(200, "OK".into()).await;
+            }
+            drop(guard);
+        };
+        tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = start => {}
+                _ = status.closed() => {}
+            }
+        });
+        receiver.await.map_err(io::Error::other)?
     }
 
     /// Returns the message and consumer counts of a queue, or `None` if it does not exist.

@@ -268,7 +268,7 @@ impl Opener<'_> {
         let options = BasicConsumeOptions { no_ack: true, exclusive, ..Default::default() };
         let consume = async {
             bind(&channel, name, bindings).await?;
-            channel.basic_consume(name.into(), "".into(), options, FieldTable::default()).await
+            self.session.consume(&channel, name, options).await
         };
         let deliveries = self.session.call(self.operation, self.deadline, consume).await?;
         Ok(ActiveQueue {

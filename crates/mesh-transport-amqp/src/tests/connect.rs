@@ -22,14 +22,18 @@ use crate::{Auth, connect};
 const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
 
 /// A fake broker that accepts one connection and records what it receives.
-struct Peer {
-    address: SocketAddr,
+pub(super) struct Peer {
+    pub(super) address: SocketAddr,
     received: JoinHandle<Vec<u8>>,
 }
 
 impl Peer {
     /// Uses TLS if there is a `certificate`, and sends `response` after the first bytes arrive.
-    async fn start(host: &str, certificate: Option<&Certificate>, response: &'static [u8]) -> Self {
+    pub(super) async fn start(
+        host: &str,
+        certificate: Option<&Certificate>,
+        response: &'static [u8],
+    ) -> Self {
         let listener = TcpListener::bind(format!("{host}:0")).await.unwrap();
         let (address, acceptor) = (listener.local_addr().unwrap(), certificate.map(acceptor));
         let received = tokio::spawn(async move {

@@ -5,6 +5,8 @@ mod connect;
 mod consumer;
 mod isolation;
 mod legacy;
+#[cfg(feature = "management")]
+mod management;
 mod publish;
 mod request;
 mod subscribe;

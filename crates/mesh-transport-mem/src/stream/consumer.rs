@@ -78,6 +78,7 @@ pub(crate) enum Next {
 #[derive(Debug)]
 pub(crate) struct Consumer {
     pub(crate) spec: ConsumerSpec,
+    pub(crate) paused: bool,
     /// Distinguishes this consumer from earlier ones of the same name.
     instance: u64,
     /// The next sequence number to consider.
@@ -103,6 +104,8 @@ struct Reader {
     waiting: bool,
     /// Whether the reader has yielded to other readers since its last delivery.
     yielded: bool,
+    /// Whether the reader's client is reconnecting.
+    suspended: bool,
 }
 
 /// A message that was delivered and is not settled.
@@ -148,6 +151,7 @@ impl Consumer {
         };
         Self {
             spec,
+            paused: false,
             instance,
             cursor,
             backlog,
@@ -174,11 +178,19 @@ impl Consumer {
         let undelivered = backlog.chain(log.iter_from(self.cursor).map(|(_, message)| message));
         let redelivered = self.unacked.values().filter(|unacked| unacked.deliveries > 1);
         ConsumerState {
+            paused: self.paused,
             pending: undelivered.filter(|message| self.matches(message.subject())).count() as u64,
             in_flight: Some(self.unacked.len() as u64),
             redelivered: Some(redelivered.count() as u64),
-            has_subscriber: Some(!self.readers.is_empty()),
+            has_subscriber: Some(
+                !self.paused && self.readers.values().any(|reader| !reader.suspended),
+            ),
         }
+    }
+
+    /// Returns the number of unsettled messages that readers hold.
+    pub(crate) fn delivered(&self) -> u64 {
+        self.select(|unacked| matches!(unacked.state, State::Delivered { .. })).len() as u64
     }
 
     pub(crate) fn wake(&mut self, effects: &mut Effects) {
@@ -197,6 +209,7 @@ impl Consumer {
             waker: None,
             waiting: false,
             yielded: false,
+            suspended: false,
         };
         self.readers.insert(id, reader);
         true
@@ -216,6 +229,29 @@ impl Consumer {
             effects.wakers.extend(reader.waker);
             self.wake(effects);
         }
+        self.requeue_deliveries(id, requeue_all, log, effects)
+    }
+
+    /// Requeues a reader's deliveries, and sends it no more until it is resumed.
+    pub(crate) fn suspend_reader(&mut self, id: u64, log: &mut Log, effects: &mut Effects) {
+        if let Some(reader) = self.readers.get_mut(&id) {
+            (reader.suspended, reader.in_flight) = (true, 0);
+        }
+        self.requeue_deliveries(id, true, log, effects);
+    }
+
+    pub(crate) fn resume_reader(&mut self, id: u64, effects: &mut Effects) {
+        self.readers.entry(id).and_modify(|reader| reader.suspended = false);
+        self.wake(effects);
+    }
+
+    fn requeue_deliveries(
+        &mut self,
+        id: u64,
+        requeue_all: bool,
+        log: &mut Log,
+        effects: &mut Effects,
+    ) -> u64 {
         let sequences = self.select(|unacked| match unacked.state {
             State::Delivered { reader, accepted } => reader == id && (requeue_all || !accepted),
             _ => false,
@@ -254,7 +290,8 @@ impl Consumer {
             effects.wakers.push(waker.clone());
             return Some(Next::Pending);
         }
-        let next = if reader.in_flight < reader.prefetch { self.take(log, effects) } else { None };
+        let is_ready = !self.paused && !reader.suspended && reader.in_flight < reader.prefetch;
+        let next = if is_ready { self.take(log, effects) } else { None };
         let reader = self.readers.get_mut(&id)?;
         reader.waiting = next.is_none();
         let Some((sequence, message)) = next else {

@@ -1,5 +1,6 @@
 mod accounts;
 mod clock;
+mod cutover;
 mod dead_letters;
 mod discard_settled;
 mod durable;

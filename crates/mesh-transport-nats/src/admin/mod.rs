@@ -9,16 +9,18 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use async_nats::jetstream::ErrorCode;
 use async_trait::async_trait;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckFloor, Administration, ConsumerState, Drift, DriftMode, Operation, Position, Resource,
-    StoredMessage, StreamState, TransportError,
+    AckFloor, Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position,
+    Resource, StoredMessage, StreamState, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
+use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -30,6 +32,9 @@ use self::reconcile::{Mode, reconcile};
 use crate::error::invalid_response;
 use crate::jetstream::{GetMessageResponse, error_code};
 use crate::options::StreamSettings;
+
+/// The end of a pause. The server has no pause without a deadline.
+const PAUSE_DEADLINE: &str = "2200-01-01T00:00:00Z";
 
 pub(crate) struct Admin<R> {
     api: Api<R>,
@@ -172,6 +177,7 @@ impl<R: Requester> Administration for Admin<R> {
             in_flight: Some(info.num_ack_pending),
             redelivered: Some(info.num_redelivered),
             has_subscriber: Some(info.push_bound && !info.paused),
+            paused: info.paused,
         }))
     }
 
@@ -180,6 +186,38 @@ impl<R: Requester> Administration for Admin<R> {
             (consumer.to_string(), ResourceRef::Consumer(consumer).endpoint("DELETE"));
         let deleted = self.api.command::<IgnoredAny>(Operation::Retire, &name, &endpoint, None);
         Ok(optional(deleted.await)?.is_some())
+    }
+
+    async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<(), TransportError> {
+        #[derive(Deserialize)]
+        struct Info {
+            /// The server's current time.
+            ts: String,
+        }
+        #[derive(Deserialize)]
+        struct Pause {
+            paused: bool,
+        }
+        let (name, operation) = (consumer.to_string(), Operation::Pause);
+        let [info, pause] = ["INFO", "PAUSE"].map(|a| ResourceRef::Consumer(consumer).endpoint(a));
+        let pause_until = |time: &str| {
+            let body = Some(json!({ "pause_until": time }));
+            self.api.command::<Pause>(operation, &name, &pause, body)
+        };
+        if paused {
+            return pause_until(PAUSE_DEADLINE).await.map(drop);
+        }
+        // If a pause is cancelled, the server delivers nothing until the next message is stored. It
+        // does deliver when a pause expires, so the deadline is moved to the near future.
+        for delay in [25, 250, 2_500].map(Duration::from_millis) {
+            let Info { ts } = self.api.query(operation, &name, &info, None).await?;
+            let now: Timestamp = ts.parse().map_err(|e| invalid_response(operation, &name, e))?;
+            if pause_until(&now.saturating_add(delay).to_string()).await?.paused {
+                tokio::time::sleep(delay).await;
+                return Ok(());
+            }
+        }
+        Err(TransportError::new(ErrorKind::TimedOut, operation).with_subject(name))
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {

@@ -29,6 +29,13 @@ impl Management {
         Self { address, password }
     }
 
+    /// Returns the URL of the API, with the administrator's login.
+    #[must_use]
+    pub fn url(&self) -> String {
+        let password = utf8_percent_encode(&self.password, NON_ALPHANUMERIC);
+        format!("http://{ADMINISTRATOR}:{password}@{}", self.address)
+    }
+
     /// Reads a resource.
     pub async fn get(&self, path: &[&str]) -> Result<Value, ServerError> {
         self.request(Method::GET, path, None).await

@@ -100,6 +100,37 @@ fn up_without_a_server_or_with_invalid_files_creates_nothing() {
 
 #[test]
 #[ignore = "requires a broker"]
+fn cutover_freezes_the_mesh_and_up_keeps_rabbitmq_credentials() {
+    let project = Project::initialised();
+    let rabbit = format!("perm compose --format rabbit --url amqps://h/m --fingerprint {:064}", 0);
+    project.ok(&[&rabbit]);
+    assert_contains!(project.up_error(), "a mesh on RabbitMQ");
+    assert_contains!(project.read(SHOP_FILE), "amqps://");
+    fs::rename(project.path(".mesh"), project.path("old")).unwrap();
+    assert_contains!(project.fails(&["cutover plan --from old --to old"]), "same directory");
+
+    drop(project.up());
+    let journal = r#"{"version": 1, "state": {"phase": "armed", "controller": "", "modules": {},
+        "staged": [], "without": [], "restart_only": [], "stopped": false, "switched_at": 0,
+        "closing": {}, "retry_at": {}, "unordered": false}}"#;
+    project.write(".mesh/cutover/journal.json", journal);
+    let original = project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
+    let _up = project.up();
+    assert_contains!(project.ok(&["status"]), "the cutover is armed", "mesh files have changed");
+    project.write(".mesh/cutover/paths.json", r#"["old", ".mesh/credentials", "api.json"]"#);
+    assert_contains!(project.fails(&["cutover arm --to other"]), "change --to during a cutover");
+    let others = ["credential rotate shop.n1", "bus certificate --stage", "dlq replay --all"];
+    for command in others.into_iter().chain(["apply", "bus genesis --retire EVENTS/a", &rabbit]) {
+        assert_contains!(project.fails(&[command]), "during a cutover");
+    }
+    project.write("mesh.toml", original + "[bus.events]\nmax_age = '8d'\n");
+    assert_contains!(project.ok(&["apply"]), "max_age", "applied");
+    project.write(".mesh/cutover/journal.json", journal.replace("armed", "switched"));
+    project.ok(&["dlq replay --all"]);
+}
+
+#[test]
+#[ignore = "requires a broker"]
 fn up_explains_conflicts_and_recovers_from_kills() {
     let project = Project::initialised();
     let taken = TcpListener::bind(project.ports[0].address()).unwrap();

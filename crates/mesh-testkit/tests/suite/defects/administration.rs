@@ -29,6 +29,7 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("read_returns_none_if_absent", "returns a message for an empty position"),
     ("read_finds_next_message", "ignores the filter of a read"),
     ("assert_creates_consumer_after_sequence", "ignores the start sequence"),
+    ("pause_withholds_messages_until_resumed", "delivers while paused"),
     ("delete_removes_one_message", "also deletes earlier messages"),
     ("purge_removes_messages_through_sequence", "purges everything through sequence zero"),
     ("purge_removes_messages_through_sequence", "purges every subject"),

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use mesh_core::port::{
-    AckFloor, Administration, Capability, ConsumerState, Drift, DriftMode, Operation, Position,
-    Resource, StoredMessage, StreamState, TransportError,
+    AckFloor, Administration, Capability, ConsumerState, Drift, DriftMode, ErrorKind, Operation,
+    Position, Resource, StoredMessage, StreamState, TransportError,
 };
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, Retention, StreamName, StreamSpec, Topology};
@@ -207,6 +207,7 @@ impl Administration for Client {
         let has_reader = state.readers.values().any(|other| other == consumer_ref);
         let has_subscriber = has_reader != state.has_defect("inverts the reader status");
         Ok(Some(ConsumerState {
+            paused: consumer.paused,
             pending,
             in_flight: Some(in_flight),
             redelivered: None,
@@ -222,6 +223,15 @@ impl Administration for Client {
         state.consumers.retain(|other, _| !deletes_all && (deletes_none || other != consumer_ref));
         state.wake_all();
         Ok(existed || state.has_defect("reports retiring an unknown consumer"))
+    }
+
+    async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<(), TransportError> {
+        self.broker.require(Capability::Sequences, Operation::Pause)?;
+        let mut state = self.broker.lock();
+        let missing = TransportError::new(ErrorKind::NotFound, Operation::Pause);
+        state.consumers.get_mut(consumer).ok_or(missing)?.paused = paused;
+        state.wake_all();
+        Ok(())
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {

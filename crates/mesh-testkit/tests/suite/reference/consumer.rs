@@ -21,6 +21,7 @@ pub struct Consumer {
     pub cursor: u64,
     /// The messages that were delivered at least once and are not settled, by sequence.
     pub unacked: BTreeMap<u64, Unacked>,
+    pub paused: bool,
 }
 
 #[derive(Debug)]
@@ -66,7 +67,7 @@ impl Consumer {
             DeliverFrom::After(sequence) => sequence,
             DeliverFrom::All | DeliverFrom::LastPerSubject => 0,
         };
-        Self { spec, cursor, unacked: BTreeMap::new() }
+        Self { spec, cursor, unacked: BTreeMap::new(), paused: false }
     }
 
     pub fn selects(&self, subject: &Subject) -> bool {
@@ -97,8 +98,12 @@ impl State {
         let replays_to_all = self.has_defect("delivers replays to every consumer");
         let keeps_replaced = self.has_defect("blocks on a replaced in-flight message");
         let blocks_on_delay = self.has_defect("blocks the consumer during a nak delay");
+        let ignores_pause = self.has_defect("delivers while paused");
         let (now, wall) = (self.now, self.wall);
         let consumer = self.consumers.get_mut(consumer_ref)?;
+        if consumer.paused && !ignores_pause {
+            return None;
+        }
         let store = self.streams.get(&consumer_ref.stream)?;
         let deliveries = consumer.unacked.values().filter_map(|unacked| unacked.in_flight);
         if deliveries.filter(|in_flight| in_flight.reader == reader.id).count() >= reader.prefetch

@@ -61,7 +61,13 @@ fn fields(drift: &[Drift]) -> Vec<(&str, &str, bool)> {
 
 /// Returns the state of a consumer with a backlog and no subscriber.
 fn pending(pending: u64) -> ConsumerState {
-    ConsumerState { pending, in_flight: Some(0), redelivered: Some(0), has_subscriber: Some(false) }
+    ConsumerState {
+        pending,
+        in_flight: Some(0),
+        redelivered: Some(0),
+        has_subscriber: Some(false),
+        paused: false,
+    }
 }
 
 async fn start() -> (NatsServer, Admin<Recorder>, Raw) {

@@ -1,0 +1,84 @@
+//! `mesh cutover` on real brokers, under traffic from module processes.
+
+mod full_tier;
+
+use std::fs;
+
+use mesh_control::cutover::FileJournal;
+use mesh_tests::amqp::assert_contains;
+use mesh_tests::cutover::{Backend, PREDECESSOR, Rig, Setup, run_module};
+
+const RUNBOOK: &str = include_str!("../../../../../docs/cutover.md");
+
+fn setup(modules: usize, rate: u32) -> Setup {
+    let module_arguments = &["--nocapture", "--exact", "cutover::module"];
+    let mesh = env!("CARGO_BIN_EXE_mesh").into();
+    Setup { mesh, module_arguments, modules, rate, restart_only: None }
+}
+
+/// The entry point of the module processes. In a normal test run, it does nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn module() {
+    run_module().await;
+}
+
+/// Stops the mesh and checks that no event was lost, duplicated or reordered, and nothing failed.
+async fn assert_undisturbed(rig: &mut Rig) {
+    let logs = rig.stop().await;
+    let totals = logs.totals(&[]);
+    assert_eq!((totals.lost, totals.duplicated, totals.reordered), (0, 0, 0), "{totals:?}");
+    assert_eq!(logs.failures(), (vec![], vec![]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn runbook_moves_a_running_mesh() {
+    let mut rig = Rig::start(setup(4, 60)).await;
+    let blocks = RUNBOOK.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let lines = blocks.flat_map(str::lines).filter(|line| line.starts_with("mesh cutover "));
+    let mut moves = Vec::new();
+    for line in lines {
+        let verb = line.split(' ').nth(2).unwrap();
+        match verb {
+            "plan" => check_plan(&rig, line).await,
+            "retire" => assert_contains(&rig.expect(1, line).await, PREDECESSOR),
+            _ => drop(rig.complete(line).await),
+        }
+        if matches!(verb, "switch" | "rollback" | "finish") {
+            moves.push(verb);
+        }
+        let on_nats = moves.last().is_some_and(|verb| *verb != "rollback");
+        rig.expect_traffic(if on_nats { Backend::Nats } else { Backend::RabbitMq }).await;
+        if verb == "arm" {
+            assert_contains(&rig.expect(2, "mesh cutover finish").await, "cannot finish");
+            let _other = FileJournal::lock(&rig.dir.path().join(".mesh/cutover")).unwrap();
+            assert_contains(&rig.expect(2, "mesh cutover switch").await, "another");
+        }
+    }
+    assert_eq!(moves, ["switch", "rollback", "switch", "finish"]);
+
+    let letters = rig.expect(0, "mesh dlq list").await;
+    assert_eq!(letters.matches("shop.invalid").count(), 1, "{letters}");
+    let users = rig.rabbit.management().get(&["users"]).await.unwrap();
+    let users: Vec<_> = users.as_array().unwrap().iter().map(|user| &user["name"]).collect();
+    assert_eq!(users, ["mesh-test", PREDECESSOR]);
+    assert!(rig.predecessor.is_connected().await);
+    assert_undisturbed(&mut rig).await;
+}
+
+/// Checks that neither `plan` nor an `arm` with a wrong password changes anything.
+async fn check_plan(rig: &Rig, line: &str) {
+    let state = async || {
+        let files = ["credentials", ".mesh"].map(|dir| fs::read_dir(rig.dir.path().join(dir)));
+        let files = files.map(|dir| dir.unwrap().count());
+        (rig.rabbit.management().get(&["definitions"]).await.unwrap(), files)
+    };
+    let before = state().await;
+    rig.expect(0, line).await;
+    assert_eq!(state().await, before);
+
+    rig.write("wrong.json", &rig.read("management.json").replace('@', "wrong@"));
+    let arm = "mesh cutover arm --from credentials --management wrong.json";
+    assert_contains(&rig.expect(2, arm).await, "401");
+    assert_eq!(state().await.0, before.0);
+}

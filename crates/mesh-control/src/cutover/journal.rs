@@ -1,0 +1,236 @@
+//! The record of a cutover's progress.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+#[cfg(unix)]
+use std::{fs, io, path::Path, path::PathBuf};
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+
+use super::{Command, StorageError};
+
+const VERSION: u64 = 1;
+
+/// The stage that a cutover has reached.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Phase {
+    /// No cutover has started, or the last one was rolled back.
+    #[default]
+    Idle,
+    /// `arm` has started.
+    Arming,
+    /// The target's consumers are paused, and the users have both credentials.
+    Armed,
+    /// Publishers are being fenced, or consumers are being handed over.
+    Switching,
+    /// The target carries all events. A rollback is still possible.
+    Switched,
+    /// The source credentials are being replaced. A rollback is no longer possible.
+    Finishing,
+    /// The mesh has no users on the source.
+    Finished,
+    /// `rollback` has started.
+    RollingBack,
+}
+
+impl Phase {
+    /// Returns whether a cutover is under way, so that accounts and consumers must not change.
+    #[must_use]
+    pub fn is_active(self) -> bool {
+        !matches!(self, Self::Idle | Self::Finished)
+    }
+
+    /// Reads the phase from a journal.
+    ///
+    /// # Errors
+    /// Returns the journal's error, or [`JournalError`] if the document is invalid.
+    pub async fn read(journal: &dyn Journal) -> Result<Self, StorageError> {
+        Ok(Record::load(journal).await?.phase)
+    }
+
+    pub(super) fn next(self) -> Command {
+        match self {
+            Self::Idle | Self::Arming => Command::Arm,
+            Self::Armed | Self::Switching => Command::Switch,
+            Self::Switched | Self::Finishing => Command::Finish,
+            Self::Finished => Command::Retire,
+            Self::RollingBack => Command::Rollback,
+        }
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::RollingBack => f.pad("rolling back"),
+            other => f.pad(&format!("{other:?}").to_lowercase()),
+        }
+    }
+}
+
+/// The state that cannot be read from the brokers. Users are named as on AMQP.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) phase: Phase,
+    /// The controller's user on the source.
+    pub(super) controller: String,
+    /// The filters of each module's consumer.
+    pub(super) modules: BTreeMap<String, Vec<String>>,
+    pub(super) staged: BTreeSet<String>,
+    pub(super) without: BTreeSet<String>,
+    pub(super) restart_only: BTreeSet<String>,
+    /// Whether the restart-only modules have been stopped together with no backlog.
+    pub(super) stopped: bool,
+    /// The time of the first fence, in milliseconds since the Unix epoch.
+    pub(super) switched_at: i64,
+    /// The connections that were open when each user's write permission changed.
+    pub(super) closing: BTreeMap<String, Vec<String>>,
+    /// The earliest time for the next attempt of each failed handover, in milliseconds.
+    pub(super) retry_at: BTreeMap<String, i64>,
+    pub(super) unordered: bool,
+    /// The number of messages that stay on the source. It is set once `finish` has read the queues
+    /// for the last time.
+    pub(super) left_behind: Option<u64>,
+}
+
+impl Record {
+    pub(super) async fn load(journal: &dyn Journal) -> Result<Self, StorageError> {
+        Ok(Self::parse(journal.load().await?.as_deref())?)
+    }
+
+    pub(super) async fn save(&self, journal: &dyn Journal) -> Result<(), StorageError> {
+        journal
+            .save(format!("{:#}\n", serde_json::json!({"version": VERSION, "state": self})))
+            .await
+    }
+
+    fn parse(document: Option<&str>) -> Result<Self, JournalError> {
+        let Some(document) = document else { return Ok(Self::default()) };
+        let corrupt = |error: serde_json::Error| JournalError::Corrupt(error.to_string());
+        let document: serde_json::Value = serde_json::from_str(document).map_err(corrupt)?;
+        match u64::deserialize(&document["version"]).map_err(corrupt)? {
+            VERSION => Self::deserialize(&document["state"]).map_err(corrupt),
+            other => Err(JournalError::Version(other)),
+        }
+    }
+}
+
+/// The reason why a journal cannot be used. It is returned inside a [`StorageError`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum JournalError {
+    /// Another orchestrator holds the lock.
+    #[error("another cutover command is running; wait for it to end, or watch it with `status`")]
+    Locked,
+    /// The journal was opened without the lock.
+    #[error("the cutover journal was opened read-only")]
+    ReadOnly,
+    /// The document is not a journal.
+    #[error("the cutover journal is corrupt ({0}); restore it from a backup")]
+    Corrupt(String),
+    /// The journal has this unsupported format version.
+    #[error("the cutover journal has version {0}, not {VERSION}; use the release that wrote it")]
+    Version(u64),
+}
+
+/// Durable storage for one JSON document, which contains no secrets.
+#[async_trait]
+pub trait Journal: Send + Sync + fmt::Debug {
+    /// Returns the document that was saved last.
+    async fn load(&self) -> Result<Option<String>, StorageError>;
+    /// Replaces the document atomically and durably.
+    async fn save(&self, document: String) -> Result<(), StorageError>;
+}
+
+/// A journal in memory, for rehearsals.
+#[derive(Debug, Default)]
+pub struct MemoryJournal(parking_lot::Mutex<Option<String>>);
+
+#[async_trait]
+impl Journal for MemoryJournal {
+    async fn load(&self) -> Result<Option<String>, StorageError> {
+        Ok(self.0.lock().clone())
+    }
+
+    async fn save(&self, document: String) -> Result<(), StorageError> {
+        *self.0.lock() = Some(document);
+        Ok(())
+    }
+}
+
+/// A journal in the file `journal.json` of a directory.
+#[cfg(unix)]
+#[derive(Debug)]
+pub struct FileJournal {
+    path: PathBuf,
+    lock: Option<fs::File>,
+}
+
+#[cfg(unix)]
+impl FileJournal {
+    /// Creates `dir` if necessary and locks it until the journal is dropped.
+    ///
+    /// # Errors
+    /// Returns an I/O error, or [`JournalError::Locked`] at once if another orchestrator is running.
+    pub fn lock(dir: &Path) -> Result<Self, StorageError> {
+        fs::create_dir_all(dir)?;
+        let file = fs::File::options().create(true).append(true).open(dir.join("lock"))?;
+        match file.try_lock() {
+            Ok(()) => Ok(Self { lock: Some(file), ..Self::read_only(dir) }),
+            Err(fs::TryLockError::WouldBlock) => Err(JournalError::Locked.into()),
+            Err(fs::TryLockError::Error(error)) => Err(error.into()),
+        }
+    }
+
+    /// Opens the journal without the lock, and creates nothing. `save` fails.
+    #[must_use]
+    pub fn read_only(dir: &Path) -> Self {
+        Self { path: dir.join("journal.json"), lock: None }
+    }
+
+    /// Reads the phase without the lock. It is `Idle` if there is no journal.
+    ///
+    /// # Errors
+    /// Returns an I/O error, or [`JournalError`] if the document is invalid.
+    pub fn phase(dir: &Path) -> Result<Phase, StorageError> {
+        Ok(Record::parse(Self::read_only(dir).read()?.as_deref())?.phase)
+    }
+
+    fn read(&self) -> io::Result<Option<String>> {
+        match fs::read_to_string(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+#[cfg(unix)]
+#[async_trait]
+impl Journal for FileJournal {
+    async fn load(&self) -> Result<Option<String>, StorageError> {
+        Ok(self.read()?)
+    }
+
+    async fn save(&self, document: String) -> Result<(), StorageError> {
+        self.lock.as_ref().ok_or(JournalError::ReadOnly)?;
+        Ok(crate::atomic_write::write(&self.path, document.as_bytes(), 0o644)?)
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn second_orchestrator_and_invalid_documents_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let _first = FileJournal::lock(dir.path()).unwrap();
+        let error = FileJournal::lock(dir.path()).unwrap_err();
+        assert_eq!(error.downcast_ref(), Some(&JournalError::Locked));
+        assert_eq!(Record::parse(Some(r#"{"version": 2}"#)).unwrap_err(), JournalError::Version(2));
+        assert!(matches!(Record::parse(Some("[]")), Err(JournalError::Corrupt(_))));
+    }
+}

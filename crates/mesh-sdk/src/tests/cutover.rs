@@ -1,0 +1,113 @@
+//! Rules of the connection decorator that a complete cutover does not exercise.
+
+use mesh_testkit::fixtures::permissions;
+use mesh_transport_util::CutoverConnection;
+
+use super::*;
+
+/// Returns a module that starts on a source without ack waits, and a second broker as the target.
+async fn start(name: &str) -> (Fixture, Fixture, CutoverConnection, Broker) {
+    let source = Fixture::new().await;
+    let target = Fixture::on_clock(source.clock.clone()).await;
+    let fake = source.fake(name).without(&[Capability::AckWait, Capability::ScopedReplies]);
+    let cutover = CutoverConnection::new(fake.connection());
+    let broker = Broker::builder(cutover.connection()).consumes([filter("mail.>")]);
+    (source, target, cutover, broker.build().unwrap())
+}
+
+fn deny_all(fixture: &Fixture, name: &str) {
+    let principal = module("n1", name);
+    fixture.broker.set_permissions(&principal, &permissions(&principal, &[], &[]));
+}
+
+#[tokio::test]
+async fn denied_publish_waits_only_for_an_expected_target() {
+    let (source, target, cutover, mail) = start("mail").await;
+    deny_all(&source, "mail");
+    assert_error(mail.publish("sent", &1).await, "denied");
+    cutover.expect_target(true);
+    let (published, ()) = tokio::join!(mail.publish("sent", &2), async {
+        source.advance(SECOND).await;
+        cutover.arm(target.connect("mail")).unwrap();
+        source.advance(SECOND).await;
+    });
+    assert_eq!(published.unwrap().sequence, Some(1));
+    // The denial holds for the whole session, even if the source would accept the next event.
+    source.broker.set_permissions(mail.principal(), &Permissions::allow_all());
+    mail.publish("sent", &3).await.unwrap();
+    assert_eq!((source.stored_events().await, target.stored_events().await), (0, 2));
+    deny_all(&target, "mail");
+    assert_error(mail.publish("sent", &4).await, "denied");
+}
+
+#[tokio::test]
+async fn slow_handler_on_the_target_runs_once_while_the_source_denies() {
+    let (source, target, cutover, audit) = start("audit").await;
+    deny_all(&source, "audit");
+    cutover.expect_target(true);
+    let runs = listen(&audit, "mail.sent", attempt, hang).await;
+    let fake = target.fake("audit");
+    cutover.arm(fake.connection()).unwrap();
+    target.publish(()).await;
+    source.advance(100 * SECOND).await;
+    assert_eq!((runs.read().len(), audit.health().is_healthy()), (1, true));
+    assert_eq!(fake.calls.count("progress"), 10);
+    cutover.expect_target(false);
+    tokio::spawn(async move { cutover.disarm().await });
+    source.run_until_idle().await;
+    assert!(!audit.health().is_healthy());
+}
+
+#[tokio::test]
+async fn outage_of_the_idle_broker_keeps_the_module_healthy() {
+    let (source, target, cutover, mail) = start("mail").await;
+    cutover.arm(target.connect("mail")).unwrap();
+    target.broker.disconnect(mail.principal());
+    let health = mail.health();
+    assert!(health.is_healthy() && !health.cutover.unwrap().target.unwrap().is_connected());
+    source.broker.disconnect(mail.principal());
+    assert!(!mail.health().is_healthy());
+}
+
+#[tokio::test]
+async fn removed_broker_finishes_its_calls_before_closing() {
+    let (source, target, cutover, mail) = start("mail").await;
+    let gate = Gate::default();
+    mail.handle("send", gate.handler()).await.unwrap();
+    cutover.arm(target.connect("mail")).unwrap();
+    let finished = tokio::spawn(async move { cutover.finish().await });
+    source.advance(2 * SECOND).await;
+    let call = spawn_request(&source.audit().build().unwrap(), "send", (), 60 * SECOND);
+    source.advance(10 * SECOND).await;
+    assert!(!finished.is_finished());
+    gate.open();
+    call.await.unwrap().unwrap();
+    finished.await.unwrap();
+}
+
+#[tokio::test]
+async fn call_on_a_target_with_a_younger_clock_has_not_expired() {
+    let (source, _, cutover, mail) = start("mail").await;
+    mail.handle("send", |_| async { Ok(()) }).await.unwrap();
+    source.advance(100 * SECOND).await;
+    let target = Fixture::new().await;
+    cutover.arm(target.connect("mail")).unwrap();
+    source.run_until_idle().await;
+    spawn_request(&target.audit().build().unwrap(), "send", (), SECOND).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn route_change_does_not_cancel_a_running_consume() {
+    let source = Fixture::new().await;
+    let fake = source.fake("audit");
+    let cutover = CutoverConnection::new(fake.connection());
+    let audit = Broker::builder(cutover.connection()).consumes([filter("mail.>")]).build().unwrap();
+    deny_all(&source, "audit");
+    cutover.expect_target(true);
+    listen(&audit, "mail.sent", attempt, hang).await;
+    fake.faults.lock().hang = Some(Operation::Consume);
+    source.advance(SECOND).await;
+    cutover.expect_target(false);
+    source.run_until_idle().await;
+    assert_eq!(fake.calls.count("consume"), 2);
+}

@@ -1,0 +1,272 @@
+//! Seeded cutovers under traffic and faults, and shortcuts that the checker must detect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use mesh_control::cutover::Command::{self, Arm, Finish, Rollback, Switch};
+use mesh_control::cutover::{Cutover, Phase, Ports};
+use mesh_core::identity::Principal;
+use mesh_core::port::{
+    Activity, Binding, BrokerAccounts, Clock, Inventory, Processes, Publisher, QueueInfo,
+    Restrictions, TransportError, timeout,
+};
+use mesh_core::topology::ConsumerRef;
+use mesh_sdk::MemoryDedupStore;
+use parking_lot::Mutex;
+
+use super::{Rehearsal, Traffic, TrafficTotals};
+use crate::Rng;
+use crate::clock::ManualClock;
+use crate::executor::Executor;
+use crate::faults::{Faults, Plan};
+
+const FAULTS: &str = "
+seed = 0
+rule = [
+    { fault = 'delay', on = ['append', 'settle'], by = '1ms', jitter = '10ms' },
+    { fault = 'unconfirmed', on = ['append'], rate = 0.03 },
+    { fault = 'drop', on = ['append', 'settle'], rate = 0.01 },
+]";
+
+const STEPS: [Command; 6] = [Arm, Switch, Rollback, Arm, Switch, Finish];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Shortcut {
+    FenceWithoutClosing,
+    NoPause,
+    NoDedupStore,
+}
+
+type Result<T> = std::result::Result<T, TransportError>;
+
+/// Adds latency to the source's accounts, so that the orchestrator can be stopped within a step.
+#[derive(Debug)]
+struct Accounts {
+    rehearsal: Rehearsal,
+    clock: ManualClock,
+    rng: Mutex<Rng>,
+    shortcut: Option<Shortcut>,
+    /// Replaces what the source reports about its exchanges and about every queue.
+    report: Option<(Inventory, QueueInfo)>,
+}
+
+impl Accounts {
+    fn random_duration(&self, max: Duration) -> Duration {
+        self.rng.lock().duration_between(Duration::ZERO, max)
+    }
+
+    async fn delayed<T: Send>(&self, request: impl Future<Output = T> + Send) -> T {
+        self.clock.sleep(self.random_duration(Duration::from_millis(20))).await;
+        let reply = request.await;
+        self.clock.sleep(self.random_duration(Duration::from_millis(20))).await;
+        reply
+    }
+
+    /// Returns whether the shortcut leaves a user's connections open. A handover still closes them.
+    async fn skips_close(&self, user: &Principal) -> Result<bool> {
+        let restrictions = self.rehearsal.source().restrictions(user).await?.unwrap_or_default();
+        Ok(self.shortcut == Some(Shortcut::FenceWithoutClosing) && !restrictions.deny_consume)
+    }
+}
+
+#[async_trait]
+impl BrokerAccounts for Accounts {
+    async fn restrictions(&self, user: &Principal) -> Result<Option<Restrictions>> {
+        self.delayed(self.rehearsal.source().restrictions(user)).await
+    }
+
+    async fn restrict(&self, user: &Principal, restrictions: Restrictions) -> Result<()> {
+        self.delayed(self.rehearsal.source().restrict(user, restrictions)).await
+    }
+
+    async fn connections(&self, user: &Principal) -> Result<Vec<String>> {
+        if self.skips_close(user).await? {
+            return Ok(Vec::new());
+        }
+        self.delayed(self.rehearsal.source().connections(user)).await
+    }
+
+    async fn disconnect(&self, user: &Principal) -> Result<()> {
+        if self.skips_close(user).await? {
+            return Ok(());
+        }
+        self.delayed(self.rehearsal.source().disconnect(user)).await
+    }
+
+    async fn remove_user(&self, user: &Principal) -> Result<()> {
+        self.delayed(self.rehearsal.source().remove_user(user)).await
+    }
+
+    async fn processes(&self) -> Result<BTreeMap<Principal, Processes>> {
+        self.delayed(self.rehearsal.source().processes()).await
+    }
+
+    async fn queue(&self, consumer: &ConsumerRef) -> Result<Option<QueueInfo>> {
+        let queue = self.delayed(self.rehearsal.source().queue(consumer)).await?;
+        Ok(self.report.clone().map(|(_, queue)| queue).or(queue))
+    }
+
+    async fn inventory(&self) -> Result<Inventory> {
+        Ok(self.report.clone().unwrap_or_default().0)
+    }
+
+    async fn activity(&self) -> Result<Activity> {
+        self.rehearsal.source().activity().await
+    }
+}
+
+/// Undoes every pause of the target's consumers during the switch.
+async fn resume_consumers(rehearsal: Rehearsal) {
+    let Ports { journal, target, clock, .. } = rehearsal.ports();
+    let (target, topology) = (target.unwrap(), rehearsal.target().mesh().topology().unwrap());
+    while let Ok(phase @ (Phase::Armed | Phase::Switching)) = Phase::read(&*journal).await {
+        for consumer in topology.consumers().iter().filter(|_| phase == Phase::Switching) {
+            target.administration().unwrap().set_paused(&consumer.reference, false).await.unwrap();
+        }
+        clock.sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Runs a command on a new orchestrator, and returns whether it completed.
+async fn execute(accounts: &Arc<Accounts>, command: Command) -> bool {
+    let ports = Ports { accounts: accounts.clone(), ..accounts.rehearsal.ports() };
+    let (cutover, nobody) = (Cutover::new(Traffic::mesh().unwrap(), ports), BTreeSet::new());
+    let result = match command {
+        Arm => cutover.arm().await,
+        Switch => cutover.switch(&nobody).await,
+        Rollback => cutover.rollback(false).await,
+        _ => cutover.finish(&nobody).await,
+    };
+    // `arm` does not wait for the processes.
+    result.unwrap().complete || command == Arm
+}
+
+/// Returns the totals and the virtual duration of one run. A run with a shortcut ends
+/// after the first switch.
+fn simulate(seed: u64, shortcut: Option<Shortcut>) -> (TrafficTotals, Duration) {
+    let clock = ManualClock::new();
+    Executor::new(clock.clone()).unwrap().run(async {
+        let faults = Faults::new(Plan::from_toml(FAULTS).unwrap().with_seed(seed));
+        let rehearsal = Rehearsal::start(Traffic::mesh().unwrap(), Arc::new(clock.clone())).await;
+        let rehearsal = rehearsal.unwrap().with_faults(faults);
+        let modules: Vec<_> = rehearsal.source().mesh().instances().map(Principal::from).collect();
+        let mut traffic = Traffic::new(rehearsal.clone());
+        traffic.slowdown = 10;
+        if shortcut == Some(Shortcut::NoDedupStore) {
+            traffic.wrap = |connection| {
+                let clock = Arc::clone(connection.clock());
+                // It remembers only the latest event.
+                let store = MemoryDedupStore::with_limits(clock, 1, Duration::from_hours(24));
+                connection.with_dedup_store(Arc::new(store))
+            };
+        }
+        traffic.start().await.unwrap();
+        let rng = Mutex::new(Rng::new(seed));
+        let accounts =
+            Arc::new(Accounts { rehearsal, clock: clock.clone(), rng, shortcut, report: None });
+        let mut rng = Rng::for_name(seed, "crashes");
+        for &command in &STEPS[..if shortcut.is_some() { 2 } else { STEPS.len() }] {
+            clock.sleep(accounts.random_duration(Duration::from_secs(2))).await;
+            if shortcut == Some(Shortcut::NoPause) && command == Switch {
+                // An outage of `mail` leaves a backlog for the target's events to overtake.
+                traffic.crash(&Principal::from_amqp_user("n1.mail").unwrap()).await;
+                clock.sleep(Duration::from_secs(10)).await;
+                traffic.start().await.unwrap();
+                tokio::spawn(resume_consumers(accounts.rehearsal.clone()));
+            }
+            if shortcut.is_some() {
+                execute(&accounts, command).await;
+                continue;
+            }
+            for attempt in 1.. {
+                assert!(attempt < 50, "seed {seed}: {command} does not complete");
+                let lifetime = accounts.random_duration(Duration::from_millis(400) * attempt);
+                let is_complete = timeout(&clock, lifetime, execute(&accounts, command)).await;
+                traffic.start().await.unwrap();
+                if is_complete == Some(true) {
+                    break;
+                }
+                if rng.chance(0.3) {
+                    traffic.crash(&modules[rng.below(modules.len() as u64) as usize]).await;
+                }
+            }
+        }
+        clock.sleep(Duration::from_secs(2)).await;
+        (traffic.finish().await, clock.monotonic())
+    })
+}
+
+fn assert_no_violations(seeds: Range<u64>) {
+    for seed in seeds {
+        let (totals @ TrafficTotals { events, .. }, _) = simulate(seed, None);
+        let violations =
+            (events.lost, events.duplicated, events.reordered, totals.failed_publishes);
+        assert_eq!(violations, (0, 0, 0, 0), "seed {seed}: {totals:?}");
+        assert!(
+            events.published > 20 && totals.calls > totals.failed_calls,
+            "seed {seed}: {totals:?}"
+        );
+    }
+}
+
+#[test]
+fn cutover_and_rollback_survive_faults() {
+    assert_no_violations(0..24);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn full_tier_cutover_and_rollback_survive_faults() {
+    assert_no_violations(24..200);
+}
+
+#[test]
+fn same_seed_gives_same_result() {
+    assert_eq!(simulate(1, None), simulate(1, None));
+}
+
+#[test]
+fn plan_blocks_clients_and_events_that_cannot_move() {
+    let clock = ManualClock::new();
+    let plan = Executor::new(clock.clone()).unwrap().run(async {
+        let (mesh, rng) = (Traffic::mesh().unwrap(), Mutex::new(Rng::new(0)));
+        let rehearsal = Rehearsal::start(mesh.clone(), Arc::new(clock.clone())).await.unwrap();
+        let publishers = ["n1.shop", "n1.stock", "old\x1b", "substrate"]
+            .map(|user| Publisher { user: user.into(), connected: true });
+        let bindings = ["n1.mail.events", "tap"].map(|name| Binding {
+            source: "x".into(),
+            destination: name.into(),
+            to_exchange: false,
+        });
+        let inventory = Inventory {
+            publishers: publishers.into(),
+            bindings: bindings.into(),
+            broker: String::new(),
+        };
+        let subscribers = vec!["n1.mail".to_owned()];
+        let queue = QueueInfo { messages: 1, bytes: 1 << 30, subscribers, ..Default::default() };
+        let (ports, report) = (rehearsal.ports(), Some((inventory, queue)));
+        let accounts = Arc::new(Accounts { rehearsal, clock, rng, shortcut: None, report });
+        Cutover::new(mesh, Ports { accounts, ..ports }).plan().await.unwrap()
+    });
+    let found = plan.blockers.iter().map(|it| (it.code, it.message.split_once(':').unwrap().0));
+    let expected = [
+        ("foreign-binding", "tap"),
+        ("foreign-publisher", r"old\u{1b}"),
+        ("message-too-large", "n1.billing, n1.mail"),
+        ("shared-queue", "n1.billing"),
+        ("undeclared-publisher", "n1.stock"),
+    ];
+    assert_eq!(Vec::from_iter(found), expected);
+}
+
+#[test]
+fn shortcuts_cause_violations() {
+    let runs = |shortcut| (0..10).map(move |seed| simulate(seed, Some(shortcut)).0.events);
+    assert!(runs(Shortcut::FenceWithoutClosing).any(|events| events.lost > 0));
+    assert!(runs(Shortcut::NoPause).any(|events| events.reordered > 0));
+    assert!(runs(Shortcut::NoDedupStore).any(|events| events.duplicated > 0));
+}

@@ -1,0 +1,314 @@
+//! The [`BrokerAccounts`] port on RabbitMQ's management API.
+
+mod http;
+mod pattern;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use mesh_core::identity::Principal;
+use mesh_core::port::{
+    Activity, Binding, BrokerAccounts, ErrorKind, Inventory, Processes, Publisher, QueueInfo,
+    Restrictions, TransportError,
+};
+use mesh_core::topology::{AmqpArgument, AmqpExchange, ConsumerRef};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+
+use self::http::Http;
+use self::pattern::{Exclusion, may_match};
+
+const EVENTS: &str = AmqpExchange::Events.as_str();
+/// An upper bound for the time until the broker lists a new connection, which is about 2 ms.
+const TRACKING_DELAY: Duration = Duration::from_millis(50);
+/// How often to check whether a failed request has closed its connections nevertheless.
+const CLOSE_POLLS: u32 = 20;
+/// Selects the broker's current state instead of its statistics, which lag by several seconds.
+const CURRENT: Option<&str> = Some("disable_stats=true");
+
+/// A client of RabbitMQ's management API, for the mesh in one virtual host.
+///
+/// The broker closes connections by user, so [`disconnect`](BrokerAccounts::disconnect) also closes
+/// a user's connections to other virtual hosts.
+///
+/// ```no_run
+/// use mesh_core::port::BrokerAccounts;
+/// use mesh_transport_amqp::management::ManagementApi;
+///
+/// # async fn example() -> Result<(), mesh_core::port::TransportError> {
+/// let api = ManagementApi::from_file("management.json".as_ref(), "mesh")?;
+/// println!("{} open connections", api.activity().await?.connections.len());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct ManagementApi {
+    http: Http,
+    vhost: String,
+}
+
+/// A user's resource permissions, or its topic permissions for `exchange`.
+#[derive(Deserialize)]
+struct Permissions {
+    user: String,
+    vhost: String,
+    exchange: Option<String>,
+    configure: Option<String>,
+    write: String,
+    read: String,
+}
+
+#[derive(Deserialize)]
+struct Connection {
+    name: String,
+    user: String,
+    vhost: String,
+}
+
+impl ManagementApi {
+    /// Creates a client from a JSON file, without making a request. Requests time out after 20 s.
+    ///
+    /// The file has a `url` such as `https://admin:PASSWORD@host:15671`, whose user needs the
+    /// `administrator` tag. An optional `fingerprint` pins the server's certificate; by default,
+    /// the system's roots are trusted. A warning is logged if other users can access the file.
+    ///
+    /// # Errors
+    /// `Invalid` if the file is unreadable or malformed, or uses `http://` for a host that is not a
+    /// loopback address.
+    pub fn from_file(path: &Path, vhost: &str) -> Result<Self, TransportError> {
+        Ok(Self { http: Http::from_file(path)?, vhost: vhost.to_owned() })
+    }
+
+    /// Reads a resource of the virtual host. Fails if the virtual host itself is missing.
+    async fn find<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: Option<&str>,
+    ) -> Result<Option<T>, TransportError> {
+        let found = self.http.find(path, query).await?;
+        if found.is_none()
+            && self.http.find::<IgnoredAny>(&["vhosts", &self.vhost], CURRENT).await?.is_none()
+        {
+            // A server that is not RabbitMQ fails here.
+            self.http.get::<IgnoredAny>(&["whoami"], None).await?;
+            let detail = format!("the virtual host {:?} does not exist", self.vhost);
+            return Err(self.http.error(ErrorKind::Invalid, detail));
+        }
+        Ok(found)
+    }
+
+    async fn list<T: DeserializeOwned>(&self, path: &[&str]) -> Result<Vec<T>, TransportError> {
+        Ok(self.find(path, None).await?.unwrap_or_default())
+    }
+
+    async fn permissions(&self, user: &str) -> Result<Option<Permissions>, TransportError> {
+        self.find(&["permissions", &self.vhost, user], None).await
+    }
+
+    async fn publishers(&self) -> Result<Vec<Publisher>, TransportError> {
+        let users: Vec<Permissions> = self.list(&["vhosts", &self.vhost, "permissions"]).await?;
+        let topics: Vec<Permissions> =
+            self.list(&["vhosts", &self.vhost, "topic-permissions"]).await?;
+        let connections: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
+        let administrator: Value = self.http.get(&["whoami"], None).await?;
+        let mut publishers = Vec::new();
+        for Permissions { user, write, .. } in users {
+            let connected = connections.iter().any(|c| c.user == user && c.vhost == self.vhost);
+            // Without a topic permission, a user may publish with any routing key.
+            let has_no_key = topics.iter().any(|topic| {
+                (topic.user == user && topic.exchange.as_deref() == Some(EVENTS))
+                    && matches!(topic.write.as_str(), "" | "^$")
+            });
+            let is_exempt = administrator["name"] == user && !connected;
+            if may_match(&write, EVENTS) && !has_no_key && !is_exempt {
+                publishers.push(Publisher { user, connected });
+            }
+        }
+        Ok(publishers)
+    }
+}
+
+#[async_trait]
+impl BrokerAccounts for ManagementApi {
+    async fn restrictions(&self, user: &Principal) -> Result<Option<Restrictions>, TransportError> {
+        let name = user_name(user);
+        let (append, consume) = exclusions(&name);
+        Ok(self.permissions(&name).await?.map(|permissions| Restrictions {
+            deny_append: append.original(&permissions.write).is_some(),
+            deny_consume: consume.original(&permissions.read).is_some(),
+        }))
+    }
+
+    async fn restrict(
+        &self,
+        user: &Principal,
+        restrictions: Restrictions,
+    ) -> Result<(), TransportError> {
+        let name = user_name(user);
+        if matches!(user, Principal::Controller { .. }) && restrictions != Restrictions::default() {
+            let detail = format!("the controller's user {name} cannot be restricted");
+            return Err(self.http.error(ErrorKind::Invalid, detail));
+        }
+        let Some(current) = self.permissions(&name).await? else {
+            let detail = format!("user {name} has no access to the virtual host {:?}", self.vhost);
+            return Err(self.http.error(ErrorKind::NotFound, detail));
+        };
+        let (append, consume) = exclusions(&name);
+        let write = append.set(&current.write, restrictions.deny_append);
+        let read = consume.set(&current.read, restrictions.deny_consume);
+        if write == current.write && read == current.read {
+            return Ok(());
+        }
+        let body = json!({ "configure": current.configure, "write": write, "read": read });
+        self.http.put(&["permissions", &self.vhost, &name], &body).await?;
+        // Every connection that has cached the old permissions must be listed from now on.
+        tokio::time::sleep(TRACKING_DELAY).await;
+        Ok(())
+    }
+
+    async fn connections(&self, user: &Principal) -> Result<Vec<String>, TransportError> {
+        let all: Vec<Connection> =
+            self.http.get(&["connections", "username", &user_name(user)], None).await?;
+        Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
+    }
+
+    /// Closes by user, because closing by name fails until a connection appears in the statistics.
+    async fn disconnect(&self, user: &Principal) -> Result<(), TransportError> {
+        let open = self.connections(user).await?;
+        let result = self.http.delete(&["connections", "username", &user_name(user)]).await;
+        // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
+        // second one does. Repeating it would also close the client's new connections.
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
+            for _ in 0..CLOSE_POLLS {
+                tokio::time::sleep(TRACKING_DELAY).await;
+                if !self.connections(user).await?.iter().any(|name| open.contains(name)) {
+                    return Ok(());
+                }
+            }
+        }
+        result
+    }
+
+    async fn remove_user(&self, user: &Principal) -> Result<(), TransportError> {
+        let name = user_name(user);
+        let Some(account) = self.find::<Value>(&["users", &name], None).await? else {
+            return Ok(());
+        };
+        let permissions: Vec<Permissions> = self.list(&["users", &name, "permissions"]).await?;
+        let has_no_tags = account["tags"].as_array().is_some_and(Vec::is_empty);
+        if has_no_tags && permissions.iter().all(|row| row.vhost == self.vhost) {
+            return self.http.delete(&["users", &name]).await;
+        }
+        // In the opposite order, the user could briefly publish with any routing key.
+        self.http.delete(&["permissions", &self.vhost, &name]).await?;
+        self.http.delete(&["topic-permissions", &self.vhost, &name]).await?;
+        if self.connections(user).await?.is_empty() { Ok(()) } else { self.disconnect(user).await }
+    }
+
+    async fn processes(&self) -> Result<BTreeMap<Principal, Processes>, TransportError> {
+        // The number of publishing connections, by user and cutover mark.
+        let mut counts = BTreeMap::<_, usize>::new();
+        for connection in self.list::<Value>(&["vhosts", &self.vhost, "connections"]).await? {
+            let Some(user) = connection["user"].as_str().and_then(Principal::from_amqp_user) else {
+                continue;
+            };
+            let properties = &connection["client_properties"];
+            let name = properties["connection_name"].as_str().unwrap_or_default();
+            *counts.entry((user, properties["mesh_cutover"] == "true")).or_default() +=
+                usize::from(name.ends_with("(publishing)"));
+        }
+        let mut users = BTreeMap::<_, Processes>::new();
+        for ((user, is_marked), count) in counts {
+            let Processes { live, restart_only } = users.entry(user).or_default();
+            // Other client libraries have no publishing connection, and count as one process.
+            *(if is_marked { live } else { restart_only }) = count.max(1);
+        }
+        Ok(users)
+    }
+
+    async fn queue(&self, consumer: &ConsumerRef) -> Result<Option<QueueInfo>, TransportError> {
+        let Some(name) = consumer.amqp_queues().into_iter().next() else { return Ok(None) };
+        let path = ["queues", &self.vhost, &name];
+        let (current, statistics) =
+            tokio::try_join!(self.find(&path, CURRENT), self.find(&path, None))?;
+        Ok(current.zip(statistics).map(|(current, statistics)| queue_info(&current, &statistics)))
+    }
+
+    async fn inventory(&self) -> Result<Inventory, TransportError> {
+        let publishers = self.publishers().await?;
+        let is_mesh = |name: &str| AmqpExchange::NAMED.iter().any(|named| named.as_str() == name);
+        let rows: Vec<Value> = self.list(&["bindings", &self.vhost]).await?;
+        let bindings = rows
+            .iter()
+            .map(|row| Binding {
+                source: text(&row["source"]),
+                destination: text(&row["destination"]),
+                to_exchange: row["destination_type"] == "exchange",
+            })
+            .filter(|row| is_mesh(&row.source) || (row.to_exchange && is_mesh(&row.destination)));
+        let overview: Value = self.http.get(&["overview"], CURRENT).await?;
+        let broker = ["product_name", "product_version"].map(|key| text(&overview[key])).join(" ");
+        Ok(Inventory { broker, publishers, bindings: bindings.collect() })
+    }
+
+    async fn activity(&self) -> Result<Activity, TransportError> {
+        let nodes: Vec<Value> = self.http.get(&["nodes"], None).await?;
+        let values = |key| nodes.iter().map(move |node| node[key].as_u64());
+        let (Some(uptime), Some(connections_created)) =
+            (values("uptime").min().flatten(), values("connection_created").sum())
+        else {
+            let detail = "a node reports no statistics, because it is stopped or has just started";
+            return Err(self.http.error(ErrorKind::Disconnected, detail.to_owned()));
+        };
+        let connections: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
+        let connections = connections.into_iter().map(|connection| connection.user).collect();
+        Ok(Activity { connections, connections_created, uptime: Duration::from_millis(uptime) })
+    }
+}
+
+fn user_name(user: &Principal) -> String {
+    match user {
+        Principal::Controller { .. } => "substrate".to_owned(),
+        _ => user.amqp_user(),
+    }
+}
+
+/// Returns the wrappers of a user's `write` and `read` patterns.
+fn exclusions(user: &str) -> (Exclusion, Exclusion) {
+    (Exclusion::new(&[EVENTS, "amq.default"]), Exclusion::new(&[&format!("{user}.events")]))
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap_or_default().to_owned()
+}
+
+fn queue_info(current: &Value, statistics: &Value) -> QueueInfo {
+    // RabbitMQ 3.10 reports the policy only in the statistics.
+    let key = "effective_policy_definition";
+    let policy = current.get(key).unwrap_or(&statistics[key]);
+    let values = |key: &str| [&current["arguments"][key], &policy[key.trim_start_matches("x-")]];
+    let limit = |key| values(key).into_iter().filter_map(Value::as_u64).min();
+    let count = |key: &str| statistics[key].as_u64().unwrap_or(0);
+    let classic = current["type"] == "classic";
+    let consumers = statistics["consumer_details"].as_array().into_iter().flatten();
+    let users = consumers.filter_map(|consumer| consumer["channel_details"]["user"].as_str());
+    QueueInfo {
+        classic,
+        // RabbitMQ 4 has a default limit, which it reports separately.
+        delivery_limit: limit(AmqpArgument::DELIVERY_LIMIT)
+            .or(current["delivery_limit"].as_u64())
+            .filter(|limit| !classic && *limit < AmqpArgument::UNLIMITED_DELIVERIES),
+        dead_letter_exchange: values(AmqpArgument::DEAD_LETTER_EXCHANGE)
+            .into_iter()
+            .find_map(|value| value.as_str().map(str::to_owned)),
+        max_age: limit(AmqpArgument::TTL).map(Duration::from_millis),
+        max_bytes: limit(AmqpArgument::MAX_BYTES),
+        messages: count("messages"),
+        bytes: count("message_bytes"),
+        unacknowledged: count("messages_unacknowledged"),
+        subscribers: users.map(str::to_owned).collect(),
+    }
+}

@@ -1,0 +1,154 @@
+//! The management API. Each test has its own users, because a node's tests share them.
+
+use mesh_core::port::{BrokerAccounts as _, Processes, Restrictions, TransportError};
+use mesh_tests::servers::Certificate;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+
+use super::connect::Peer;
+use super::*;
+use crate::management::ManagementApi;
+
+fn open(url: &str, pin: Option<&str>, vhost: &str) -> Result<ManagementApi, TransportError> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, json!({ "url": url, "fingerprint": pin }).to_string()).unwrap();
+    ManagementApi::from_file(file.path(), vhost)
+}
+
+async fn start() -> (Fixture, ManagementApi) {
+    let fixture = Fixture::new().await.with_exchanges().await;
+    let api = open(&fixture.host.management().url(), None, fixture.host.name()).unwrap();
+    (fixture, api)
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn restriction_never_widens_a_pattern_and_is_reversible() {
+    let ((fixture, api), name) = (start().await, "n1.fenced");
+    let (user, all) =
+        (fixtures::module("n1", "fenced"), Restrictions { deny_append: true, deny_consume: true });
+    fixture.queue("n1.fenced.events", json!({})).await;
+    let path = ["permissions", fixture.host.name(), name];
+    // Whether the user may read its queue, and write to each exchange.
+    let probe = async || {
+        let session = session(&fixture, name).await;
+        let channel =
+            async || session.consuming.channel(Operation::Publish, deadline()).await.unwrap();
+        let read = channel().await.basic_get("n1.fenced.events".into(), <_>::default()).await;
+        let mut allowed = vec![read.is_ok()];
+        for to in ["mesh.events", "", "mesh.rpc", "mesh.live"] {
+            let (channel, options) = (channel().await, BasicPublishOptions::default());
+            channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+            let sent = channel.basic_publish(to.into(), "k".into(), options, b"", sent_by(name));
+            allowed.push(async { sent.await?.await }.await.is_ok_and(|confirm| confirm.is_ack()));
+        }
+        let publishers = api.inventory().await.unwrap().publishers;
+        assert_eq!(publishers.iter().any(|publisher| publisher.user == name), allowed[1]);
+        allowed
+    };
+    for pattern in [".*", "", "rpc", "^rpc|events|live$", r"^(?!mesh\.rpc\z)(.)(?!\1)"] {
+        fixture.add(account(name).resource_permissions("", pattern, pattern)).await;
+        let (original, before) =
+            (fixture.host.management().get(&path).await.unwrap(), probe().await);
+        assert!(pattern != ".*" || before == [true; 5]);
+        for restrictions in [all, all, Restrictions { deny_append: false, ..all }, <_>::default()] {
+            api.restrict(&user, restrictions).await.unwrap();
+            assert_eq!(api.restrictions(&user).await.unwrap(), Some(restrictions));
+            if restrictions == all {
+                assert_eq!(probe().await, [false, false, false, before[3], before[4]], "{pattern}");
+            }
+        }
+        assert_eq!(fixture.host.management().get(&path).await.unwrap(), original);
+    }
+    expect_error(api.restrict(&fixtures::controller(), all).await, ErrorKind::Invalid);
+    expect_error(api.restrict(&fixtures::person("absent"), all).await, ErrorKind::NotFound);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn users_are_listed_disconnected_and_removed_by_virtual_host() {
+    let ((fixture, api), (other, other_api)) = (start().await, start().await);
+    let (user, name) = (fixtures::module("n1", "leaving"), "n1.leaving");
+    fixture.add(account(name).all_permissions()).await;
+    other.add(account(name).all_permissions()).await;
+    let marked = AmqpOptions { cutover: true, ..AmqpOptions::default() };
+    let _sessions = (session(&fixture, name).await, session_with(&fixture, name, &marked).await);
+    let expected = Processes { live: 1, restart_only: 1 };
+    wait(async { while api.processes().await.unwrap().get(&user) != Some(&expected) {} }).await;
+    assert!(other_api.activity().await.unwrap().connections.contains(&name.to_owned()));
+    assert_eq!(api.connections(&user).await.unwrap().len(), 4);
+    assert_eq!(other_api.connections(&user).await.unwrap().len(), 0);
+    api.disconnect(&user).await.unwrap();
+    wait(async { while !api.connections(&user).await.unwrap().is_empty() {} }).await;
+    for (api, is_kept) in [(&api, true), (&other_api, false), (&other_api, false)] {
+        api.remove_user(&user).await.unwrap();
+        assert_eq!(api.restrictions(&user).await.unwrap(), None);
+        let account = fixture.host.management().find(&["users", name]).await.unwrap();
+        assert_eq!(account.is_some(), is_kept);
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn queue_combines_arguments_and_policy() {
+    let (fixture, api) = start().await;
+    let policy =
+        json!({ "message-ttl": 5000, "delivery-limit": 9, "dead-letter-exchange": "dead" });
+    fixture.put("policies", "p", json!({ "pattern": "", "definition": policy })).await;
+    fixture
+        .event_queue(
+            json!({ "x-queue-type": "quorum", "x-message-ttl": 9000, "x-delivery-limit": 4 }),
+        )
+        .await;
+    let queue = async || api.queue(&events_of("n1_mail")).await.unwrap().unwrap();
+    wait(async { while queue().await.dead_letter_exchange.is_none() {} }).await;
+    let queue = queue().await;
+    assert_eq!((queue.max_age, queue.delivery_limit), (Some(Duration::from_secs(5)), Some(4)));
+    assert_eq!(api.inventory().await.unwrap().bindings.len(), 1);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn errors_name_the_cause_but_not_the_password() {
+    let (fixture, certificate) = (Fixture::new().await, Certificate::local().unwrap());
+    let (url, pin) = (fixture.host.management().url(), Some(certificate.fingerprint()));
+    let login = |login| format!("http://{login}@{}", url.rsplit_once('@').unwrap().1);
+    let peer = async || {
+        let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi";
+        let peer = Peer::start("127.0.0.1", Some(&certificate), response).await;
+        format!("https://admin:secret@{}", peer.address)
+    };
+    for (url, pin, kind, cause) in [
+        (login("n1.mail:secret"), None, ErrorKind::Denied, "password"),
+        (login("n1.mail:secret%20of%20n1.mail"), None, ErrorKind::Denied, "Not management user"),
+        (url.clone(), None, ErrorKind::Invalid, "\"a/b\" does not exist"),
+        ("http://admin:secret@example.com".into(), None, ErrorKind::Invalid, "https://"),
+        ("https://admin:a@secret/b@h".into(), None, ErrorKind::Invalid, "percent-encoded"),
+        (peer().await, pin, ErrorKind::Broker, "RabbitMQ's management API"),
+        (peer().await, Some("07".repeat(32)), ErrorKind::Disconnected, "certificate"),
+    ] {
+        let (api, user) = (open(&url, pin.as_deref(), "a/b"), fixtures::controller());
+        let error = expect_error(async { api.clone()?.restrictions(&user).await }.await, kind);
+        assert_contains(&error, cause);
+        assert!(!format!("{api:?} {error:?}").contains("secret"), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn failed_disconnect_succeeds_once_the_old_connections_have_ended() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let api = open(&format!("http://a:b@{}", listener.local_addr().unwrap()), None, "v").unwrap();
+    let list = |name| json!([{ "name": name, "user": "n1.mail", "vhost": "v" }]).to_string();
+    let responses = [(200, "old"), (500, ""), (200, "old"), (200, "new")];
+    let serve = async {
+        for (status, name) in responses {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            assert!(socket.read(&mut [0; 4096]).await.unwrap() > 0);
+            let response =
+                format!("HTTP/1.1 {status} -\r\nconnection: close\r\n\r\n{}", list(name));
+            socket.write_all(response.as_bytes()).await.unwrap();
+        }
+    };
+    let user = fixtures::module("n1", "mail");
+    wait(async { tokio::join!(serve, async { api.disconnect(&user).await.unwrap() }) }).await;
+}

@@ -1,0 +1,257 @@
+//! Selects the broker for each operation.
+
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::join_all;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::identity::Responder;
+use mesh_core::message::Message;
+use mesh_core::port::{
+    AppendAck, AppendOptions, Calls, Capabilities, Capability, CloseReport, ConnectionStates,
+    ConsumeOptions, CutoverState, Deliveries, ErrorKind, Incoming, Operation, PublishOptions,
+    Requests, ServeOptions, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+};
+use mesh_core::subject::Filter;
+use mesh_core::topology::{ConsumerRef, MeshSubject};
+
+use super::merge::merge;
+use super::{Route, Shared, Side};
+
+type Result<T> = std::result::Result<T, TransportError>;
+
+#[derive(Debug)]
+pub(super) struct Ports(pub(super) Arc<Shared>);
+
+impl Ports {
+    /// Returns a function that gives the remainder of `timeout`, which starts now.
+    fn countdown(&self, timeout: Duration) -> impl Fn() -> Duration + Send + Sync {
+        let clock = self.0.source.clock();
+        let start = clock.monotonic();
+        move || timeout.saturating_sub(clock.monotonic().saturating_sub(start))
+    }
+}
+
+fn failed_with<T>(result: &Result<T>, kind: ErrorKind) -> bool {
+    result.as_ref().is_err_and(|error| error.kind() == kind)
+}
+
+#[async_trait]
+impl Transport for Ports {
+    fn capabilities(&self) -> &Capabilities {
+        &self.0.capabilities
+    }
+
+    fn states(&self) -> ConnectionStates {
+        // Like an adapter's stream of states, this one does not keep the connection open.
+        let next = |(shared, last): (Weak<Shared>, String)| async move {
+            loop {
+                let open = shared.upgrade()?;
+                let changed = Arc::clone(&open.changed).notified_owned();
+                let states = |side: Arc<Side>| side.connection.transport().states();
+                let mut streams = Vec::from_iter(open.route().sides().into_iter().map(states));
+                for stream in &mut streams {
+                    stream.next().await?;
+                }
+                let state = open.route().publisher().state();
+                drop(open);
+                let text = format!("{state:?}");
+                if text != last {
+                    return Some((state, (shared, text)));
+                }
+                let mut changes = stream::select_all(streams);
+                tokio::select! {
+                    biased;
+                    () = changed => {}
+                    change = changes.next() => drop(change?),
+                }
+            }
+        };
+        ConnectionStates::new(stream::unfold((Arc::downgrade(&self.0), String::new()), next))
+    }
+
+    fn session(&self) -> u64 {
+        self.0.source.transport().session()
+    }
+
+    fn cutover(&self) -> Option<CutoverState> {
+        let route = self.0.route();
+        let sides = route.sides();
+        Some(CutoverState {
+            source: sides.iter().find(|side| side.is_source).map(|side| side.state()),
+            target: sides.iter().find(|side| !side.is_source).map(|side| side.state()),
+            publishes_to_target: !route.publisher().is_source,
+            error: self.0.state.lock().error.clone(),
+        })
+    }
+
+    async fn publish(&self, message: Message, options: PublishOptions) -> Result<()> {
+        let (route, remaining) = (self.0.route(), self.countdown(options.timeout));
+        let publish = async |side: Arc<Side>| {
+            let _guard = side.in_flight.begin();
+            let options = PublishOptions { timeout: remaining(), ..options };
+            side.connection.transport().publish(message.clone(), options).await
+        };
+        if matches!(MeshSubject::parse(message.subject()), Ok(MeshSubject::Alive { .. })) {
+            let connected = route.sides().into_iter().filter(|side| !side.is_disconnected());
+            let results = join_all(Vec::from_iter(connected.map(&publish))).await;
+            if let Some(result) = results.into_iter().reduce(Result::or) {
+                return result;
+            }
+        }
+        let result = publish(route.publisher()).await;
+        match route {
+            Route::Both { target, .. } if failed_with(&result, ErrorKind::Denied) => {
+                publish(target).await
+            }
+            _ => result,
+        }
+    }
+
+    async fn subscribe(&self, filter: Filter, options: SubscribeOptions) -> Result<Subscription> {
+        merge(&self.0, Operation::Subscribe, move |side, _| {
+            let (filter, options) = (filter.clone(), options.clone());
+            async move { side.connection.transport().subscribe(filter, options).await }
+        })
+        .await
+    }
+
+    async fn flush(&self, timeout: Duration) -> Result<()> {
+        let sides = self.0.route().sides();
+        let flushes = sides.iter().map(|side| side.connection.transport().flush(timeout));
+        join_all(flushes).await.into_iter().collect()
+    }
+
+    async fn close(&self, timeout: Duration) -> CloseReport {
+        let sides = self.0.update(|state| {
+            state.closed = true;
+            [state.route.sides(), state.removed.clone()].concat()
+        });
+        let mut total = CloseReport::default();
+        let closes = sides.iter().map(|side| side.connection.transport().close(timeout));
+        for report in join_all(closes).await {
+            total.flushed += report.flushed;
+            total.released += report.released;
+            total.lost += report.lost;
+        }
+        total
+    }
+}
+
+#[async_trait]
+impl Streams for Ports {
+    async fn append(&self, message: Message, options: AppendOptions) -> Result<AppendAck> {
+        let remaining = self.countdown(options.timeout);
+        let append = async |side: Arc<Side>| {
+            let _guard = side.in_flight.begin();
+            let options = AppendOptions { timeout: remaining(), ..options.clone() };
+            side.connection.streams()?.append(message.clone(), options).await
+        };
+        let retry_later = |detail| {
+            let error = TransportError::new(ErrorKind::Disconnected, Operation::Append);
+            Err(error.with_subject(message.subject()).with_detail(detail))
+        };
+        loop {
+            let (first, session) = (self.0.route().publisher(), self.session());
+            let result = append(Arc::clone(&first)).await;
+            let refusal = if first.is_source { ErrorKind::Denied } else { ErrorKind::NotFound };
+            // While a removed target is still connected, the next cutover counts the process as armed.
+            let may_be_fenced =
+                || self.0.may_be_fenced() || !self.0.state.lock().removed.is_empty();
+            if !failed_with(&result, refusal) || first.is_source && !may_be_fenced() {
+                return result;
+            }
+            match self.0.route() {
+                Route::Target(_) if !first.is_source => return result,
+                // A rollback fences the target by removing the stream's subject.
+                _ if !first.is_source => *first.denied_session.lock() = None,
+                // A denial must belong to a known session, or the next session would not end it.
+                _ if self.session() != session => {}
+                Route::Source(_) => return retry_later("denied, and the target is not connected"),
+                Route::Both { target, .. } | Route::Target(target) => {
+                    let result = append(Arc::clone(&target)).await;
+                    if failed_with(&result, ErrorKind::NotFound) {
+                        return retry_later("denied, and the target has no matching stream");
+                    }
+                    let mut denied = target.denied_session.lock();
+                    *denied = denied.max(result.is_ok().then_some(session));
+                    return result;
+                }
+            }
+            if remaining().is_zero() {
+                return retry_later("the broker for this message changed");
+            }
+        }
+    }
+
+    async fn consume(&self, consumer: ConsumerRef, options: ConsumeOptions) -> Result<Deliveries> {
+        let declares_ack_wait = self.0.capabilities.has(Capability::AckWait);
+        merge(&self.0, Operation::Consume, move |side, is_first| {
+            let (consumer, mut options) = (consumer.clone(), options.clone());
+            options.isolate_redeliveries &= is_first;
+            // The prefetch was chosen for the source. A broker with an ack wait pushes the
+            // consumer's whole limit in any case.
+            if side.has(Capability::AckWait) && !declares_ack_wait {
+                let limit = options.config.and_then(|c| NonZeroUsize::new(c.max_ack_pending));
+                options.prefetch = limit.unwrap_or(options.prefetch);
+            }
+            async move {
+                let deliveries = side.connection.streams()?.consume(consumer, options).await?;
+                let guarded =
+                    deliveries.map_ok(move |d| d.with_guard(side.in_flight.begin_owned()));
+                Ok(Incoming::new(guarded))
+            }
+        })
+        .await
+    }
+}
+
+#[async_trait]
+impl Requests for Ports {
+    async fn request(
+        &self,
+        responder: Responder,
+        message: Message,
+        timeout: Duration,
+    ) -> Result<Message> {
+        let remaining = self.countdown(timeout);
+        let request = async |side: Arc<Side>| {
+            let _guard = side.in_flight.begin();
+            side.connection
+                .requests()?
+                .request(responder.clone(), message.clone(), remaining())
+                .await
+        };
+        match self.0.route() {
+            Route::Source(side) | Route::Target(side) => request(side).await,
+            Route::Both { source, target } if target.is_disconnected() => request(source).await,
+            Route::Both { source, target } => match request(target).await {
+                // After any other error, the call may have run.
+                Err(error) if error.kind() == ErrorKind::NoResponders => request(source).await,
+                result => result,
+            },
+        }
+    }
+
+    async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls> {
+        let clock = Arc::clone(self.0.source.clock());
+        merge(&self.0, Operation::Serve, move |side, _| {
+            let (filter, options, clock) = (filter.clone(), options.clone(), Arc::clone(&clock));
+            async move {
+                let calls = side.connection.requests()?.serve(filter, options).await?;
+                let is_scoped = side.has(Capability::ScopedReplies);
+                Ok(Incoming::new(calls.map_ok(move |mut call| {
+                    // The monotonic time of each connection has its own origin.
+                    if let Some(time) = call.received_at() {
+                        let age = side.connection.clock().monotonic().saturating_sub(time);
+                        call = call.with_received_at(clock.monotonic().saturating_sub(age));
+                    }
+                    call.with_scoped_reply(is_scoped).with_guard(side.in_flight.begin_owned())
+                })))
+            }
+        })
+        .await
+    }
+}
