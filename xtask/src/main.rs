@@ -22,6 +22,7 @@ Tasks:
   lint                       Check formatting, clippy, documentation and crate dependencies
   demo                       Move a running mesh from a private RabbitMQ to a private nats-server
   bench cutover [PLOT.svg]   Measure the pauses of a cutover, and plot each broker's throughput
+  bench hosts [N]            Measure a rollout to N hosts (default: 1000) and the controller's memory
   bench [ARG]...             Compare the adapters with hand-written code (ARGs go to cargo bench)
   fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
@@ -33,8 +34,11 @@ fn main() -> ExitCode {
         ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
         ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
         ["lint"] => lint::all(),
-        ["demo"] => cutover("debug", &[]),
-        ["bench", "cutover", plot @ ..] => cutover("release", &[&["--bench"], plot].concat()),
+        ["demo"] => run_with_mesh("cutover-demo", "debug", &[]),
+        ["bench", "cutover", plot @ ..] => {
+            run_with_mesh("cutover-demo", "release", &[&["--bench"], plot].concat())
+        }
+        ["bench", "hosts", count @ ..] => run_with_mesh("bench-hosts", "release", count),
         ["bench", arguments @ ..] => bench(arguments),
         ["fuzz", arguments @ ..] if arguments.iter().all(is_filter) => fuzz::fuzz(arguments),
         [] | ["-h" | "--help" | "help"] => {
@@ -55,13 +59,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// Builds and runs `cutover-demo`. `profile` is `debug` or `release`.
-fn cutover(profile: &str, arguments: &[&str]) -> Result {
+/// Builds and runs a program of `mesh-tests` that needs `mesh`. `profile` is `debug` or `release`.
+fn run_with_mesh(program: &str, profile: &str, arguments: &[&str]) -> Result {
     // One invocation builds both programs, so that their dependencies are compiled once.
-    let build = "build --locked -p mesh-cli -p mesh-tests --bin mesh --bin cutover-demo";
-    run(cargo(build).args((profile == "release").then_some("--release")))?;
+    let build = "build --locked -p mesh-cli -p mesh-tests --bin mesh --bin";
+    run(cargo(build).arg(program).args((profile == "release").then_some("--release")))?;
     let programs = std::env::current_exe()?.with_file_name("..").join(profile);
-    run(command(programs.join("cutover-demo"), "").args(arguments))
+    run(command(programs.join(program), "").args(arguments))
 }
 
 fn bench(arguments: &[&str]) -> Result {

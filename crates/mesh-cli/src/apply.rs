@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
+use std::time::Duration;
 
 use clap::Args;
 use mesh_control::genesis::{Approval, DriftReport, DriftStatus, Mode, Pending, Report};
@@ -10,15 +11,18 @@ use mesh_core::manifest::Mesh;
 use mesh_core::name::UserName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::text::Printable;
+use mesh_core::time::parse_duration;
 use mesh_core::topology::ConsumerRef;
 use serde::Serialize;
 
 use crate::bus::genesis::{genesis_for, write_drift};
 use crate::bus::run::check_stopped;
+use crate::controller::admin::Client;
 use crate::credential::certificate::pending_step;
 use crate::credential::compose::IssuedFile;
 use crate::credential::{local, write_deactivated};
 use crate::mesh_files::MeshArgs;
+use crate::node::rollout;
 use crate::perm::diff;
 use crate::perm::files::LoadedMesh;
 use crate::project::Project;
@@ -29,15 +33,16 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell};
 const AFTER_HELP: &str = "\
 Exit codes:
   0  the changes are live, or take effect at the next `mesh up`; with --dry-run, they were shown
-  1  widening was not confirmed, a backlog needs --prune, `mesh up` needs a restart, or a
-     setting could not be updated
+  1  widening was not confirmed, a deletion needs --prune, `mesh up` needs a restart,
+     a setting could not be updated, or a node failed or did not complete in time
   2  a file is invalid, or the command failed; running it again resumes it";
 
 /// Show the changes to the mesh files and make them live.
 ///
 /// Compares the files with those last applied, and asks before widening any permission. Then
 /// updates the streams and consumers, reloads the server that `mesh up` runs, and issues
-/// credentials for new modules.
+/// credentials for new modules. Finally waits for the enrolled nodes. If no file has changed, it
+/// reports the state of the last rollout.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Apply {
@@ -49,21 +54,30 @@ pub(crate) struct Apply {
     /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
-    /// Delete the consumers that the mesh files do not define, and discard the backlog of those
-    /// and of patterns that were removed from `consumes`.
+    /// Delete the consumers that the mesh files do not define, discard the backlog of those and
+    /// of patterns that were removed from `consumes`, withdraw grants that are no longer required,
+    /// and forget deleted nodes.
     #[arg(long)]
     prune: bool,
+    /// How long to wait for the nodes. The rollout continues afterwards.
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
+    timeout: Duration,
 }
 
 pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
     // Ctrl-C keeps its default action, which also interrupts the prompt.
-    let output = runtime::new()?.block_on(apply(args, shell))?;
+    let mut output = runtime::new()?.block_on(apply(args, shell))?;
+    let project = args.mesh.project()?;
+    if matches!(output.result, Applied::Live | Applied::Drifted)
+        && project.controller_dir().exists()
+        && !rollout::follow(&Client::new(&project), args.timeout, shell)?
+    {
+        output.result = Applied::Incomplete;
+    }
     shell.print(&output)?;
     Ok(match output.result {
         Applied::Live | Applied::Saved | Applied::DryRun => Exit::Success,
-        Applied::Declined | Applied::NeedsPrune | Applied::NeedsRestart | Applied::Drifted => {
-            Exit::Failed
-        }
+        _ => Exit::Failed,
     })
 }
 
@@ -115,6 +129,9 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     if !approvals.is_empty() && !args.prune {
         return Ok(Output::new(Applied::NeedsPrune));
     }
+    if !args.prune && !rollout::losses(old.mesh.mesh(), new.mesh.mesh()).is_empty() {
+        return Ok(Output::new(Applied::Irreversible));
+    }
     if changes.widens && !args.yes && !confirm() {
         return Ok(Output::new(Applied::Declined));
     }
@@ -131,6 +148,7 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     };
     // Consumers come first, so that they receive the first event that the new permissions allow.
     genesis(&project, &new, &controller, Mode::Reconcile, &approvals).await?;
+    crate::rabbitmq::sync(&project, &new.files, shell)?;
     let composed = match local::compose(&project, &new.files, &mut store) {
         Err(_) if needs_restart(&bus)? => None,
         composed => Some(composed?),
@@ -138,6 +156,9 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     // Saved after the reload, so that `mesh status` reports an interrupted run as unapplied.
     project.save_applied(&new.files)?;
     let Some(composed) = composed else { return Ok(Output::new(Applied::NeedsRestart)) };
+    if local::update_address(&project, new.mesh.bus())? > 0 {
+        shell.print_note("the credentials have a new address; replace any copies of them");
+    }
     // A stream can grow only after the reload has raised the account's limit.
     let mut drift = genesis(&project, &new, &controller, Mode::Reconcile, &[]).await?.drift;
     drift.retain(|drift| drift.status != DriftStatus::Reconciled);
@@ -166,22 +187,11 @@ async fn genesis(
     report.error.take().map_or(Ok(report), |error| Err(error.into()))
 }
 
-/// Returns the warnings of `mesh check`, and the modules that must be restarted.
+/// Returns the warnings of `mesh check`, and the effects on the running modules.
 fn notes(old: &LoadedMesh, new: &LoadedMesh) -> Vec<String> {
     let warnings = |mesh: Mesh| mesh.warnings().iter().map(ToString::to_string).collect();
     let mut notes: Vec<_> = new.resolve().map(warnings).unwrap_or_default();
-    for manifest in new.mesh.mesh().modules().map(|module| &module.manifest) {
-        let name = &manifest.name;
-        let Some(before) = old.mesh.mesh().module(name) else { continue };
-        if before.manifest.consumes != manifest.consumes {
-            notes.push(format!(
-                "restart {name} with its new manifest; events that the running one does not \
-                 consume wait, and can block the others"
-            ));
-        } else if before.manifest.delivery != manifest.delivery {
-            notes.push(format!("restart {name} to use its new `[delivery]` settings"));
-        }
-    }
+    notes.extend(rollout::describe_changes(old.mesh.mesh(), new.mesh.mesh()));
     notes
 }
 
@@ -284,9 +294,13 @@ enum Applied {
     Declined,
     /// A pattern that was removed from `consumes` has a backlog.
     NeedsPrune,
+    /// A grant or an enrolment would be lost, and `--prune` was not given.
+    Irreversible,
     NeedsRestart,
     /// Everything is live except for some stream or consumer settings.
     Drifted,
+    /// The bus is updated, but not every node.
+    Incomplete,
 }
 
 #[derive(Debug, Serialize)]
@@ -323,12 +337,20 @@ impl fmt::Display for Output {
             Applied::NeedsPrune => {
                 (ERROR, "not applied", "let the backlog drain, or pass --prune to discard it")
             }
+            Applied::Irreversible => {
+                (ERROR, "not applied", "pass --prune to accept the losses above")
+            }
             Applied::NeedsRestart => (
                 WARNING,
                 "saved",
                 "restart `mesh up` to make the new settings and permissions live",
             ),
             Applied::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
+            Applied::Incomplete => (
+                ERROR,
+                "partly applied",
+                "the bus is updated, but not every node; see `mesh status`",
+            ),
         };
         writeln!(f, "{style}{label}{style:#}: {detail}")
     }

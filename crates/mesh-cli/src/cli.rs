@@ -4,7 +4,7 @@ use clap::{Parser, Subcommand};
 
 use crate::shell::{EXIT_CODES, OutputOptions};
 #[cfg(unix)]
-use crate::{apply, credential, cutover, status, up};
+use crate::{apply, build, controller, credential, cutover, node, status, up};
 use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm, simulate};
 
 /// Validate, inspect, simulate and operate a mesh: modules that exchange messages over NATS or
@@ -28,7 +28,13 @@ pub(crate) enum Command {
     Apply(apply::Apply),
     #[cfg(unix)]
     Status(status::StatusArgs),
+    #[cfg(unix)]
+    Node(node::NodeArgs),
+    #[cfg(unix)]
+    Build(build::BuildArgs),
     Dlq(dlq::Dlq),
+    #[cfg(unix)]
+    Controller(controller::ControllerCommand),
     #[cfg(unix)]
     Cutover(cutover::CutoverArgs),
     Check(check::Check),

@@ -17,7 +17,7 @@ use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
 use crate::perm::files::LoadedMesh;
-use crate::project::ControllerArgs;
+use crate::project::{ControllerArgs, Project};
 use crate::runtime::{connect_broker, error_chain, until_interrupted};
 use crate::shell::style::{ERROR, GOOD, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
@@ -129,7 +129,8 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         shell.print_note("until `mesh cutover finish`, each broker has its own dead letters");
     }
     until_interrupted(async {
-        let controller = connect_broker(&args.controller.credential()?).await?;
+        let controller =
+            connect_broker(&args.controller.credential_or(Project::active_credential)?).await?;
         let result = execute(command, &controller, &selection, shell).await;
         controller.transport().close(CLOSE_TIMEOUT).await;
         result

@@ -2,9 +2,13 @@
 
 #[cfg(unix)]
 mod apply;
+#[cfg(unix)]
+mod build;
 mod bus;
 mod check;
 mod cli;
+#[cfg(unix)]
+mod controller;
 #[cfg(unix)]
 mod credential;
 #[cfg(unix)]
@@ -18,8 +22,12 @@ mod init;
 mod log;
 mod manual;
 mod mesh_files;
+#[cfg(unix)]
+mod node;
 mod perm;
 mod project;
+#[cfg(unix)]
+mod rabbitmq;
 mod runtime;
 mod service;
 mod shell;
@@ -54,7 +62,13 @@ fn main() -> ExitCode {
         #[cfg(unix)]
         Command::Status(args) => status::run(&args, &mut shell),
         #[cfg(unix)]
+        Command::Controller(args) => controller::run(&args, &mut shell),
+        #[cfg(unix)]
         Command::Cutover(args) => cutover::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Node(args) => node::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Build(args) => build::run(&args, &mut shell),
         Command::Bus(args) => bus::run(&args, &mut shell),
         Command::Check(args) => check::run(&args, &mut shell),
         Command::Demo(args) => demo::run(&args, &mut shell),

@@ -5,9 +5,12 @@
 //! .mesh/            the state directory, mode 700
 //!   applied.json    the mesh files as last applied
 //!   bus/            the server's configuration, certificate and streams
+//!   controller/     the controller's database, lock and admin socket
 //!   credentials/    one file per user
 //!   cutover/        the journal of `mesh cutover`
 //!   floors.json     the consumers' acknowledgement floors
+//!   host/           the state of this machine's host
+//!   rabbitmq/       the settings, secret store and credentials of `mesh up --amqp`
 //!   secrets/        the secret store
 //! ```
 
@@ -53,12 +56,20 @@ impl Project {
         self.mesh_file.with_file_name(".mesh")
     }
 
-    fn applied_file(&self) -> PathBuf {
+    pub(crate) fn applied_file(&self) -> PathBuf {
         self.state_dir().join("applied.json")
     }
 
     pub(crate) fn bus_dir(&self) -> PathBuf {
         self.state_dir().join("bus")
+    }
+
+    pub(crate) fn controller_dir(&self) -> PathBuf {
+        self.state_dir().join("controller")
+    }
+
+    pub(crate) fn host_dir(&self) -> PathBuf {
+        self.state_dir().join("host")
     }
 
     pub(crate) fn credentials_dir(&self) -> PathBuf {
@@ -75,6 +86,51 @@ impl Project {
 
     pub(crate) fn store_dir(&self) -> PathBuf {
         self.state_dir().join("secrets")
+    }
+
+    /// Returns the store for a command without `--store`. On RabbitMQ, fails with `hint`, because
+    /// a change to the NATS accounts would appear to have worked.
+    pub(crate) fn default_store(&self, hint: &str) -> Result<PathBuf, Failure> {
+        if !self.is_on_rabbitmq() {
+            return Ok(self.store_dir());
+        }
+        let failure =
+            Failure::new("the mesh is on RabbitMQ, but the default store is for NATS", hint);
+        Err(failure.with_location(self.mesh_file.display()))
+    }
+
+    pub(crate) fn rabbitmq_dir(&self) -> PathBuf {
+        self.state_dir().join("rabbitmq")
+    }
+
+    pub(crate) fn rabbitmq_settings_file(&self) -> PathBuf {
+        self.rabbitmq_dir().join("settings.json")
+    }
+
+    pub(crate) fn rabbitmq_store_dir(&self) -> PathBuf {
+        self.rabbitmq_dir().join("secrets")
+    }
+
+    pub(crate) fn rabbitmq_credentials_dir(&self) -> PathBuf {
+        self.rabbitmq_dir().join("credentials")
+    }
+
+    pub(crate) fn substrate_credential(&self) -> PathBuf {
+        self.rabbitmq_credentials_dir().join("substrate.json")
+    }
+
+    /// Returns whether the mesh was started with `--amqp`, and its cutover has not finished.
+    pub(crate) fn is_on_rabbitmq(&self) -> bool {
+        self.rabbitmq_settings_file().exists() && self.cutover_phase() != Ok(Phase::Finished)
+    }
+
+    /// Returns the controller's credential for the broker that carries the events.
+    pub(crate) fn active_credential(&self) -> PathBuf {
+        match self.cutover_phase() {
+            Ok(Phase::Switched | Phase::Finishing) => self.controller_credential(),
+            _ if self.is_on_rabbitmq() => self.substrate_credential(),
+            _ => self.controller_credential(),
+        }
     }
 
     pub(crate) fn cutover_dir(&self) -> PathBuf {
@@ -103,6 +159,7 @@ impl Project {
     /// Explains why consumers may be paused and EVENTS fenced. `None` if no cutover is the cause.
     pub(crate) fn cutover_note(&self) -> Option<String> {
         let state = match self.cutover_phase() {
+            Ok(Phase::Idle) if self.is_on_rabbitmq() => return None,
             Ok(Phase::Idle) if self.cutover_dir().join("journal.json").exists() => {
                 "was rolled back, so this bus delivers no events".to_owned()
             }
@@ -176,20 +233,28 @@ pub(crate) struct ControllerArgs {
     #[command(flatten)]
     pub(crate) mesh: MeshArgs,
     /// The controller's credential file. Default: the path in MESH_CREDENTIAL if that is a
-    /// controller's credential, or else .mesh/credentials/controller.json.
+    /// controller's credential, or else the one that `mesh up` has issued.
     #[arg(long, value_name = "FILE")]
     credential: Option<PathBuf>,
 }
 
 impl ControllerArgs {
-    /// Returns the path of the controller's credential.
+    /// Returns the path of the controller's credential. The default is for NATS.
     pub(crate) fn credential(&self) -> Result<PathBuf, Failure> {
+        self.credential_or(Project::controller_credential)
+    }
+
+    /// Returns the path of the controller's credential, with another default.
+    pub(crate) fn credential_or(
+        &self,
+        default: fn(&Project) -> PathBuf,
+    ) -> Result<PathBuf, Failure> {
         // In a developer's shell, the variable often names a module's credential.
         let from_env = || mesh_sdk::credential_path().ok().filter(|path| !is_other_user(path));
         if let Some(path) = self.credential.clone().or_else(from_env) {
             return Ok(path);
         }
-        let path = self.mesh.project()?.controller_credential();
+        let path = default(&self.mesh.project()?);
         if path.exists() {
             return Ok(path);
         }

@@ -39,7 +39,7 @@ const READY_GAUGE: &str = "mesh.ready";
 pub(crate) struct ServiceArgs {
     /// Serve /livez, /readyz and Prometheus /metrics on this address, such as 127.0.0.1:9464.
     #[arg(long, value_name = "ADDR")]
-    http: Option<SocketAddr>,
+    pub(crate) http: Option<SocketAddr>,
 }
 
 /// The health endpoints of a long-running command. Dropping it closes the listener.

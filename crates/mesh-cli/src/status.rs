@@ -20,10 +20,12 @@ use mesh_transport_amqp::management::ManagementApi;
 use serde::Serialize;
 
 use crate::bus::genesis::{genesis_for, layout_warning, write_notes};
+use crate::controller::admin::Client;
 use crate::credential::certificate::pending_step;
 use crate::cutover::credentials::vhost;
+use crate::node::view::{self, Nodes};
 use crate::perm::files::LoadedMesh;
-use crate::project::{ControllerArgs, is_same_file, require_controller};
+use crate::project::{ControllerArgs, Project, is_same_file, require_controller};
 use crate::runtime::{connect_broker, until_interrupted};
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
@@ -40,7 +42,7 @@ const START_HINT: &str = "start the bus with `mesh up` or `mesh bus run`";
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
-/// Show backlogs, dead letters, stream usage and warnings.
+/// Show nodes, backlogs, dead letters, stream usage and warnings.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct StatusArgs {
@@ -94,14 +96,14 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     let applied = project.applied()?;
     let unapplied = applied.as_ref().is_some_and(|applied| project.differs_from(applied));
     let loaded = LoadedMesh::new(applied.map_or_else(|| args.controller.mesh.read(), Ok)?)?;
-    let credential = args.controller.credential()?;
+    let credential = args.controller.credential_or(Project::active_credential)?;
     let is_local = is_same_file(&credential, &project.controller_credential());
     let own_dir = Some(project.bus_dir()).filter(|dir| is_local && dir.is_dir());
     let dir = args.dir.clone().or(own_dir).map(BusDir::new);
 
     let certificate = dir.as_ref().and_then(|dir| pending_step(dir, &loaded.mesh.bus().tls));
     let mut alarms = Vec::new();
-    let server = Server::inspect(args, dir.as_ref(), loaded.mesh.bus(), &mut alarms).await?;
+    let mut server = Server::inspect(args, dir.as_ref(), loaded.mesh.bus(), &mut alarms).await?;
     let controller = connect_broker(&credential).await.map_err(|failure| {
         if dir.is_some_and(|dir| dir.has_server().is_ok_and(|running| !running)) {
             return Failure::new("the bus is not running", START_HINT);
@@ -114,8 +116,10 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     })?;
     let (controller, genesis) =
         (require_controller(controller)?, genesis_for(&loaded.mesh, &project));
+    server.varz.take_if(|_| controller.system() != "nats");
     let mut status =
         Status::inspect(&genesis, &controller, args.ignore_dead_letters_before).await?;
+    status.broker.get_or_insert_with(|| controller.system().to_owned());
     if let Some(file) = &args.management {
         let failure = |error| Failure::new(format!("{error}"), "check the --management file");
         let vhost = vhost(&credential, "omit --management")?;
@@ -131,10 +135,15 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     }
     let invalid = |error| Alarm::new(format!("invalid manifest: {error}"), "run `mesh check`");
     alarms.extend(loaded.manifest_errors().iter().map(invalid));
+    let is_own = is_local || is_same_file(&credential, &project.substrate_credential());
+    let nodes = (is_own && project.controller_dir().exists())
+        .then(|| tokio::task::block_in_place(|| Client::new(&project).status()));
+    alarms.extend(nodes.iter().flat_map(view::alarms));
     status.alarms.splice(..0, alarms);
     let (ok, warning) = (status.alarms.is_empty(), layout_warning(&loaded.mesh));
     let cutover = project.cutover_note();
-    Ok(Output { ok, server, status, unapplied, certificate, cutover, warning })
+    let controller = nodes.and_then(Result::ok).map(Nodes);
+    Ok(Output { ok, server, controller, status, unapplied, certificate, cutover, warning })
 }
 
 #[derive(Debug, Serialize)]
@@ -161,6 +170,8 @@ impl Server {
             }
             _ => error.into(),
         };
+        // The controller reloads the server after an enrolment, which should cause no warning.
+        drop(dir.and_then(|dir| dir.wait(Digest::compute(dir.read().ok()??), WATCH_INTERVAL).ok()));
         let reload = dir.map_or(Ok(None), BusDir::report).map_err(unreadable)?;
         let monitor = args
             .monitor
@@ -251,6 +262,8 @@ fn reload_alarm(
 struct Output {
     ok: bool,
     server: Server,
+    /// `None` without a running controller.
+    controller: Option<Nodes>,
     #[serde(flatten)]
     status: Status,
     /// Whether the mesh files differ from those last applied.
@@ -276,10 +289,13 @@ impl fmt::Display for Output {
             None => status.broker.as_deref().unwrap_or("unknown").to_owned(),
         };
         writeln!(f, "{STRONG}server{STRONG:#} {}\n", Printable(&description))?;
+        self.controller.iter().try_for_each(|nodes| writeln!(f, "{nodes}"))?;
 
-        // The control plane's consumers are left out while they are idle.
-        let consumers = status.consumers.iter().filter(|it| {
-            it.consumer.stream == StreamName::Events || !it.exists || it.pending > Some(0)
+        // The control plane's consumers are left out while they are idle or the nodes are shown.
+        let consumers = status.consumers.iter().filter(|it| match it.consumer.stream {
+            StreamName::Events => true,
+            StreamName::Nodes | StreamName::Control if self.controller.is_some() => !it.exists,
+            _ => !it.exists || it.pending > Some(0),
         });
         let header = ["CONSUMER", "BACKLOG", "IN FLIGHT", "DEAD LETTERS", "SUBSCRIBER"];
         table::write(f, header, consumers.map(consumer_row))?;

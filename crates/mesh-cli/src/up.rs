@@ -1,8 +1,12 @@
 //! `mesh up`.
 
+mod children;
+mod join;
+
 use std::fmt;
 use std::net::TcpListener;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use mesh_control::genesis::{DriftStatus, Mode};
@@ -11,19 +15,25 @@ use mesh_control::secrets::{SecretStore, credential_file_name};
 use mesh_control::supervisor::{BusDir, Event, LogSink, Outcome, Settings};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Bus;
+use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::text::Printable;
 use serde::Serialize;
+use tokio::task::block_in_place;
 
+pub(crate) use self::join::HostDirArgs;
+use crate::bus::certificate;
 use crate::bus::genesis::{genesis_for, layout_warning};
 use crate::bus::run::{self, Stopped};
-use crate::bus::{certificate, maintain};
 use crate::credential::certificate::pending_step;
 use crate::credential::local;
+use crate::log;
 use crate::mesh_files::MeshArgs;
+use crate::node::rollout::losses;
 use crate::perm::files::LoadedMesh;
 use crate::project::Project;
+use crate::rabbitmq::{self, RabbitMqArgs};
 use crate::runtime::{self, connect_broker};
-use crate::service::{Service, ServiceArgs};
+use crate::service::ServiceArgs;
 use crate::shell::style::{GOOD, HINT, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
@@ -34,25 +44,39 @@ errors are logged; MESH_LOG=info,nats_server=debug adds the rest of its log.
 Exit codes:
   0    stopped by SIGTERM
   1    the server had to be killed
-  2    the bus could not be started
+  2    the bus, the controller or, with --join, the host could not be started
   130  stopped by Ctrl-C
   If the server exits by itself, its exit code, or 128 plus the number of the signal.";
 
-/// Run the mesh's broker until it is stopped.
+/// Run the mesh's broker, its controller and this machine's modules until they are stopped.
 ///
 /// Creates the certificate, credentials, streams and consumers in .mesh/ if they are missing, runs
-/// nats-server, forwards dead letters and trims handled events. Changed mesh files are applied at
-/// startup, unless they widen permissions: only `mesh apply` does that.
+/// nats-server, the controller, and a host for the modules that have a `[run]` table. Changed mesh
+/// files are applied at startup, unless they widen permissions or remove a grant or node: only
+/// `mesh apply` does that.
 #[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = AFTER_HELP, mut_arg("dir", |dir| dir.requires("join")))]
 pub(crate) struct Up {
     #[command(flatten)]
     mesh: MeshArgs,
+    /// The node that this machine hosts. Default: the same as last time, or else the first node.
+    #[arg(long, value_name = "NAME")]
+    node: Option<NodeName>,
+    /// Do not run a host on this machine.
+    #[arg(long, conflicts_with = "node")]
+    no_host: bool,
+    #[command(flatten)]
+    join: join::JoinArgs,
+    #[command(flatten)]
+    rabbitmq: RabbitMqArgs,
     #[command(flatten)]
     service: ServiceArgs,
 }
 
 pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
+    if args.join.join {
+        return join::run(args, shell);
+    }
     let project = args.mesh.project()?;
     let edited = LoadedMesh::load(&project.mesh_file)?.require_valid()?;
     let mut settings = Settings::new(BusDir::new(project.bus_dir()), run::find_server(None)?);
@@ -60,39 +84,61 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
     run::check_stopped(&settings.dir)?;
 
     let runtime = runtime::new()?;
-    let service = runtime.block_on(Service::start(&args.service))?;
-    // The store stays locked until startup has finished, which makes `mesh apply` wait.
+    log::enable_by_default();
+    let (controller, host) =
+        children::prepare(args, &project, shell.is_json()).map_err(|error| {
+            Failure::new(format!("cannot find this executable: {error}"), "run it by its full path")
+        })?;
+    // The store stays locked until genesis has finished, which makes `mesh apply` wait.
     let store = local::lock_store(&project, "mesh up", shell)?;
     local::refuse_rabbitmq(&project, &store)?;
     let applied = project.applied()?.map(LoadedMesh::new).transpose()?;
     let frozen = project.cutover_phase()?.is_active();
-    let kept = applied.filter(|applied| frozen || Diff::new(&applied.mesh, &edited.mesh).widens());
+    let needs_approval = |LoadedMesh { mesh: old, .. }: &LoadedMesh| {
+        Diff::new(old, &edited.mesh).widens() || !losses(old.mesh(), edited.mesh.mesh()).is_empty()
+    };
+    let kept = applied.filter(|applied| frozen || needs_approval(applied));
     let (needs_apply, loaded) = (kept.is_some() && !frozen, kept.unwrap_or(edited));
     if frozen && project.differs_from(&loaded.files) {
         tracing::warn!("a cutover is under way; starting with the last applied files");
     }
     if needs_apply {
-        tracing::warn!("the mesh files widen permissions; starting with the last applied files");
+        tracing::warn!("the mesh files need `mesh apply`; starting with the last applied files");
+    }
+    if let Some(node) = args.node.as_ref().filter(|node| !loaded.files.file.nodes.contains(node)) {
+        let hint = "add it to the mesh file and run `mesh apply`, or pass another --node";
+        return Err(Failure::new(format!("the mesh has no node {node}"), hint));
     }
     check_ports(loaded.mesh.bus())?;
+    rabbitmq::start(&args.rabbitmq, &project, &loaded.files, shell)?;
     let store = prepare(&project, &loaded, store)?;
 
     let serve = async {
-        let controller = connect_broker(&project.controller_credential()).await?;
-        let report = genesis_for(&loaded.mesh, &project).run(&controller, Mode::Reconcile).await;
-        report.error.map_or(Ok(()), Err)?;
-        for drift in report.drift.iter().filter(|drift| drift.status != DriftStatus::Reconciled) {
-            let (object, field) = (&drift.object, drift.field);
-            tracing::warn!("{object}: {field} differs from the mesh files; see `mesh status`");
-        }
+        run_genesis(&project, &loaded).await?;
         project.save_applied(&loaded.files)?;
         drop(store);
-        service.set_ready(true);
+        let status = children::start_controller(&controller, &project).await?;
+        let join = || join::join_locally(&project, args.node.as_ref(), &status);
+        let joined = (!args.no_host).then(|| block_in_place(join)).transpose();
+        let node = joined.unwrap_or_else(|failure| {
+            shell.print_error(&failure);
+            shell.print_note("running without a local host; pass --no-host if that is intended");
+            None
+        });
+        let has_host = node.is_some();
         // A broken stdout must not stop the server.
-        drop(shell.print(&Ready::new(&project, &loaded, needs_apply)));
-        maintain::run_until_closed(&project, controller, loaded, |ok| service.set_ready(ok)).await
+        drop(shell.print(&Ready::new(&project, &loaded, node, needs_apply)));
+        tokio::select! {
+            never = controller.supervise() => Ok(never),
+            never = host.supervise(), if has_host => Ok(never),
+        }
     };
-    match runtime.block_on(run::supervise(settings, log_event, serve))? {
+    // The host's last report needs the controller and the server.
+    let stop = async {
+        host.stop().await;
+        controller.stop().await;
+    };
+    match runtime.block_on(run::supervise(settings, log_event, serve, stop))? {
         Stopped::Refused(error) => Err(Failure::new(error, "fix `[bus]` in the mesh file")),
         Stopped::Server(shutdown, exit) if !shutdown.requested => {
             let message = format!("nats-server exited unexpectedly with {}", shutdown.status);
@@ -104,6 +150,18 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
             Ok(exit)
         }
     }
+}
+
+async fn run_genesis(project: &Project, loaded: &LoadedMesh) -> Result<(), Failure> {
+    let controller = connect_broker(&project.controller_credential()).await?;
+    let report = genesis_for(&loaded.mesh, project).run(&controller, Mode::Reconcile).await;
+    controller.transport().close(Duration::ZERO).await;
+    report.error.map_or(Ok(()), Err)?;
+    for drift in report.drift.iter().filter(|drift| drift.status != DriftStatus::Reconciled) {
+        let (object, field) = (&drift.object, drift.field);
+        tracing::warn!("{object}: {field} differs from the mesh files; see `mesh status`");
+    }
+    Ok(())
 }
 
 fn check_ports(bus: &Bus) -> Result<(), Failure> {
@@ -132,7 +190,8 @@ fn prepare(
     let updated = local::update_address(project, bus)?;
     if updated > 0 {
         tracing::warn!(
-            "the address has changed; replace any copies of the {updated} updated credentials"
+            "the address has changed; replace any copies of the {updated} updated credentials, and \
+             join the other nodes again with `mesh node token NODE --replace`"
         );
     }
     let report = local::compose(project, &loaded.files, &mut store)?;
@@ -183,9 +242,13 @@ fn log_event(event: Event) {
 #[derive(Debug, Serialize)]
 struct Ready {
     url: String,
-    /// The credential files of the modules.
+    /// The node of the local host.
+    node: Option<NodeName>,
+    /// The modules that hosts start.
+    managed: Vec<ModuleName>,
+    /// The credential files of the other modules.
     credentials: Vec<PathBuf>,
-    /// Whether the mesh files were not applied because they widen permissions.
+    /// Whether the mesh files were not applied because they widen permissions or remove a grant or node.
     needs_apply: bool,
     cutover: Option<String>,
 }
@@ -194,15 +257,31 @@ impl Ready {
     /// The number of credential files that the text form lists.
     const LISTED: usize = 10;
 
-    fn new(project: &Project, loaded: &LoadedMesh, needs_apply: bool) -> Self {
-        let users = loaded.mesh.users().iter();
-        let modules = users.filter(|user| matches!(user.principal(), Principal::Module { .. }));
+    fn new(
+        project: &Project,
+        loaded: &LoadedMesh,
+        node: Option<NodeName>,
+        needs_apply: bool,
+    ) -> Self {
+        let manifests = loaded.mesh.mesh().modules().map(|module| &module.manifest);
+        let managed: Vec<_> =
+            manifests.filter(|it| it.run.is_some()).map(|it| it.name.clone()).collect();
+        let modules = loaded.mesh.users().iter().filter(|user| {
+            matches!(user.principal(), Principal::Module { module, .. } if !managed.contains(module))
+        });
+        let settings = rabbitmq::Settings::read(project).ok().flatten();
+        let dir = match settings {
+            Some(_) => project.rabbitmq_credentials_dir(),
+            None => project.credentials_dir(),
+        };
         let files = modules.filter_map(|user| {
             let name = credential_file_name(&user.name().parse().ok()?, user.principal(), false);
-            Some(project.credentials_dir().join(name))
+            Some(dir.join(name))
         });
-        let (url, cutover) = (local::url(loaded.mesh.bus()), project.cutover_note());
-        Self { url, credentials: files.collect(), needs_apply, cutover }
+        let url = settings.map_or_else(|| local::url(loaded.mesh.bus()), |it| it.url);
+        let cutover = project.cutover_note();
+        let credentials = files.collect();
+        Self { url, node, managed, credentials, needs_apply, cutover }
     }
 }
 
@@ -216,7 +295,13 @@ impl fmt::Display for Ready {
         if let Some(note) = &self.cutover {
             return writeln!(f, "{HINT}note{HINT:#}: {note}");
         }
-        writeln!(f, "\nStart each module with its credential:")?;
+        if !self.managed.is_empty() {
+            writeln!(f, "\nHosts start the modules that have a [run] table.")?;
+        }
+        if !self.credentials.is_empty() {
+            let other = if self.managed.is_empty() { "" } else { "other " };
+            writeln!(f, "\nStart each {other}module with its credential:")?;
+        }
         for path in self.credentials.iter().take(Self::LISTED) {
             writeln!(f, "  MESH_CREDENTIAL={}", Printable(&path.to_string_lossy()))?;
         }
@@ -228,7 +313,8 @@ impl fmt::Display for Ready {
         writeln!(f, "  {STRONG}mesh apply{STRONG:#}     makes changes to the mesh files live")?;
         writeln!(f, "  {STRONG}mesh dlq list{STRONG:#}  shows the events that failed\n")?;
         if self.needs_apply {
-            let warning = "the mesh files widen permissions and were not applied";
+            let warning =
+                "the mesh files widen permissions or remove a grant or node, and were not applied";
             writeln!(f, "{WARNING}warning{WARNING:#}: {warning}; run `mesh apply`")?;
         }
         Ok(())

@@ -1,5 +1,7 @@
 //! The ordering of node declarations (protocol §2), independent of delivery order and duplicates.
 
+use serde::{Deserialize, Serialize};
+
 /// The revision of a node's declaration, ordered by epoch and then by version.
 ///
 /// Read both values from a message body that `mesh_control::signed` has verified. Never take them
@@ -13,7 +15,7 @@
 /// assert_eq!(restored.compare_to(Some(applied)), Freshness::Newer);
 /// assert_eq!(applied.compare_to(Some(restored)), Freshness::Stale);
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DeclarationRevision {
     /// A time in Unix milliseconds. It increases when the `NODES` stream is recreated or a
     /// controller is restored.

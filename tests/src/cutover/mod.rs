@@ -41,7 +41,8 @@ const NAMES: [&str; 4] = ["shop", "stock", "audit", "mail"];
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `mesh up` until standard input ends. `SIGKILL` would leave its nats-server running.
-const UP: &str = r#""$0" up & trap '' INT TERM HUP; read -r _; kill $! 2>/dev/null; wait"#;
+const UP: &str =
+    r#""$0" up --no-host & trap '' INT TERM HUP; read -r _; kill $! 2>/dev/null; wait"#;
 
 #[derive(Debug, Clone)]
 pub struct Setup {

@@ -23,7 +23,7 @@ pub struct Predecessor {
 }
 
 impl Predecessor {
-    pub(super) fn definitions() -> Definitions {
+    pub fn definitions() -> Definitions {
         let own = format!("^{PREDECESSOR}$");
         Definitions::new()
             .vhost("mesh")
@@ -33,7 +33,7 @@ impl Predecessor {
             .binding("mesh", PREDECESSOR, PREDECESSOR, "")
     }
 
-    pub(super) async fn connect(address: SocketAddr) -> Self {
+    pub async fn connect(address: SocketAddr) -> Self {
         let url = format!("amqp://{PREDECESSOR}:pw@{address}/mesh");
         let connection = Connection::connect(&url, Default::default()).await.unwrap();
         let channel = connection.create_channel().await.unwrap();

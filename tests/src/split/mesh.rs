@@ -18,7 +18,7 @@ use super::{FixtureResult, Isolation, ReplyPolicy, Setup};
 /// - `mute` only emits.
 /// - `idle` declares nothing.
 const MESH: &str = r#"
-nodes = [{ name = "n1" }, { name = "n2" }]
+nodes = [{ name = "n1", builder = true }, { name = "n2", builder = true }]
 assignments = [
     { module = "svc", manifest = "svc.toml", nodes = ["n1"] },
     { module = "db", manifest = "db.toml", nodes = ["n1"] },

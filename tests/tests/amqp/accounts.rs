@@ -24,7 +24,7 @@ use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 
 const MESH: &str = r#"
-nodes = [{ name = "n1" }, { name = "n2" }]
+nodes = [{ name = "n1", builder = true }, { name = "n2" }]
 assignments = [
   { module = "m1", manifest = "m1.toml", nodes = ["n1", "n2"] },
   { module = "m2", manifest = "m2.toml", nodes = ["n1"] },

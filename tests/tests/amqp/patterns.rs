@@ -72,7 +72,7 @@ fn build_checks(generated: &GeneratedMesh) -> Vec<Check> {
         .instances()
         .map(|instance| Principal::Module { node: instance.node, module: instance.module });
     let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
-    let builders = mesh.nodes().iter().map(|node| Principal::Builder { node: node.clone() });
+    let builders = mesh.builders().iter().map(|node| Principal::Builder { node: node.clone() });
     let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
     let principals: Vec<Principal> = modules.chain(hosts).chain(builders).chain(people).collect();
     let definitions = definitions_for(mesh);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::credential::{ControllerKey, Credential, EnrolmentToken, Secret};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode, ErrorKind};
@@ -32,7 +32,10 @@ fn manifests() -> [ModuleManifest; 2] {
 
 /// Returns the mesh that the configuration is written for.
 fn mesh() -> Mesh {
-    Mesh::on_one_node(&"n1".parse().unwrap(), manifests()).unwrap()
+    let file = "nodes = [{ name = 'n1', builder = true }]
+        assignments = [{ module = 'mail', manifest = 'mail', nodes = ['n1'] },
+                       { module = 'audit', manifest = 'audit', nodes = ['n1'] }]";
+    Mesh::resolve(&MeshFile::parse("mesh.toml", file).unwrap(), &manifests()).unwrap()
 }
 
 /// Removes comments and normalizes whitespace.

@@ -11,7 +11,7 @@ use super::brokers::{MemoryBroker, NatsBroker, accounts};
 use super::compare::compare;
 use super::meshes::MeshCase;
 
-const MESH: &str = "nodes = [{ name = 'n1' }]\n\
+const MESH: &str = "nodes = [{ name = 'n1', builder = true }]\n\
     assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] },\n\
     { module = 'audit', manifest = 'audit.toml', nodes = ['n1'] }]\n\
     people = [{ name = 'ada', administrator = true }]\n";

@@ -245,7 +245,7 @@ proptest! {
     fn only_the_controller_has_administrative_access(generated in mesh()) {
         let mesh = generated.mesh;
         let hosts = mesh.nodes().iter().map(|node| Principal::Host { node: node.clone() });
-        let builders = mesh.nodes().iter().map(|node| Principal::Builder { node: node.clone() });
+        let builders = mesh.builders().iter().map(|node| Principal::Builder { node: node.clone() });
         let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
         let modules = mesh.instances().map(|instance| principal_of(&instance));
         for principal in modules.chain(people).chain(hosts).chain(builders) {
@@ -268,7 +268,8 @@ proptest! {
             Principal::Module { node, module } => {
                 generated.mesh.instances().any(|i| i.node == *node && i.module == *module)
             }
-            Principal::Host { node } | Principal::Builder { node } => generated.mesh.nodes().contains(node),
+            Principal::Host { node } => generated.mesh.nodes().contains(node),
+            Principal::Builder { node } => generated.mesh.builders().contains(node),
             Principal::Person { name } => generated.mesh.people().any(|(known, _)| known == name),
             Principal::Controller { .. } | Principal::Enrolment { .. } => true,
             Principal::Gateway { .. } => false,

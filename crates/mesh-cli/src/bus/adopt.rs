@@ -127,7 +127,7 @@ impl<'a> Adoption<'a> {
         let mut options = ComposeOptions::default();
         if let Some(store) = &store {
             store.check_mesh(&files.file)?;
-            options.revoked = store.excluded_users(&files.file);
+            options = store.compose_options(&files.file);
         }
         let mesh = files.compose(&options)?;
         let mut warnings = mesh.warnings().iter();

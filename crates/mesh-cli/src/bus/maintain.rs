@@ -1,4 +1,4 @@
-//! `mesh bus maintain`, and the part that `mesh up` shares with it.
+//! `mesh bus maintain`, and the part that the controller shares with it.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub(super) fn run(args: &Maintain, shell: &mut Shell) -> Result<Exit, Failure> {
         let (mut signals, service) = (Signals::new()?, Service::start(&args.service).await?);
         let maintain = async {
             let controller = require_controller(connect_when_available(&credential).await?)?;
-            run_until_closed(&project, controller, loaded, |ok| service.set_ready(ok)).await
+            run_until_closed(&project, controller, loaded, &service).await
         };
         tokio::select! {
             Err(failure) = maintain => Err(failure),
@@ -48,13 +48,12 @@ pub(super) fn run(args: &Maintain, shell: &mut Shell) -> Result<Exit, Failure> {
     })
 }
 
-/// Runs maintenance and follows `mesh apply`. `on_health` periodically receives whether maintenance
-/// is free of errors.
+/// Runs maintenance and follows `mesh apply`. The service is ready while there are no errors.
 pub(crate) async fn run_until_closed(
     project: &Project,
     controller: Connection,
     mut loaded: LoadedMesh,
-    on_health: impl Fn(bool) + Send + Sync,
+    service: &Service,
 ) -> Result<Infallible, Failure> {
     let maintenance = Maintenance::new(controller, loaded.mesh.topology().clone())
         .map_err(|error| Failure::new(error.to_string(), "run this command only for NATS"))?
@@ -62,7 +61,7 @@ pub(crate) async fn run_until_closed(
     let follow = async {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            on_health(maintenance.last_error().is_none());
+            service.set_ready(maintenance.last_error().is_none());
             // `mesh apply` and `mesh status` report an unreadable snapshot.
             if let Ok(Some(files)) = project.applied()
                 && !files.has_same_text(&loaded.files)
@@ -78,5 +77,9 @@ pub(crate) async fn run_until_closed(
         () = maintenance.run() => {}
         () = follow => {}
     }
-    Err(Failure::new("the controller's connection was closed", "check the log, then start again"))
+    Err(connection_closed())
+}
+
+pub(crate) fn connection_closed() -> Failure {
+    Failure::new("the controller's connection was closed", "check the log, then start again")
 }

@@ -83,7 +83,7 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
         // A broken stdout must not stop the server.
         shell.print(&output).unwrap_or_else(|failure| shell.print_error(&failure));
     };
-    match runtime::new()?.block_on(supervise(settings, on_event, future::pending()))? {
+    match runtime::new()?.block_on(supervise(settings, on_event, future::pending(), async {}))? {
         Stopped::Starting(exit) => Ok(exit),
         Stopped::Server(Shutdown { status, requested, killed, .. }, exit) => {
             shell.print(&Output::Exited { status: status.to_string(), requested, killed })?;
@@ -123,10 +123,14 @@ pub(crate) enum Stopped {
 
 /// Runs the server until it exits or a signal stops it. `task` runs from when the server is ready
 /// until it is asked to stop. If `task` fails, the server is stopped.
+///
+/// `cleanup` runs after `task` has been dropped. The server stops once `cleanup` has finished, or
+/// at a second signal.
 pub(crate) async fn supervise(
     settings: Settings,
     on_event: impl FnMut(Event) + Send,
     task: impl Future<Output = Result<Infallible, Failure>>,
+    cleanup: impl Future<Output = ()>,
 ) -> Result<Stopped, Failure> {
     // Registered before the server starts, so that no signal is lost.
     let (mut signals, mut lame_duck) =
@@ -141,12 +145,16 @@ pub(crate) async fn supervise(
     };
     let (commands, receiver) = mpsc::channel(8);
     let (mut running, mut task) = (pin!(supervisor.run(receiver)), pin!(Some(task)));
-    let mut result = Ok(Exit::Success);
+    let (mut cleanup, mut result) = (pin!(Some(cleanup)), Ok(Exit::Success));
     let shutdown = loop {
+        let is_stopping = task.is_none();
         let command = tokio::select! {
             shutdown = &mut running => break shutdown,
             Some(Err(failure)) = async { Some(task.as_mut().as_pin_mut()?.await) } => {
                 result = Err(failure);
+                Command::Stop
+            }
+            Some(()) = async { cleanup.as_mut().as_pin_mut()?.await; Some(()) }, if is_stopping => {
                 Command::Stop
             }
             _ = lame_duck.recv() => Command::LameDuck,
@@ -158,12 +166,20 @@ pub(crate) async fn supervise(
                 }
             },
         };
-        if command == Command::Stop {
+        if command == Command::Stop && !is_stopping {
             task.set(None);
+            continue;
+        }
+        if command == Command::Stop {
+            cleanup.set(None);
         }
         // The channel is full only while earlier signals are still being handled.
         let _ = commands.try_send(command);
     };
+    task.set(None);
+    if let Some(cleanup) = cleanup.as_pin_mut() {
+        cleanup.await;
+    }
     let exit = match (shutdown.requested, shutdown.killed, result?) {
         (false, ..) => Exit::Code(shutdown.status.code()),
         (true, true, _) => Exit::Failed,

@@ -63,7 +63,7 @@ pub(super) struct CredentialArgs {
     /// An age public key (`age1…`) to encrypt the credentials to. May be repeated.
     #[arg(long, value_name = "KEY")]
     recipient: Vec<String>,
-    /// The broker's URL, such as tls://host:4222. Default: the mesh file's listen address.
+    /// The broker's URL, such as tls://host:4222. Default: the address in the mesh file.
     #[arg(long, value_name = "URL")]
     url: Option<String>,
     /// The SHA-256 of a certificate that the broker may present. May be repeated.
@@ -85,6 +85,10 @@ impl CredentialArgs {
         }
     }
 
+    pub(super) fn pinning(self, fingerprint: Vec<Fingerprint>) -> Self {
+        Self { fingerprint, ..self }
+    }
+
     pub(super) fn recipients(&self) -> Result<Vec<Recipient>, Failure> {
         let invalid = |error: CryptoError| {
             Failure::new(
@@ -101,13 +105,13 @@ impl CredentialArgs {
         let invalid = |message: String| {
             Failure::new(message, "pass a URL such as --url tls://bus.example:4222")
         };
-        if self.url.is_none() && bus.listen.ip().is_unspecified() {
+        if self.url.is_none() && bus.advertise.is_none() && bus.listen.ip().is_unspecified() {
             return Err(invalid(format!(
                 "clients cannot connect to the listen address {}",
                 bus.listen
             )));
         }
-        let url = self.url.clone().unwrap_or_else(|| format!("tls://{}", bus.listen));
+        let url = self.url.clone().unwrap_or_else(|| super::local::url(bus));
         let url = url.parse::<BrokerUrl>().map_err(|error| invalid(error.to_string()))?;
         if url.server().is_none_or(|server| server.login().is_some()) {
             return Err(invalid("expected a server URL without a user or password".to_owned()));

@@ -211,7 +211,9 @@ impl Rotation {
             _ => next.write(&dir.join(NEXT))?,
         }
         let pins = to_pins(current_pins(&self.bus)?)?;
-        self.update(&pins, "replace every copy of these credentials, then use --switch")
+        let message = "replace every copy of these credentials, and wait until `mesh node list` \
+                       shows each enrolled node as complete; then use --switch";
+        self.update(&pins, message)
     }
 
     fn switch(&self) -> Result<Output, Failure> {

@@ -30,7 +30,21 @@ const ROTATE_HELP: &str = "\
 The new credentials are written to FILE.next and replace the old files after the server has
 reloaded. Clients that use an old secret are disconnected and reconnect with the new file. If the
 reload fails, the old secrets stay valid. With --no-wait or --store-only, the old files are kept as
-FILE.before. Running the command again resumes an interrupted rotation.";
+FILE.before. Running the command again resumes an interrupted rotation.
+
+Enrolled nodes receive the credentials that are written unencrypted to .mesh/credentials.";
+
+const RABBITMQ_ISSUE_HINT: &str = "\
+`mesh apply` writes each person's credential to .mesh/rabbitmq/credentials; for the NATS credential \
+that a cutover needs, pass `--store .mesh/secrets --bus .mesh/bus`";
+const RABBITMQ_ROTATE_HINT: &str = "\
+pass `--store .mesh/rabbitmq/secrets --store-only --credentials .mesh/rabbitmq/credentials` with \
+RabbitMQ's --url and --fingerprint, name modules NODE.MODULE, and then run `mesh apply`; for NATS, \
+pass `--store .mesh/secrets --bus .mesh/bus`";
+const RABBITMQ_STATE_HINT: &str = "\
+pass `--store .mesh/rabbitmq/secrets --store-only`, name modules NODE.MODULE, and then run \
+`mesh apply`; repeat it with `--store .mesh/secrets --bus .mesh/bus` and MODULE.NODE, or a cutover \
+undoes the change";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("selection").required(true).args(["users", "node"]))]
@@ -47,13 +61,12 @@ impl UserArgs {
     /// Returns the named users, or all users of the node, including those with corrupt records.
     fn resolve(&self, store: &SecretStore) -> BTreeSet<UserName> {
         let Some(node) = &self.node else { return self.users.iter().cloned().collect() };
-        let corrupt = store.corrupt_files().iter().filter_map(|file| file.user.as_ref());
         let on_node = |user: &&UserName| match store.principal(user) {
             // An attacker who controls the node may also have its enrolment token.
             Some(Principal::Enrolment { token }) => token.is_for_node(node),
             _ => store.node(user).as_ref() == Some(node),
         };
-        store.records().map(|(user, _)| user).chain(corrupt).filter(on_node).cloned().collect()
+        store.users().filter(on_node).cloned().collect()
     }
 }
 
@@ -99,7 +112,8 @@ pub(super) struct Issue {
 
 pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
     let (name, recipients) = (&args.person, args.credential.recipients()?);
-    let deployment = Deployment::open(&args.deploy, &format!("mesh operator issue {name}"), shell)?;
+    let purpose = format!("mesh operator issue {name}");
+    let deployment = Deployment::open(&args.deploy, &purpose, RABBITMQ_ISSUE_HINT, shell)?;
     let file = &deployment.files.file;
     if !file.people.iter().any(|person| person.name == *name) {
         let hint =
@@ -142,26 +156,34 @@ pub(super) struct Rotate {
 }
 
 pub(super) fn rotate(args: &Rotate, shell: &mut Shell) -> Result<Exit, Failure> {
-    let recipients = args.credential.recipients()?;
-    args.deploy.mesh.project()?.refuse_during_cutover("rotate credentials")?;
-    let deployment = Deployment::open(&args.deploy, "mesh credential rotate", shell)?;
+    let (recipients, project) = (args.credential.recipients()?, args.deploy.mesh.project()?);
+    project.refuse_during_cutover("rotate credentials")?;
+    let deployment =
+        Deployment::open(&args.deploy, "mesh credential rotate", RABBITMQ_ROTATE_HINT, shell)?;
     let (store, format) = (&deployment.store, format_of(&deployment.store));
     if format == Format::Rabbit && deployment.dir.is_some() {
         let hint =
             "use --store-only, then run `mesh perm compose --format rabbit` and import the result";
         return Err(Failure::new("a RabbitMQ store has no bus directory", hint));
     }
-    let mesh = deployment.files.compose(&ComposeOptions::default())?;
-    let credentials =
-        args.credentials.clone().unwrap_or(args.deploy.mesh.project()?.credentials_dir());
+    // Revoked users are included, because a rotation reactivates them.
+    let enrolments = store.compose_options(&deployment.files.file).enrolments;
+    let mesh = deployment.files.compose(&ComposeOptions { enrolments, ..Default::default() })?;
+    let credentials = args.credentials.clone().unwrap_or_else(|| project.credentials_dir());
     let mut report = Report::new("rotated");
     let mut targets = Vec::new();
     for (user, principal) in select_for_rotation(&args.users, store, &mesh, &mut report)? {
         if matches!(principal, Principal::Enrolment { .. }) {
             return Err(Failure::new(
                 format!("{user} is a single-use token"),
-                "replace it with a new token in the mesh file",
+                "issue a new one with `mesh node token`",
             ));
+        }
+        if let Principal::Host { node } = &principal
+            && project.controller_dir().exists()
+        {
+            let hint = format!("use `mesh node token {node} --replace`, or name only modules");
+            return Err(Failure::new(format!("a rotation would lock out {user}"), hint));
         }
         if let Some(key) = store.record(user.as_str()).and_then(|record| record.recipients.first())
             && recipients.is_empty()
@@ -293,7 +315,7 @@ pub(super) struct Revoke {
 }
 
 pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (store, dir) = args.store.paths(|| Project::locate(None))?;
+    let (store, dir) = args.store.paths(|| Project::locate(None), RABBITMQ_STATE_HINT)?;
     let mut store = wait_for_store(&store, "mesh credential revoke", shell)?;
     let users = args.users.resolve(&store);
     if let Some(user) = users
@@ -349,7 +371,8 @@ pub(super) struct Restore {
 }
 
 pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure> {
-    let mut deployment = Deployment::open(&args.deploy, "mesh credential restore", shell)?;
+    let mut deployment =
+        Deployment::open(&args.deploy, "mesh credential restore", RABBITMQ_STATE_HINT, shell)?;
     let (store, mesh) = (&deployment.store, deployment.files.compose(&ComposeOptions::default())?);
     let listed: BTreeSet<UserName> = format_of(store).users(&mesh).map(|(name, _)| name).collect();
     let (mut report, mut users) = (Report::new("restored"), Vec::new());
@@ -377,24 +400,24 @@ pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure
     shell.print(&report).map(|()| Exit::Success)
 }
 
-/// The output of all commands in this module.
+/// The output of all commands in this module, and of `mesh node remove`.
 #[derive(Debug, Default, Serialize)]
-struct Report {
+pub(crate) struct Report {
     action: &'static str,
-    users: Vec<UserChange>,
+    pub(crate) users: Vec<UserChange>,
     skipped: Vec<SkippedUser>,
     /// The encrypted credential, if it was not written to a file.
     encrypted: Option<String>,
-    applied: ApplyStatus,
+    pub(crate) applied: ApplyStatus,
     /// Whether nats-server.conf was reset to the running configuration, because the server had not
     /// loaded it.
     reverted: bool,
     deactivated: Vec<UserName>,
-    rabbitmq_commands: Vec<String>,
+    pub(crate) rabbitmq_commands: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct UserChange {
+pub(crate) struct UserChange {
     user: UserName,
     changed: bool,
     file: Option<PathBuf>,
@@ -408,11 +431,11 @@ struct SkippedUser {
 }
 
 impl Report {
-    fn new(action: &'static str) -> Self {
+    pub(crate) fn new(action: &'static str) -> Self {
         Self { action, ..Self::default() }
     }
 
-    fn push(&mut self, user: &UserName, changed: bool) {
+    pub(crate) fn push(&mut self, user: &UserName, changed: bool) {
         self.users.push(UserChange { user: user.clone(), changed, file: None, previous: None });
     }
 

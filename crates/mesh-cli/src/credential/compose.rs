@@ -8,13 +8,13 @@ use clap::Args;
 use mesh_control::compose::rabbit::{PasswordHash, RabbitError};
 use mesh_control::compose::{ComposeError, ComposeOptions, Composition, ServerOverrides, User};
 use mesh_control::secrets::{
-    Endpoint, Method, Minted, Overwrite, Recipient, SecretStore, State, StoreError, StoredVerifier,
-    check_writable, credential_file_name, encrypt, token_file_name, write_private,
+    Overwrite, SecretStore, State, StoreError, StoredVerifier, check_writable,
+    credential_file_name, write_private,
 };
 use mesh_control::supervisor::{BusDir, Digest};
-use mesh_core::credential::{EnrolmentToken, Secret};
+use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Enrolment, MeshFile};
+use mesh_core::manifest::MeshFile;
 use mesh_core::name::UserName;
 use mesh_core::text::Printable;
 use serde::Serialize;
@@ -39,10 +39,7 @@ Exit codes:
   2  nothing was written, or the server did not reload the written file";
 
 const MAX_FILE_BYTES: usize = 256 * 1024 * 1024;
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// An enrolment token always contains a password, regardless of the authentication method that the
-/// mesh file configures.
-const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
+pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Generate the broker's configuration from the mesh files.
 ///
@@ -142,7 +139,7 @@ impl Composer<'_> {
         self.out.extension().is_some_and(|found| found == extension) && !self.out.is_dir()
     }
 
-    fn file(&self) -> PathBuf {
+    pub(super) fn file(&self) -> PathBuf {
         match self.format {
             _ if self.is_preview() => self.out.clone(),
             Format::Nats => BusDir::new(&self.out).composed_file(),
@@ -190,9 +187,7 @@ impl Composer<'_> {
 
         let mut secrets = Vec::new();
         for new in &new_users {
-            let method =
-                if new.enrolment.is_some() { TOKEN_METHOD } else { self.format.method(&mesh) };
-            secrets.push(store.mint(&new.name, method, now())?);
+            secrets.push(store.mint(&new.name, self.format.method(&mesh), now())?);
         }
         let text = self
             .render(&mesh, store)?
@@ -234,7 +229,7 @@ impl Composer<'_> {
         {
             write_private(
                 &new.file,
-                &new.document(secret, endpoint, &recipients)?,
+                &secret.document(new.principal, endpoint, &recipients)?,
                 overwrite(self.replace),
             )?;
             store.mark_delivered(&new.name, &recipients)?;
@@ -280,10 +275,7 @@ impl Composer<'_> {
             ));
         }
         if self.format == Format::Nats {
-            return Ok(ComposeOptions {
-                revoked: store.excluded_users(file),
-                ..ComposeOptions::default()
-            });
+            return Ok(store.compose_options(file));
         }
         let revoked = store.records().filter(|(_, record)| record.state == State::Revoked);
         let revoked =
@@ -306,7 +298,10 @@ impl Composer<'_> {
     ) -> Result<Vec<NewUser<'m>>, Failure> {
         let needs_secret = |(name, user): &(UserName, &User)| {
             let is_issued = self.format == Format::Nats
-                && matches!(user.principal(), Principal::Person { .. })
+                && matches!(
+                    user.principal(),
+                    Principal::Person { .. } | Principal::Enrolment { .. }
+                )
                 && !user.account().is_federation();
             let state = store.state(name.as_str());
             !is_issued
@@ -327,15 +322,10 @@ impl Composer<'_> {
         };
         prepare_dir(dir)?;
         let new_user = |(name, user): (UserName, &'m User)| {
-            let (principal, mut enrolments) =
-                (user.principal(), mesh.mesh().file().enrolments.iter());
-            let enrolment = enrolments.find(|enrolment| matches!(principal, Principal::Enrolment { token } if *token == enrolment.token));
-            let file = dir.join(match enrolment {
-                Some(_) => token_file_name(&name, encrypted),
-                None => credential_file_name(&name, principal, encrypted),
-            });
+            let principal = user.principal();
+            let file = dir.join(credential_file_name(&name, principal, encrypted));
             check_writable(&file, overwrite(self.replace)).map_err(suggest_replace)?;
-            Ok(NewUser { name, principal, enrolment, file })
+            Ok(NewUser { name, principal, file })
         };
         users.into_iter().map(new_user).collect()
     }
@@ -368,39 +358,7 @@ impl Composer<'_> {
 struct NewUser<'m> {
     name: UserName,
     principal: &'m Principal,
-    enrolment: Option<&'m Enrolment>,
     file: PathBuf,
-}
-
-impl NewUser<'_> {
-    /// Returns the credential document or enrolment token.
-    fn document(
-        &self,
-        minted: &Minted,
-        endpoint: &Endpoint,
-        recipients: &[Recipient],
-    ) -> Result<Secret, Failure> {
-        let Some(Enrolment { token, node, controller_key, .. }) = self.enrolment else {
-            return Ok(minted.document(self.principal, endpoint, recipients)?);
-        };
-        let (secret, Endpoint { url, fingerprints, .. }) =
-            (minted.login().password().clone(), endpoint.clone());
-        let text = EnrolmentToken::new(
-            token.clone(),
-            secret,
-            node.clone(),
-            url,
-            fingerprints,
-            *controller_key,
-        )
-        .and_then(|token| token.to_text())
-        .map_err(|error| Failure::new(error.to_string(), "use a tls:// or nats:// URL"))?;
-        Ok(if recipients.is_empty() {
-            text
-        } else {
-            Secret::new(encrypt(&text, recipients).map_err(StoreError::from)?)
-        })
-    }
 }
 
 fn check(

@@ -43,11 +43,13 @@ pub(super) struct StoreArgs {
 
 impl StoreArgs {
     /// Returns the store's path and the bus directory. `project` is called only for a default.
+    /// `hint` is for [`Project::default_store`].
     pub(super) fn paths(
         &self,
         project: impl Fn() -> Result<Project, Failure>,
+        hint: &str,
     ) -> Result<(PathBuf, Option<BusDir>), Failure> {
-        let store = self.store.clone().map_or_else(|| project().map(|it| it.store_dir()), Ok)?;
+        let store = self.store.clone().map_or_else(|| project()?.default_store(hint), Ok)?;
         if self.store_only {
             return Ok((store, None));
         }
@@ -87,7 +89,7 @@ pub(super) struct DeployArgs {
 /// How far a change has been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum ApplyStatus {
+pub(crate) enum ApplyStatus {
     Live,
     NoServer,
     NotAwaited,
@@ -120,9 +122,10 @@ impl<'a> Deployment<'a> {
     pub(super) fn open(
         args: &'a DeployArgs,
         purpose: &str,
+        rabbitmq_hint: &str,
         shell: &mut Shell,
     ) -> Result<Self, Failure> {
-        let (store, dir) = args.store.paths(|| args.mesh.project())?;
+        let (store, dir) = args.store.paths(|| args.mesh.project(), rabbitmq_hint)?;
         let store = SecretStore::open(store, purpose)?;
         let project = args.mesh.project()?;
         let files = project.read_for(store.path(), shell)?;
@@ -140,9 +143,9 @@ impl<'a> Deployment<'a> {
         if !self.args.rebind_store {
             self.store.check_mesh(&self.files.file)?;
         }
-        let mut excluded = self.store.excluded_users(&self.files.file);
-        excluded.extend(changed.iter().map(ToString::to_string));
-        self.compose(&self.store, excluded)?;
+        let mut options = self.store.compose_options(&self.files.file);
+        options.revoked.extend(changed.iter().map(ToString::to_string));
+        self.compose(&self.store, &options)?;
         let absent = self.store.absent(&self.files.file);
         Ok(dir.check_writable(&stale_users(&self.store, changed.iter().chain(absent)))?)
     }
@@ -160,9 +163,9 @@ impl<'a> Deployment<'a> {
     ) -> Result<(ApplyStatus, Vec<UserName>), Failure> {
         let Some(dir) = &self.dir else { return Ok((ApplyStatus::StoreOnly, Vec::new())) };
         let file = &self.files.file;
-        let mut excluded = self.store.excluded_users(file);
-        excluded.retain(|name| !rotated.iter().any(|user| user.as_str() == name));
-        let text = self.compose(verifiers.unwrap_or(&self.store), excluded)?;
+        let mut options = self.store.compose_options(file);
+        options.revoked.retain(|name| !rotated.iter().any(|user| user.as_str() == name));
+        let text = self.compose(verifiers.unwrap_or(&self.store), &options)?;
         if self.args.rebind_store {
             self.store.bind(file)?;
         }
@@ -173,7 +176,7 @@ impl<'a> Deployment<'a> {
             // Roll back, unless another process has rewritten the file in the meantime. If the
             // rollback fails, the next `mesh perm compose` corrects the file.
             if dir.read().is_ok_and(|current| current.as_deref() == Some(text.as_bytes()))
-                && let Ok(previous) = self.compose(&self.store, self.store.excluded_users(file))
+                && let Ok(previous) = self.compose(&self.store, &self.store.compose_options(file))
             {
                 let _ = dir.write(&previous);
             }
@@ -184,9 +187,9 @@ impl<'a> Deployment<'a> {
     fn compose(
         &self,
         verifiers: &dyn Verifiers,
-        revoked: BTreeSet<String>,
+        options: &ComposeOptions,
     ) -> Result<String, Failure> {
-        let mesh = self.files.compose(&ComposeOptions { revoked, ..ComposeOptions::default() })?;
+        let mesh = self.files.compose(options)?;
         // Issuing a credential must not disconnect a module whose manifest is being edited.
         let invalid = self.files.manifest_errors(&mesh);
         if !invalid.is_empty() && !self.args.skip_invalid {
@@ -234,7 +237,7 @@ pub(super) fn wait_for_reload(
         .with_location(dir.path().display()))
 }
 
-pub(super) fn now() -> Timestamp {
+pub(crate) fn now() -> Timestamp {
     SystemClock::new().now()
 }
 
@@ -246,7 +249,7 @@ pub(super) fn overwrite(replace: bool) -> Overwrite {
 /// definitions never deletes a user.
 ///
 /// Deleting comes first so that a disconnected user cannot reconnect. User names need no quoting.
-pub(super) fn rabbitmq_commands<'a>(
+pub(crate) fn rabbitmq_commands<'a>(
     store: &SecretStore,
     users: impl IntoIterator<Item = &'a UserName>,
 ) -> Vec<String> {

@@ -1,12 +1,10 @@
-//! The unencrypted credentials and enrolment tokens in a directory.
+//! The unencrypted credentials in a directory.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mesh_control::secrets::{Overwrite, StoreError, write_private};
-use mesh_core::credential::{
-    BrokerUrl, Credential, EnrolmentToken, Fingerprints, Host, MAX_DOCUMENT_BYTES,
-};
+use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Host, MAX_DOCUMENT_BYTES};
 
 use super::accounts::read_fingerprint;
 use super::certificate::PIN_HINT;
@@ -16,16 +14,12 @@ use crate::shell::{Failure, input};
 const CONTROLLER_FILES: [&str; 2] = ["controller.json", "substrate.json"];
 
 #[derive(Debug)]
-pub(super) enum Document {
-    Credential(Credential),
-    Token(EnrolmentToken),
-}
+pub(super) struct Document(Credential);
 
 impl Document {
     fn read(path: &Path) -> Option<Self> {
         let bytes = input::read_regular(path, MAX_DOCUMENT_BYTES).ok()?;
-        let token = || EnrolmentToken::parse(str::from_utf8(&bytes).ok()?).ok().map(Self::Token);
-        Credential::parse(&bytes).ok().map(Self::Credential).or_else(token)
+        Credential::parse(&bytes).ok().map(Self)
     }
 
     /// Reads the documents in `dir`. The controller's comes last, so that an interrupted update
@@ -40,25 +34,16 @@ impl Document {
     }
 
     pub(super) fn url(&self) -> &BrokerUrl {
-        match self {
-            Self::Credential(credential) => credential.url(),
-            Self::Token(token) => token.url(),
-        }
+        self.0.url()
     }
 
     pub(super) fn pins(&self) -> &Fingerprints {
-        match self {
-            Self::Credential(credential) => credential.fingerprints(),
-            Self::Token(token) => token.fingerprints(),
-        }
+        self.0.fingerprints()
     }
 
     /// Returns the user name, or the public key of an NKey.
     pub(super) fn user(&self) -> Option<&str> {
-        match self {
-            Self::Credential(credential) => Some(credential.url().server()?.login()?.user()),
-            Self::Token(token) => Some(token.login().user()),
-        }
+        Some(self.url().server()?.login()?.user())
     }
 
     /// Writes the document with another address and other pins. The secret is kept.
@@ -71,19 +56,9 @@ impl Document {
         let login = self.url().server().and_then(|server| server.login()).cloned();
         let (url, pins) =
             (login.into_iter().fold(url.clone(), BrokerUrl::with_login), pins.clone());
-        let text = match self {
-            Self::Credential(old) => {
-                let new = Credential::new(old.principal().clone(), url, pins)?;
-                let new = old.mesh().cloned().into_iter().fold(new, Credential::with_mesh);
-                new.with_legacy(old.legacy().clone()).to_document()?
-            }
-            Self::Token(old) => {
-                let (id, secret, node) =
-                    (old.id().clone(), old.secret().clone(), old.node().clone());
-                EnrolmentToken::new(id, secret, node, url, pins, *old.controller_key())?
-                    .to_text()?
-            }
-        };
+        let new = Credential::new(self.0.principal().clone(), url, pins)?;
+        let new = self.0.mesh().cloned().into_iter().fold(new, Credential::with_mesh);
+        let text = new.with_legacy(self.0.legacy().clone()).to_document()?;
         write_private(path, &text, Overwrite::Replace).map(drop)
     }
 }

@@ -33,7 +33,8 @@ pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
         (Some(store), None) => (store.clone(), None),
         (store, mesh) => {
             let project = Project::locate(mesh)?;
-            let store = store.clone().unwrap_or_else(|| project.store_dir());
+            let hint = "pass `--store .mesh/rabbitmq/secrets`, or `--store .mesh/secrets` for NATS";
+            let store = store.clone().map_or_else(|| project.default_store(hint), Ok)?;
             let loaded = LoadedMesh::new(project.read_for(&store, shell)?)?;
             (store, Some(loaded))
         }

@@ -1,15 +1,20 @@
 //! The secret store and the credentials in a mesh's state directory.
 
+use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_control::secrets::{SecretStore, StoreError};
-use mesh_core::credential::BrokerUrl;
+use mesh_control::compose::rabbit::Definitions;
+use mesh_control::secrets::{Endpoint, SecretStore, StoreError};
+use mesh_control::supervisor::BusDir;
+use mesh_core::credential::{BrokerUrl, Fingerprint};
 use mesh_core::manifest::Bus;
+use mesh_core::name::UserName;
 
 use super::accounts::{CredentialArgs, Format, prepare_dir};
-use super::compose::{ComposeReport, Composer};
+use super::compose::{ComposeReport, Composer, RELOAD_TIMEOUT};
+use super::deploy::{ApplyStatus, wait_for_reload};
 use super::issued::{Document, address, read_controller};
 use crate::mesh_files::MeshFiles;
 use crate::project::Project;
@@ -20,7 +25,7 @@ use crate::shell::{Failure, Shell};
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Opens a store, and waits if another command has locked it.
-pub(super) fn wait_for_store(
+pub(crate) fn wait_for_store(
     path: &Path,
     purpose: &str,
     shell: &mut Shell,
@@ -52,13 +57,17 @@ pub(crate) fn refuse_rabbitmq(project: &Project, store: &SecretStore) -> Result<
     if !store.is_rabbitmq() && !documents.iter().any(is_amqp) {
         return Ok(());
     }
-    let hint = "for a cutover, copy the mesh files to another directory and run `mesh up` there";
+    let hint = "move `secrets` and `credentials` into .mesh/rabbitmq and pass --amqp, or copy the \
+                mesh files to another directory and run `mesh up` there";
     let failure = Failure::new("contains the credentials of a mesh on RabbitMQ", hint);
     Err(failure.with_location(project.state_dir().display()))
 }
 
-/// Returns the URL at which clients on this machine reach the server.
+/// Returns the URL at which clients reach the server.
 pub(crate) fn url(bus: &Bus) -> String {
+    if let Some(host) = &bus.advertise {
+        return format!("tls://{host}:{}", bus.listen.port());
+    }
     let mut address = bus.listen;
     match address {
         _ if !address.ip().is_unspecified() => {}
@@ -66,6 +75,17 @@ pub(crate) fn url(bus: &Bus) -> String {
         SocketAddr::V6(_) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
     }
     format!("tls://{address}")
+}
+
+/// Returns the address and the pins for a new credential or token.
+pub(crate) fn endpoint(project: &Project, bus: &Bus) -> Result<Endpoint, Failure> {
+    CredentialArgs::with_url(url(bus)).endpoint(bus, &project.bus_dir())
+}
+
+pub(crate) fn is_loopback(url: &BrokerUrl) -> bool {
+    address(url).is_some_and(|(host, _)| {
+        host.address().map_or_else(|| host.to_string() == "localhost", |ip| ip.is_loopback())
+    })
 }
 
 /// Writes the server's configuration, waits for a running server to load it, and issues the
@@ -88,12 +108,53 @@ pub(crate) fn compose(
     composer.write(files, store)
 }
 
+/// Removes users from the server's configuration without reading the mesh files, and waits for a
+/// running server to close their connections. The caller must hold the lock on the secret store.
+pub(crate) fn disconnect(
+    project: &Project,
+    users: &BTreeSet<UserName>,
+) -> Result<ApplyStatus, Failure> {
+    let bus = BusDir::new(project.bus_dir());
+    let Some(file) = bus.remove_users(users)?.file else { return Ok(ApplyStatus::NoServer) };
+    wait_for_reload(&bus, file, RELOAD_TIMEOUT)
+}
+
+/// Composes the RabbitMQ definitions and issues the missing credentials. Also returns warnings.
+pub(crate) fn compose_rabbitmq(
+    project: &Project,
+    files: &MeshFiles,
+    store: &mut SecretStore,
+    url: &str,
+    fingerprint: Option<Fingerprint>,
+) -> Result<(Definitions, Vec<String>), Failure> {
+    let (out, dir) = (project.rabbitmq_dir(), project.rabbitmq_credentials_dir());
+    let existing = || Some(read_controller(&dir)?.fingerprints().iter().copied().collect());
+    let pins = fingerprint.map(|pin| vec![pin]).or_else(existing).ok_or_else(|| {
+        Failure::new("missing --fingerprint", "pass the SHA-256 of RabbitMQ's certificate")
+    })?;
+    let composer = Composer {
+        out,
+        credentials: Some(dir),
+        format: Format::Rabbit,
+        vhost: None,
+        replace: true,
+        // A store that is brought along must be this mesh's, because its other users are deleted.
+        rebind_store: project.is_on_rabbitmq(),
+        credential: &CredentialArgs::with_url(url.to_owned()).pinning(pins),
+    };
+    let warnings = composer.write(files, store)?.warnings;
+    let text = std::fs::read_to_string(composer.file());
+    let definitions =
+        text.and_then(|text| Definitions::parse(&text).map_err(std::io::Error::other));
+    Ok((definitions.map_err(|error| StoreError::Io(composer.file(), error))?, warnings))
+}
+
 /// If the server's address no longer matches the controller's credential, updates every credential
 /// that has the same address. Returns the number of files. Secrets and pins are kept.
 pub(crate) fn update_address(project: &Project, bus: &Bus) -> Result<usize, Failure> {
     let dir = project.credentials_dir();
     let Some(controller) = read_controller(&dir) else { return Ok(0) };
-    let new = CredentialArgs::with_url(url(bus)).endpoint(bus, &project.bus_dir())?.url;
+    let new = endpoint(project, bus)?.url;
     let old = address(controller.url());
     if old == address(&new) {
         return Ok(0);

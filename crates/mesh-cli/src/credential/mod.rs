@@ -12,8 +12,9 @@ pub(crate) mod local;
 mod rabbit;
 
 pub(crate) use accounts::prepare_dir;
+pub(crate) use change::Report;
 use clap::{Args, Subcommand};
-pub(crate) use deploy::{compose_failure, write_deactivated};
+pub(crate) use deploy::{compose_failure, now, rabbitmq_commands, write_deactivated};
 
 use crate::shell::{Exit, Failure, Shell};
 

@@ -12,7 +12,7 @@ use mesh_control::secrets::{Overwrite, SecretStore, StoreError, write_private};
 use mesh_core::credential::{BrokerUrl, Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 
-use crate::credential::local::LOCK_TIMEOUT;
+use crate::credential::local::{LOCK_TIMEOUT, is_loopback};
 use crate::credential::prepare_dir;
 use crate::project::{Project, is_same_file};
 use crate::shell::{Failure, input};
@@ -63,7 +63,7 @@ impl FileCredentials {
     fn pair(&self, user: &Principal) -> Result<(Credential, Credential), String> {
         let dir = if file(&self.backups, user).exists() { &self.backups } else { &self.from };
         let (source, target) = (read_own(dir, user, true)?, read_own(&self.to, user, false)?);
-        if is_loopback(&target) && !is_loopback(&source) {
+        if is_loopback(target.url()) && !is_loopback(source.url()) {
             return Err(format!(
                 "{} has a loopback address, unlike the RabbitMQ credential; set `listen` under \
                  `[bus]` to an address that the modules can reach",
@@ -188,12 +188,6 @@ fn write(path: &Path, credential: &Credential) -> Result<(), StorageError> {
 
 fn login(credential: &Credential) -> Option<&str> {
     Some(credential.url().server()?.login()?.user())
-}
-
-fn is_loopback(credential: &Credential) -> bool {
-    credential.url().server().map(|server| server.host()).is_some_and(|host| {
-        host.address().map_or_else(|| host.to_string() == "localhost", |ip| ip.is_loopback())
-    })
 }
 
 #[cfg(test)]

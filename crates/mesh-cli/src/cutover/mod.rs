@@ -1,6 +1,7 @@
 //! `mesh cutover`: the arguments, and the ports of the orchestrator.
 
 pub(crate) mod credentials;
+mod hosts;
 mod output;
 
 use std::fs;
@@ -21,8 +22,10 @@ use mesh_transport_util::SystemClock;
 
 use self::credentials::FileCredentials;
 use self::output::Output;
+use crate::controller::admin::Client;
 use crate::perm::files::LoadedMesh;
 use crate::project::{Project, is_same_file};
+use crate::rabbitmq::Settings;
 use crate::runtime::{self, error_chain};
 use crate::shell::{Exit, Failure, Shell, secret_file};
 
@@ -37,7 +40,7 @@ Exit codes:
 /// Move a running mesh from RabbitMQ (the source) to NATS (the target).
 ///
 /// Start `mesh up`, then run plan, arm, switch and finish. `arm` remembers --from, --to and
-/// --management for the later commands. The runbook is docs/cutover.md.
+/// --management for the later commands; after `mesh up --amqp`, they are not needed. The runbook is docs/cutover.md.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP, mut_subcommands = |verb| verb.after_help(AFTER_HELP))]
 pub(crate) struct CutoverArgs {
@@ -55,7 +58,7 @@ pub(crate) struct CutoverArgs {
     /// The address and administrator of RabbitMQ's management API, as JSON.
     #[arg(long, global = true, value_name = "FILE")]
     management: Option<PathBuf>,
-    /// How long switch, finish, rollback and retire wait before they exit with 1.
+    /// How long arm, switch, finish, rollback and retire wait before they exit with 1.
     #[arg(long, global = true, value_name = "DURATION", default_value = "60s", value_parser = parse_duration)]
     timeout: Duration,
 }
@@ -77,6 +80,7 @@ enum Verb {
     /// Move the dead letters and delete the mesh's RabbitMQ users. This cannot be rolled back.
     Finish {
         /// Turn the RabbitMQ backlog of these modules into dead letters instead of waiting.
+        /// For host.NODE, do not wait for that node.
         #[arg(long, value_name = "USER", num_args = 1.., value_parser = parse_user)]
         abandon: Vec<Principal>,
     },
@@ -107,6 +111,9 @@ fn paths(args: &CutoverArgs, project: &Project, saved: &Path) -> Result<[PathBuf
             project.refuse_during_cutover(&format!("change {flag}"))?;
         }
     }
+    let settings = Settings::read(project)?;
+    let from = from.or(settings.as_ref().map(|_| project.rabbitmq_credentials_dir()));
+    let management = settings.map(|settings| settings.management).or(management);
     let select = |flag: &str, given: &Option<PathBuf>, default: Option<PathBuf>| {
         let path = given.clone().or(default).and_then(|path| path::absolute(path).ok());
         let hint = "pass --from DIR and --management FILE; `arm` remembers them";
@@ -168,7 +175,9 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
             clock: Arc::new(SystemClock::new()),
         };
         let format = shell.options();
+        let hosts = project.is_on_rabbitmq().then(|| Arc::new(Client::new(&project)) as _);
         let cutover = Cutover::new(mesh.mesh().clone(), ports)
+            .with_hosts(hosts)
             .with_timeout(args.timeout)
             // A broken stdout must not interrupt a step.
             .with_progress(move |step| drop(Shell::new(format).print(&Output(step))));
@@ -176,6 +185,10 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
             result = execute(&args.verb, &cutover, &credentials, shell) => result,
             Ok(()) = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
         };
+        if project.cutover_phase() == Ok(Phase::Finished) {
+            // Otherwise, deleting the journal would send the mesh back to RabbitMQ.
+            drop(fs::remove_file(project.rabbitmq_settings_file()));
+        }
         if matches!(result, Ok(Exit::Interrupted))
             && !matches!(args.verb, Verb::Plan | Verb::Status)
         {

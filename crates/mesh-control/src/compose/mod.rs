@@ -19,7 +19,7 @@
 //! " };
 //! let composed = Composition::new(mesh, &[mail], &ComposeOptions::default())?;
 //! let names: Vec<&str> = composed.users().iter().map(|user| user.name()).collect();
-//! assert_eq!(names, ["builder.n1", "controller", "controller-edge", "host.n1", "mail.n1"]);
+//! assert_eq!(names, ["controller", "controller-edge", "host.n1", "mail.n1"]);
 //!
 //! let mail = composed.user("mail.n1").unwrap();
 //! let event = mail.grants().iter().find(|g| g.rule.filter.as_str() == "mesh.events.mail.sent");

@@ -31,14 +31,16 @@ pub(super) fn compose_users(
     };
     let mut users = controller_users(bus.isolation, &locator);
     for (index, node) in mesh.nodes().iter().enumerate() {
-        for (principal, rules) in [
-            (Principal::Host { node: node.clone() }, AnnotatedPermissions::for_host(node)?),
-            (Principal::Builder { node: node.clone() }, AnnotatedPermissions::for_builder(node)?),
-        ] {
-            let location = locator.locate(format!("nodes[{index}].name"));
+        let mut add = |principal, rules: AnnotatedPermissions, key: &str| {
+            let location = locator.locate(format!("nodes[{index}].{key}"));
             users.push(user(account, principal, &rules, Some(location), |field| {
                 locator.locate(field)
             }));
+        };
+        add(Principal::Host { node: node.clone() }, AnnotatedPermissions::for_host(node)?, "name");
+        if mesh.builders().contains(node) {
+            let rules = AnnotatedPermissions::for_builder(node)?;
+            add(Principal::Builder { node: node.clone() }, rules, "builder");
         }
     }
     for module in mesh.modules() {
@@ -53,12 +55,6 @@ pub(super) fn compose_users(
         users.push(user(account, principal, &rules, Some(location), locate));
     }
     users.append(&mut realm_users(mesh, &locator));
-    for (index, enrolment) in mesh.file().enrolments.iter().enumerate() {
-        let principal = Principal::Enrolment { token: enrolment.token.clone() };
-        let rules = AnnotatedPermissions::for_enrolment(&enrolment.token);
-        let location = locator.locate(format!("enrolments[{index}].token"));
-        users.push(user(account, principal, &rules, Some(location), |field| locator.locate(field)));
-    }
     for token in &options.enrolments {
         let rules = AnnotatedPermissions::for_enrolment(token);
         let principal = Principal::Enrolment { token: token.clone() };
@@ -420,15 +416,13 @@ fn peer_mailbox_kinds(realms: &[Realm], peer: &RealmName) -> Vec<MailboxKind> {
 #[cfg(all(feature = "secrets", unix))]
 pub(crate) fn user_names(file: &MeshFile) -> HashSet<String> {
     let mut names = HashSet::from(["controller", "controller-edge"].map(str::to_owned));
-    for node in &file.nodes {
-        names.extend([format!("host.{node}"), format!("builder.{node}")]);
-    }
+    names.extend(file.nodes.iter().map(|node| format!("host.{node}")));
+    names.extend(file.builders.iter().map(|node| format!("builder.{node}")));
     for assignment in &file.assignments {
         let nodes = assignment.nodes.iter();
         names.extend(nodes.map(|node| format!("{}.{node}", assignment.module)));
     }
     names.extend(file.people.iter().map(|person| format!("person.{}", person.name)));
-    names.extend(file.enrolments.iter().map(|enrolment| format!("enrol.{}", enrolment.token)));
     for realm in &file.realms {
         names.extend(realm.gateways.iter().map(|gateway| format!("gateway.{gateway}")));
         let shared = realm.gateways.iter().filter(|_| realm.shared_state);

@@ -23,7 +23,9 @@ impl Cutover {
     /// Completes the handovers, moves the dead letters to the target, makes the target credentials
     /// the only ones, and removes the mesh's users from the source. The queues stay.
     ///
-    /// The backlog of each module in `abandon` becomes dead letters on the target.
+    /// The backlog of each module in `abandon` becomes dead letters on the target. With
+    /// [hosts](Self::with_hosts), it waits for every node whose host is not in `abandon`, both before
+    /// and after it replaces the credentials.
     ///
     /// # Errors
     /// Returns [`Blocked`](super::CutoverError::Blocked) if a user in `abandon` is unknown or connected, if a
@@ -31,18 +33,25 @@ impl Cutover {
     pub async fn finish(&self, abandon: &BTreeSet<Principal>) -> Result<Status> {
         let phases = [Phase::Switching, Phase::Switched, Phase::Finishing, Phase::Finished];
         let mut record = self.begin(Command::Finish, &phases).await?;
-        if matches!(record.phase, Phase::Switching | Phase::Switched) {
+        if record.phase != Phase::Finished && record.left_behind.is_none() {
             let survey = self.survey(&record).await.checked()?;
             for name in abandon.iter().map(Principal::amqp_user) {
-                if survey.state(&name)? != UserState::Offline {
+                let is_new = record.phase != Phase::Finishing || !record.abandoned.contains(&name);
+                if is_new && survey.state(&name)? != UserState::Offline {
                     let message =
                         format!("{name} is connected; stop it or remove it from `--abandon`");
                     return Err(blocked("user-connected", message));
                 }
             }
+            record.abandoned = abandon.iter().map(Principal::amqp_user).collect();
+        }
+        if matches!(record.phase, Phase::Switching | Phase::Switched) {
             let abandon = self.users.iter().filter(|user| abandon.contains(&user.principal));
             let abandon: Vec<_> = abandon.collect();
             self.drain(&mut record, &abandon).await?;
+            if self.hosts.is_some() && record.phase == Phase::Switched {
+                self.wait(&record, self.deadline()).await?;
+            }
             let status = self.survey(&record).await.checked()?.status;
             let mut kinds = status.waiting_for.iter().map(|waiting| waiting.kind);
             let is_ready =
@@ -68,6 +77,7 @@ impl Cutover {
                     self.promote(user).await?;
                 }
             }
+            // A node that still has only its source credential would be locked out by the removal.
             let status = self.wait(&record, self.deadline()).await?.status;
             if !status.complete {
                 return Ok(status);

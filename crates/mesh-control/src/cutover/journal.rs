@@ -82,6 +82,9 @@ pub(super) struct Record {
     pub(super) staged: BTreeSet<String>,
     pub(super) without: BTreeSet<String>,
     pub(super) restart_only: BTreeSet<String>,
+    /// The users named in `finish --abandon`. `finish` does not wait for the hosts among them.
+    #[serde(default)]
+    pub(super) abandoned: BTreeSet<String>,
     /// Whether the restart-only modules have been stopped together with no backlog.
     pub(super) stopped: bool,
     /// The time of the first fence, in milliseconds since the Unix epoch.

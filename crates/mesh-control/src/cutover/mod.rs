@@ -5,6 +5,7 @@
 //! and repeating it completes the work.
 
 mod finish;
+mod hosts;
 mod journal;
 mod plan;
 mod report;
@@ -27,6 +28,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 
+pub use hosts::Hosts;
 #[cfg(unix)]
 pub use journal::FileJournal;
 use journal::Record;
@@ -47,7 +49,7 @@ const TARGET: &str = "a request to the target broker";
 
 type Result<T, E = CutoverError> = std::result::Result<T, E>;
 
-/// The error of a [`Journal`] or of [`Credentials`].
+/// The error of a [`Journal`], of [`Credentials`] or of [`Hosts`].
 pub type StorageError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Distributes credentials to the mesh's processes. Every method is idempotent.
@@ -100,6 +102,7 @@ pub struct Ports {
 pub struct Cutover {
     mesh: Mesh,
     ports: Ports,
+    hosts: Option<Arc<dyn Hosts>>,
     users: Vec<User>,
     timeout: Duration,
     observer: Box<dyn Fn(&Progress) + Send + Sync>,
@@ -135,12 +138,21 @@ impl Cutover {
         }
         for node in mesh.nodes() {
             add(Principal::Host { node: node.clone() }, true, None);
-            add(Principal::Builder { node: node.clone() }, true, None);
+            if mesh.builders().contains(node) {
+                add(Principal::Builder { node: node.clone() }, true, None);
+            }
         }
         for (name, _) in mesh.people() {
             add(Principal::Person { name: name.clone() }, false, None);
         }
-        Self { mesh, ports, users, timeout: Duration::from_secs(60), observer: Box::new(|_| {}) }
+        let timeout = Duration::from_secs(60);
+        Self { mesh, ports, hosts: None, users, timeout, observer: Box::new(|_| {}) }
+    }
+
+    /// Makes `arm` wait for outstanding builds, and `finish` for every node. Default: `None`.
+    #[must_use]
+    pub fn with_hosts(self, hosts: Option<Arc<dyn Hosts>>) -> Self {
+        Self { hosts, ..self }
     }
 
     /// Sets how long a command waits before it returns an incomplete [`Status`]. Default: 60 s.

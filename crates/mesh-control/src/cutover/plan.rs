@@ -83,6 +83,8 @@ impl Cutover {
         for waiting in &survey.status.waiting_for {
             if waiting.kind == WaitingKind::Backlog && waiting.user.is_none() {
                 found.blockers.add("control-backlog", "source", &waiting.message);
+            } else if waiting.kind == WaitingKind::Controller && record.phase == Phase::Idle {
+                found.blockers.add("controller-not-ready", "mesh", &waiting.message);
             }
         }
         Ok(Plan {

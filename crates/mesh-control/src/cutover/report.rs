@@ -178,6 +178,8 @@ pub enum WaitingKind {
     Fence,
     /// A broker must become reachable.
     Broker,
+    /// The controller must answer, a build must end, or a node must apply its declaration.
+    Controller,
 }
 
 /// A completed step.

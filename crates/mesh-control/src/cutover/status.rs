@@ -158,7 +158,10 @@ impl Cutover {
         let mut status = summarise(record, &users);
         let (mut source_error, mut target_error) =
             (accounts.err().or(source.err()), target.err().or(clients.err()));
-        if source_error.is_none() && matches!(phase, Phase::Idle | Phase::Switched) {
+        status.waiting_for.extend(self.host_conditions(record).await);
+        // A running controller keeps reading the source's reports after `arm`.
+        let is_unattended = phase == Phase::Idle && self.hosts.is_none();
+        if source_error.is_none() && (is_unattended || phase == Phase::Switched) {
             source_error = self.check_control_queues(&mut status).await.err();
         }
         if target_error.is_none() {

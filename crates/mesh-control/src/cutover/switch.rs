@@ -42,6 +42,9 @@ impl Cutover {
             self.begin(Command::Arm, &[Phase::Idle, Phase::Arming, Phase::Armed]).await?;
         let (topology, target, admin) = (self.topology()?, self.target()?, self.target_admin()?);
         if record.phase == Phase::Idle {
+            if self.hosts.is_some() {
+                self.wait(&record, self.deadline()).await?;
+            }
             let blockers = self.plan().await?.blockers;
             if !blockers.is_empty() {
                 return Err(CutoverError::Blocked(blockers));

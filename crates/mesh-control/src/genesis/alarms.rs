@@ -59,7 +59,9 @@ impl Progress<'_> {
         let acked_within = |limit| since_ack.is_some_and(|elapsed| elapsed < limit);
         // A saturated process unsubscribes while it works through its deliveries.
         let is_busy = in_flight > 0 && acked_within(config.ack_wait);
-        if status.has_subscriber == Some(false) && !is_busy {
+        // A host may still be starting. If it stays away, the controller reports a quiet node.
+        if status.has_subscriber == Some(false) && !is_busy && consumer.stream != StreamName::Nodes
+        {
             return Some(Alarm::new(
                 format!("consumer {consumer} has {pending} pending messages and no subscriber"),
                 format!("check that {subscriber} is connected and that its handlers are not hung"),

@@ -327,7 +327,7 @@ struct FieldValue {
 }
 
 /// Returns all settings except the limits, in a fixed order.
-fn setting_values(bus: &Bus) -> [FieldValue; 14] {
+fn setting_values(bus: &Bus) -> [FieldValue; 15] {
     let value = |field, value: String| FieldValue { field, value };
     [
         value("isolation", isolation_name(bus.isolation).to_owned()),
@@ -335,6 +335,7 @@ fn setting_values(bus: &Bus) -> [FieldValue; 14] {
         value("secrets", secret_kind_name(bus.secrets).to_owned()),
         value("bcrypt_cost", bus.bcrypt_cost.to_string()),
         value("listen", bus.listen.to_string()),
+        value("advertise", bus.advertise.as_ref().map_or("none".into(), ToString::to_string)),
         value("monitor", bus.monitor.to_string()),
         value("tls.cert", bus.tls.cert.to_string()),
         value("tls.key", bus.tls.key.to_string()),

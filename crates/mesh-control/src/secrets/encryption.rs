@@ -22,8 +22,15 @@ impl FromStr for Recipient {
         if text.to_ascii_uppercase().starts_with("AGE-SECRET-KEY-") {
             return Err(CryptoError::SecretKeyAsRecipient);
         }
-        text.parse().map(Self).map_err(|_| CryptoError::InvalidRecipient)
+        let key = text.parse().ok().filter(has_large_order);
+        key.map(Self).ok_or(CryptoError::InvalidRecipient)
     }
+}
+
+/// Returns `false` for a point whose shared secret is always zero, which makes age panic.
+fn has_large_order(key: &age::x25519::Recipient) -> bool {
+    let point = bech32::decode(&key.to_string()).ok().and_then(|(_, bytes)| bytes.try_into().ok());
+    point.is_some_and(|point| x25519_dalek::x25519([1; 32], point) != [0; 32])
 }
 
 impl fmt::Display for Recipient {

@@ -112,18 +112,11 @@ pub fn credential_file_name(user: &UserName, principal: &Principal, encrypted: b
     format!("{stem}.json{}", if encrypted { ".age" } else { "" })
 }
 
-/// Returns the name of an enrolment token file, such as `enrol.n3.token`.
-#[must_use]
-pub fn token_file_name(user: &UserName, encrypted: bool) -> String {
-    format!("{user}.token{}", if encrypted { ".age" } else { "" })
-}
-
-/// Removes the temporary credential and token files that killed processes left in `dir`.
+/// Removes the temporary credential files that killed processes left in `dir`.
 pub fn remove_stale_files(dir: &Path) {
     atomic_write::remove_stale(dir, |name| {
         let name = name.strip_suffix(".next").unwrap_or(name);
         let name = name.strip_suffix(".age").unwrap_or(name);
-        let user = name.strip_suffix(".json").or_else(|| name.strip_suffix(".token"));
-        user.is_some_and(|user| UserName::new(user).is_ok())
+        name.strip_suffix(".json").is_some_and(|user| UserName::new(user).is_ok())
     });
 }

@@ -46,8 +46,7 @@ mod tests;
 pub use encryption::{Identity, Recipient, decrypt, encrypt};
 pub use error::{CryptoError, StoreError};
 pub use files::{
-    Overwrite, check_writable, credential_file_name, remove_stale_files, token_file_name,
-    write_private,
+    Overwrite, check_writable, credential_file_name, remove_stale_files, write_private,
 };
 pub use mint::{Endpoint, Method, Minted, certificate_fingerprint};
 pub use record::{Record, State, StoredVerifier};

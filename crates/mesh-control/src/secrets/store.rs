@@ -11,7 +11,7 @@ use std::{fmt, thread};
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::MeshFile;
-use mesh_core::name::{InstanceName, NodeName, UserName};
+use mesh_core::name::{InstanceName, NodeName, TokenId, UserName};
 use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,9 @@ use super::files::{Entry, PRIVATE_MODE, read_private};
 use super::mint::{Method, Minted, mint, random_mesh_id};
 use super::record::{Record, State, StoredVerifier};
 use crate::atomic_write::{self, Symlinks};
-use crate::compose::{REALM_SUFFIX, STATE_KIND, Verifier, Verifiers, realm_user_names, user_names};
+use crate::compose::{
+    ComposeOptions, REALM_SUFFIX, STATE_KIND, Verifier, Verifiers, realm_user_names, user_names,
+};
 
 const LOCK_FILE: &str = ".lock";
 const ID_FILE: &str = ".mesh";
@@ -155,6 +157,11 @@ impl SecretStore {
         self.records.iter()
     }
 
+    /// Returns the users that have a record, including a corrupt one.
+    pub fn users(&self) -> impl Iterator<Item = &UserName> {
+        self.records.keys().chain(self.corrupt.iter().filter_map(|file| file.user.as_ref()))
+    }
+
     /// Returns a user's record.
     #[must_use]
     pub fn record(&self, user: &str) -> Option<&Record> {
@@ -203,20 +210,22 @@ impl SecretStore {
         }
     }
 
-    /// Returns the users that must not get an account: revoked users, and people without a
-    /// credential. Pass them as
-    /// [`ComposeOptions::revoked`](crate::compose::ComposeOptions::revoked).
+    /// Returns the store's part of a NATS composition. Each active `enrol.<id>` record gets a
+    /// token's user. Revoked users, and people without a credential, get no account.
     ///
-    /// Users with corrupt records are not included, so that composing fails with an error that
+    /// Users with corrupt records are not excluded, so that composing fails with an error that
     /// names them.
     #[must_use]
-    pub fn excluded_users(&self, file: &MeshFile) -> BTreeSet<String> {
+    pub fn compose_options(&self, file: &MeshFile) -> ComposeOptions {
+        let active = self.records().filter(|(_, record)| record.state.is_active());
+        let enrolments = active.filter_map(|(user, _)| token_id(user)).collect();
         let revoked = self.records().filter(|(_, record)| record.state == State::Revoked);
         let people = file.people.iter().map(|person| format!("person.{}", person.name));
         let without_credential = people.filter(|user| {
             matches!(self.state(user), None | Some(State::Left)) && self.check_record(user).is_ok()
         });
-        revoked.map(|(user, _)| user.to_string()).chain(without_credential).collect()
+        let revoked = revoked.map(|(user, _)| user.to_string()).chain(without_credential).collect();
+        ComposeOptions { enrolments, revoked, ..ComposeOptions::default() }
     }
 
     /// Generates a secret for a user who has none, whose secret was never delivered, or who had
@@ -285,14 +294,32 @@ impl SecretStore {
         self.put(user, record).map(|()| was_active)
     }
 
-    /// Revokes a user whose record is missing or corrupt. The user cannot be restored.
+    /// Revokes a user, even if the record is missing or corrupt. The user cannot be restored.
     ///
     /// # Errors
     /// Fails if the record cannot be written.
     pub fn force_revoke(&mut self, user: &UserName, now: Timestamp) -> Result<(), StoreError> {
-        self.put(user, Record::new(StoredVerifier::None, now).with_state(State::Revoked))?;
+        let in_realm = self.records.get(user).and_then(|record| record.in_realm);
+        let record = Record { in_realm, ..Record::new(StoredVerifier::None, now) };
+        self.put(user, record.with_state(State::Revoked))?;
         self.corrupt.retain(|file| file.user.as_ref() != Some(user));
         Ok(())
+    }
+
+    /// Deletes a user's record and returns whether there was a valid one. A user that the mesh file
+    /// lists gets a new secret at the next composition.
+    ///
+    /// # Errors
+    /// Fails if the record's file cannot be deleted.
+    pub fn remove(&mut self, user: &UserName) -> Result<bool, StoreError> {
+        let path = self.path.join(format!("{user}.json"));
+        match fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(StoreError::Io(path, error));
+            }
+            _ => self.corrupt.retain(|file| file.user.as_ref() != Some(user)),
+        }
+        Ok(self.records.remove(user).is_some())
     }
 
     /// Reactivates the secret of a user who was revoked or had left. Returns whether it was inactive.
@@ -321,12 +348,12 @@ impl SecretStore {
     }
 
     /// Returns the active users that the mesh file no longer lists. A module with an invalid
-    /// manifest is still listed.
+    /// manifest is still listed, and an enrolment token is never absent.
     pub fn absent(&self, file: &MeshFile) -> impl Iterator<Item = &UserName> {
         let (names, is_rabbitmq) = (user_names(file), self.is_rabbitmq());
         let is_listed = move |user: &UserName| {
             if !is_rabbitmq {
-                return names.contains(user.as_str());
+                return names.contains(user.as_str()) || token_id(user).is_some();
             }
             match Principal::from_amqp_user(user.as_str()) {
                 Some(
@@ -507,6 +534,10 @@ impl Verifiers for SecretStore {
     fn verifier(&self, user: &str) -> Option<Verifier> {
         self.active(user)?.to_nats()
     }
+}
+
+fn token_id(user: &UserName) -> Option<TokenId> {
+    user.as_str().strip_prefix("enrol.")?.parse().ok()
 }
 
 fn has_realm_suffix(user: &UserName) -> bool {

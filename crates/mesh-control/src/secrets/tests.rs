@@ -18,7 +18,7 @@ use super::*;
 const NOW: Timestamp = Timestamp::from_millis(1_790_000_000_000);
 const BCRYPT: Method = Method::Bcrypt { cost: 4 };
 const MESH: &str = "
-nodes = [{ name = 'n1' }, { name = 'n2' }]
+nodes = [{ name = 'n1' }, { name = 'n2', builder = true }]
 people = [{ name = 'ada', tools = [] }]
 assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1', 'n2'] }]
 ";
@@ -310,7 +310,8 @@ fn users_removed_from_the_mesh_file_stay_inactive_when_they_return() {
     let kept = ["mail.n1", "host.n1", "controller", "controller-edge"];
     let (_dir, mut store) = store_with(&[removed, kept].concat(), BCRYPT);
     assert_eq!(store.deactivate_absent(&mesh(MESH)).unwrap(), []);
-    let smaller = MESH.replace(", { name = 'n2' }", "").replace("['n1', 'n2']", "['n1']");
+    let smaller =
+        MESH.replace(", { name = 'n2', builder = true }", "").replace("['n1', 'n2']", "['n1']");
     let smaller = mesh(&smaller.replace("{ name = 'ada', tools = [] }", ""));
     assert_eq!(store.deactivate_absent(&smaller).unwrap(), removed.map(user));
 
@@ -318,26 +319,35 @@ fn users_removed_from_the_mesh_file_stay_inactive_when_they_return() {
     assert_eq!(store.deactivate_absent(&mesh(MESH)).unwrap(), []);
     assert_eq!(removed.map(|name| store.state(name)), [Some(State::Left); 4]);
     assert_eq!(kept.map(|name| store.state(name)), [Some(State::Live); 4]);
-    assert_eq!(store.excluded_users(&mesh(MESH)), ["person.ada".to_owned()].into());
+    assert_eq!(store.compose_options(&mesh(MESH)).revoked, ["person.ada".to_owned()].into());
     assert!(!store.revoke(&user("builder.n2"), None).unwrap());
     assert!(store.restore(&user("mail.n2")).unwrap());
     store.mint(&user("host.n2"), BCRYPT, NOW).unwrap();
 }
 
 #[test]
-fn realm_users_and_tokens_are_active_while_listed() {
-    let token = "n3-0123456789abcdef0123456789abcdef";
-    let enrolment = format!("enrol.{token}");
-    let names =
-        [&enrolment, "gateway-inside.g1", "gateway.g1", "person-inside.ann", "stock-inside.n1"];
+fn builder_is_absent_unless_its_node_is_marked() {
+    let (_dir, mut store) = store_with(&["builder.n1", "builder.n2"], BCRYPT);
+    assert_eq!(store.deactivate_absent(&mesh(MESH)).unwrap(), [user("builder.n1")]);
+}
+
+#[test]
+fn token_is_composed_until_it_is_revoked_or_removed() {
+    let (_dir, mut store) = store_with(&["enrol.a", "enrol.b", "enrol.c"], BCRYPT);
+    assert_eq!(store.deactivate_absent(&mesh(MESH)).unwrap(), []);
+    store.revoke(&user("enrol.a"), None).unwrap();
+    assert!(store.remove(&user("enrol.b")).unwrap() && !store.remove(&user("enrol.b")).unwrap());
+    let tokens = reopen(store).compose_options(&mesh(MESH)).enrolments;
+    assert_eq!(tokens, ["c".parse().unwrap()].into());
+}
+
+#[test]
+fn realm_users_are_active_while_listed() {
+    let names = ["gateway-inside.g1", "gateway.g1", "person-inside.ann", "stock-inside.n1"];
     let (_dir, mut store) = store_with(&names, BCRYPT);
-    let listed = format!(
-        "nodes = []\n[[realms]]\nname = 'shop'\ngateways = ['g1']\noperators = ['ann']\n\
-         [[realms.components]]\nmodule = 'stock'\nnodes = ['n1']\n\
-         [[enrolments]]\ntoken = '{token}'\nnode = 'n3'\ncontroller_key = '{}'\n",
-        "A".repeat(43)
-    );
-    assert_eq!(store.deactivate_absent(&mesh(&listed)).unwrap(), []);
+    let listed = "nodes = []\n[[realms]]\nname = 'shop'\ngateways = ['g1']\noperators = ['ann']
+        [[realms.components]]\nmodule = 'stock'\nnodes = ['n1']";
+    assert_eq!(store.deactivate_absent(&mesh(listed)).unwrap(), []);
     assert_eq!(store.deactivate_absent(&mesh("nodes = []")).unwrap(), names.map(user));
 }
 
@@ -565,5 +575,17 @@ proptest! {
         write_private(&record, &Secret::new(format!("{text}\n")), Overwrite::Never).unwrap();
         output += &format!("{:?}", reopen(store));
         prop_assert!(secrets.iter().all(|secret| !output.contains(secret)));
+    }
+}
+
+#[test]
+fn low_order_recipient_is_rejected() {
+    for text in [
+        "age1qqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq5cu47z",
+        "age1ur4h5lpmgxu2u9jku0a0r87ydtdqnr0tnsetrlvxvgz3vh6fhzqqxqejhu",
+    ] {
+        assert!(text.parse::<age::x25519::Recipient>().is_ok());
+        let encrypted = text.parse().and_then(|key| encrypt(&Secret::new("secret"), &[key]));
+        assert_eq!(encrypted, Err(CryptoError::InvalidRecipient));
     }
 }

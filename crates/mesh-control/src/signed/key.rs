@@ -6,6 +6,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64URL;
 use ed25519_dalek::{Signature, Signer as _};
+use mesh_core::credential::ControllerKey;
 use mesh_core::message::{HeaderValue, Message, names};
 
 use super::{SignError, VerifyError};
@@ -52,7 +53,7 @@ impl SigningKey {
     }
 
     /// Signs the body of `message` as a message of this `kind`, and adds the signature header.
-    pub(super) fn sign(&self, kind: &str, message: Message) -> Result<Message, SignError> {
+    pub(crate) fn sign(&self, kind: &str, message: Message) -> Result<Message, SignError> {
         let signature = BASE64URL.encode(self.0.sign(&signing_input(kind, &message)).to_bytes());
         let value = HeaderValue::new(format!("{}.{signature}", self.verifying_key()));
         Ok(message.with_header(names::SIGNATURE, value.map_err(SignError::new)?))
@@ -61,7 +62,7 @@ impl SigningKey {
 
 /// Verifies that one of the `trusted` keys signed the body of `message` as a message of this
 /// `kind`.
-pub(super) fn verify(
+pub(crate) fn verify(
     kind: &str,
     message: &Message,
     trusted: &[VerifyingKey],
@@ -94,6 +95,12 @@ impl FromStr for VerifyingKey {
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let key = ed25519_dalek::VerifyingKey::from_bytes(&decode_base64url(text).ok_or(KeyError)?);
         key.ok().filter(|key| !key.is_weak()).map(Self).ok_or(KeyError)
+    }
+}
+
+impl From<VerifyingKey> for ControllerKey {
+    fn from(key: VerifyingKey) -> Self {
+        Self::from_bytes(key.0.to_bytes())
     }
 }
 

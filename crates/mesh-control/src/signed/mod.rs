@@ -30,7 +30,7 @@
 //! ```
 
 mod declaration;
-mod key;
+pub(crate) mod key;
 #[cfg(test)]
 mod tests;
 
@@ -45,16 +45,16 @@ pub use key::{KeyError, SigningKey, VerifyingKey};
 #[non_exhaustive]
 pub enum VerifyError {
     /// The message has no `x-signature` header.
-    #[error("cannot verify declaration: missing x-signature header")]
+    #[error("cannot verify message: missing x-signature header")]
     Unsigned,
     /// The header is repeated, or is not of the form `<key id>.<base64url>`.
-    #[error("cannot verify declaration: expected one x-signature of the form <key id>.<base64url>")]
+    #[error("cannot verify message: expected one x-signature of the form <key id>.<base64url>")]
     MalformedSignature,
     /// The key ID does not belong to a trusted key.
-    #[error("cannot verify declaration: the signing key is not trusted")]
+    #[error("cannot verify message: the signing key is not trusted")]
     UnknownKey,
     /// The signature does not match the body, or was made for another kind of message.
-    #[error("cannot verify declaration: invalid signature")]
+    #[error("cannot verify message: invalid signature")]
     BadSignature,
     /// The signature is valid, but the body is not a declaration.
     #[error("invalid declaration: expected an object with node, epoch, version and content")]
@@ -66,11 +66,11 @@ pub enum VerifyError {
 
 /// The error returned by [`Declaration::sign`].
 #[derive(Debug, thiserror::Error)]
-#[error("cannot sign declaration: {0}")]
+#[error("cannot sign message: {0}")]
 pub struct SignError(Box<dyn std::error::Error + Send + Sync>);
 
 impl SignError {
-    fn new(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub(crate) fn new(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self(Box::new(error))
     }
 }

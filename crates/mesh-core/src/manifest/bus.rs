@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::field::Field;
 use super::{DiagnosticKind, MAX_TIMEOUT};
+use crate::credential::Host;
 use crate::name::InstanceName;
 use crate::permissions::{ReplyMode, ResponseBudget};
 use crate::text::impl_text;
@@ -46,6 +47,9 @@ pub struct Bus {
     pub bcrypt_cost: u8,
     /// The client address, which always requires TLS. Default: `127.0.0.1:4222`.
     pub listen: SocketAddr,
+    /// The host name or IP address in credentials and enrolment tokens. Default: the address in
+    /// `listen`, or the loopback address if that is unspecified.
+    pub advertise: Option<Host>,
     /// The HTTP monitoring address, which must be on loopback. Default: `127.0.0.1:8222`.
     pub monitor: SocketAddr,
     /// The server certificate.
@@ -170,6 +174,7 @@ impl Default for Bus {
             secrets: SecretKind::default(),
             bcrypt_cost: 4,
             listen: local(4222),
+            advertise: None,
             monitor: local(8222),
             tls: Tls::default(),
             store_dir: ConfigText::from_checked("jetstream"),
@@ -279,6 +284,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "secrets",
             "bcrypt_cost",
             "listen",
+            "advertise",
             "monitor",
             "tls",
             "store_dir",
@@ -306,6 +312,9 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
         secrets: read_choice(&table.get("secrets"), secrets).unwrap_or_default(),
         bcrypt_cost: table.get("bcrypt_cost").integer(4..=14).unwrap_or(default.bcrypt_cost),
         listen: table.get("listen").convert(parse_address).unwrap_or(default.listen),
+        advertise: table
+            .get("advertise")
+            .convert(|text| Host::new(text).map_err(|_| DiagnosticKind::Host(text.to_owned()))),
         monitor: table.get("monitor").convert(parse_loopback).unwrap_or(default.monitor),
         tls: Tls {
             cert: tls.get("cert").convert(ConfigText::read).unwrap_or(default.tls.cert),

@@ -285,6 +285,19 @@ diagnostic_kinds! {
         /// The setting that the key requires.
         requires: &'static str,
     } => "unused-key", "remove the key, or add that setting";
+    /// An invalid [`Artefact`](super::Artefact).
+    #[error("{0}")]
+    Artefact(#[from] super::ArtefactError) => "bad-artefact", "`mesh build list` prints the value";
+    /// A command has the artefact's placeholder without an artefact, or the reverse.
+    #[error("the command must contain `{{artefact}}` if and only if `artefact` is set")]
+    Placeholder => "artefact-placeholder", "write it as `[\"{artefact}\", \"--flag\"]`";
+    /// An invalid or reserved name of an environment variable.
+    #[error("cannot set the environment variable {}", quoted(.0))]
+    Variable(String) => "bad-variable",
+        "use letters, digits and `_`; the host sets MESH_CREDENTIAL, MESH_PROVISIONS and MESH_STATE";
+    /// An invalid address for clients.
+    #[error("{} is not a host name or IP address", quoted(.0))]
+    Host(String) => "bad-host", "write it as `bus.example` or `10.0.0.1`, without a port";
     /// A value is empty.
     #[error("must not be empty")]
     Empty => "empty", "set a value, or remove the key if it is optional";
@@ -437,15 +450,6 @@ diagnostic_kinds! {
     /// A list has too many entries.
     #[error("too many entries, at most {0} are allowed")]
     TooMany(usize) => "too-many", "move the extra entries to a mesh on another server";
-    /// An invalid controller key.
-    #[error("invalid controller key: expected a 32-byte Ed25519 key in base64url")]
-    Key => "bad-key", "use the controller's public key, which is 43 letters, digits, `-` and `_`";
-    /// A token ID is guessable or names another node.
-    #[error("a token ID for {node} must start with the node name and end with at least 32 hexadecimal digits")]
-    Token {
-        /// The node.
-        node: NodeName,
-    } => "bad-token", "for node n3, use `n3-` followed by the output of `openssl rand -hex 16`";
     /// Two entries produce the same broker user.
     #[error("user {user} is already defined by {earlier}")]
     DuplicateUser {

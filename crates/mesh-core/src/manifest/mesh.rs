@@ -50,6 +50,12 @@ impl Mesh {
         &self.file.nodes
     }
 
+    /// Returns the nodes that have `builder = true`, in file order.
+    #[must_use]
+    pub fn builders(&self) -> &[NodeName] {
+        &self.file.builders
+    }
+
     /// Iterates over all modules in name order, including those without nodes.
     pub fn modules(&self) -> impl ExactSizeIterator<Item = &AssignedModule> {
         self.modules.values()
@@ -236,7 +242,7 @@ impl Mesh {
                 _ => Ok(Permissions::default()),
             },
             Principal::Host { node } if self.nodes().contains(node) => Permissions::for_host(node),
-            Principal::Builder { node } if self.nodes().contains(node) => {
+            Principal::Builder { node } if self.builders().contains(node) => {
                 Permissions::for_builder(node)
             }
             Principal::Person { name } => match self.people.get(name) {

@@ -1,4 +1,4 @@
-//! The mesh file: nodes, assignments, people and enrolments.
+//! The mesh file: nodes, assignments and people.
 
 use super::bus::read_bus;
 use super::field::{
@@ -8,8 +8,8 @@ use super::module::read_tool_ref;
 use super::realms::read_realms;
 use super::source::Source;
 use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Severity, ToolRef};
-use crate::credential::{ControllerKey, LegacyModules};
-use crate::name::{ModuleName, NodeName, PersonName, TokenId};
+use crate::credential::LegacyModules;
+use crate::name::{ModuleName, NodeName, PersonName};
 
 /// A parsed mesh file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,14 +17,14 @@ use crate::name::{ModuleName, NodeName, PersonName, TokenId};
 pub struct MeshFile {
     /// The nodes.
     pub nodes: Vec<NodeName>,
+    /// The nodes that have `builder = true`, and may therefore take build requests.
+    pub builders: Vec<NodeName>,
     /// The assignments of modules to nodes.
     pub assignments: Vec<Assignment>,
     /// The people who may call tools.
     pub people: Vec<Person>,
     /// The federation realms hosted on the mesh's server.
     pub realms: Vec<Realm>,
-    /// The valid enrolment tokens.
-    pub enrolments: Vec<Enrolment>,
     /// The server configuration.
     pub bus: Bus,
     pub(super) source: Source,
@@ -111,18 +111,12 @@ impl MeshFile {
 }
 
 fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
-    root.expect_keys(&["nodes"], &["assignments", "people", "realms", "enrolments", "bus"]);
-    let nodes = root.get("nodes").tables(&["name"], &[]);
+    root.expect_keys(&["nodes"], &["assignments", "people", "realms", "bus"]);
+    let nodes = root.get("nodes").tables(&["name"], &["builder"]);
+    let builders = nodes.iter().filter(|table| table.get("builder").bool() == Some(true));
     let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &["legacy"]);
     let people = root.get("people").tables(&["name"], &["administrator", "tools"]);
-    let enrolments = root.get("enrolments").tables(&["token", "node", "controller_key"], &[]);
-    for (tables, key) in [
-        (&nodes, "name"),
-        (&assignments, "module"),
-        (&people, "name"),
-        (&enrolments, "token"),
-        (&enrolments, "node"),
-    ] {
+    for (tables, key) in [(&nodes, "name"), (&assignments, "module"), (&people, "name")] {
         expect_unique(strings_at_key(tables, key));
     }
     expect_distinct_when_folded(assignments.iter().flat_map(|table| {
@@ -132,10 +126,10 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
     }));
     Some(MeshFile {
         nodes: nodes.iter().filter_map(|table| table.get("name").parse()).collect(),
+        builders: builders.filter_map(|table| table.get("name").peek()?.parse().ok()).collect(),
         assignments: assignments.iter().filter_map(read_assignment).collect(),
         people: people.iter().filter_map(read_person).collect(),
         realms: read_realms(&root.get("realms")),
-        enrolments: enrolments.iter().filter_map(read_enrolment).collect(),
         bus: read_bus(&root.get("bus")),
         source: root.source(),
     })
@@ -157,27 +151,4 @@ fn read_person(table: &Field<'_>) -> Option<Person> {
         _ => return table.check(Err(DiagnosticKind::Access)),
     };
     Some(Person { name: name?, access })
-}
-
-fn read_enrolment(table: &Field<'_>) -> Option<Enrolment> {
-    let (token, node) = (table.get("token").parse::<TokenId>(), table.get("node").parse());
-    let key =
-        table.get("controller_key").convert(|text| text.parse().map_err(|_| DiagnosticKind::Key));
-    let (token, node) = (token?, node?);
-    if !token.is_for_node(&node) {
-        table.get("token").error(DiagnosticKind::Token { node: node.clone() });
-    }
-    Some(Enrolment { token, node, controller_key: key? })
-}
-
-/// An enrolment token whose holder may join as a node (protocol §6).
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Enrolment {
-    /// The unguessable token ID, which starts with the node name.
-    pub token: TokenId,
-    /// The node.
-    pub node: NodeName,
-    /// The key that authenticates the controller's reply.
-    pub controller_key: ControllerKey,
 }

@@ -43,6 +43,7 @@ mod module;
 mod pattern;
 mod realms;
 mod resolve;
+mod run;
 mod source;
 
 #[cfg(test)]
@@ -56,13 +57,14 @@ pub use delivery::{DeliverySettings, RetryPolicy};
 pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 pub use document::{FileKind, from_toml};
 pub use mesh::{AssignedModule, Mesh};
-pub use mesh_file::{Access, Assignment, Enrolment, MeshFile, Person};
+pub use mesh_file::{Access, Assignment, MeshFile, Person};
 pub use module::{
     DEFAULT_TIMEOUT, MAX_TIMEOUT, ModuleManifest, Provision, Requirement, SchemaError, Tool,
     ToolRef, ToolRefError,
 };
 pub use pattern::{EventPattern, PatternError};
 pub use realms::{Component, Realm};
+pub use run::{Artefact, ArtefactError, Run};
 
 /// The maximum size of a manifest or mesh file, in bytes.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;

@@ -11,6 +11,7 @@ use super::delivery::read_delivery;
 use super::field::{
     Field, as_i64, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
 };
+use super::run::{Run, read_run};
 use super::source::Source;
 use super::{DeliverySettings, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Severity};
 use crate::json::JsonText;
@@ -43,6 +44,8 @@ pub struct ModuleManifest {
     pub claims: Vec<SeatName>,
     /// The retry, timeout and flow-control settings of the module's event handlers.
     pub delivery: DeliverySettings,
+    /// The process that hosts run. Without it, the operator starts the module.
+    pub run: Option<Run>,
     pub(super) source: Source,
 }
 
@@ -117,7 +120,10 @@ impl ModuleManifest {
 fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     root.expect_keys(
         &["name", "version"],
-        &["emits", "consumes", "calls", "tools", "provides", "requires", "claims", "delivery"],
+        &[
+            "emits", "consumes", "calls", "tools", "provides", "requires", "claims", "delivery",
+            "run",
+        ],
     );
     let name: Option<ModuleName> = root.get("name").parse();
     let version = root.get("version").text();
@@ -161,6 +167,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         requires: requires.iter().filter_map(read_requirement).collect(),
         claims: root.get("claims").list(Field::parse),
         delivery: read_delivery(&root.get("delivery")),
+        run: read_run(&root.get("run")),
         source: root.source(),
         name: name?,
         version: version?,

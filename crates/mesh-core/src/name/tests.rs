@@ -126,4 +126,9 @@ fn token_id_contains_node_and_128_random_bits() {
     let long = TokenId::from_random(&NodeName::new("n".repeat(63)).unwrap(), u128::MAX);
     assert_eq!(TokenId::new(long.as_str()), Ok(long.clone()));
     assert_eq!(long.as_str().len(), 63);
+
+    let is_for = |id: &TokenId, node: &str| id.is_for_node(&NodeName::new(node).unwrap());
+    assert!(is_for(&id, "edge-1") && is_for(&long, &"n".repeat(63)));
+    assert!(!is_for(&id, "edge") && !is_for(&long, "n3"));
+    assert!(!is_for(&TokenId::new("n3-0123").unwrap(), "n3"));
 }

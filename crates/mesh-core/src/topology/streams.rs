@@ -472,10 +472,9 @@ impl ConsumerConfig {
         match stream {
             StreamName::Events => Self { max_deliver: Some(100), max_ack_pending: 256, ..work },
             StreamName::Nodes => Self { shared: false, ..work },
-            StreamName::Control
-            | StreamName::Builds
-            | StreamName::EventsDead
-            | StreamName::Advisories => work,
+            // A controller that crashes with a report unsettled delays all nodes for this long.
+            StreamName::Control => Self { ack_wait: Duration::from_secs(5), ..work },
+            StreamName::Builds | StreamName::EventsDead | StreamName::Advisories => work,
         }
     }
 }

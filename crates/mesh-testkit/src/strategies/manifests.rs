@@ -238,7 +238,10 @@ pub(super) fn file<'a, N: AsRef<str> + 'a>(
     assignments: Vec<Table>,
     people: Vec<Table>,
 ) -> TomlText<MeshFile> {
-    let nodes = nodes.into_iter().map(|node| vec![("name", quoted(node.as_ref()))]);
+    // Every second node is a builder.
+    let nodes = nodes.into_iter().zip([true, false].into_iter().cycle()).map(|(node, builder)| {
+        vec![("name", quoted(node.as_ref())), ("builder", builder.to_string())]
+    });
     let tables =
         [("nodes", Vec::from_iter(nodes)), ("assignments", assignments), ("people", people)];
     // `nodes` is required, and the `[[nodes]]` syntax cannot express an empty array.

@@ -17,6 +17,8 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout of a `POST`, because an import declares every queue before it returns.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Shorter than the 5 s after which the server may close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
@@ -77,7 +79,6 @@ impl Http {
             .tls_backend_preconfigured(Tls::new(trust).client_config()?.as_ref().clone())
             .redirect(redirect::Policy::none())
             .no_proxy()
-            .timeout(TIMEOUT)
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build();
         Ok(Self { client: client.map_err(|error| invalid(&error.to_string()))?, url })
@@ -107,6 +108,11 @@ impl Http {
         response.map(drop).ok_or_else(|| self.unexpected(path))
     }
 
+    pub(super) async fn post(&self, path: &[&str], body: &Value) -> Result<(), TransportError> {
+        let response = self.send(Method::POST, path, None, Some(body)).await?;
+        response.map(drop).ok_or_else(|| self.unexpected(path))
+    }
+
     /// Deletes a resource if it exists.
     pub(super) async fn delete(&self, path: &[&str]) -> Result<(), TransportError> {
         self.send(Method::DELETE, path, None, None).await.map(drop)
@@ -125,7 +131,8 @@ impl Http {
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().push("api").extend(path);
         }
-        let mut request = self.client.request(method, url);
+        let timeout = if method == Method::POST { IMPORT_TIMEOUT } else { TIMEOUT };
+        let mut request = self.client.request(method, url).timeout(timeout);
         if let Some(body) = body {
             request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
         }

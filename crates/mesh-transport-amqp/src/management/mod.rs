@@ -82,6 +82,23 @@ impl ManagementApi {
         Ok(Self { http: Http::from_file(path)?, vhost: vhost.to_owned() })
     }
 
+    /// Exports the definitions of the whole broker, including its password hashes.
+    ///
+    /// # Errors
+    /// `Denied` if the login is refused, and `Disconnected` or `TimedOut` if there is no response.
+    pub async fn definitions(&self) -> Result<Value, TransportError> {
+        self.http.get(&["definitions"], None).await
+    }
+
+    /// Imports definitions. This replaces passwords and permissions, but removes nothing. It times
+    /// out after 10 minutes.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions), and `Broker` if a row is invalid.
+    pub async fn import(&self, definitions: &Value) -> Result<(), TransportError> {
+        self.http.post(&["definitions"], definitions).await
+    }
+
     /// Reads a resource of the virtual host. Fails if the virtual host itself is missing.
     async fn find<T: DeserializeOwned>(
         &self,

@@ -41,7 +41,16 @@ impl Requester for Handle {
         self.slot.check_open(operation)?;
         let deadline = deadline(timeout);
         let session = self.slot.session_for_subject(operation, subject, deadline).await?;
-        jetstream::request(&session, operation, subject, body, deadline).await
+        let send = || jetstream::request(&session, operation, subject, body, deadline);
+        // The API has no responders for a moment while the server reloads its configuration.
+        for _ in 0..20 {
+            match send().await {
+                Err(error) if error.kind() == ErrorKind::NoResponders => {}
+                response => return response,
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        send().await
     }
 }
 

@@ -33,7 +33,7 @@ const CONTROLLER_USER: &str = "substrate";
 /// let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("mail.toml", mail)?])?;
 /// let layout = Layout::from_mesh(&mesh)?;
 /// let names: Vec<&str> = layout.users().iter().map(|user| user.name()).collect();
-/// assert_eq!(names, ["substrate", "host.n1", "builder.n1", "n1.mail"]);
+/// assert_eq!(names, ["substrate", "host.n1", "n1.mail"]);
 /// # Ok(())
 /// # }
 /// ```
@@ -113,7 +113,7 @@ impl Layout {
     /// The virtual host that connects the gateways of different realms.
     pub const BACKBONE: &'static str = "backbone";
 
-    /// Builds the layout for a mesh. It has the user `substrate`, a host and a builder per node,
+    /// Builds the layout for a mesh. It has the user `substrate`, a host per node, each builder,
     /// each module instance, and each person.
     ///
     /// # Errors

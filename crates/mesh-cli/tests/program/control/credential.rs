@@ -83,6 +83,19 @@ fn recipient() -> String {
 }
 
 #[test]
+fn mesh_on_rabbitmq_has_no_default_store() {
+    let project = Project::composed("");
+    project.write(".mesh/rabbitmq/settings.json", "{}");
+    fs::rename(project.path("store"), project.path(".mesh/secrets")).unwrap();
+    fs::rename(project.path("bus"), project.path(".mesh/bus")).unwrap();
+    for verb in ["revoke mail.n1", "rotate mail.n1", "restore mail.n1", "list"] {
+        assert_contains!(project.fails(&["credential", verb]), "--store .mesh/rabbitmq/secrets");
+    }
+    assert_contains!(project.fails(&["operator issue", ADA_PLAIN]), ".mesh/rabbitmq/credentials");
+    project.ok(&["credential revoke mail.n1 --store .mesh/secrets --bus .mesh/bus"]);
+}
+
+#[test]
 fn issued_credential_is_encrypted_and_can_be_opened() {
     for bus in ["", "secrets = 'nkey'"] {
         let project = Project::composed(bus);
@@ -286,12 +299,7 @@ fn unconfirmed_rotation_keeps_a_copy_of_the_old_credential() {
 #[test]
 fn stale_temporary_files_are_removed() {
     let project = Project::composed("");
-    let stale = [
-        "bus/.nats-server.conf",
-        "store/.mail.n1.json",
-        "creds/.a.json.age",
-        "creds/.enrol.n3.token",
-    ];
+    let stale = ["bus/.nats-server.conf", "store/.mail.n1.json", "creds/.a.json.age"];
     let foreign = ["bus/.notes.txt", "store/.notes.txt", "creds/.notes.txt"];
     let path = |name: &&str| project.path(&format!("{name}.abcdef.tmp"));
     for name in stale.iter().chain(&foreign) {

@@ -7,6 +7,7 @@ mod bus;
 mod credential;
 mod first_mesh;
 mod perm;
+mod plane;
 mod running_server;
 mod supervisor;
 mod up;
@@ -82,7 +83,8 @@ impl Project {
         project.write(
             "mesh.toml",
             format!(
-                "nodes = [{{ name = 'n1' }}]\npeople = [{ADA}{{ name = 'bob', tools = [] }}]\n\
+                "nodes = [{{ name = 'n1', builder = true }}]\n\
+             people = [{ADA}{{ name = 'bob', tools = [] }}]\n\
              assignments = [{MAIL_ASSIGNMENT}]\n\
              [bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n{extra}\n"
             ),

@@ -1,9 +1,11 @@
 //! Credential changes on a running server.
 
 use mesh_control::monitor::Monitor;
+use mesh_control::secrets::Method;
 use mesh_core::credential::EnrolmentToken;
 use mesh_core::message::Message;
 use mesh_core::port::{PublishOptions, SubscribeOptions};
+use mesh_core::time::Timestamp;
 use mesh_transport_nats::Endpoint;
 
 use super::*;
@@ -87,12 +89,23 @@ async fn revocation_applies_while_the_composed_file_needs_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
-    let (id, key) = ("n3-0123456789abcdef0123456789abcdef", "A".repeat(43));
-    let project = Project::composed(&format!(
-        "[[enrolments]]\ntoken = '{id}'\nnode = 'n3'\ncontroller_key = '{key}'"
-    ));
+    let (project, id) = (Project::composed(""), "n3-0123456789abcdef0123456789abcdef");
+    let (user, method) = (format!("enrol.{id}").parse().unwrap(), Method::Bcrypt { cost: 4 });
+    let minted = project.store().mint(&user, method, Timestamp::UNIX_EPOCH).unwrap();
+    // Other commands keep the token's user and its secret.
+    project.ok(&[COMPOSE, "--credentials creds"]);
+    project.ok(&[ROTATE, "mail.n1"]);
     let _supervisor = project.start();
-    let token = EnrolmentToken::parse(&project.read(&format!("creds/enrol.{id}.token"))).unwrap();
+    let mail = Credential::parse(project.read(MAIL_FILE)).unwrap();
+    let token = EnrolmentToken::new(
+        id.parse().unwrap(),
+        minted.login().password().clone(),
+        "n3".parse().unwrap(),
+        format!("tls://{}", project.ports[0].address()).parse().unwrap(),
+        mail.fingerprints().clone(),
+        "A".repeat(43).parse().unwrap(),
+    )
+    .unwrap();
     assert!(!project.config().contains(token.secret().expose()));
     let enrol = || connect(Endpoint::from_enrolment_token(&token).unwrap(), NatsOptions::default());
     let node = enrol().await.unwrap();

@@ -271,13 +271,16 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
 #[ignore = "requires a broker"]
 async fn renewed_certificate_is_not_activated_as_a_side_effect() {
     let project = Project::initialised();
-    let mut up = project.up();
+    project.edit("mesh.toml", r#"name = "n1""#, "name = 'n1', builder = true");
+    // This test revokes the host's account, after which a local host could not apply anything.
+    let mut up = Supervisor::spawn(project.up_command("--no-host"));
+    up.wait_for_line("ready");
     let credential = project.read(SHOP_FILE);
     project.write(".mesh/bus/tls/cert.pem", project.certificate.cert_pem());
     assert_contains!(project.fails(&["bus certificate --stage"]), "key.pem");
     project.write(".mesh/bus/tls/key.pem", project.certificate.key_pem());
     signal(up.child.id(), Signal::HUP);
-    for command in ["credential revoke host.n1", "perm compose", "credential rotate stock.n1"] {
+    for command in ["credential revoke builder.n1", "perm compose", "credential rotate stock.n1"] {
         project.ok(&[command]);
         project.connect(".mesh/credentials/n1.stock.json").await.unwrap();
     }
@@ -336,10 +339,9 @@ fn full_tier_certificate_that_the_server_has_not_loaded_never_stays_active() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rotation() {
-    let (project, id) = (Project::initialised(), "n3-0123456789abcdef0123456789abcdef");
-    let enrolment = format!("token = '{id}', node = 'n3', controller_key = '{}'", "A".repeat(43));
-    let extra = format!("people = [{ADA}]\nenrolments = [{{ {enrolment} }}]\n");
-    project.write("mesh.toml", extra + &project.read("mesh.toml"));
+    let project = Project::initialised();
+    let nodes = format!("{{ name = 'n1' }}, {{ name = 'n3' }}]\npeople = [{ADA}]");
+    project.edit("mesh.toml", r#"{ name = "n1" }]"#, &nodes);
     let mut up = project.up();
     project.ok(&["operator issue ada --plain --out ada.json"]);
     let manifest = ModuleManifest::parse("shop.toml", &project.read(SHOP)).unwrap();
@@ -365,9 +367,9 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
         project.run(if step == "--rollback" { 2 } else { 0 }, &["bus certificate", step]);
         assert_eq!(project.read(SHOP_FILE) == original, step == "--rollback");
         project.ok(&["credential rotate stock.n1"]);
-        let [token, stock] = [&format!("enrol.{id}.token"), "n1.stock.json"]
-            .map(|name| project.read(&format!(".mesh/credentials/{name}")));
-        let token = EnrolmentToken::parse(&token).unwrap();
+        let stock = project.read(".mesh/credentials/n1.stock.json");
+        let token = project.ok(&["node token n3"]);
+        let token = EnrolmentToken::parse(token.lines().next().unwrap()).unwrap();
         assert_eq!(token.fingerprints().iter().len(), pins, "{step}");
         assert_eq!(Credential::parse(stock).unwrap().fingerprints(), token.fingerprints());
         // Ada's credential pins only the first certificate.

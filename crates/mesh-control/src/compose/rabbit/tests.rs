@@ -24,7 +24,7 @@ fn hash(user: &str) -> Option<PasswordHash> {
 #[test]
 fn definitions_are_independent_of_input_order() {
     let first = compose(
-        "nodes = [{ name = 'n1' }, { name = 'n2' }]
+        "nodes = [{ name = 'n1', builder = true }, { name = 'n2' }]
          assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1', 'n2'] },
            { module = 'stock', manifest = 'stock.toml', nodes = ['n1'] }]
          people = [{ name = 'ada', administrator = true }, { name = 'ben', tools = ['stock.count', 'stock.price'] }]",
@@ -34,7 +34,7 @@ fn definitions_are_independent_of_input_order() {
 tools = [{ name = 'price', description = 'Prices.' }, { name = 'count', description = 'Counts.' }]";
     let mail = "name = 'mail'\nversion = '1'\nemits = ['lost', 'sent']\ncalls = ['stock.count']";
     let second = compose(
-        "nodes = [{ name = 'n2' }, { name = 'n1' }]
+        "nodes = [{ name = 'n2' }, { name = 'n1', builder = true }]
          assignments = [{ module = 'stock', manifest = 'stock.toml', nodes = ['n1'] },
            { module = 'mail', manifest = 'mail.toml', nodes = ['n2', 'n1'] }]
          people = [{ name = 'ben', tools = ['stock.price', 'stock.count'] }, { name = 'ada', administrator = true }]",
@@ -50,7 +50,6 @@ tools = [{ name = 'price', description = 'Prices.' }, { name = 'count', descript
         names,
         [
             "builder.n1",
-            "builder.n2",
             "host.n1",
             "host.n2",
             "n1.mail",

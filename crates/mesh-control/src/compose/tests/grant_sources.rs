@@ -37,7 +37,8 @@ fn grant_names_its_source_field() {
     }
     let location = |user: &str| composed.user(user).unwrap().location().map(ToString::to_string);
     assert_eq!(location("mail.n2").unwrap(), "mesh.toml:8:71: assignments[0].nodes[1]");
-    assert_eq!(location("builder.n2").unwrap(), "mesh.toml:2:36: nodes[1].name");
+    assert_eq!(location("host.n2").unwrap(), "mesh.toml:2:52: nodes[1].name");
+    assert_eq!(location("builder.n1").unwrap(), "mesh.toml:2:35: nodes[0].builder");
     assert_eq!(location("person.bob").unwrap(), "mesh.toml:5:14: people[1].name");
     assert_eq!(location("controller"), None);
 }
@@ -99,6 +100,7 @@ proptest! {
         prop_assert_eq!(composed.topology(), &generated.mesh.topology().unwrap());
         let instances = generated.mesh.instances().count();
         let (nodes, people) = (generated.mesh.nodes().len(), generated.mesh.people().len());
-        prop_assert_eq!(composed.users().len(), 2 + 2 * nodes + instances + people);
+        let builders = generated.mesh.builders().len();
+        prop_assert_eq!(composed.users().len(), 2 + nodes + builders + instances + people);
     }
 }

@@ -16,7 +16,7 @@ const HASH: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi
 const KEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
 const MESH: &str = "
-nodes = [{ name = 'n1' }, { name = 'n2' }]
+nodes = [{ name = 'n1', builder = true }, { name = 'n2' }]
 people = [
     { name = 'ada', administrator = true },
     { name = 'bob', tools = ['mail.send'] },

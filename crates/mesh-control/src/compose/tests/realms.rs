@@ -105,16 +105,13 @@ fn module_name_may_not_collide_with_a_realm_user() {
 }
 
 #[test]
-fn enrolment_grant_names_its_source_line() {
+fn token_user_may_only_enrol() {
     let token = "n3-0123456789abcdef0123456789abcdef";
-    let mesh = format!(
-        "{MESH}\n[[enrolments]]\ntoken = '{token}'\nnode = 'n3'\ncontroller_key = '{}'",
-        "A".repeat(43)
-    );
-    let composed = compose(&mesh, &manifests());
+    let enrolments = [token.parse().unwrap()].into();
+    let mut options = ComposeOptions { enrolments, ..ComposeOptions::default() };
+    let composed = compose_with(MESH, &manifests(), &options);
     let user = composed.user(&format!("enrol.{token}")).unwrap();
     assert_eq!(user.account(), Account::Edge);
-    assert_eq!(user.location().unwrap().field, "enrolments[0].token");
     let [publish, subscribe] = allow_lists(user);
     let inbox = format!("_INBOX.enrol.{token}");
     assert_eq!(
@@ -122,7 +119,6 @@ fn enrolment_grant_names_its_source_line() {
         BTreeSet::from([format!("{inbox}.echo.>"), "mesh.control.enrol".to_owned()])
     );
     assert_eq!(subscribe, BTreeSet::from([format!("{inbox}.>")]));
-    let revoked =
-        ComposeOptions { revoked: [user.name().to_owned()].into(), ..ComposeOptions::default() };
-    assert!(compose_with(&mesh, &manifests(), &revoked).user(user.name()).is_none());
+    options.revoked.insert(user.name().to_owned());
+    assert!(compose_with(MESH, &manifests(), &options).user(user.name()).is_none());
 }

@@ -68,6 +68,13 @@ fn added_grant_widens_and_removed_grant_does_not() {
 }
 
 #[test]
+fn added_builder_widens() {
+    let [forward, reverse] = diff_both_ways(&[("name = 'n2'", "name = 'n2', builder = true")]);
+    assert_eq!(forward, ("+ builder.n2".to_owned(), true));
+    assert_eq!(reverse, ("- builder.n2".to_owned(), false));
+}
+
+#[test]
 fn added_consumes_entry_widens_without_new_grant() {
     let [forward, reverse] =
         diff_both_ways(&[("consumes = ['vault.*']", "consumes = ['vault.*', 'mail.sent']")]);

@@ -35,6 +35,13 @@ fn missing_bus_table_uses_safe_defaults() {
 }
 
 #[test]
+fn advertised_address_has_no_port() {
+    assert!(parse_bus("advertise = '::1'").is_ok());
+    let errors = summarise("advertise = 'bus.example:4222'");
+    assert_eq!(errors, [(3, 13, "bus.advertise".to_owned(), "bad-host")]);
+}
+
+#[test]
 fn every_bus_setting_parses() {
     let bus = parse_bus("
 name = 'bus-1'
@@ -46,6 +53,7 @@ responses = { max = 2, expires = '1m 30s' }
 secrets = 'nkey'
 bcrypt_cost = 11
 listen = '[::]:5222'
+advertise = 'bus.example'
 monitor = '[::1]:5333'
 tls = { cert = 'a \"b\"', key = 'c\\d' }
 store_dir = '/var/lib/bus'
@@ -60,6 +68,7 @@ authorization_timeout = '2m'
     assert_eq!(bus.reply_mode, ReplyMode::AllowResponses(ResponseBudget { max: 2, expires }));
     assert_eq!((bus.secrets, bus.bcrypt_cost), (SecretKind::NKey, 11));
     assert_eq!(bus.listen.to_string(), "[::]:5222");
+    assert_eq!(bus.advertise.unwrap().to_string(), "bus.example");
     assert_eq!((bus.tls.cert.as_str(), bus.tls.key.as_str()), ("a \"b\"", "c\\d"));
     assert_eq!((bus.limits.connections, bus.limits.edge_subscriptions), (10, 19));
     assert_eq!(bus.authorization_timeout, Duration::from_secs(120));

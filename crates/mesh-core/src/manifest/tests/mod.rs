@@ -2,6 +2,7 @@ mod bus;
 mod delivery;
 mod realms;
 mod resolve;
+mod run;
 mod schema;
 
 use proptest::prelude::*;

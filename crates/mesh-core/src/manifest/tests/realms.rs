@@ -1,4 +1,4 @@
-//! Realms and enrolments in a mesh file.
+//! Realms in a mesh file.
 
 use crate::manifest::MeshFile;
 use crate::mx::{MailboxKind, Shard};
@@ -64,31 +64,4 @@ fn realm_errors_name_their_field() {
         let errors = summarise(&text);
         assert!(errors.iter().any(|(_, f, c)| f == field && *c == code), "{field}: {errors:?}");
     }
-}
-
-#[test]
-fn tokens_name_their_node_and_are_unguessable() {
-    let key = "A".repeat(43);
-    let file = |token: &str, node: &str| {
-        format!(
-            "nodes = []\n[[enrolments]]\ntoken = '{token}'\nnode = '{node}'\ncontroller_key = '{key}'"
-        )
-    };
-    let random = "0123456789abcdef0123456789abcdef";
-    let valid = MeshFile::parse("mesh.toml", &file(&format!("n3-{random}"), "n3")).unwrap();
-    assert!(valid.enrolments[0].token.is_for_node(&valid.enrolments[0].node));
-    for token in [format!("n4-{random}"), "n3-0123".to_owned(), random.to_owned()] {
-        assert_eq!(
-            summarise(&file(&token, "n3")),
-            [(3, "enrolments[0].token".to_owned(), "bad-token")]
-        );
-    }
-    let long = "n".repeat(63);
-    let truncated = crate::name::TokenId::from_random(&long.parse().unwrap(), 7);
-    assert!(
-        truncated.is_for_node(&long.parse().unwrap())
-            && !truncated.is_for_node(&"n3".parse().unwrap())
-    );
-    let other = file(&format!("n3-{random}"), "n3").replace(&key, "short");
-    assert_eq!(summarise(&other), [(5, "enrolments[0].controller_key".to_owned(), "bad-key")]);
 }

@@ -17,6 +17,8 @@ fn assert_keys_match(
     for diagnostic in diagnostics {
         match diagnostic.kind {
             DiagnosticKind::UnknownKey { known, .. } => allowed = known,
+            // `anyOf` describes keys that are required only in the absence of another.
+            DiagnosticKind::MissingKey(_) if schema.get("anyOf").is_some() => {}
             DiagnosticKind::MissingKey(key) if diagnostic.field == format!("{path}{key}") => {
                 required.push(key);
             }

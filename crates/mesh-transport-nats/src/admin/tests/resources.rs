@@ -245,7 +245,7 @@ async fn consumers_match_the_protocol() {
     let (_server, admin, raw) = start().await;
     admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
     let common = json!({
-        "ack_policy": "explicit", "ack_wait": 30_000_000_000_u64, "replay_policy": "instant",
+        "ack_policy": "explicit", "replay_policy": "instant",
         "flow_control": null, "idle_heartbeat": null, "backoff": null, "headers_only": null,
         "inactive_threshold": null, "mem_storage": null, "num_replicas": 0, "max_waiting": null,
     });
@@ -289,6 +289,8 @@ async fn consumers_match_the_protocol() {
         assert_eq!(select(&config, &common), common, "{stream}/{name}");
         assert_eq!(select(&config, &expected), expected, "{stream}/{name}");
         assert_eq!(config["durable_name"], name);
+        let ack_wait_secs: u64 = if stream == "CONTROL" { 5 } else { 30 };
+        assert_eq!(config["ack_wait"], ack_wait_secs * 1_000_000_000);
         assert_eq!(config["deliver_subject"], format!("mesh.deliver.{stream}.{name}"));
     }
 }

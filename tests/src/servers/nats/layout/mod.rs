@@ -31,7 +31,7 @@ pub use user::User;
 /// let mesh = Mesh::on_one_node(&"n1".parse()?, [ModuleManifest::parse("mail.toml", mail)?])?;
 /// let layout = Layout::split(&mesh)?;
 /// let names: Vec<&str> = layout.users().iter().map(|user| user.name()).collect();
-/// assert_eq!(names, ["builder.n1", "controller", "controller-edge", "host.n1", "mail.n1"]);
+/// assert_eq!(names, ["controller", "controller-edge", "host.n1", "mail.n1"]);
 /// assert_eq!(layout.user("mail.n1").map(|user| user.account), Some(Account::Edge));
 /// # Ok(())
 /// # }
@@ -45,7 +45,7 @@ pub struct Layout {
 
 impl Layout {
     /// Builds the split layout for a mesh. It has the users `controller` and `controller-edge`, a
-    /// host and a builder per node, each module instance, and each person. Each of the latter is
+    /// host per node, each builder, each module instance, and each person. Each of the latter is
     /// named after the two tokens that follow `_INBOX` in its inbox subjects, such as `mail.n1`,
     /// `host.n1` and `person.ada`.
     ///

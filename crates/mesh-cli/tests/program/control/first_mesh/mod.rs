@@ -27,7 +27,7 @@ const SOURCES: [&str; 2] = [include_str!("stock.rs"), include_str!("shop.rs")];
 const MODULE_VARIABLE: &str = "FIRST_MESH_MODULE";
 
 /// A process that is stopped when dropped.
-struct Terminal(Child);
+pub(super) struct Terminal(Child);
 
 impl Drop for Terminal {
     fn drop(&mut self) {
@@ -43,23 +43,35 @@ fn guide_works_as_written() {
     }
     assert!(SOURCES.iter().all(|source| GUIDE.contains(&format!("\n{source}```"))));
     let project = Project::empty();
-    install_programs(&project);
-    let guide = GUIDE.replace("127.0.0.1:4222", &project.ports[0].address().to_string());
+    let mut terminals = follow(&project, GUIDE);
+    for (name, code) in [("stock", 0), ("up", 130)] {
+        let child = &mut terminals.get_mut(name).unwrap().0;
+        signal(child.id(), Signal::INT);
+        assert_eq!(child.wait().unwrap().code(), Some(code), "{}", project.read(name));
+    }
+    let log = project.read("up");
+    assert!(!log.contains(" [INF]") && log.lines().count() < 30, "{log}");
+}
+
+/// Runs the blocks of a guide, and returns the terminals that are still open.
+pub(super) fn follow(project: &Project, guide: &str) -> HashMap<String, Terminal> {
+    install_programs(project);
+    let guide = guide.replace("127.0.0.1:4222", &project.ports[0].address().to_string());
 
     let (mut terminals, mut last_script) = (HashMap::new(), "");
     for block in guide.split("```").skip(1).step_by(2) {
         let (info, body) = block.split_once('\n').unwrap();
         match info.split_once(' ').unwrap_or((info, "")) {
-            ("toml" | "rust", file) => project.write(&format!("guide/{file}"), body),
+            ("toml" | "rust" | "bash", file) => project.write(&format!("guide/{file}"), body),
             ("sh", "") => {
                 last_script = body;
-                let status = shell(&project, body, "output").status().unwrap();
+                let status = shell(project, body, "output").status().unwrap();
                 let may_fail = body.starts_with("mesh status");
                 assert!(status.success() || may_fail, "{body}{}", project.read("output"));
             }
             ("sh", name) => {
-                let child = shell(&project, &format!("exec env {body}"), name).spawn().unwrap();
-                terminals.insert(name, Terminal(child));
+                let child = shell(project, &format!("exec env {body}"), name).spawn().unwrap();
+                terminals.insert(name.to_owned(), Terminal(child));
             }
             ("text", name) => {
                 let file = if name.is_empty() { "output" } else { name };
@@ -71,20 +83,15 @@ fn guide_works_as_written() {
                     assert!(waits, "expected:\n{body}\nfound:\n{}", project.read(file));
                     std::thread::sleep(Duration::from_millis(100));
                     if repeats {
-                        shell(&project, last_script, file).status().unwrap();
+                        shell(project, last_script, file).status().unwrap();
                     }
                 }
             }
+            ("ini" | "console", "") => {}
             _ => panic!("unknown block: {info}"),
         }
     }
-    for (name, code) in [("stock", 0), ("up", 130)] {
-        let child = &mut terminals.get_mut(name).unwrap().0;
-        signal(child.id(), Signal::INT);
-        assert_eq!(child.wait().unwrap().code(), Some(code), "{}", project.read(name));
-    }
-    let log = project.read("up");
-    assert!(!log.contains(" [INF]") && log.lines().count() < 30, "{log}");
+    terminals
 }
 
 /// Writes `mesh`, which moves a new mesh to free ports, and a `cargo` that installs the modules.

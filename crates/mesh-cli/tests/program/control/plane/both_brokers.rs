@@ -1,0 +1,148 @@
+//! Builds, installations and reports, with the same test bodies on NATS and on RabbitMQ.
+
+use mesh_control::messages::Digest;
+use mesh_tests::servers::rabbit::RabbitConfig;
+
+use super::*;
+
+macro_rules! on_both_brokers {
+    ($($body:ident => $rabbitmq:ident),+) => {$(
+        mod $body {
+            use super::*;
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "requires a broker"]
+            async fn nats() {
+                $body(Plane::on_nats()).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "requires a broker"]
+            async fn $rabbitmq() {
+                $body(Plane::on_rabbitmq(RabbitConfig::new()).await).await;
+            }
+        }
+    )+};
+}
+
+// Starting RabbitMQ is slow, and the cutover test also has declarations and reports on it.
+on_both_brokers!(
+    source_change_is_built_as_requested => rabbitmq,
+    installation_completes_only_with_the_right_digest => full_tier_rabbitmq,
+    unreachable_node_keeps_its_modules_and_catches_up_on_its_reports => full_tier_rabbitmq,
+    full_tier_request_of_a_killed_builder_is_redelivered => rabbitmq
+);
+
+/// Logs each run. The revision `broken` fails, and the first run of `slow` never ends.
+const BUILD: &str = r#"#!/bin/sh -e
+echo "build $PROBE_NODE $1 $2" >> logs/builds
+if [ "$2" = broken ]; then echo 'syntax error' >&2; exit 1; fi
+if [ "$2" = slow ] && mkdir attempted; then sleep 600; fi
+echo "$1 at $2" > artefact
+echo "$(cat digest)  $PWD/artefact"
+"#;
+
+/// Installs the build command, and returns the digest of the artefact for a revision of `web`.
+fn install_build_command(plane: &Plane, revision: &str) -> String {
+    let (path, digest) = (plane.machines.path(), sha256(&format!("web at {revision}\n")));
+    fs::write(path.join("digest"), &digest).unwrap();
+    fs::write(path.join("build"), BUILD).unwrap();
+    fs::set_permissions(path.join("build"), Permissions::from_mode(0o755)).unwrap();
+    digest
+}
+
+fn sha256(text: &str) -> String {
+    Digest::compute(text).to_string().trim_start_matches("sha256:").to_owned()
+}
+
+async fn source_change_is_built_as_requested(mut plane: Plane) {
+    let digest = install_build_command(&plane, "4f2a");
+    plane.start();
+    let output = plane.project.ok(&["build submit web 4f2a --reason push"]);
+    assert_contains!(output, "artefact = {", "file:///", &digest);
+    assert_contains!(plane.project.run(1, &["build submit web broken"]), "syntax error");
+    assert_contains!(plane.project.ok(&["build list"]), "4f2a", "broken");
+
+    // Both nodes are builders, but each request ran once.
+    let builds = plane.lines("builds", "build");
+    let requests: Vec<_> = builds.iter().map(|build| build.split_once(' ').unwrap().1).collect();
+    assert_eq!(requests, ["web 4f2a", "web broken"]);
+}
+
+async fn full_tier_request_of_a_killed_builder_is_redelivered(mut plane: Plane) {
+    let digest = install_build_command(&plane, "slow");
+    plane.start();
+    plane.spawn("submit", plane.project.command(&["build submit web slow"]));
+    wait_until(|| plane.machines.path().join("attempted").exists());
+    let first = plane.lines("builds", "build").remove(0);
+    plane.stop(first.split_once(' ').unwrap().0, Signal::KILL);
+
+    assert_eq!(plane.wait("submit"), Some(0));
+    assert_contains!(plane.log("submit"), &digest);
+    let mut builds = plane.lines("builds", "build");
+    builds.sort();
+    assert_eq!(builds, ["n1 web slow", "n2 web slow"]);
+}
+
+/// Writes an artefact that starts the probe as `version`, and returns its URL and digest.
+fn write_artefact(plane: &Plane, version: &str) -> (String, String) {
+    let command = probe::command().map(|argument| format!("'{argument}'")).join(" ");
+    let script = format!("#!/bin/sh\nPROBE_VERSION={version} exec {command}\n");
+    let path = plane.machines.path().join(version);
+    fs::write(&path, &script).unwrap();
+    (format!("file://{}", path.display()), sha256(&script))
+}
+
+async fn installation_completes_only_with_the_right_digest(mut plane: Plane) {
+    let assign = |plane: &mut Plane, version: &str, url: &str, digest: &str| {
+        let artefact = format!("artefact = {{ url = '{url}', sha256 = '{digest}' }}");
+        plane.assign_with("web", version, NODES, WEB, &artefact);
+    };
+    let [(old_url, old_digest), (new_url, new_digest)] =
+        ["old", "new"].map(|version| write_artefact(&plane, version));
+    assign(&mut plane, "1", &old_url, &old_digest);
+    plane.start();
+
+    assign(&mut plane, "2", &new_url, &"0".repeat(64));
+    assert_contains!(plane.project.run(1, &["apply"]), "n1", "n2", &new_digest);
+    plane.expect_next("n1.web", "handled n2");
+    assert_eq!(plane.starts("n2.web"), ["old"]);
+
+    assign(&mut plane, "2", &new_url, &new_digest);
+    plane.apply();
+    for module in ["n1.web", "n2.web"] {
+        plane.expect_starts(module, &["old", "new"]);
+    }
+    plane.expect_next("n1.web", "handled n2");
+}
+
+async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut plane: Plane) {
+    plane.assign("web", "1", NODES, WEB);
+    plane.start();
+    match &plane.rabbit {
+        Some((_, proxy)) => {
+            proxy.refuse(true).await.unwrap();
+            proxy.cut().await;
+        }
+        None => assert_eq!(plane.stop("up", Signal::TERM), Some(0)),
+    }
+
+    // Modules die with their host, which restarts them from its disk, also after a crash.
+    plane.stop("n2", Signal::KILL);
+    wait_until(|| !is_running(plane.pid("n2.web")));
+    plane.restart_host("n2");
+    plane.expect_starts("n2.web", &["1", "1"]);
+    signal(plane.pid("n2.web"), Signal::KILL);
+    plane.expect_starts("n2.web", &["1", "1", "1"]);
+
+    match &plane.rabbit {
+        Some((_, proxy)) => proxy.refuse(false).await.unwrap(),
+        None => plane.up(),
+    }
+    wait_until(|| {
+        let node = plane.node("n2");
+        node.rollout == Rollout::Complete && node.modules[0].restarts == 1
+    });
+    plane.expect_next("n1.web", "handled n2");
+    assert_eq!(plane.starts("n1.web"), ["1"]);
+}

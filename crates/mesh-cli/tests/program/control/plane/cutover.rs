@@ -1,0 +1,56 @@
+//! Moving a mesh with hosts from RabbitMQ to NATS.
+
+use mesh_tests::cutover::Predecessor;
+use mesh_tests::servers::rabbit::RabbitConfig;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected() {
+    let port = Port::reserve().unwrap();
+    let config = RabbitConfig::new().plain_listener(port.address());
+    let mut plane = Plane::on_rabbitmq(config.definitions(Predecessor::definitions())).await;
+    let mut predecessor = Predecessor::connect(port.address()).await;
+    plane.assign("web", "1", NODES, WEB);
+    plane.start();
+    for verb in ["plan", "arm", "switch", "finish"] {
+        plane.project.ok(&["cutover", verb]);
+        plane.expect_next("n1.web", "handled n2");
+    }
+
+    for (node, other) in [("n1", "n2"), ("n2", "n1")] {
+        let (module, receiver) = (format!("{node}.web"), format!("{other}.web"));
+        plane.expect_next(&module, "published");
+        let (published, prefix) = (plane.lines(&module, "published"), format!("handled {node}"));
+        wait_until(|| plane.lines(&receiver, &prefix).contains(published.last().unwrap()));
+        assert_eq!(plane.lines(&receiver, &prefix)[..published.len()], published);
+        assert_eq!(plane.starts(&module), ["1"]);
+        assert_eq!(plane.node(node).broker.as_deref(), Some("nats"));
+    }
+    assert!(predecessor.is_connected().await);
+    let retired = plane.project.run(1, &["cutover retire --quiet 1s --timeout 0s"]);
+    assert_contains!(retired, "users: predecessor;");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_rollback_reaches_the_hosts_and_finish_waits_for_a_dead_node() {
+    let mut plane = Plane::on_rabbitmq(RabbitConfig::new()).await;
+    plane.assign("web", "1", &["n1"], WEB);
+    plane.start();
+    for verb in ["arm", "switch", "rollback"] {
+        plane.project.ok(&["cutover", verb]);
+    }
+    wait_until(|| !plane.machines.path().join("n1/modules/web/credential.json.move").exists());
+    plane.expect_next("n1.web", "handled n1");
+
+    plane.stop("n2", Signal::TERM);
+    plane.project.ok(&["cutover arm"]);
+    plane.project.ok(&["cutover switch"]);
+    let waiting = plane.project.run(1, &["cutover finish --timeout 1s"]);
+    assert_contains!(waiting, "phase: switched", "--abandon host.n2");
+    plane.project.ok(&["cutover finish --abandon host.n2"]);
+    plane.expect_next("n1.web", "handled n1");
+    assert_eq!(plane.starts("n1.web"), ["1"]);
+}

@@ -1,0 +1,141 @@
+//! The module that the hosts run: this test binary, with a behaviour that follows its manifest.
+//!
+//! It appends these lines to the log `<node>.<module>`:
+//!
+//! | Line | Condition |
+//! |---|---|
+//! | `started VERSION PID` | Always, before it connects |
+//! | `published N` | Every 100 ms, if it emits `tick` |
+//! | `handled NODE N` | For each `tick` that it consumes |
+//! | `failed` | For each attempt at `poison`, which its emitter publishes once |
+//! | `called NODE`, `call failed: ERROR` | Every 100 ms, if its name ends in `caller` |
+//! | `granted CONSUMER`, `withdrawn CONSUMER` | If it provides `account` |
+//! | `account USER` | At startup, if it requires `account` |
+
+use std::env;
+use std::io::Write as _;
+use std::path::Path;
+
+use mesh_core::manifest::ModuleManifest;
+use mesh_core::provision::ProvisionKey;
+use mesh_core::tool::ToolFailure;
+use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};
+use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+use super::*;
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the program and arguments that run [`main`].
+pub(super) fn command() -> [String; 4] {
+    let program = env::current_exe().unwrap().display().to_string();
+    [program, "--nocapture".into(), "--exact".into(), "control::plane::probe::main".into()]
+}
+
+#[derive(Clone)]
+struct Log(PathBuf);
+
+impl Log {
+    fn write(&self, line: &str) {
+        let mut file = File::options().create(true).append(true).open(&self.0).unwrap();
+        file.write_all(format!("{line}\n").as_bytes()).unwrap();
+    }
+}
+
+impl Provisioner for Log {
+    type Credential = Value;
+
+    async fn grant(&self, context: GrantContext) -> Result<Value, ToolFailure> {
+        let consumer = context.key.consumer;
+        self.write(&format!("granted {}.{}", consumer.node, consumer.module));
+        Ok(json!({ "user": format!("user-of-{}", consumer.node) }))
+    }
+
+    async fn withdraw(&self, key: ProvisionKey) -> Result<(), ToolFailure> {
+        self.write(&format!("withdrawn {}.{}", key.consumer.node, key.consumer.module));
+        Ok(())
+    }
+}
+
+/// The entry point of the module processes. In a normal test run, it does nothing.
+#[tokio::test]
+async fn main() {
+    let Ok(manifest) = env::var("PROBE_MANIFEST") else { return };
+    let manifest = ModuleManifest::parse("probe.toml", &manifest).unwrap();
+    let (node, mut terminate) =
+        (env::var("PROBE_NODE").unwrap(), signal(SignalKind::terminate()).unwrap());
+    let log =
+        Log(Path::new(&env::var("PROBE_LOGS").unwrap()).join(format!("{node}.{}", manifest.name)));
+    // An artefact sets `PROBE_VERSION`, which shows which one was installed.
+    let version = env::var("PROBE_VERSION").unwrap_or_else(|_| manifest.version.to_string());
+    log.write(&format!("started {version} {}", std::process::id()));
+
+    let broker = tokio::select! {
+        broker = start(&manifest, &node, &log) => broker,
+        _ = terminate.recv() => return,
+    };
+    for number in 1_u64.. {
+        if emits(&manifest, "tick") && broker.publish("tick", &(&node, number)).await.is_ok() {
+            log.write(&format!("published {number}"));
+        }
+        if manifest.name.as_str().ends_with("caller") {
+            log.write(&match broker.request::<_, _, String>(("web", "node"), &()).await {
+                Ok(node) => format!("called {node}"),
+                Err(error) => format!("call failed: {error}"),
+            });
+        }
+        tokio::select! {
+            () = sleep(INTERVAL) => {}
+            _ = terminate.recv() => break,
+        }
+    }
+    broker.close(Duration::from_secs(5)).await;
+}
+
+fn emits(manifest: &ModuleManifest, event: &str) -> bool {
+    manifest.emits.iter().any(|emitted| emitted.as_str() == event)
+}
+
+async fn start(manifest: &ModuleManifest, node: &str, log: &Log) -> Broker {
+    let connection = loop {
+        match mesh_sdk::connect(mesh_sdk::credential_path().unwrap()).await {
+            Ok(connection) => break connection,
+            Err(_) => sleep(INTERVAL).await,
+        }
+    };
+    let broker = Broker::builder(connection).manifest(manifest).build().unwrap();
+    if !manifest.tools.is_empty() {
+        let node = node.to_owned();
+        let reply = move |_| std::future::ready(Ok::<_, ToolFailure>(node.clone()));
+        broker.handle("node", reply).await.unwrap();
+    }
+    for pattern in &manifest.consumes {
+        let log = log.clone();
+        let handler = move |event| std::future::ready(handle(&event, &log));
+        broker.subscribe(pattern.as_str(), handler).await.unwrap();
+    }
+    if !manifest.provides.is_empty() {
+        Provider::new(log.clone()).serve(&broker).await.unwrap();
+    }
+    if !manifest.requires.is_empty() {
+        let account: Value = Provisions::from_env(&broker).unwrap().read("account").unwrap();
+        log.write(&format!("account {}", account["user"].as_str().unwrap()));
+    }
+    if emits(manifest, "poison") {
+        broker.publish("poison", &()).await.unwrap();
+    }
+    broker
+}
+
+fn handle(event: &ReceivedEvent, log: &Log) -> Result<(), HandlerError> {
+    if event.name.as_str() == "poison" {
+        log.write("failed");
+        return Err(HandlerError::retry("always fails"));
+    }
+    let (node, number): (String, u64) = event.decode()?;
+    log.write(&format!("handled {node} {number}"));
+    Ok(())
+}

@@ -1,0 +1,140 @@
+//! The arguments and results of an operator's requests.
+
+use mesh_core::declaration::DeclarationRevision;
+use mesh_core::name::{ModuleName, NodeName, TokenId};
+use mesh_core::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::PortError;
+use crate::messages::{BuildOutcome, BuildRequest, Digest, ModuleState};
+use crate::serde_text;
+
+/// The reason why a request failed. Nothing was changed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ControllerError {
+    /// The request is invalid, or not allowed in the current state.
+    #[error("{0}")]
+    Refused(String),
+    /// The store or the desired state is unavailable. The request can be repeated.
+    #[error("the controller's state is unavailable: {0}")]
+    Unavailable(PortError),
+}
+
+/// An enrolment token to record. It replaces the node's earlier tokens.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NewToken {
+    /// The token's ID.
+    pub id: TokenId,
+    /// The node, which must be in the mesh and not enrolled.
+    pub node: NodeName,
+    /// The digest of the token's secret.
+    pub proof: Digest,
+    /// The time at which an unused token expires.
+    #[serde(with = "serde_text")]
+    pub expires: Timestamp,
+}
+
+/// What happens to the grants of a removed node's modules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GrantDisposal {
+    /// The providers withdraw them.
+    Withdraw,
+    /// They stay, for a machine that replaces the node.
+    Keep,
+}
+
+/// A build to submit.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct NewBuild {
+    /// See [`BuildRequest::source`].
+    pub source: String,
+    /// See [`BuildRequest::revision`].
+    pub revision: String,
+    /// See [`BuildRequest::reason`].
+    pub reason: String,
+}
+
+/// A submitted build.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Build {
+    /// The request.
+    pub request: BuildRequest,
+    /// The time of submission.
+    #[serde(with = "serde_text")]
+    pub submitted: Timestamp,
+    /// The first valid outcome, or `None` while the build is outstanding.
+    pub outcome: Option<BuildOutcome>,
+}
+
+/// The nodes, compared with the desired state at the time of the request. Text that comes from a
+/// node is untrusted, so escape it for display.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// Every node in the mesh, in file order.
+    pub nodes: Vec<NodeStatus>,
+    /// Current problems, such as an unavailable store or a grant that cannot be withdrawn.
+    pub warnings: Vec<String>,
+    /// The most recently refused messages and the reasons, oldest first.
+    pub refusals: Vec<String>,
+}
+
+/// The state of one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The node's name.
+    pub name: NodeName,
+    /// The progress towards the desired state.
+    pub rollout: Rollout,
+    /// Whether the node has applied a declaration that matches the desired state. Its modules may
+    /// still be starting or failing.
+    pub is_current: bool,
+    /// What the rollout is waiting for, or why it has failed.
+    pub detail: Option<String>,
+    /// Whether the node is enrolled and has been silent for 30 s while the controller was running.
+    pub is_quiet: bool,
+    /// The seconds since the last heartbeat or report, if there was one since the controller started.
+    pub last_seen_secs: Option<u64>,
+    /// The [messaging system](mesh_core::port::Connection::system) that carried the last report.
+    pub broker: Option<String>,
+    /// The revision in the last report.
+    pub applied: Option<DeclarationRevision>,
+    /// The opaque text from the node's enrolment.
+    pub tunnel: Option<String>,
+    /// The modules that are assigned to the node, in name order.
+    pub modules: Vec<ModuleStatus>,
+}
+
+/// A node's progress towards the desired state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Rollout {
+    /// The node has no host.
+    NotEnrolled,
+    /// A grant, the node's report or a module's start is outstanding.
+    Pending,
+    /// The node has applied the declaration, and all its modules have started.
+    Complete,
+    /// The node cannot apply the declaration, or one of its modules has failed.
+    Failed,
+}
+
+/// The state of one module on a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModuleStatus {
+    /// The module's name.
+    pub name: ModuleName,
+    /// The version in the applied manifest.
+    pub desired_version: String,
+    /// The version in the declaration that the node last reported as applied.
+    pub version: Option<String>,
+    /// Whether the manifest has a `[run]` table.
+    pub is_managed: bool,
+    /// The reported state of the process.
+    pub state: Option<ModuleState>,
+    /// The reported number of restarts.
+    pub restarts: u32,
+    /// The reported failure.
+    pub error: Option<String>,
+}

@@ -1,0 +1,130 @@
+//! The reconciliation function, which performs no I/O.
+
+use std::fmt;
+
+use mesh_core::name::{NodeName, TokenId};
+use mesh_core::time::Timestamp;
+
+use super::plan::NodePlan;
+use super::records::{Grant, GrantKey, NodeRecord, Side};
+use super::state::{Now, State};
+
+/// The next steps towards the desired state.
+#[derive(Default)]
+pub(super) struct Actions {
+    /// Changes to commit. Each removes its own cause.
+    pub changes: Vec<(NodeName, Vec<Change>)>,
+    /// Side effects. They follow only from committed records, so a restart resumes them.
+    pub tasks: Vec<Task>,
+}
+
+/// A change to a node's record.
+pub(super) enum Change {
+    Forget,
+    Declare,
+    SetGrant(GrantKey, Grant),
+}
+
+/// An idempotent side effect. Equal tasks never run concurrently.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Task {
+    PublishDeclaration(NodeName, Side),
+    PublishBuild(u64, Side),
+    /// Requests or withdraws the grant, according to its record.
+    CallProvider(NodeName, GrantKey),
+    RemoveToken(NodeName, TokenId),
+}
+
+pub(super) fn reconcile(state: &State, now: Now) -> Actions {
+    let mut actions = Actions::default();
+    for (name, node) in &state.nodes {
+        let changes = match state.plans.get(name) {
+            Some(plan) => changes(plan, node, state.is_quiet(name, now)),
+            None if is_forgotten(node) => Vec::new(),
+            None => vec![Change::Forget],
+        };
+        if !changes.is_empty() {
+            actions.changes.push((name.clone(), changes));
+        }
+        actions.tasks.extend(publications(state, name));
+        actions.tasks.extend(provider_calls(state, name, node));
+        let has_reported = node.host.as_ref().is_some_and(|host| host.report.is_some());
+        let tokens = node.tokens.iter();
+        let obsolete = tokens.filter(|(_, token)| has_reported || now.wall >= token.issued.expires);
+        actions.tasks.extend(obsolete.map(|(id, _)| Task::RemoveToken(name.clone(), id.clone())));
+    }
+    let side = state.sides()[0];
+    for (number, record) in &state.builds {
+        if record.build.outcome.is_none() && record.published != Some(side) {
+            actions.tasks.push(Task::PublishBuild(*number, side));
+        }
+    }
+    actions
+}
+
+fn is_forgotten(node: &NodeRecord) -> bool {
+    node.host.is_none()
+        && node.tokens.values().all(|token| token.issued.expires == Timestamp::UNIX_EPOCH)
+        && node.grants.iter().all(|(_, grant)| *grant == Grant::Withdrawing)
+}
+
+fn changes(plan: &NodePlan, node: &NodeRecord, is_quiet: bool) -> Vec<Change> {
+    let mut changes = Vec::new();
+    if let Some(host) = &node.host {
+        let new = plan.grants().filter(|grant| node.grant(&grant.key).is_none());
+        changes.extend(new.map(|grant| Change::SetGrant(grant.key.clone(), Grant::Requested)));
+        if host.inputs != Some(plan.digest) {
+            changes.push(Change::Declare);
+        }
+    }
+    for (key, grant) in &node.grants {
+        if *grant == Grant::Withdrawing || plan.grants().any(|wanted| wanted.key == *key) {
+            continue;
+        }
+        // A module that lacks a new grant still runs its previous version, which needs this one.
+        let is_unused = node.host.as_ref().is_none_or(|host| {
+            host.has_declared(plan.digest)
+                && (is_quiet || host.applied() == host.revision())
+                && plan.missing_grants(node).all(|missing| missing.module != key.module)
+        });
+        if is_unused {
+            changes.push(Change::SetGrant(key.clone(), Grant::Withdrawing));
+        }
+    }
+    changes
+}
+
+fn publications(state: &State, name: &NodeName) -> impl Iterator<Item = Task> {
+    state.sides().iter().filter_map(move |side| {
+        let (host, observed) = (state.host(name)?, state.observed.get(name)?);
+        let revision = host.revision()?;
+        let is_needed = host.applied() != Some(revision) || observed.resends > 0;
+        let is_sent = observed.published.get(side) == Some(&(revision, observed.resends));
+        (is_needed && !is_sent).then(|| Task::PublishDeclaration(name.clone(), *side))
+    })
+}
+
+fn provider_calls(state: &State, name: &NodeName, node: &NodeRecord) -> impl Iterator<Item = Task> {
+    let plan = state.plans.get(name).filter(|_| node.host.is_some());
+    let due = node.grants.iter().filter(move |(key, grant)| match grant {
+        // A provider that has left the mesh is called if it returns.
+        Grant::Withdrawing => {
+            state.desired.mesh.module(&key.provider).is_some_and(|it| !it.nodes.is_empty())
+        }
+        _ => plan.is_some_and(|plan| plan.missing_grants(node).any(|missing| missing == key)),
+    });
+    due.map(|(key, _)| Task::CallProvider(name.clone(), key.clone()))
+}
+
+impl fmt::Display for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PublishDeclaration(node, _) => write!(f, "publish the declaration of {node}"),
+            Self::PublishBuild(..) => write!(f, "publish a build request"),
+            Self::CallProvider(node, GrantKey { module, provision, provider }) => {
+                write!(f, "call {provider} about the grant of {provision} for {module} on {node}")
+            }
+            Self::RemoveToken(node, _) => write!(f, "remove the user of a token for {node}"),
+        }
+    }
+}

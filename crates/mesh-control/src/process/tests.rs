@@ -1,0 +1,90 @@
+use std::fs::{self, File};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use mesh_core::manifest::{Artefact, Run};
+use sha2::{Digest as _, Sha256};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::*;
+use crate::builder::{BuildCommand as _, BuildLog};
+use crate::host::{Process, Runtime as _};
+use crate::messages::BuildRequest;
+
+const SCRIPT: &str = "#!/bin/sh\ntrap 'echo stop >> $MESH_STATE/log; exit' TERM
+    sleep 3600 & echo start >> $MESH_STATE/log; wait";
+
+fn process(dir: &Path, url: &str, content: &str) -> Process {
+    let artefact = Artefact::new(url, format!("{:x}", Sha256::digest(content))).ok();
+    let run = Run { command: vec![Artefact::PLACEHOLDER.into()], artefact, ..Run::default() };
+    let name = "mail".parse().unwrap();
+    Process { name, run, credential: dir.into(), provisions: dir.into(), state: dir.into() }
+}
+
+async fn until(condition: impl AsyncFn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+#[tokio::test]
+async fn wrong_digest_keeps_old_process_and_installed_artefact_needs_no_network() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://ann:secret@{}/mail?key=secret", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        for status in [200, 200, 404] {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            assert_ne!(stream.read(&mut [0; 1024]).await.unwrap(), 0);
+            let response = format!("HTTP/1.0 {status} \r\n\r\n{SCRIPT}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    });
+    let dir = tempfile::tempdir().unwrap();
+    let log = || fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+    let runtime = ProcessRuntime::new(dir.path().join("artefacts"));
+    runtime.start(&process(dir.path(), &url, SCRIPT)).await.unwrap();
+    until(async || log() == "start\n").await;
+
+    for cause in ["wrong digest", "404", "cannot install http://"] {
+        let error = runtime.start(&process(dir.path(), &url, "v2")).await.unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("secret"), "{error}");
+    }
+    assert_eq!(Vec::from_iter(runtime.list().await.into_values()), [Ok(())]);
+    assert_eq!(fs::read_dir(dir.path().join("artefacts")).unwrap().count(), 1);
+
+    runtime.start(&process(dir.path(), &url, SCRIPT)).await.unwrap();
+    until(async || log() == "start\nstop\nstart\n").await;
+}
+
+#[tokio::test]
+async fn corrupt_artefact_is_replaced_and_unused_one_is_removed_after_boot() {
+    let (dir, script) = (tempfile::tempdir().unwrap(), "#!/bin/sh\nexit 3");
+    let (source, unused) = (dir.path().join("source"), dir.path().join("unused"));
+    fs::write(&source, script).unwrap();
+    File::create(&unused).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    let process = process(dir.path(), &format!("file://{}", source.display()), script);
+    let installed = dir.path().join(process.run.artefact.as_ref().unwrap().sha256());
+    let mut runtime = ProcessRuntime::new(dir.path());
+    for is_booting in [true, false] {
+        fs::write(&installed, "corrupt").unwrap();
+        runtime.start(&process).await.unwrap();
+        let exit = Err("the process ended with exit code 3".to_owned());
+        until(async || runtime.list().await[&process.name] == exit).await;
+        assert_eq!(unused.exists(), is_booting);
+        fs::remove_file(&installed).unwrap();
+        runtime.boot_ends = Instant::now();
+    }
+}
+
+#[tokio::test]
+async fn build_program_must_succeed_and_name_its_artefact_last() {
+    let digest = format!("seq 99999; echo '{}  /a b'; echo warning >&2", "0".repeat(64));
+    for (end, expected) in [("true", "///a%20b"), ("exit 2", "code 2"), ("echo x", "last line")] {
+        let (id, reason, revision) = (String::new(), String::new(), format!("{digest}; {end}"));
+        let request = BuildRequest { id, source: "-c".into(), revision, reason };
+        let result = BuildProgram::new("sh").run(&request, &mut BuildLog::default()).await;
+        assert!(format!("{result:?}").contains(expected), "{result:?}");
+    }
+}

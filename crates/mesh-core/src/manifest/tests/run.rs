@@ -1,0 +1,51 @@
+//! The `[run]` table and `builder = true`.
+
+use super::*;
+use crate::identity::Principal;
+use crate::permissions::Permissions;
+
+fn manifest(run: &str) -> String {
+    let artefact = format!("artefact = {{ url = 'file:///m', sha256 = '{}' }}", "a".repeat(64));
+    format!("name = 'm'\nversion = '1'\n[run]\n{}", run.replace("ARTEFACT", &artefact))
+}
+
+#[test]
+fn command_defaults_to_the_artefact() {
+    let run = module(&manifest("ARTEFACT\nenv = { LOG = '' }")).run.unwrap();
+    assert_eq!(run.command, [Artefact::PLACEHOLDER]);
+    assert_eq!(run.env, [("LOG".to_owned(), String::new())].into());
+    assert_eq!(run.artefact.unwrap().url(), "file:///m");
+}
+
+#[test]
+fn invalid_run_tables_have_one_error() {
+    for (run, field, code) in [
+        ("", "run.command", "missing-key"),
+        ("command = []", "run.command", "empty"),
+        ("command = ['']", "run.command", "empty"),
+        ("command = 'm --flag'", "run.command", "wrong-type"),
+        ("command = [1]", "run.command[0]", "wrong-type"),
+        ("command = ['{artefact}']", "run.command", "artefact-placeholder"),
+        ("command = ['m']\nARTEFACT", "run.command", "artefact-placeholder"),
+        ("command = ['m']\nenv = { MESH_STATE = '/' }", "run.env.MESH_STATE", "bad-variable"),
+        ("command = ['m']\nenv = { A-B = '' }", "run.env.A-B", "bad-variable"),
+        ("artefact = { url = 'ftp://m', sha256 = 'a' }", "run.artefact", "bad-artefact"),
+        ("artefact = { url = 'file:///m', sha256 = 'a' }", "run.artefact", "bad-artefact"),
+    ] {
+        let errors = ModuleManifest::parse("m.toml", &manifest(run)).unwrap_err();
+        let errors: Vec<_> = errors.iter().map(|it| (it.field.as_str(), it.kind.code())).collect();
+        assert_eq!(errors, [(field, code)], "{run}");
+    }
+}
+
+#[test]
+fn only_marked_nodes_have_builder_permissions() {
+    let nodes =
+        "nodes = [{ name = 'a', builder = true }, { name = 'b', builder = false }, { name = 'c' }]";
+    let mesh = Mesh::resolve(&mesh_file(nodes), &[]).unwrap();
+    let may_build = mesh.nodes().iter().map(|node| {
+        let builder = Principal::Builder { node: node.clone() };
+        mesh.permissions(&builder).unwrap() != Permissions::default()
+    });
+    assert_eq!(Vec::from_iter(may_build), [true, false, false]);
+}
