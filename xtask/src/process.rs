@@ -1,9 +1,12 @@
 //! Runs cargo and other programs at the workspace root.
 
-use std::env;
 use std::ffi::OsStr;
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{env, iter, thread};
 
 use crate::Result;
 
@@ -55,6 +58,22 @@ pub(crate) fn run(command: &mut Command) -> Result {
     eprintln!("$ {line}");
     let status = command.status().map_err(|error| format!("cannot run `{line}`: {error}"))?;
     if status.success() { Ok(()) } else { Err(format!("`{line}` failed: {status}").into()) }
+}
+
+/// Like [`run`], but also returns the lines that the command has printed to standard output.
+pub(crate) fn run_and_record(command: &mut Command) -> Result<(Result, Vec<String>)> {
+    let ((reader, writer), (sender, lines)) = (io::pipe()?, mpsc::channel());
+    thread::spawn(move || {
+        for line in BufReader::new(reader).split(b'\n').map_while(io::Result::ok) {
+            let line = String::from_utf8_lossy(&line).into_owned();
+            let _ = writeln!(io::stdout(), "{line}");
+            let _ = sender.send(line);
+        }
+    });
+    let result = run(command.stdout(writer));
+    // This closes the writing end. A leftover process may still hold it, hence the timeout.
+    command.stdout(Stdio::inherit());
+    Ok((result, iter::from_fn(|| lines.recv_timeout(Duration::from_secs(2)).ok()).collect()))
 }
 
 /// Runs a command and returns its standard output.

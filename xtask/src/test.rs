@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::Result;
-use crate::process::{cargo, cargo_tool, command, run};
+use crate::process::{cargo, cargo_tool, command, run, run_and_record};
 
 /// Every invocation selects the whole workspace, because a subset would enable different features
 /// and compile the dependencies again.
@@ -68,9 +68,16 @@ fn pid_namespaces_available() -> bool {
     })
 }
 
+/// Runs tests and prints their duration. Failures are repeated at the end, where they would otherwise
+/// be followed by thousands of lines from the remaining test binaries.
 fn timed(tests: &mut Command) -> Result {
     let start = Instant::now();
-    run(tests)?;
+    let (result, lines) = run_and_record(tests)?;
+    let reports = lines.split(|line| line.starts_with("test result: "));
+    for line in reports.flat_map(|report| report.iter().skip_while(|line| *line != "failures:")) {
+        eprintln!("{line}");
+    }
+    result?;
     eprintln!("tests passed in {} s", start.elapsed().as_secs());
     Ok(())
 }
