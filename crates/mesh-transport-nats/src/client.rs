@@ -27,6 +27,8 @@ use crate::session::{Counters, Session};
 
 /// Time allowed for queued messages to reach the server when a connection is dropped without `close`.
 const DROP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay before the only retry of the first connection attempt.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 pub(crate) struct Shared {
     pub(crate) slot: Arc<ConnectionSlot<Session>>,
@@ -108,7 +110,14 @@ impl Handle {
         let counters = Arc::<Counters>::default();
         let members = Members::default();
         let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
-        let session = Session::open(1, &dialer, &counters).await?;
+        let session = match Session::open(1, &dialer, &counters).await {
+            // nats-server can reject or drop a valid login while it reloads its configuration.
+            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Disconnected) => {
+                tokio::time::sleep(CONNECT_RETRY_DELAY).await;
+                Session::open(1, &dialer, &counters).await?
+            }
+            result => result?,
+        };
         let shared = Arc::new(Shared {
             slot: ConnectionSlot::new(Arc::clone(&session)),
             principal: endpoint.principal,

@@ -36,7 +36,8 @@ use crate::{close, consumer, publish, request, subscribe};
 /// # }
 /// ```
 ///
-/// The first attempt is not retried. After it succeeds, the connection reconnects automatically until
+/// An attempt that is refused or dropped is repeated once after 250 ms, because the server can reject
+/// a valid login while it reloads. Once established, the connection reconnects automatically until
 /// it is closed or dropped, to any listed server or announced member of the cluster.
 /// It runs on the current tokio runtime, which must have I/O and time enabled.
 ///

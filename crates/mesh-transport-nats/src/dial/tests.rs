@@ -6,7 +6,8 @@ use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{
     ClientActivity, FakeConfig, FakeNats, HandshakeFirst, NatsConfig, NatsServer,
 };
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::*;
 
@@ -145,6 +146,28 @@ async fn classifies_and_sanitizes_login_errors() {
         let error = assert_fails(&endpoint, NatsOptions::default(), kind, "server").await;
         assert_eq!(error.is_retryable(), retryable, "{error}");
         assert!(error.to_string().len() < 400 && !error.to_string().contains('\x1b'), "{error}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn first_connection_survives_one_rejected_or_dropped_login() {
+    let accepting = NatsServer::launch(NatsConfig::new()).await.unwrap();
+    let rejecting = FakeConfig::new().refuse("Authorization Violation");
+    let rejecting = FakeNats::start(rejecting).await.unwrap();
+    for first in [Some(rejecting.address()), None] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("nats://{}", listener.local_addr().unwrap());
+        let servers = [first, Some(accepting.address())];
+        tokio::spawn(async move {
+            for server in servers {
+                let (mut client, _) = listener.accept().await.unwrap();
+                let Some(server) = server else { continue };
+                let mut server = TcpStream::connect(server).await.unwrap();
+                tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+            }
+        });
+        crate::connect(url.as_str(), NatsOptions::default()).await.unwrap();
     }
 }
 
