@@ -229,7 +229,8 @@ async fn execute(
         shell.print_note(&credentials.finish()?);
     }
     // `arm` does not wait for the processes to connect.
-    shell.print(&Output(&status)).map(|()| exit(status.complete || matches!(verb, Verb::Arm)))
+    let done = if let Verb::Arm = verb { status.phase == Phase::Armed } else { status.complete };
+    shell.print(&Output(&status)).map(|()| exit(done))
 }
 
 async fn retire(

@@ -379,6 +379,10 @@ impl Observation<'_> {
         let (kind, text) = match phase {
             _ if state == Unknown => return None,
             Phase::Idle if restarts && state == Offline => (Start, START),
+            Phase::Idle if on_source && self.on_target && (user.is_module() || user.appends) => (
+                Disconnection,
+                "is still connected to the target; it leaves once its `.move` file is gone",
+            ),
             Phase::Armed if user.is_module() || user.appends => match state {
                 Source => (Arming, "has a process that has not connected to the target yet"),
                 RestartOnly if !named => (Arming, "cannot switch live; name it in `--without`"),

@@ -10,7 +10,7 @@ use mesh_core::topology::ConsumerRef;
 use super::status::{Survey, is_drained};
 use super::{
     ACCOUNTS, Command, Cutover, CutoverError, Phase, Record, Result, STATISTICS_LAG, Status,
-    TARGET, User, UserState, all, blocked, broker, storage,
+    TARGET, User, UserState, WaitingKind, all, blocked, broker, storage,
 };
 use crate::genesis::{Genesis, Mode, events_fenced, set_events_fenced};
 
@@ -35,6 +35,9 @@ impl Cutover {
     /// Prepares the target, pauses its consumers and gives each user its target credential. It does
     /// not wait for the processes to connect.
     ///
+    /// After a rollback, it first waits until every process has disconnected from the target. If
+    /// that times out, nothing has changed and the returned phase is still [`Phase::Idle`].
+    ///
     /// # Errors
     /// Returns [`CutoverError::Blocked`] with the blockers of [`plan`](Self::plan).
     pub async fn arm(&self) -> Result<Status> {
@@ -42,12 +45,19 @@ impl Cutover {
             self.begin(Command::Arm, &[Phase::Idle, Phase::Arming, Phase::Armed]).await?;
         let (topology, target, admin) = (self.topology()?, self.target()?, self.target_admin()?);
         if record.phase == Phase::Idle {
+            let deadline = self.deadline();
             if self.hosts.is_some() {
-                self.wait(&record, self.deadline()).await?;
+                self.wait(&record, deadline).await?;
             }
             let blockers = self.plan().await?.blockers;
             if !blockers.is_empty() {
                 return Err(CutoverError::Blocked(blockers));
+            }
+            // A process closes its old connection some seconds after it has stopped using it. Until
+            // then, `switch` would count the process as armed and fence its only usable broker.
+            let status = self.wait(&record, deadline).await?.status;
+            if status.waiting_for.iter().any(|waiting| waiting.kind == WaitingKind::Disconnection) {
+                return Ok(status);
             }
             let (controller, modules) = (self.source()?.principal().amqp_user(), self.modules()?);
             record = Record { phase: Phase::Arming, controller, modules, ..Record::default() };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_control::cutover::WaitingKind::{
-    self, Arming, Backlog, Broker as Down, Fence, Start, Stop,
+    self, Arming, Backlog, Broker as Down, Disconnection, Fence, Start, Stop,
 };
 use mesh_control::cutover::{
     Credentials, Cutover, CutoverError, Finding, Phase, Ports, Retirement, Status, StorageError,
@@ -211,6 +211,28 @@ fn commands_can_be_repeated_but_not_reordered() {
 }
 
 #[test]
+fn connection_left_by_a_rollback_does_not_count_as_armed() {
+    scenario(async |context, cutover| {
+        let _mail = context.mail().await;
+        context.switch().await;
+        assert_complete(cutover.rollback(false).await, Phase::Idle);
+        // By now, the processes have stopped using the target, but are still connected to it.
+        context.clock.sleep(SECOND * 3 / 2).await;
+        assert_complete(cutover.arm().await, Phase::Armed);
+        assert_waits(cutover.status().await, &[Arming; 3]);
+    });
+}
+
+#[test]
+fn arm_changes_nothing_while_a_process_keeps_its_target_credential() {
+    scenario(async |context, cutover| {
+        context.rehearsal.ports().credentials.stage(&user("n1.shop")).await.unwrap();
+        context.clock.sleep(SECOND * 2).await;
+        assert_eq!(assert_waits(cutover.arm().await, &[Disconnection]).phase, Phase::Idle);
+    });
+}
+
+#[test]
 fn offline_module_delays_only_its_own_handover() {
     scenario(async |context, cutover| {
         context.publish(1).await;
@@ -343,7 +365,7 @@ fn restart_only_module_is_restarted_in_both_directions() {
         let mail = context.restart_only_mail().await;
         assert_waits(cutover.rollback(false).await, &[Stop]);
         mail.close(SECOND).await;
-        assert_waits(cutover.rollback(false).await, &[Start]);
+        assert_waits(cutover.rollback(false).await, &[Disconnection, Start, Disconnection]);
         let _mail = context.restart_only_mail().await;
         assert_complete(cutover.rollback(false).await, Phase::Idle);
         context.assert_mailed(&[1, 2, 3]).await;

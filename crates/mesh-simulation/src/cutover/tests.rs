@@ -141,7 +141,8 @@ async fn execute(accounts: &Arc<Accounts>, command: Command) -> bool {
         _ => cutover.finish(&nobody).await,
     };
     // `arm` does not wait for the processes.
-    result.unwrap().complete || command == Arm
+    let status = result.unwrap();
+    if command == Arm { status.phase == Phase::Armed } else { status.complete }
 }
 
 /// Returns the totals and the virtual duration of one run. A run with a shortcut ends

@@ -157,7 +157,7 @@ impl Streams for Ports {
             let (first, session) = (self.0.route().publisher(), self.session());
             let result = append(Arc::clone(&first)).await;
             let refusal = if first.is_source { ErrorKind::Denied } else { ErrorKind::NotFound };
-            // While a removed target is still connected, the next cutover counts the process as armed.
+            // While a removed target is still connected, the process can appear to be armed.
             let may_be_fenced =
                 || self.0.may_be_fenced() || !self.0.state.lock().removed.is_empty();
             if !failed_with(&result, refusal) || first.is_source && !may_be_fenced() {

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `started VERSION PID` | Always, before it connects |
 //! | `published N` | Every 100 ms, if it emits `tick` |
-//! | `handled NODE N` | For each `tick` that it consumes |
+//! | `handled NODE N` | For each `tick` that it consumes, in arrival order |
 //! | `failed` | For each attempt at `poison`, which its emitter publishes once |
 //! | `called NODE`, `call failed: ERROR` | Every 100 ms, if its name ends in `caller` |
 //! | `granted CONSUMER`, `withdrawn CONSUMER` | If it provides `account` |
@@ -20,7 +20,7 @@ use mesh_core::manifest::ModuleManifest;
 use mesh_core::provision::ProvisionKey;
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};
-use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
+use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
@@ -115,7 +115,11 @@ async fn start(manifest: &ModuleManifest, node: &str, log: &Log) -> Broker {
     for pattern in &manifest.consumes {
         let log = log.clone();
         let handler = move |event| std::future::ready(handle(&event, &log));
-        broker.subscribe(pattern.as_str(), handler).await.unwrap();
+        let mut options = SubscribeOptions::try_from(pattern.as_str()).unwrap();
+        if pattern.as_str().ends_with(".tick") {
+            options = options.ordered_by(|_| 0);
+        }
+        broker.subscribe(options, handler).await.unwrap();
     }
     if !manifest.provides.is_empty() {
         Provider::new(log.clone()).serve(&broker).await.unwrap();
