@@ -215,7 +215,7 @@ pub(crate) struct SupervisedBus {
     pub(crate) layout: Layout,
     pub(crate) clock: SkewedClock,
     pub(crate) monitor: Port,
-    client: Port,
+    pub(crate) client: Port,
     certificate: Certificate,
     log: Arc<Mutex<String>>,
     running: Option<(mpsc::Sender<Command>, JoinHandle<Shutdown>)>,

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::{Duration, Instant};
 
@@ -215,7 +215,9 @@ async fn lame_duck_keeps_existing_clients_and_can_be_stopped() {
     let mut bus = SupervisedBus::started(layout()).await;
     let mut client = bus.login("shop.n1").await;
     bus.send(Command::LameDuck).await;
-    eventually(async || bus.try_login("mail.n1").await.err()).await;
+    // Polling with a login would not work: the server never serves a connection that it accepts
+    // while entering the mode, so the login would hang until existing clients are disconnected.
+    eventually(async || TcpStream::connect(bus.client.address()).err()).await;
     assert_eq!(client.flush().await.unwrap().errors, [""; 0]);
     bus.send(Command::Stop).await;
     assert_eq!(bus.join().await.status, ExitStatus::Code(0));
