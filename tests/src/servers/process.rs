@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -60,6 +61,8 @@ impl ChildProcess {
         let watchdog = Command::new("sh")
             .args(["-c", WATCHDOG, "sh", &program.id().to_string()])
             .arg(directory)
+            // The watchdog must survive if the test's whole process group is killed.
+            .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())

@@ -236,8 +236,8 @@ async fn commands_work_on_rabbitmq() {
     host.management().delete(&queue).await.unwrap();
     host.management().put(&queue, &json!({ "durable": true })).await.unwrap();
     project.dir.write("api.json", json!({ "url": host.management().url() }).to_string());
-    let (_, status, _) = project.dir.run("status --management api.json");
-    assert!(status.contains("dlq_audit has no dead-letter exchange"), "{status}");
+    let (_, status, errors) = project.dir.run("status --management api.json");
+    assert!(status.contains("dlq_audit has no dead-letter exchange"), "{status}{errors}");
     assert_eq!(project.list("").len(), 1);
 }
 

@@ -30,6 +30,11 @@ pub const SHARED_NODE_VARIABLE: &str = "MESH_TEST_RABBITMQ_NODE";
 /// The time limit for starting or stopping a node. An idle machine needs about 7 s.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Executes a program in a new session, if `setsid` is installed. Linux gives each session its own
+/// share of the CPU. A node that shares the session of busy tests can be starved for longer than
+/// the clients' timeouts.
+const IN_NEW_SESSION: &str = r#"exec $(command -v setsid) "$0""#;
 /// The maximum number of launch attempts. A launch is retried if another process takes one of the
 /// ports.
 const LAUNCH_ATTEMPTS: usize = 5;
@@ -164,7 +169,9 @@ impl RabbitServer {
             if state.node.is_some() {
                 return Err(ServerError::State("the node is already running"));
             }
-            state.node = Some(self.spawn(&self.paths.program(), &[], self.directory())?);
+            let program = self.paths.program();
+            let arguments = [OsStr::new("-c"), OsStr::new(IN_NEW_SESSION), program.as_os_str()];
+            state.node = Some(self.spawn(Path::new("sh"), &arguments, self.directory())?);
         }
         self.wait_until_ready(deadline).await?;
         if !self.state.lock().definitions_loaded {
