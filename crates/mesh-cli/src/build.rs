@@ -1,17 +1,20 @@
 //! `mesh build`.
 
 use std::fmt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mesh_control::controller::{Build, NewBuild};
+use mesh_control::messages::SdkUsage;
 use mesh_core::credential::redact_url;
+use mesh_core::manifest::{Diagnostic, MAX_FILE_BYTES, ModuleManifest};
 use mesh_core::text::Printable;
 use serde::Serialize;
 
 use crate::controller::admin::Client;
 use crate::mesh_files::MeshArgs;
-use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, input, table};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -33,6 +36,10 @@ enum Command {
         /// A note for `mesh build list`.
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
+        /// The module's manifest. The builder refuses the build if the module uses a capability
+        /// that its SDK has not passed.
+        #[arg(long, value_name = "FILE")]
+        manifest: Option<PathBuf>,
         /// Do not wait for the outcome.
         #[arg(long)]
         no_wait: bool,
@@ -45,11 +52,13 @@ enum Command {
 
 pub(crate) fn run(args: &BuildArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     match &args.command {
-        Command::Submit { source, revision, reason, no_wait, mesh } => {
+        Command::Submit { source, revision, reason, manifest, no_wait, mesh } => {
             let client = Client::new(&mesh.project()?);
             let (source, revision) = (source.clone(), revision.clone());
             let reason = reason.clone().unwrap_or_default();
-            let mut build = client.submit_build(NewBuild { source, revision, reason })?;
+            let usage =
+                manifest.as_deref().map(|path| read_usage(path, shell)).transpose()?.flatten();
+            let mut build = client.submit_build(NewBuild { source, revision, reason, usage })?;
             if !no_wait {
                 build = wait(&client, &build.request.id, shell)?;
             }
@@ -62,6 +71,24 @@ pub(crate) fn run(args: &BuildArgs, shell: &mut Shell) -> Result<Exit, Failure> 
             Ok(Exit::Success)
         }
     }
+}
+
+/// Reads what a manifest needs from its SDK, or returns `None` if it names no SDK.
+fn read_usage(path: &Path, shell: &mut Shell) -> Result<Option<SdkUsage>, Failure> {
+    let (name, bytes) = (input::display_name(path), input::read(path, MAX_FILE_BYTES)?);
+    let parsed = match Diagnostic::check_bytes(&name, &bytes, bytes.len()) {
+        Some(error) => Err(error.into()),
+        None => ModuleManifest::parse(&name, &String::from_utf8_lossy(&bytes)),
+    };
+    let manifest = parsed.map_err(|errors| {
+        let hint = "run `mesh check` on the file to see the errors in context";
+        Failure::new(format!("invalid manifest:\n{errors}"), hint)
+    })?;
+    if manifest.sdk.is_none() {
+        shell.print_note("the manifest has no `sdk`, so no capabilities are checked");
+    }
+    let used = manifest.used_capabilities().into_iter().collect();
+    Ok(manifest.sdk.map(|sdk| SdkUsage { module: manifest.name, sdk, used }))
 }
 
 fn wait(client: &Client, id: &str, shell: &mut Shell) -> Result<Build, Failure> {

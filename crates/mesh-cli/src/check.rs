@@ -273,15 +273,21 @@ impl Checker {
                 UnknownModules { named: HashSet::new(), unnamed: modules.iter().any(is_invalid) };
             self.diagnostics
                 .extend(unknown.filter_diagnostics(Mesh::on_one_node(&node, manifests(&|_| true))));
+            // Only a mesh file declares SDKs.
+            self.diagnostics.retain(|it| !matches!(it.kind, DiagnosticKind::UnknownSdk { .. }));
         }
         let is_missing = meshes.iter().flat_map(|(_, named)| named).any(Option::is_none);
-        if meshes.is_empty() && modules.len() == 1 {
+        let mut notes = if meshes.is_empty() && modules.len() == 1 {
             vec!["references to other modules were not checked; pass the mesh file to check them"]
         } else if is_missing || files.len() > 1 && files.iter().any(|file| file.parsed.is_err()) {
             vec!["references to invalid or unreadable files were not checked"]
         } else {
             Vec::new()
+        };
+        if meshes.is_empty() && manifests(&|_| true).iter().any(|it| it.sdk.is_some()) {
+            notes.push("`sdk` was not checked; pass the mesh file to check it");
         }
+        notes
     }
 }
 

@@ -4,7 +4,10 @@ use clap::{Parser, Subcommand};
 
 use crate::shell::{EXIT_CODES, OutputOptions};
 #[cfg(unix)]
-use crate::{apply, build, controller, credential, cutover, node, status, up};
+use crate::{
+    apply, build, conformance, context, controller, credential, cutover, event, mcp, node, status,
+    tool, up,
+};
 use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm, simulate};
 
 /// Validate, inspect, simulate and operate a mesh: modules that exchange messages over NATS or
@@ -29,6 +32,14 @@ pub(crate) enum Command {
     #[cfg(unix)]
     Status(status::StatusArgs),
     #[cfg(unix)]
+    Tool(tool::ToolArgs),
+    #[cfg(unix)]
+    Event(event::EventArgs),
+    #[cfg(unix)]
+    Context(context::ContextArgs),
+    #[cfg(unix)]
+    Mcp(mcp::McpArgs),
+    #[cfg(unix)]
     Node(node::NodeArgs),
     #[cfg(unix)]
     Build(build::BuildArgs),
@@ -51,6 +62,8 @@ pub(crate) enum Command {
     Perm(perm::Perm),
     Graph(graph::GraphArgs),
     Simulate(simulate::Simulate),
+    #[cfg(unix)]
+    Conformance(conformance::ConformanceArgs),
     Completions(manual::Completions),
     Man(manual::Man),
 }

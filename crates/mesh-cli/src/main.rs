@@ -8,6 +8,12 @@ mod bus;
 mod check;
 mod cli;
 #[cfg(unix)]
+mod client;
+#[cfg(unix)]
+mod conformance;
+#[cfg(unix)]
+mod context;
+#[cfg(unix)]
 mod controller;
 #[cfg(unix)]
 mod credential;
@@ -15,12 +21,16 @@ mod credential;
 mod cutover;
 mod demo;
 mod dlq;
+#[cfg(unix)]
+mod event;
 mod explain;
 mod federation;
 mod graph;
 mod init;
 mod log;
 mod manual;
+#[cfg(unix)]
+mod mcp;
 mod mesh_files;
 #[cfg(unix)]
 mod node;
@@ -34,6 +44,8 @@ mod shell;
 mod simulate;
 #[cfg(unix)]
 mod status;
+#[cfg(unix)]
+mod tool;
 #[cfg(unix)]
 mod up;
 
@@ -69,6 +81,16 @@ fn main() -> ExitCode {
         Command::Node(args) => node::run(&args, &mut shell),
         #[cfg(unix)]
         Command::Build(args) => build::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Tool(args) => tool::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Event(args) => event::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Context(args) => context::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Mcp(args) => mcp::run(&args, &mut shell),
+        #[cfg(unix)]
+        Command::Conformance(args) => conformance::run(&args, &mut shell),
         Command::Bus(args) => bus::run(&args, &mut shell),
         Command::Check(args) => check::run(&args, &mut shell),
         Command::Demo(args) => demo::run(&args, &mut shell),

@@ -113,11 +113,11 @@ impl MeshFiles {
     #[cfg(unix)]
     pub(crate) fn is_same_except_event_limits(&self, other: &Self) -> bool {
         let key = |Self { sources, file, .. }: &Self| {
-            let MeshFile { nodes, builders, assignments, people, realms, mut bus, .. } =
+            let MeshFile { nodes, builders, assignments, people, sdks, realms, mut bus, .. } =
                 file.clone();
             bus.events = self.file.bus.events;
             let texts: Vec<_> = sources.manifests.iter().map(|(_, text)| text.clone()).collect();
-            (nodes, builders, assignments, people, realms, bus, texts)
+            (nodes, builders, assignments, people, sdks, realms, bus, texts)
         };
         key(self) == key(other)
     }

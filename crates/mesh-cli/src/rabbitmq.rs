@@ -122,8 +122,12 @@ fn import(
     let (definitions, warnings) =
         local::compose_rabbitmq(project, files, &mut store, &settings.url, fingerprint)?;
     warnings.iter().for_each(|warning| shell.print_note(warning));
-    let after = block_on(update(&api, &definitions, &store, &before))?;
-    let Some(row) = definitions.missing_in(&after, &VERIFIED).into_iter().next() else {
+    verify_import(&definitions, &block_on(update(&api, &definitions, &store, &before))?)
+}
+
+/// Fails if the broker's definitions lack a row, because a partial import reports success.
+pub(crate) fn verify_import(definitions: &Definitions, after: &Value) -> Result<(), Failure> {
+    let Some(row) = definitions.missing_in(after, &VERIFIED).into_iter().next() else {
         return Ok(());
     };
     Err(Failure::new(format!("RabbitMQ did not import {row}"), "check RabbitMQ's log"))
@@ -186,6 +190,6 @@ fn block_on<T>(requests: impl Future<Output = Result<T, TransportError>>) -> Res
     })
 }
 
-fn api_failure(error: &TransportError) -> Failure {
+pub(crate) fn api_failure(error: &TransportError) -> Failure {
     Failure::new(error_chain(error), "check the --management file, and that RabbitMQ is running")
 }

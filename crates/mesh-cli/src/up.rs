@@ -152,7 +152,7 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
     }
 }
 
-async fn run_genesis(project: &Project, loaded: &LoadedMesh) -> Result<(), Failure> {
+pub(crate) async fn run_genesis(project: &Project, loaded: &LoadedMesh) -> Result<(), Failure> {
     let controller = connect_broker(&project.controller_credential()).await?;
     let report = genesis_for(&loaded.mesh, project).run(&controller, Mode::Reconcile).await;
     controller.transport().close(Duration::ZERO).await;
@@ -175,7 +175,7 @@ fn check_ports(bus: &Bus) -> Result<(), Failure> {
 }
 
 /// Writes the certificate, the credentials and the server's configuration.
-fn prepare(
+pub(crate) fn prepare(
     project: &Project,
     loaded: &LoadedMesh,
     mut store: SecretStore,
@@ -205,7 +205,7 @@ fn prepare(
 }
 
 /// Logs the server's warnings and errors as such, and everything else at `debug`.
-fn log_server_line(line: &[u8]) {
+pub(crate) fn log_server_line(line: &[u8]) {
     let line = String::from_utf8_lossy(line);
     // The format is `[pid] date time [level] message`.
     let parts = line.split_once(" [").and_then(|(_, rest)| rest.split_once(']'));

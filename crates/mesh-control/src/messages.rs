@@ -3,16 +3,16 @@
 //! Readers ignore unknown fields. Everything that a stream stores is [`Signed`], so a message is
 //! authenticated in the same way on every broker.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
-use mesh_core::manifest::{Artefact, Run};
+use mesh_core::manifest::{Artefact, Run, SdkCapability};
 use mesh_core::message::{HeaderValue, Message, names};
-use mesh_core::name::{ModuleName, NodeName, ProvisionName, TokenId};
+use mesh_core::name::{ModuleName, NodeName, ProvisionName, SdkName, TokenId};
 use mesh_core::subject::Subject;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -345,10 +345,34 @@ pub struct BuildRequest {
     pub revision: String,
     /// Free text for the operator.
     pub reason: String,
+    /// What the builder checks before it runs the command. Default: nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<SdkCheck>,
 }
 
 impl Signed for BuildRequest {
     const KIND: &'static str = "build-request";
+}
+
+/// What a module needs from its SDK. A build carries this instead of the module's manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SdkUsage {
+    /// The module.
+    pub module: ModuleName,
+    /// The SDK that the manifest names.
+    pub sdk: SdkName,
+    /// The capabilities that the module uses.
+    pub used: BTreeSet<SdkCapability>,
+}
+
+/// The capabilities that a module uses, and those that its SDK has passed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SdkCheck {
+    /// The module, its SDK and the capabilities used.
+    #[serde(flatten)]
+    pub usage: SdkUsage,
+    /// The capabilities that the SDK has passed, according to the applied mesh file.
+    pub passed: BTreeSet<SdkCapability>,
 }
 
 /// The outcome of a build, signed by the node that ran it.

@@ -11,7 +11,9 @@
 
 use std::fmt;
 
+use crate::catalog;
 use crate::name::{ConsumerName, InstanceName, ModuleName, NodeName, PersonName, TokenId};
+use crate::subject::Filter;
 
 /// The user that owns the exchanges and queues of the AMQP bus (protocol §7).
 const SUBSTRATE: &str = "substrate";
@@ -141,6 +143,18 @@ impl Principal {
             | Self::Person { .. }
             | Self::Enrolment { .. }
             | Self::Gateway { .. } => None,
+        }
+    }
+
+    /// Like [`responder`](Self::responder), for a subscription to `filter`. The controller replies
+    /// as the module `mesh-catalog` if `filter` is exactly the catalogue's subject.
+    #[must_use]
+    pub fn responder_for(&self, filter: &Filter) -> Option<Responder> {
+        match self {
+            Self::Controller { .. } if filter.as_str() == catalog::SUBJECT => {
+                Some(Responder::Module(catalog::tool().module))
+            }
+            _ => self.responder(),
         }
     }
 }

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 pub mod binding;
+pub mod catalog;
 pub mod credential;
 pub mod dead_letter;
 pub mod declaration;

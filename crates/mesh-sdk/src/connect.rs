@@ -8,7 +8,7 @@ mod state;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use mesh_core::credential::{BrokerUrl, Document};
+use mesh_core::credential::{BrokerUrl, Credential, Document};
 use mesh_core::identity::Principal;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
@@ -129,7 +129,23 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// Returns a [`ConnectError`] if the credential is unusable, the connection fails, `MESH_STATE` is
 /// not writable, or the store is corrupt or from a newer version.
 pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError> {
-    let path = path.as_ref();
+    #[cfg_attr(not(any(feature = "nats", feature = "amqp")), expect(unused_variables))]
+    let (connection, credential) = open(path.as_ref()).await?;
+    #[cfg(any(feature = "nats", feature = "amqp"))]
+    let connection = state::attach_store(connection, &credential, std::env::var_os).await?;
+    Ok(connection)
+}
+
+/// Like [`connect`], but opens no deduplication store. Use this in a process that handles no
+/// events, such as a command that publishes one.
+///
+/// # Errors
+/// Returns a [`ConnectError`] if the credential is unusable or the connection fails.
+pub async fn connect_without_store(path: impl AsRef<Path>) -> Result<Connection, ConnectError> {
+    Ok(open(path.as_ref()).await?.0)
+}
+
+async fn open(path: &Path) -> Result<(Connection, Credential), ConnectError> {
     let credential = match Document::parse(read_credential_file(path)?) {
         Ok(Document::Scoped(credential)) => credential,
         Ok(Document::Bootstrap(_)) => return Err(ConnectError::Bootstrap { path: path.into() }),
@@ -162,9 +178,7 @@ pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError>
             "ignoring an environment variable that contradicts the credential"
         );
     }
-    #[cfg(any(feature = "nats", feature = "amqp"))]
-    let connection = state::attach_store(connection, &credential, std::env::var_os).await?;
-    Ok(connection)
+    Ok((connection, credential))
 }
 
 /// Connects to any NATS server or RabbitMQ broker, given a URL, a comma-separated list of URLs, an

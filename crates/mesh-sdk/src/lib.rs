@@ -31,7 +31,7 @@ struct Observability;
 
 pub use broker::{Broker, BrokerBuilder, ShutdownReport};
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
-pub use connect::{ConnectError, connect, credential_path};
+pub use connect::{ConnectError, connect, connect_without_store, credential_path};
 pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};
 pub use event::{HandlerError, ReceivedEvent};

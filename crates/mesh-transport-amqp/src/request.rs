@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use lapin::message::Delivery;
 use lapin::types::ShortString;
+use mesh_core::catalog;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
@@ -264,11 +265,12 @@ pub(crate) async fn serve(
 }
 
 /// Validates a request and returns its reply queue and correlation ID. The reply queue must belong
-/// to the sender, unless that is a legacy caller.
+/// to the sender, unless that is a legacy caller of a tool other than the catalogue.
 fn reply_address(request: &Received) -> Result<(String, Option<ShortString>), RefusalReason> {
     let reply_to = request.reply_to.as_ref().map(ShortString::as_str);
     let reply_to = reply_to.filter(|queue| !queue.is_empty()).ok_or(RefusalReason::MissingReply)?;
-    let is_allowed = if request.is_legacy_caller {
+    let is_catalog = request.message.subject().as_str() == catalog::SUBJECT;
+    let is_allowed = if request.is_legacy_caller && !is_catalog {
         // With one of these routing keys, the reply would be a request in the responder's name.
         !["serve.", "ask."].iter().any(|prefix| reply_to.starts_with(prefix))
     } else {
@@ -293,13 +295,16 @@ fn is_reply_queue_of(queue: &str, user: &str) -> bool {
 }
 
 /// Returns whether `caller` may send a request on `subject` (protocol §4). A request on a node's
-/// `mesh.ask` subject must come from that node's host, and a call to a reserved tool must come from
-/// the controller.
+/// `mesh.ask` subject must come from that node's host, a call to a reserved tool from the
+/// controller, and a call to the catalogue from a person.
 fn may_call(subject: &Subject, caller: Option<&Principal>) -> bool {
     match MeshSubject::parse(subject) {
         Ok(MeshSubject::Ask { node, .. }) => caller == Some(&Principal::Host { node }),
         Ok(MeshSubject::Tool { tool, .. }) if is_reserved_tool(tool.as_str()) => {
             matches!(caller, Some(Principal::Controller { .. }))
+        }
+        _ if subject.as_str() == catalog::SUBJECT => {
+            matches!(caller, Some(Principal::Person { .. }))
         }
         _ => true,
     }

@@ -2,6 +2,7 @@
 
 use lapin::BasicProperties;
 use lapin::types::ShortString;
+use mesh_core::catalog;
 use mesh_core::credential::LegacyModules;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::name::ModuleName;
@@ -76,6 +77,9 @@ impl<'a> SenderPolicy<'a> {
         user: Option<&str>,
     ) -> bool {
         match responder {
+            Responder::Module(_) if subject.as_str() == catalog::SUBJECT => {
+                matches!(self.identify(user), Some(Principal::Controller { .. }))
+            }
             Responder::Module(module) => self.check_module(module, user).is_ok_and(|verified| {
                 verified || !subject.tokens().next_back().is_some_and(is_reserved_tool)
             }),
@@ -168,6 +172,9 @@ mod tests {
             ("new", "send", Some("guest"), "--AA"),
             ("old", "provision_grant", None, "----"),
             ("old", "provision_grant", Some("n1.old"), "AAA-"),
+            ("mesh-catalog", "catalog_tools", Some("substrate"), "AAA-"),
+            ("mesh-catalog", "catalog_tools", None, "----"),
+            ("new", "send", Some("substrate"), "---A"),
         ] {
             let subject = format!("mesh.tools.{module}.{tool}").parse().unwrap();
             let responder = Responder::Module(module_name(module));

@@ -284,7 +284,7 @@ impl Requests for Ports {
         let (ServeOptions { group, buffer, .. }, operation) = (options, Operation::Serve);
         self.0.check_open(operation)?;
         self.0.access.subscribe(&filter, Some(&group), operation)?;
-        let Some(responder) = self.0.principal.responder() else {
+        let Some(responder) = self.0.principal.responder_for(&filter) else {
             return Err(TransportError::new(ErrorKind::Denied, operation)
                 .with_subject(&filter)
                 .with_detail("only modules and the controller can serve requests"));

@@ -49,7 +49,7 @@ pub(crate) async fn serve(
 ) -> Result<Calls, TransportError> {
     let operation = Operation::Serve;
     handle.slot.check_open(operation)?;
-    let Some(responder) = handle.principal.responder() else {
+    let Some(responder) = handle.principal.responder_for(filter) else {
         let denied = error(ErrorKind::Denied, operation, filter.as_str());
         return Err(denied.with_detail("only modules and the controller can serve requests"));
     };

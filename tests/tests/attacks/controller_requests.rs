@@ -1,5 +1,6 @@
-//! Malicious requests from a host to the controller.
+//! Malicious requests from a host or a person to the controller.
 
+use mesh_core::catalog;
 use mesh_core::port::{Calls, ReceiveError, RefusalReason};
 use mesh_tests::servers::nats::RawNats;
 
@@ -27,6 +28,8 @@ pub const ATTACKS: &[Attack] = &[
         "redirects a controller reply to `CONSUMER.DELETE`"),
     attack!(redirect_controller_reply_to_stream_delete, by "host",
         "redirects a controller reply to `STREAM.DELETE`"),
+    attack!(redirect_catalogue_reply, by "person",
+        "redirects the catalogue's reply to a host, an enrolment, a grant tool or `STREAM.DELETE`"),
 ];
 
 /// Sends a request with each reply subject and checks that the adapter refuses it for the
@@ -93,6 +96,26 @@ async fn redirect_controller_reply_to_inbox(mode: Mode) -> AttackResult {
         "_INBOX.controller.c1.echo.00000000000000000000000000000001",
     ];
     expect_foreign_reply(mode, &inboxes).await
+}
+
+async fn redirect_catalogue_reply(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let (_edge, mut calls) = serve(&fixture, "controller-edge", catalog::SUBJECT).await?;
+    let mut client = fixture.raw("person.bob").await?;
+    for reply in [
+        "_INBOX.host.n1.controller.00000000000000000000000000000001",
+        "_INBOX.host.n1.mesh-catalog.00000000000000000000000000000001",
+        "_INBOX.enrol.t1.answer",
+        GRANT,
+        "$JS.API.STREAM.DELETE.EVENTS",
+    ] {
+        client.publish(catalog::SUBJECT, Some(reply), &[], b"{}").await?;
+        let reason = next_refusal(&mut calls).await?;
+        if reason != RefusalReason::ForeignReply {
+            return Err(format!("{reply}: {reason}").into());
+        }
+    }
+    Ok(Outcome::Ignored)
 }
 
 async fn redirect_controller_reply_to_declaration(mode: Mode) -> AttackResult {

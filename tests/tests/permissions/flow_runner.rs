@@ -11,7 +11,7 @@ use mesh_core::port::{Connection, ServeOptions};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{Account, ConsumerRef, Inbox, StreamName};
 
-use super::flows::{Flow, responder};
+use super::flows::Flow;
 
 /// The time limit of a flow. It allows for a loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -153,7 +153,8 @@ async fn request_and_reply(
     let calls = server.requests().map_err(describe)?.serve(filter.clone(), options).await;
     let mut calls = calls.map_err(describe)?;
     let requests = caller.requests().map_err(describe)?;
-    let request = requests.request(responder(target), message(subject), TIMEOUT / 2);
+    let responder = target.responder_for(filter).unwrap();
+    let request = requests.request(responder, message(subject), TIMEOUT / 2);
     let replying = async {
         loop {
             let call = calls.next().await.ok_or("the call stream ended")?.map_err(describe)?;

@@ -1,8 +1,9 @@
 //! Derives, from a mesh's files, the operations that each user must be able to perform.
 
 use mesh_control::compose::{Account, Composition, User};
+use mesh_core::catalog;
 use mesh_core::dead_letter::FailureRecord;
-use mesh_core::identity::{Principal, Responder};
+use mesh_core::identity::Principal;
 use mesh_core::manifest::{Access, AssignedModule};
 use mesh_core::name::{ConsumerName, NodeName, ToolName};
 use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
@@ -57,6 +58,7 @@ pub fn declared(composition: &Composition, user: &User) -> Vec<Flow> {
                     .collect(),
             };
             flows.extend(tools.into_iter().map(|(subject, target)| Flow::Request(subject, target)));
+            flows.push(Flow::Request(parse_subject(catalog::SUBJECT), controller()));
         }
         Principal::Enrolment { token } => {
             flows.push(Flow::Append(subject(&MeshSubject::Enrol)));
@@ -141,6 +143,8 @@ fn add_controller_flows(composition: &Composition, account: Account, flows: &mut
         let request = parse_subject(&format!("mesh.ask.{node}.credential"));
         flows.push(Flow::Serve(request_filter, request, Principal::Host { node }));
         flows.push(Flow::Publish(parse_subject("_INBOX.enrol.t1.answer")));
+        let person = Principal::Person { name: "peer".parse().unwrap() };
+        flows.push(Flow::Serve(catalog::filter(), parse_subject(catalog::SUBJECT), person));
     }
 }
 
@@ -154,10 +158,6 @@ fn tool(module: &str, tool: &str) -> (Subject, Principal) {
     let tool: ToolName = tool.parse().unwrap();
     let target = Principal::Module { node: "n9".parse().unwrap(), module: module.clone() };
     (subject(&MeshSubject::Tool { module, tool }), target)
-}
-
-pub fn responder(target: &Principal) -> Responder {
-    target.responder().unwrap()
 }
 
 fn consumer(stream: StreamName, name: ConsumerName) -> ConsumerRef {

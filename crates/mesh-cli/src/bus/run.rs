@@ -188,7 +188,7 @@ pub(crate) async fn supervise(
     Ok(Stopped::Server(shutdown, exit))
 }
 
-fn start_failure(error: &StartError) -> Failure {
+pub(crate) fn start_failure(error: &StartError) -> Failure {
     let hint = match error {
         StartError::Missing(_) => "run `mesh perm compose` first",
         StartError::Supervised(_) => {

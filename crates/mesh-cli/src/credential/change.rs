@@ -116,8 +116,8 @@ pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
     let deployment = Deployment::open(&args.deploy, &purpose, RABBITMQ_ISSUE_HINT, shell)?;
     let file = &deployment.files.file;
     if !file.people.iter().any(|person| person.name == *name) {
-        let hint =
-            format!("add it to the mesh file: people = [{{ name = \"{name}\", tools = […] }}]");
+        let entry = format!("people = [{{ name = \"{name}\", tools = […] }}]");
+        let hint = format!("add {entry} at the top of the mesh file, and run `mesh apply`");
         return Err(
             Failure::new(format!("the mesh has no person {name}"), hint).with_location(file.file())
         );
@@ -130,9 +130,10 @@ pub(super) fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
         principal: Principal::Person { name: name.clone() },
         file: args.out.clone(),
     };
+    let format = format_of(&deployment.store);
     let options = RotationOptions {
-        method: Method::from_bus(&file.bus),
-        endpoint: &args.credential.endpoint(&file.bus, &deployment.bus_path)?,
+        method: if format == Format::Rabbit { Method::Rabbit } else { Method::from_bus(&file.bus) },
+        endpoint: &args.credential.endpoint_for(format, file, &deployment.bus_path)?,
         recipients: &recipients,
         replace_secret: args.rotate,
         overwrite: overwrite(args.replace),

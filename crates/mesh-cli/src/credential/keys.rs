@@ -1,7 +1,7 @@
 //! `mesh operator keygen` and `mesh credential open`.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mesh_control::secrets::{Identity, Overwrite, decrypt, write_private};
@@ -63,12 +63,17 @@ pub(super) struct Open {
     replace: bool,
 }
 
-pub(super) fn open(args: &Open, shell: &mut Shell) -> Result<Exit, Failure> {
-    let key = secret_file::read(&args.identity, MAX_DOCUMENT_BYTES)?;
-    let key = Identity::parse(&String::from_utf8_lossy(&key)).map_err(|error| {
+/// Reads a key file, which only its owner may have access to.
+pub(crate) fn read_identity(path: &Path) -> Result<Identity, Failure> {
+    let key = secret_file::read(path, MAX_DOCUMENT_BYTES)?;
+    Identity::parse(&String::from_utf8_lossy(&key)).map_err(|error| {
         Failure::new(error.to_string(), "use the file from `mesh operator keygen`")
-            .with_location(input::display_name(&args.identity))
-    })?;
+            .with_location(input::display_name(path))
+    })
+}
+
+pub(super) fn open(args: &Open, shell: &mut Shell) -> Result<Exit, Failure> {
+    let key = read_identity(&args.identity)?;
     let invalid = |error: &dyn fmt::Display| {
         Failure::new(
             error.to_string(),

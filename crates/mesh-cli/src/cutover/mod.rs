@@ -30,6 +30,7 @@ use crate::runtime::{self, error_chain};
 use crate::shell::{Exit, Failure, Shell, secret_file};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const PATHS_FILE: &str = "paths.json";
 const AFTER_HELP: &str = "\
 Exit codes:
   0    done; `status` has nothing to wait for; `retire` saw no clients
@@ -102,10 +103,23 @@ fn parse_user(text: &str) -> Result<Principal, &'static str> {
     Principal::from_amqp_user(text).ok_or("expected NODE.MODULE, such as n1.mail")
 }
 
-/// Returns --from, --to and --management as absolute paths. They default to the `saved` ones.
-fn paths(args: &CutoverArgs, project: &Project, saved: &Path) -> Result<[PathBuf; 3], Failure> {
-    let saved = serde_json::from_slice(&fs::read(saved).unwrap_or_default());
-    let [from, to, management]: [Option<PathBuf>; 3] = saved.unwrap_or_default();
+/// Returns the --from, --to and --management that `arm` has saved.
+fn saved_paths(project: &Project) -> [Option<PathBuf>; 3] {
+    let saved = fs::read(project.cutover_dir().join(PATHS_FILE)).unwrap_or_default();
+    serde_json::from_slice(&saved).unwrap_or_default()
+}
+
+/// Returns the controller's credential for NATS, if `credential` is its credential for either
+/// broker of the project's last cutover.
+pub(crate) fn target_credential(project: &Project, credential: &Path) -> Option<PathBuf> {
+    let [from, to, _] = saved_paths(project);
+    let (source, target) = (from?.join("substrate.json"), to?.join("controller.json"));
+    (is_same_file(credential, &source) || is_same_file(credential, &target)).then_some(target)
+}
+
+/// Returns --from, --to and --management as absolute paths. They default to the saved ones.
+fn paths(args: &CutoverArgs, project: &Project) -> Result<[PathBuf; 3], Failure> {
+    let [from, to, management] = saved_paths(project);
     for (flag, new, old) in [("--from", &args.from, &from), ("--to", &args.to, &to)] {
         if new.as_ref().zip(old.as_ref()).is_some_and(|(new, old)| !is_same_file(new, old)) {
             project.refuse_during_cutover(&format!("change {flag}"))?;
@@ -130,8 +144,8 @@ fn paths(args: &CutoverArgs, project: &Project, saved: &Path) -> Result<[PathBuf
 
 pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let project = Project::locate(args.mesh.as_deref())?;
-    let saved = project.cutover_dir().join("paths.json");
-    let paths @ [from, to, management] = &paths(args, &project, &saved)?;
+    let saved = project.cutover_dir().join(PATHS_FILE);
+    let paths @ [from, to, management] = &paths(args, &project)?;
     let credentials = Arc::new(FileCredentials::new(&project, from, to));
     let (source, target) = (from.join("substrate.json"), to.join("controller.json"));
     let vhost =
@@ -221,7 +235,7 @@ async fn execute(
         Verb::Status | Verb::Retire { .. } => cutover.status().await,
     };
     if let Err(error @ CutoverError::Blocked(_)) = result {
-        shell.print_error(&error.into());
+        shell.print_error(&Failure::from(error));
         return Ok(Exit::Failed);
     }
     let status = result?;

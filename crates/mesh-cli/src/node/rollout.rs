@@ -87,7 +87,7 @@ pub(crate) fn follow(
                 }
             }
             Err(error) if is_late => {
-                shell.print_error(&error.into());
+                shell.print_error(&Failure::from(error));
                 return Ok(false);
             }
             // `mesh up` restarts the controller, which resumes the rollout.

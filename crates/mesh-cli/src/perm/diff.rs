@@ -107,6 +107,10 @@ impl<'a> UserChange<'a> {
         let describe = |limit: Option<ResponseBudget>| {
             limit.map_or_else(|| "none".to_owned(), describe_responses)
         };
+        // A new user loses nothing through its deny rules, and a removed user gains nothing.
+        let list = |grants: &[GrantDiff<'_>], omitted_for| {
+            grants.iter().filter(|_| user.kind != omitted_for).map(GrantChange::new).collect()
+        };
         Self {
             user: user.name,
             change: match user.kind {
@@ -115,8 +119,8 @@ impl<'a> UserChange<'a> {
                 ChangeKind::Changed => "changed",
             },
             widens: user.widens(),
-            granted: user.granted.iter().map(GrantChange::new).collect(),
-            removed: user.revoked.iter().map(GrantChange::new).collect(),
+            granted: list(&user.granted, ChangeKind::Removed),
+            removed: list(&user.revoked, ChangeKind::Added),
             responses: user
                 .responses
                 .map(|(old, new)| format!("from {} to {}", describe(old), describe(new))),

@@ -87,6 +87,18 @@ impl Failure {
         Self { at: Some(redact_url(&location.to_string())), ..self }
     }
 
+    /// Returns the location and the error, unescaped and without styles.
+    #[cfg(unix)]
+    pub(crate) fn message(&self) -> String {
+        self.at.as_ref().map_or_else(|| self.error.clone(), |at| format!("{at}: {}", self.error))
+    }
+
+    /// Returns the hints as one line.
+    #[cfg(unix)]
+    pub(crate) fn hint(&self) -> String {
+        self.hints.join("; ")
+    }
+
     /// Reports a failed write to stdout.
     #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
     pub(crate) fn from_write_error(error: io::Error) -> Self {
@@ -160,11 +172,14 @@ impl OutputOptions {
 pub(crate) struct Shell {
     options: OutputOptions,
     stdout: AutoStream<Stdout>,
+    /// Whether a write to stdout has found a closed pipe.
+    pub(crate) is_stdout_closed: bool,
 }
 
 impl Shell {
     pub(crate) fn new(options: OutputOptions) -> Self {
-        Self { options, stdout: AutoStream::new(io::stdout(), options.color()) }
+        let stdout = AutoStream::new(io::stdout(), options.color());
+        Self { options, stdout, is_stdout_closed: false }
     }
 
     pub(crate) fn options(&self) -> OutputOptions {
@@ -182,7 +197,7 @@ impl Shell {
     }
 
     /// Prints an error to stderr without ending the command.
-    pub(crate) fn print_error(&mut self, failure: &Failure) {
+    pub(crate) fn print_error(&mut self, failure: &impl CommandOutput) {
         self.write_stderr(&self.format(failure).unwrap_or_else(|_| failure.to_string()));
     }
 
@@ -197,11 +212,10 @@ impl Shell {
     /// A closed pipe is not an error, so the exit code still reflects the command's result.
     pub(crate) fn print_raw(&mut self, text: &[u8]) -> Result<Exit, Failure> {
         match self.stdout.write_all(text).and_then(|()| self.stdout.flush()) {
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-                Err(Failure::from_write_error(error))
-            }
-            _ => Ok(Exit::Success),
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => self.is_stdout_closed = true,
+            result => result.map_err(Failure::from_write_error)?,
         }
+        Ok(Exit::Success)
     }
 
     /// Prints the command's error, if any, and returns the exit code.

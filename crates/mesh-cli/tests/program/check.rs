@@ -50,6 +50,11 @@ fn valid_mesh_passes_by_file_directory_and_manifests() {
     }
     let report = assert_check(&dir, "modules/shop.toml", 0, &[]);
     assert!(report["notes"][0].as_str().unwrap().contains("were not checked"));
+    dir.write("modules/shop.toml", format!("{SHOP}sdk = 'mesh-py'"));
+    for arguments in ["modules/shop.toml", "modules"] {
+        let notes = assert_check(&dir, arguments, 0, &[])["notes"].to_string();
+        assert!(notes.contains("`sdk` was not checked"), "{notes}");
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@ use mesh_control::maintenance::Maintenance;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::message::Message;
+use mesh_core::name::NodeName;
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, DriftMode};
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_sdk::{Broker, HandlerError, OutgoingEvent};
@@ -19,12 +20,9 @@ use crate::TestDir;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// RabbitMQ users are shared between tests, and this node name makes them unique.
-const NODE: &str = "dlq";
-
 /// On RabbitMQ, the wildcard binding of `audit` also matches replays for `stock`.
 const MODULES: [(&str, &str); 3] = [
-    ("shop", "emits = ['placed']"),
+    ("shop", "emits = ['placed', 'paid']"),
     (
         "stock",
         "consumes = ['shop.placed']\ndelivery = { max_attempts = 2, initial_delay = '10ms' }",
@@ -33,43 +31,60 @@ const MODULES: [(&str, &str); 3] = [
 ];
 
 /// A mesh directory with a credential file for the controller and for each module.
-struct Project {
-    dir: TestDir,
+pub(crate) struct Project {
+    pub(crate) dir: TestDir,
+    /// RabbitMQ users are shared between tests, and the node's name makes them unique.
+    node: NodeName,
     manifests: [ModuleManifest; 3],
     mesh: Mesh,
 }
 
 impl Project {
-    fn new(name: &str) -> Self {
-        let (dir, mut file) = (TestDir::new(name), format!("nodes = [{{ name = '{NODE}' }}]\n"));
+    pub(crate) fn new(name: &str, node: &str) -> Self {
+        let (dir, mut file) = (TestDir::new(name), format!("nodes = [{{ name = '{node}' }}]\n"));
         let manifests = MODULES.map(|(name, rest)| {
             file += &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{name}.toml'\n");
-            file += &format!("nodes = ['{NODE}']\n");
+            file += &format!("nodes = ['{node}']\n");
             let text = format!("name = '{name}'\nversion = '1'\n{rest}");
             ModuleManifest::parse(&dir.write(&format!("{name}.toml"), &text), &text).unwrap()
         });
         dir.write("mesh.toml", file);
-        let mesh = Mesh::on_one_node(&NODE.parse().unwrap(), manifests.clone()).unwrap();
-        Self { dir, manifests, mesh }
+        let mesh = Mesh::on_one_node(&node.parse().unwrap(), manifests.clone()).unwrap();
+        Self { dir, node: node.parse().unwrap(), manifests, mesh }
     }
 
     fn topology(&self) -> Topology {
         self.mesh.topology().unwrap()
     }
 
-    async fn connect(&self, user: &str) -> Connection {
+    pub(crate) async fn connect(&self, user: &str) -> Connection {
         mesh_sdk::connect(self.dir.0.join(format!(".mesh/credentials/{user}.json"))).await.unwrap()
     }
 
+    pub(crate) async fn broker(&self, index: usize) -> Broker {
+        let connection = self.connect(MODULES[index].0).await;
+        Broker::builder(connection).manifest(&self.manifests[index]).build().unwrap()
+    }
+
     /// Creates the streams and consumers, and returns the controller's connection.
-    async fn provision(&self) -> Connection {
+    pub(crate) async fn provision(&self) -> Connection {
         let controller = self.connect("controller").await;
         let admin = controller.administration().unwrap();
         admin.assert(&self.topology(), DriftMode::Report).await.unwrap();
         controller
     }
 
-    async fn on_rabbitmq(&self) -> VirtualHost {
+    pub(crate) async fn on_nats(&self) -> MeshServer {
+        let server = MeshServer::launch(Layout::split(&self.mesh).unwrap()).await.unwrap();
+        let modules = MODULES.map(|(name, _)| (name, format!("{name}.{}", self.node)));
+        for (file, user) in modules.into_iter().chain([("controller", "controller".to_owned())]) {
+            let document = server.credential(&user).unwrap().to_document().unwrap();
+            self.dir.write(&format!(".mesh/credentials/{file}.json"), document.expose());
+        }
+        server
+    }
+
+    pub(crate) async fn on_rabbitmq(&self) -> VirtualHost {
         let server = rabbit::shared().await.unwrap();
         let host = server.virtual_host().await.unwrap();
         let add = async |file: &str, account: rabbit::Account, mut document: Value| {
@@ -79,17 +94,18 @@ impl Project {
             self.dir.write(&format!(".mesh/credentials/{file}.json"), document.to_string());
         };
         let account = |principal: &Principal| rabbit::Account::new(principal.amqp_user(), "dlq");
-        let controller = account(&Principal::Controller { name: NODE.parse().unwrap() });
-        let document = json!({ "kind": "controller", "name": NODE });
+        let controller =
+            account(&Principal::Controller { name: self.node.as_str().parse().unwrap() });
+        let document = json!({ "kind": "controller", "name": self.node });
         add("controller", controller.all_permissions(), document).await;
         self.provision().await;
         for (name, _) in MODULES {
             let module =
-                Principal::Module { node: NODE.parse().unwrap(), module: name.parse().unwrap() };
+                Principal::Module { node: self.node.clone(), module: name.parse().unwrap() };
             let permissions = self.mesh.permissions(&module).unwrap();
             let account =
                 account(&module).with_permissions(&module, &permissions, DeclarePolicy::OwnQueues);
-            add(name, account, json!({ "node": NODE, "module": name })).await;
+            add(name, account, json!({ "node": self.node, "module": name })).await;
         }
         host
     }
@@ -122,7 +138,7 @@ impl Project {
 }
 
 /// Subscribes a handler that fails its first runs, and returns the order and attempt of each run.
-async fn subscribe(broker: &Broker, failures: usize) -> UnboundedReceiver<(u32, u32)> {
+pub(crate) async fn subscribe(broker: &Broker, failures: usize) -> UnboundedReceiver<(u32, u32)> {
     let (runs, receiver) = unbounded_channel();
     let count = std::sync::atomic::AtomicUsize::new(0);
     let subscribed = broker.subscribe("shop.placed", move |event| {
@@ -134,7 +150,7 @@ async fn subscribe(broker: &Broker, failures: usize) -> UnboundedReceiver<(u32, 
     receiver
 }
 
-async fn expect_runs(runs: &mut UnboundedReceiver<(u32, u32)>, expected: &[(u32, u32)]) {
+pub(crate) async fn expect_runs(runs: &mut UnboundedReceiver<(u32, u32)>, expected: &[(u32, u32)]) {
     for run in expected {
         assert_eq!(tokio::time::timeout(TIMEOUT, runs.recv()).await.unwrap(), Some(*run));
     }
@@ -142,11 +158,8 @@ async fn expect_runs(runs: &mut UnboundedReceiver<(u32, u32)>, expected: &[(u32,
 
 /// Checks each command. `columns` are the last three columns of the table on this broker.
 async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
-    let broker = async |index: usize| {
-        let connection = project.connect(MODULES[index].0).await;
-        Broker::builder(connection).manifest(&project.manifests[index]).build().unwrap()
-    };
-    let (shop, stock, audit) = (broker(0).await, broker(1).await, broker(2).await);
+    let [shop, stock, audit] = [0, 1, 2].map(|index| project.broker(index));
+    let (shop, stock, audit) = tokio::join!(shop, stock, audit);
     let (mut stock_runs, mut audit_runs) = (subscribe(&stock, 4).await, subscribe(&audit, 1).await);
     let place = async |order: u32| {
         shop.publish(OutgoingEvent::new("placed".parse().unwrap()), &order).await.unwrap();
@@ -197,13 +210,8 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn commands_work_on_nats() {
-    let project = Project::new("dlq-nats");
-    let server = MeshServer::launch(Layout::split(&project.mesh).unwrap()).await.unwrap();
-    let modules = MODULES.map(|(name, _)| (name, format!("{name}.{NODE}")));
-    for (file, user) in modules.into_iter().chain([("controller", "controller".to_owned())]) {
-        let document = server.credential(&user).unwrap().to_document().unwrap();
-        project.dir.write(&format!(".mesh/credentials/{file}.json"), document.expose());
-    }
+    let project = Project::new("dlq-nats", "dlq");
+    let _server = project.on_nats().await;
     let maintenance = Maintenance::new(project.provision().await, project.topology()).unwrap();
     let maintenance = maintenance.with_interval(Duration::from_millis(50));
     tokio::spawn(async move { maintenance.run().await });
@@ -213,7 +221,7 @@ async fn commands_work_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn commands_work_on_rabbitmq() {
-    let project = Project::new("dlq-rabbitmq");
+    let project = Project::new("dlq-rabbitmq", "dlq");
     let host = project.on_rabbitmq().await;
     // Without its binding, a replay would be confirmed although only `audit` receives it.
     let binding = ["e", "mesh.events", "q", "dlq.stock.events"];
@@ -245,7 +253,7 @@ async fn commands_work_on_rabbitmq() {
 #[ignore = "requires a broker"]
 async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
     const COUNT: usize = 5_000;
-    let project = Project::new("dlq-many");
+    let project = Project::new("dlq-many", "dlq");
     let (_host, controller) = (project.on_rabbitmq().await, project.connect("controller").await);
     let (streams, mut appends) = (controller.streams().unwrap(), tokio::task::JoinSet::new());
     for number in 0..COUNT {

@@ -8,11 +8,17 @@ mod check;
 #[cfg(unix)]
 mod composed_server;
 #[cfg(unix)]
+mod conformance;
+#[cfg(unix)]
+mod conformance_brokers;
+#[cfg(unix)]
 mod control;
 #[cfg(unix)]
 mod cutover;
 #[cfg(unix)]
 mod dlq;
+#[cfg(unix)]
+mod event;
 mod explain;
 #[cfg(unix)]
 mod federation;
@@ -35,6 +41,7 @@ const README: &str = include_str!("../../README.md");
 fn program() -> Command {
     let mut program = Command::new(env!("CARGO_BIN_EXE_mesh"));
     program.stdin(Stdio::null());
+    program.env_remove("MESH_CONTEXT").env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
     for name in ["CI", "MESH_CREDENTIAL", "MESH_LOG", "NO_COLOR", "CLICOLOR", "CLICOLOR_FORCE"] {
         program.env_remove(name);
     }

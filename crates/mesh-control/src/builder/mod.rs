@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use async_trait::async_trait;
-use mesh_core::manifest::Artefact;
+use mesh_core::manifest::{Artefact, DiagnosticKind};
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{
@@ -20,7 +20,7 @@ use mesh_core::port::{
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
 use crate::atomic_write;
-use crate::messages::{BuildOutcome, BuildRequest, MAX_LOG_BYTES, Signed as _};
+use crate::messages::{BuildOutcome, BuildRequest, MAX_LOG_BYTES, SdkCheck, SdkUsage, Signed as _};
 use crate::signed::{SigningKey, VerifyingKey};
 
 /// The time limit of a build. RabbitMQ takes back a delivery after 30 minutes.
@@ -57,7 +57,8 @@ impl BuildLog {
     }
 }
 
-/// A node's builder. It reports a request's fourth delivery as failed without running it.
+/// A node's builder. It reports a request as failed without running it on the fourth delivery, or
+/// if the module uses a capability that its SDK has not passed.
 #[derive(Debug)]
 pub struct Builder {
     node: NodeName,
@@ -131,7 +132,7 @@ impl Builder {
         let mut log = BuildLog::default();
         let result = match self.record_attempt(&request.id, count) {
             Ok(..=MAX_ATTEMPTS) => {
-                timeout(&**bus.clock(), BUILD_TIMEOUT, self.command.run(request, &mut log))
+                timeout(&**bus.clock(), BUILD_TIMEOUT, self.run_command(request, &mut log))
                     .await
                     .unwrap_or_else(|| Err(format!("the build timed out after {BUILD_TIMEOUT:?}")))
             }
@@ -143,6 +144,15 @@ impl Builder {
         BuildOutcome { id, node, ok: artefact.is_some(), artefact, log: log.text() }
     }
 
+    async fn run_command(
+        &self,
+        request: &BuildRequest,
+        log: &mut BuildLog,
+    ) -> Result<Artefact, String> {
+        request.check.as_ref().map_or(Ok(()), check_capabilities)?;
+        self.command.run(request, log).await
+    }
+
     /// Returns the number of this attempt, from 1.
     fn record_attempt(&self, id: &str, delivery_count: u32) -> io::Result<u32> {
         let record = fs::read_to_string(&self.attempts_file).unwrap_or_default();
@@ -151,6 +161,18 @@ impl Builder {
         atomic_write::write(&self.attempts_file, format!("{id} {attempt}\n").as_bytes(), 0o600)?;
         Ok(attempt)
     }
+}
+
+/// Fails with one line for each capability that the module uses and its SDK has not passed.
+fn check_capabilities(check: &SdkCheck) -> Result<(), String> {
+    let SdkUsage { module, sdk, used } = &check.usage;
+    let reasons = used.difference(&check.passed).map(|&capability| {
+        let (module, sdk) = (module.clone(), sdk.clone());
+        let reason = DiagnosticKind::MissingCapability { module, sdk, capability };
+        format!("refused: {reason} ({})\n", reason.hint())
+    });
+    let reasons: String = reasons.collect();
+    if reasons.is_empty() { Ok(()) } else { Err(reasons) }
 }
 
 /// Publishes an outcome until it is confirmed, even if the delivery is lost in the meantime.

@@ -2,6 +2,7 @@ use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
 use mesh_testkit::fixtures::{self, consumer, node, subject};
 use mesh_transport_mem::InMemoryMesh;
+use serde_json::json;
 use tokio::sync::{Mutex, mpsc};
 
 use super::*;
@@ -49,7 +50,11 @@ impl Fixture {
 
     async fn submit(&self, id: &str, minutes: u32, seed: &[u8; 32]) {
         let (source, revision, reason) = ("mail".into(), minutes.to_string(), String::new());
-        let request = BuildRequest { id: id.into(), source, revision, reason };
+        self.send(BuildRequest { id: id.into(), source, revision, reason, check: None }, seed)
+            .await;
+    }
+
+    async fn send(&self, request: BuildRequest, seed: &[u8; 32]) {
         let message = request.sign(subject("mesh.build.request"), &SigningKey::from_seed(seed));
         let streams = self.mesh.controller().streams().unwrap();
         streams.append(message.unwrap(), AppendOptions::default()).await.unwrap();
@@ -102,5 +107,22 @@ async fn attempts_file_counts_deliveries_that_the_broker_does_not() {
     for (id, runs) in [("a", true), ("a", true), ("a", true), ("a", false), ("b", true)] {
         fixture.submit(id, 0, &CONTROLLER).await;
         assert_eq!(fixture.outcome().await.ok, runs);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_capability_is_refused_before_the_command_runs() {
+    let fixture = Fixture::new().await;
+    fixture.start_builder("n1");
+    for (used, runs) in [("tools", false), ("events", true)] {
+        let request = json!({
+            "id": used, "source": "mail", "revision": "0", "reason": "",
+            "check": { "module": "mail", "sdk": "mesh-py", "used": [used], "passed": ["events"] },
+        });
+        fixture.send(serde_json::from_value(request).unwrap(), &CONTROLLER).await;
+        let outcome = fixture.outcome().await;
+        let reason = "module mail uses the capability `tools`, which SDK mesh-py has not passed";
+        assert_eq!((outcome.ok, outcome.log.contains(reason)), (runs, !runs));
+        assert_eq!(fixture.starts.len(), usize::from(runs));
     }
 }

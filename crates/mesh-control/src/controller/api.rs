@@ -6,7 +6,7 @@ use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::PortError;
-use crate::messages::{BuildOutcome, BuildRequest, Digest, ModuleState};
+use crate::messages::{BuildOutcome, BuildRequest, Digest, ModuleState, SdkUsage};
 use crate::serde_text;
 
 /// The reason why a request failed. Nothing was changed.
@@ -46,7 +46,7 @@ pub enum GrantDisposal {
 }
 
 /// A build to submit.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NewBuild {
     /// See [`BuildRequest::source`].
     pub source: String,
@@ -54,6 +54,8 @@ pub struct NewBuild {
     pub revision: String,
     /// See [`BuildRequest::reason`].
     pub reason: String,
+    /// The basis of [`BuildRequest::check`].
+    pub usage: Option<SdkUsage>,
 }
 
 /// A submitted build.

@@ -14,6 +14,7 @@
 //! ```
 
 mod api;
+mod catalog;
 mod declare;
 mod drive;
 mod memory;
@@ -217,14 +218,15 @@ impl Controller {
     /// # Errors
     /// Refuses a source or revision that is empty or starts with `-`, and text that has control
     /// characters or more than 2048 bytes. Also refuses if the mesh has no builder, if 100 builds
-    /// are outstanding, and during a cutover.
+    /// are outstanding, if the applied mesh does not know the SDK, and during a cutover.
     pub async fn submit_build(&self, build: NewBuild) -> Result<Build, ControllerError> {
         self.refresh().await?;
         self.transact(|state| {
             validate::new_build(state, &build)?;
-            let NewBuild { source, revision, reason } = build;
+            let NewBuild { source, revision, reason, usage } = build;
+            let check = usage.map(|usage| validate::sdk_check(state, usage)).transpose()?;
             let id = format!("{:032x}", rand::random::<u128>());
-            let request = BuildRequest { id, source, revision, reason };
+            let request = BuildRequest { id, source, revision, reason, check };
             let build = Build { request, submitted: self.now().wall, outcome: None };
             let number = state.builds.last_key_value().map_or(0, |(last, _)| last + 1);
             let record = BuildRecord { build: build.clone(), published: None };

@@ -1,4 +1,5 @@
-//! The subscriptions to one broker: the CONTROL queue, heartbeats and the nodes' requests.
+//! The subscriptions to one broker: the CONTROL queue, heartbeats, the nodes' requests and the
+//! catalogue.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use metrics::counter;
 use tokio::sync::mpsc;
 
-use super::{Controller, ControllerError, Link, PortError, REFUSED, REPORTS, validate};
+use super::{Controller, ControllerError, Link, PortError, REFUSED, REPORTS, catalog, validate};
 use crate::messages::{ASK_DECLARE, EnrolmentDecision, EnrolmentReply, Signed};
 
 /// The delay before a failed subscription or an uncommitted message is tried again.
@@ -43,6 +44,7 @@ impl Controller {
                 ServeOptions { group: QueueGroup::new("controller")?, ..Default::default() };
             Ok(link.requests.requests()?.serve(Filter::new("mesh.ask.*.*")?, options).await?)
         };
+        let serve_catalog = || catalog::serve(link);
         let send_replies = async {
             while let Some(reply) = queued.recv().await {
                 let sent = link.requests.transport().publish(reply, PublishOptions::default());
@@ -55,6 +57,7 @@ impl Controller {
             self.listen("reports", role, consume, |it| self.settle(link, it, &replies)),
             self.listen("heartbeats", role, subscribe, |it| async move { self.heartbeat(&it) }),
             self.listen("requests", role, serve, |it| self.answer(it)),
+            self.listen("catalogue calls", role, serve_catalog, |it| self.list_tools(link, it)),
             send_replies,
         );
     }
@@ -81,6 +84,8 @@ impl Controller {
                         Err(ReceiveError::Ended(error)) => self.set_error(&operation, Some(error)),
                         Err(ReceiveError::Refused { subject, reason }) => {
                             self.refuse(subject.as_str(), &reason.to_string());
+                            // A flood of forged messages must not starve the other subscriptions.
+                            tokio::task::yield_now().await;
                         }
                         Err(error) => tracing::debug!(%error, kind, "messages were missed"),
                     }
@@ -182,7 +187,12 @@ impl Controller {
 
     fn refuse(&self, subject: &str, reason: &str) {
         let refusal = Printable(&format!("{subject}: {reason}")).to_string();
-        tracing::warn!(refusal, "refused a message");
+        let remaining = self.state.lock().refusal_log.admit(self.clock().monotonic());
+        match remaining {
+            Some(0) => tracing::warn!(refusal, "refused a message; logging no more in this minute"),
+            Some(_) => tracing::warn!(refusal, "refused a message"),
+            None => {}
+        }
         counter!(REFUSED).increment(1);
         let refusals = &mut self.state.lock().refusals;
         if refusals.len() == MAX_REFUSALS {

@@ -12,7 +12,7 @@ use super::records::Write;
 use super::state::State;
 use crate::messages::{
     BuildOutcome, Digest, EnrolmentRequest, MAX_ERROR_BYTES, MAX_LOG_BYTES, Membership, NodeKeys,
-    Report, Sealed, Signed,
+    Report, SdkCheck, SdkUsage, Sealed, Signed,
 };
 use crate::signed::VerifyingKey;
 
@@ -136,6 +136,15 @@ pub(super) fn new_build(state: &State, build: &NewBuild) -> Result<(), String> {
     ensure(!state.desired.frozen, "builds cannot be submitted during a cutover")?;
     let count = state.builds.values().filter(|record| record.build.outcome.is_none()).count();
     ensure(count < MAX_OUTSTANDING_BUILDS, format_args!("{count} builds are already outstanding"))
+}
+
+/// Adds the capabilities that the module's SDK has passed, for the builder to compare.
+pub(super) fn sdk_check(state: &State, usage: SdkUsage) -> Result<SdkCheck, String> {
+    let sdk = &usage.sdk;
+    let passed = state.desired.mesh.file().passed_capabilities(sdk).ok_or_else(|| {
+        format!("unknown SDK {sdk}; add it to `sdks` in the mesh file, and run `mesh apply`")
+    })?;
+    Ok(SdkCheck { passed: passed.iter().copied().collect(), usage })
 }
 
 /// Validates a build's outcome, and deletes the oldest finished builds.

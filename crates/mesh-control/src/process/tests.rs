@@ -83,7 +83,7 @@ async fn build_program_must_succeed_and_name_its_artefact_last() {
     let digest = format!("seq 99999; echo '{}  /a b'; echo warning >&2", "0".repeat(64));
     for (end, expected) in [("true", "///a%20b"), ("exit 2", "code 2"), ("echo x", "last line")] {
         let (id, reason, revision) = (String::new(), String::new(), format!("{digest}; {end}"));
-        let request = BuildRequest { id, source: "-c".into(), revision, reason };
+        let request = BuildRequest { id, source: "-c".into(), revision, reason, check: None };
         let result = BuildProgram::new("sh").run(&request, &mut BuildLog::default()).await;
         assert!(format!("{result:?}").contains(expected), "{result:?}");
     }

@@ -437,7 +437,10 @@ fn read_limits(table: &Field<'_>, events_bytes: u64) -> ServerLimits {
     }
 }
 
-fn read_choice<T: Copy>(field: &Field<'_>, choices: [(&'static str, T); 2]) -> Option<T> {
+pub(super) fn read_choice<T: Copy, const N: usize>(
+    field: &Field<'_>,
+    choices: [(&'static str, T); N],
+) -> Option<T> {
     field.convert(|text| match choices.iter().find(|(name, _)| *name == text) {
         Some(&(_, value)) => Ok(value),
         None => Err(DiagnosticKind::Choice {

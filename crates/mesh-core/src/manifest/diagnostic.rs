@@ -10,12 +10,12 @@ use jiff::SignedDuration;
 
 use super::source::LineIndex;
 use super::{
-    EventPattern, MAX_FILE_BYTES, ONE_ACCOUNT_SENTENCE, PatternError, SchemaError, ToolRef,
-    ToolRefError,
+    EventPattern, MAX_FILE_BYTES, ONE_ACCOUNT_SENTENCE, PatternError, SchemaError, SdkCapability,
+    ToolRef, ToolRefError,
 };
 use crate::mx::{PathError, Plane};
 use crate::name::{
-    EventName, ModuleName, NameError, NameErrorKind, NodeName, ProvisionName, SeatName,
+    EventName, ModuleName, NameError, NameErrorKind, NodeName, ProvisionName, SdkName, SeatName,
 };
 use crate::text::Printable;
 
@@ -185,6 +185,8 @@ diagnostic_kinds! {
         key: String,
         /// The allowed keys.
         known: Vec<String>,
+        /// Whether the key belongs at the top level of the file.
+        is_top_level: bool,
     } => "unknown-key";
     /// A required key is missing.
     #[error("missing key {}", quoted(.0))]
@@ -466,6 +468,25 @@ diagnostic_kinds! {
         /// A similar existing name.
         suggestion: Option<SeatName>,
     } => "unknown-seat", "remove the claim; the only seat is `mesh-broker`";
+    /// A manifest names an SDK that is neither built in nor listed in the mesh file.
+    #[error("unknown SDK {sdk}")]
+    UnknownSdk {
+        /// The SDK.
+        sdk: SdkName,
+        /// A similar existing name.
+        suggestion: Option<SdkName>,
+    } => "unknown-sdk", "add the entry that `mesh conformance run` prints to `sdks` in the mesh file";
+    /// A module uses a capability that its SDK has not passed.
+    #[error("module {module} uses the capability `{capability}`, which SDK {sdk} has not passed")]
+    MissingCapability {
+        /// The module.
+        module: ModuleName,
+        /// The module's SDK.
+        sdk: SdkName,
+        /// The capability.
+        capability: SdkCapability,
+    } => "missing-capability",
+        "use another SDK, or pass `mesh conformance run` and update `sdks` in the mesh file";
 }
 
 /// Quotes, escapes and truncates untrusted text for a message.
@@ -499,7 +520,10 @@ impl DiagnosticKind {
     pub fn hint(&self) -> Cow<'static, str> {
         let hint =
             match self {
-                Self::UnknownKey { key, known } => return unknown_key_hint(key, known),
+                Self::UnknownKey { is_top_level: true, .. } => {
+                    "it is a top-level key; move it above the first table"
+                }
+                Self::UnknownKey { key, known, .. } => return unknown_key_hint(key, known),
                 Self::UnknownNode { suggestion: Some(suggestion), .. } => {
                     return did_you_mean(suggestion);
                 }
@@ -513,6 +537,9 @@ impl DiagnosticKind {
                     return did_you_mean(suggestion);
                 }
                 Self::UnknownSeat { suggestion: Some(suggestion), .. } => {
+                    return did_you_mean(suggestion);
+                }
+                Self::UnknownSdk { suggestion: Some(suggestion), .. } => {
                     return did_you_mean(suggestion);
                 }
                 Self::MissingKey(key) => return format!("add `{key} = …`").into(),
@@ -545,7 +572,7 @@ fn name_hint(error: &NameError) -> &'static str {
     match (error.kind, error.context) {
         (NameErrorKind::Reserved, _) => "choose another name",
         (NameErrorKind::TooLong { .. } | NameErrorKind::TooLongEscaped { .. }, _) => "shorten it",
-        (_, "module name" | "node name" | "person name" | "seat name") => {
+        (_, "module name" | "node name" | "person name" | "seat name" | "SDK name") => {
             "use lowercase letters, digits and `-`, not starting with `-`"
         }
         (_, "event name") => "use tokens of letters, digits, `-` and `_`, joined by `.`",

@@ -1,6 +1,6 @@
 //! A cursor over a parsed TOML file that collects errors instead of stopping at the first one.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
@@ -42,7 +42,8 @@ pub(super) fn read_file<T>(
         .collect();
     if diagnostics.is_empty() {
         let source = Source::new(file, &lines, &table);
-        let context = Context { source, lines, diagnostics: RefCell::default() };
+        let context =
+            Context { source, lines, top_level: OnceCell::new(), diagnostics: RefCell::default() };
         let root = DeValue::Table(table);
         let built = build(&Field { context: &context, path: String::new(), value: Some(&root) });
         diagnostics = context.diagnostics.into_inner();
@@ -57,6 +58,8 @@ pub(super) fn read_file<T>(
 struct Context {
     source: Source,
     lines: LineIndex,
+    /// The keys that may be added at the top level: the optional and the missing ones.
+    top_level: OnceCell<Vec<String>>,
     diagnostics: RefCell<Vec<Diagnostic>>,
 }
 
@@ -96,11 +99,17 @@ impl<'a> Field<'a> {
     /// Checks that the value is a table with every `required` key and no keys but those and `optional`.
     pub(super) fn expect_keys(&self, required: &[&str], optional: &[&str]) {
         let Some(table) = self.table() else { return };
+        let Context { source, lines, top_level, diagnostics } = self.context;
+        if self.path.is_empty() {
+            let missing = required.iter().filter(|key| !table.contains_key(**key));
+            top_level.get_or_init(|| missing.chain(optional).map(ToString::to_string).collect());
+        }
         let known = [required, optional].concat();
         for key in table.keys().filter(|key| !known.contains(&&**key.get_ref())) {
-            let Context { source, lines, diagnostics } = self.context;
             let known = known.iter().map(ToString::to_string).collect();
-            let kind = DiagnosticKind::UnknownKey { key: key.get_ref().to_string(), known };
+            let name = key.get_ref().to_string();
+            let is_top_level = top_level.get().is_some_and(|keys| keys.contains(&name));
+            let kind = DiagnosticKind::UnknownKey { key: name, known, is_top_level };
             let path = self.get(key.get_ref()).path;
             diagnostics.borrow_mut().push(lines.locate(key.span()).error(
                 &source.file,

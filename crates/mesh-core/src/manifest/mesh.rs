@@ -7,6 +7,7 @@ use super::{
     Access, Bus, Diagnostic, Diagnostics, EventPattern, MeshFile, ModuleManifest, Provision,
     Requirement, Tool, ToolRef,
 };
+use crate::catalog;
 use crate::identity::{Instance, Principal};
 use crate::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName, ToolName};
 use crate::permissions::{
@@ -123,8 +124,8 @@ impl Mesh {
     }
 
     /// Returns `true` if `caller` may call `tool`. A module needs an entry in its `calls`. A person
-    /// must be an administrator or have an entry in their `tools`. The controller may call only the
-    /// provisioning tools, which are reserved for it.
+    /// must be an administrator or have an entry in their `tools`, except for the catalogue. The
+    /// controller may call only the provisioning tools, which are reserved for it.
     #[must_use]
     pub fn may_call(&self, caller: &Principal, tool: &ToolRef) -> bool {
         let is_reserved = is_reserved_tool(tool.tool.as_str());
@@ -135,7 +136,7 @@ impl Mesh {
             }),
             Principal::Person { name } => match self.people.get(name) {
                 Some(Access::Administrator) => !is_reserved,
-                Some(Access::Tools(tools)) => tools.contains(tool),
+                Some(Access::Tools(tools)) => tools.contains(tool) || *tool == catalog::tool(),
                 None => false,
             },
             Principal::Host { .. }

@@ -4,10 +4,11 @@ use super::bus::read_bus;
 use super::field::{
     Field, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
 };
-use super::module::read_tool_ref;
+use super::module::{read_module_name, read_tool_ref};
 use super::realms::read_realms;
+use super::sdk::read_sdks;
 use super::source::Source;
-use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Severity, ToolRef};
+use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Sdk, Severity, ToolRef};
 use crate::credential::LegacyModules;
 use crate::name::{ModuleName, NodeName, PersonName};
 
@@ -23,6 +24,8 @@ pub struct MeshFile {
     pub assignments: Vec<Assignment>,
     /// The people who may call tools.
     pub people: Vec<Person>,
+    /// The SDKs that manifests may name, besides [`BUILT_IN_SDK`](super::BUILT_IN_SDK).
+    pub sdks: Vec<Sdk>,
     /// The federation realms hosted on the mesh's server.
     pub realms: Vec<Realm>,
     /// The server configuration.
@@ -111,7 +114,7 @@ impl MeshFile {
 }
 
 fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
-    root.expect_keys(&["nodes"], &["assignments", "people", "realms", "bus"]);
+    root.expect_keys(&["nodes"], &["assignments", "people", "sdks", "realms", "bus"]);
     let nodes = root.get("nodes").tables(&["name"], &["builder"]);
     let builders = nodes.iter().filter(|table| table.get("builder").bool() == Some(true));
     let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &["legacy"]);
@@ -129,6 +132,7 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
         builders: builders.filter_map(|table| table.get("name").peek()?.parse().ok()).collect(),
         assignments: assignments.iter().filter_map(read_assignment).collect(),
         people: people.iter().filter_map(read_person).collect(),
+        sdks: read_sdks(&root.get("sdks")),
         realms: read_realms(&root.get("realms")),
         bus: read_bus(&root.get("bus")),
         source: root.source(),
@@ -136,7 +140,7 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
 }
 
 fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
-    let (module, manifest) = (table.get("module").parse(), table.get("manifest").text());
+    let (module, manifest) = (read_module_name(&table.get("module")), table.get("manifest").text());
     let nodes = table.get("nodes").list(Field::parse);
     let legacy = table.get("legacy").bool().unwrap_or_default();
     Some(Assignment { module: module?, manifest: manifest?, nodes, legacy })

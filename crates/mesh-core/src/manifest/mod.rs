@@ -44,6 +44,7 @@ mod pattern;
 mod realms;
 mod resolve;
 mod run;
+mod sdk;
 mod source;
 
 #[cfg(test)]
@@ -65,6 +66,7 @@ pub use module::{
 pub use pattern::{EventPattern, PatternError};
 pub use realms::{Component, Realm};
 pub use run::{Artefact, ArtefactError, Run};
+pub use sdk::{BUILT_IN_SDK, Sdk, SdkCapability};
 
 /// The maximum size of a manifest or mesh file, in bytes.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;

@@ -14,8 +14,11 @@ use super::field::{
 use super::run::{Run, read_run};
 use super::source::Source;
 use super::{DeliverySettings, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Severity};
+use crate::catalog;
 use crate::json::JsonText;
-use crate::name::{EventName, ModuleName, NameError, ProvisionName, SeatName, ToolName};
+use crate::name::{
+    EventName, ModuleName, NameError, NameErrorKind, ProvisionName, SdkName, SeatName, ToolName,
+};
 use crate::provision::is_reserved_tool;
 use crate::subject::MAX_SUBJECT_BYTES;
 use crate::time::parse_duration;
@@ -28,6 +31,8 @@ pub struct ModuleManifest {
     pub name: ModuleName,
     /// The module's version, in any format.
     pub version: String,
+    /// The SDK that the module is written with. Without it, no capabilities are checked.
+    pub sdk: Option<SdkName>,
     /// The events that the module emits.
     pub emits: Vec<EventName>,
     /// The events that the module consumes.
@@ -122,10 +127,10 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         &["name", "version"],
         &[
             "emits", "consumes", "calls", "tools", "provides", "requires", "claims", "delivery",
-            "run",
+            "run", "sdk",
         ],
     );
-    let name: Option<ModuleName> = root.get("name").parse();
+    let name = read_module_name(&root.get("name"));
     let version = root.get("version").text();
     let module = root.get("name").peek().unwrap_or_default();
 
@@ -161,6 +166,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     Some(ModuleManifest {
         emits,
         calls,
+        sdk: root.get("sdk").parse(),
         consumes: root.get("consumes").list(Field::parse),
         tools: tools.iter().filter_map(read_tool).collect(),
         provides: provides.iter().filter_map(read_provision).collect(),
@@ -172,6 +178,16 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         name: name?,
         version: version?,
     })
+}
+
+/// Reads the name of a manifest or an assignment. The catalogue's name is valid in subjects, so
+/// [`ModuleName`] accepts it.
+pub(super) fn read_module_name(field: &Field<'_>) -> Option<ModuleName> {
+    if field.peek() == Some(catalog::MODULE) {
+        let error = NameError { context: "module name", kind: NameErrorKind::Reserved };
+        field.error(DiagnosticKind::Name { found: catalog::MODULE.to_owned(), error });
+    }
+    field.parse()
 }
 
 /// Reads a reference to a tool that a module or a person may call.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::diagnostic::similar_name;
+use super::sdk::check_sdk;
 use super::source::Source;
 use super::{
     Access, AssignedModule, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Mesh, MeshFile,
@@ -73,6 +74,7 @@ impl Mesh {
         for module in mesh.modules() {
             mesh.check_calls(&module.manifest, suggest, &mut diagnostics);
             mesh.check_requirements(&module.manifest, &providers, suggest, &mut diagnostics);
+            diagnostics.extend(check_sdk(file, &module.manifest, suggest));
         }
         mesh.check_events(&mut diagnostics);
         mesh.check_people(file, suggest, &mut diagnostics);

@@ -147,6 +147,11 @@ name_type!(
 );
 
 name_type!(
+    /// An implementation of the protocol, such as `mesh-py`: `[a-z0-9][a-z0-9-]{0,62}`.
+    SdkName, "SDK name", check_label
+);
+
+name_type!(
     /// A tool of a module: `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, one subject token.
     ToolName, "tool name", |text| {
         check_word(text)?;
@@ -245,6 +250,14 @@ impl SeatName {
     #[must_use]
     pub fn broker() -> Self {
         Self(Arc::from("mesh-broker"))
+    }
+}
+
+impl ModuleName {
+    /// Wraps a literal that is known to be valid.
+    pub(crate) fn from_checked(name: &str) -> Self {
+        debug_assert!(Self::new(name).is_ok(), "{name}");
+        Self(Arc::from(name))
     }
 }
 

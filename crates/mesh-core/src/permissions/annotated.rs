@@ -1,6 +1,7 @@
 //! The permissions of each kind of principal, annotated with the origin of each rule (protocol §4).
 
 use super::{ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule};
+use crate::catalog;
 use crate::dead_letter::FailureRecord;
 use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName, NodeName, PersonName, TokenId, ToolName};
@@ -211,6 +212,8 @@ const CONTROL_QUEUE: Origin =
     Origin::Rule("the controller consumes reports, enrolments and build results");
 const NODE_REPLIES: Origin = Origin::Rule("the controller serves node requests");
 const ENROLMENT_REPLIES: Origin = Origin::Rule("the controller replies to enrolments");
+const CALL_CATALOG: Origin = Origin::Rule("every person may list their tools");
+const SERVE_CATALOG: Origin = Origin::Rule("the controller lists a person's tools");
 
 impl AnnotatedPermissions {
     /// Returns the permissions of a module instance. Provisioning tools in `calls` and `tools` are
@@ -300,7 +303,8 @@ impl AnnotatedPermissions {
         Ok(annotated)
     }
 
-    /// Returns the permissions of a person. The provisioning tools are always denied.
+    /// Returns the permissions of a person. The catalogue is always allowed, and the provisioning
+    /// tools are always denied.
     ///
     /// # Errors
     /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
@@ -314,6 +318,7 @@ impl AnnotatedPermissions {
                 for (index, (module, tool)) in tools.iter().enumerate() {
                     annotated.allow_publish(tool_filter(module, tool)?, Origin::Tools(index));
                 }
+                annotated.allow_publish(catalog::filter(), CALL_CATALOG);
             }
         }
         for tool in [GRANT_TOOL, WITHDRAW_TOOL] {
@@ -356,8 +361,9 @@ impl AnnotatedPermissions {
     }
 
     /// Returns the permissions of the user `controller-edge` in EDGE, the NATS account of all other
-    /// users. They cover node requests, enrolment replies and provisioning. EDGE has no streams or
-    /// JetStream API, so a forged reply address cannot trick this user into publishing to them.
+    /// users. They cover node requests, enrolment replies, provisioning and the catalogue. EDGE has
+    /// no streams or JetStream API, so a forged reply address cannot trick this user into
+    /// publishing to them.
     #[must_use]
     pub fn for_controller_edge() -> Self {
         let mut annotated = Self::controller_base();
@@ -371,6 +377,10 @@ impl AnnotatedPermissions {
             Rule { filter: filter_from("mesh.ask.*.*"), group: Some(group) },
             NODE_REPLIES,
         );
+        let replies = filter_from(&format!("_INBOX.person.*.{}.>", catalog::MODULE));
+        annotated.allow_publish(replies, SERVE_CATALOG);
+        let requests = Rule { filter: catalog::filter(), group: Some(QueueGroup::serve()) };
+        annotated.allow_subscribe(requests, SERVE_CATALOG);
         annotated
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::subject::{Shape, shape};
 use super::{ConsumerRef, StreamName};
+use crate::catalog;
 use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName};
 use crate::provision::is_reserved_tool;
@@ -133,8 +134,8 @@ pub struct ReplyAddress(Subject);
 
 impl ReplyAddress {
     /// Checks that `reply` is an inbox address for `responder`. The reply to a node's request must
-    /// go to that node's host, and the reply to a provisioning call to the controller. The address
-    /// does not authenticate the caller.
+    /// go to that node's host, the reply to a provisioning call to the controller, and the
+    /// catalogue's reply to a person. The address does not authenticate the caller.
     ///
     /// # Errors
     /// Returns [`AddressError::NotAReply`], [`AddressError::WrongResponder`] or
@@ -152,6 +153,7 @@ impl ReplyAddress {
         let is_authorised = match shape(request.as_str()) {
             Some(Shape::Ask(node, _)) => caller == "host" && name == node,
             Some(Shape::Tool(_, tool)) if is_reserved_tool(tool) => caller == "controller",
+            Some(Shape::Tool(catalog::MODULE, _)) => caller == "person",
             _ => true,
         };
         if !is_authorised {

@@ -241,6 +241,9 @@ fn control_requests_require_matching_inbox() {
         assert_eq!(check(&request, "person.alice", &db), Err(AddressError::WrongCaller));
     }
     assert_eq!(check("mesh.tools.db.drop", "person.alice", &db), Ok(()));
+    let (request, catalog) = (crate::catalog::SUBJECT, Responder::Module(module("mesh-catalog")));
+    assert_eq!(check(request, "person.alice", &catalog), Ok(()));
+    assert_eq!(check(request, "host.n1", &catalog), Err(AddressError::WrongCaller));
 }
 
 #[test]

@@ -99,6 +99,19 @@ impl ManagementApi {
         self.http.post(&["definitions"], definitions).await
     }
 
+    /// Deletes the virtual host with all its messages, and then these users from the whole broker.
+    /// Those that do not exist are skipped.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn delete_virtual_host(&self, users: &[&str]) -> Result<(), TransportError> {
+        self.http.delete(&["vhosts", &self.vhost]).await?;
+        for user in users {
+            self.http.delete(&["users", user]).await?;
+        }
+        Ok(())
+    }
+
     /// Reads a resource of the virtual host. Fails if the virtual host itself is missing.
     async fn find<T: DeserializeOwned>(
         &self,

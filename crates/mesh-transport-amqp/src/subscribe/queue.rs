@@ -23,6 +23,10 @@ const MAX_RESTARTS: u32 = 8;
 /// consumers were lost in a broker crash.
 const GROUP_QUEUE_EXPIRY: i64 = 60_000;
 
+/// The size limit of an exclusive queue. Without one, the backlog of a suspended client could raise
+/// a resource alarm, which blocks all publishers.
+const EXCLUSIVE_QUEUE_BYTES: i64 = 64 << 20;
+
 /// The kind of queue to consume from. An account that may not declare queues uses *provisioned*
 /// queues, which are declared and bound for it in advance.
 #[derive(Debug, Clone)]
@@ -135,7 +139,10 @@ impl Opener<'_> {
         let name = format!("{prefix}.{}.{}", self.session.user, correlation_id());
         let options =
             QueueDeclareOptions { exclusive: true, auto_delete: true, ..Default::default() };
-        let channel = match self.declare(&name, options, FieldTable::default()).await {
+        let mut limit = FieldTable::default();
+        limit.insert(AmqpArgument::MAX_BYTES.into(), AMQPValue::LongLongInt(EXCLUSIVE_QUEUE_BYTES));
+        limit.insert(AmqpArgument::OVERFLOW.into(), AMQPValue::LongString("drop-head".into()));
+        let channel = match self.declare(&name, options, limit).await {
             Err(error) if error.kind() == ErrorKind::Denied => {
                 return self.first_free(provisioned, error).await;
             }

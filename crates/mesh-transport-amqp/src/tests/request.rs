@@ -103,6 +103,20 @@ async fn reserved_requests_require_the_controller_or_the_nodes_host() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
+async fn catalogue_replies_only_to_people() {
+    const KEY: &str = "serve.mesh-catalog.catalog_tools";
+    let (fixture, ..) = set_up().await;
+    let controller = fixture.connect_new("substrate").await;
+    let mut calls = serve(&controller, mesh_core::catalog::SUBJECT).await.unwrap();
+    let host = RawClient::connect(&fixture, "host.n1").await;
+    host.publish("mesh.rpc", KEY, call("host.n1", "reply.host.n1")).await;
+    assert_eq!(refusal(&mut calls).await, RefusalReason::ForeignReply);
+    let ada = fixture.connect_new("person.ada").await;
+    round_trip(&ada, mesh_core::catalog::SUBJECT, &mut calls).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
 async fn request_uses_the_legacy_wire_format_and_ignores_forged_replies() {
     let (fixture, _mail, crm) = set_up().await;
     provision(&fixture, QUEUE).await;

@@ -4,10 +4,12 @@
 mod adoption;
 
 mod bus;
+mod client;
 mod credential;
 mod first_mesh;
 mod perm;
 mod plane;
+mod python;
 mod running_server;
 mod supervisor;
 mod up;
@@ -137,7 +139,7 @@ impl Project {
     /// Builds a command. Each part may hold several arguments separated by spaces.
     fn command(&self, parts: &[&str]) -> Command {
         let mut command = program();
-        command.current_dir(&self.dir).env_remove("MESH_CREDENTIAL");
+        command.current_dir(&self.dir).env("XDG_CONFIG_HOME", self.path("config"));
         command.args(parts.iter().flat_map(|part| part.split_whitespace()));
         command
     }

@@ -77,6 +77,9 @@ fn diff_reports_consumers_that_need_genesis() {
     assert_eq!(diff(0)["needs_genesis"], json!([]));
     new.edit("mail.toml", "['sent'", "['bounced', 'sent'");
     assert_eq!(diff(1)["users"][0]["granted"][0]["affects"], "mesh.events.mail.bounced");
+    old.edit("mesh.toml", ADA, "");
+    let ada = &diff(1)["users"][1];
+    assert_eq!((&ada["user"], &ada["removed"]), (&json!("person.ada"), &json!([])));
 }
 
 #[test]

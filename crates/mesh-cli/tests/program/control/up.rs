@@ -20,7 +20,7 @@ const STOCK_ASSIGNMENT: &str =
 
 impl Project {
     /// Runs `mesh init`, and moves the mesh to free ports.
-    fn initialised() -> Self {
+    pub(super) fn initialised() -> Self {
         let project = Self::empty();
         project.ok(&["init"]);
         for (default, port) in ["127.0.0.1:4222", "127.0.0.1:8222"].iter().zip(&project.ports) {
@@ -35,7 +35,7 @@ impl Project {
         command
     }
 
-    fn up(&self) -> Supervisor {
+    pub(super) fn up(&self) -> Supervisor {
         let mut up = Supervisor::spawn(self.up_command(""));
         up.wait_for_line("ready");
         up
@@ -48,7 +48,7 @@ impl Project {
         text(&output.stderr)
     }
 
-    fn up_server_pid(&self) -> u32 {
+    pub(super) fn up_server_pid(&self) -> u32 {
         BusDir::new(self.path(".mesh/bus")).report().unwrap().unwrap().pid.unwrap()
     }
 

@@ -5,8 +5,8 @@ mod full_tier;
 use std::fs;
 
 use mesh_control::cutover::FileJournal;
-use mesh_tests::amqp::assert_contains;
-use mesh_tests::cutover::{Backend, PREDECESSOR, Rig, Setup, run_module};
+use mesh_tests::amqp::{assert_contains, wait_until};
+use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, run_module};
 
 const RUNBOOK: &str = include_str!("../../../../../docs/cutover.md");
 
@@ -36,6 +36,11 @@ async fn runbook_moves_a_running_mesh() {
     let mut rig = Rig::start(setup(4, 60)).await;
     let blocks = RUNBOOK.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let lines = blocks.flat_map(str::lines).filter(|line| line.starts_with("mesh cutover "));
+    let printed = rig.dir.path().join("tail.log");
+    let (stdout, dir) = (fs::File::create(&printed).unwrap().into(), rig.dir.path());
+    let _tail =
+        crate::event::start_tail(dir, "--credential credentials/substrate.json", stdout).await;
+    let tail_started = mesh_tests::cutover::now();
     let mut moves = Vec::new();
     for line in lines {
         let verb = line.split(' ').nth(2).unwrap();
@@ -64,6 +69,15 @@ async fn runbook_moves_a_running_mesh() {
     assert_eq!(users, ["mesh-test", PREDECESSOR]);
     assert!(rig.predecessor.is_connected().await);
     assert_undisturbed(&mut rig).await;
+    let ids = rig.logs().records().filter_map(|(_, _, record)| match record {
+        Record::Published { stream, number, started, .. } if *started > tail_started => {
+            Some(format!("{stream}-{number}"))
+        }
+        _ => None,
+    });
+    let ids: std::collections::HashSet<_> = ids.collect();
+    let words = || fs::read_to_string(&printed).unwrap().split(' ').map(String::from).collect();
+    wait_until(|| ids.is_subset(&words())).await;
 }
 
 /// Checks that neither `plan` nor an `arm` with a wrong password changes anything.

@@ -1,3 +1,4 @@
+mod catalog;
 mod fixture;
 
 use std::sync::Arc;
@@ -222,6 +223,15 @@ async fn grant_that_the_host_cannot_open_is_not_declared() {
     assert!(n1.detail.as_ref().is_some_and(|it| it.ends_with("the limit is 65536")), "{n1:?}");
 }
 
+#[test]
+fn refusal_log_is_limited_in_each_minute() {
+    let mut limit = state::LogLimit::default();
+    for now in [5, 65].map(Duration::from_secs) {
+        assert_eq!((0..1000).filter_map(|_| limit.admit(now)).count(), 60);
+        assert_eq!(limit.admit(now + Duration::from_secs(59)), None);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn invalid_reports_are_refused() {
     let mut f = Fixture::joined().await;
@@ -277,7 +287,7 @@ async fn first_valid_build_outcome_wins_and_history_is_bounded() {
     let f = Fixture::joined().await;
     let (n2, log) = (SigningKey::generate(), String::new());
     f.controller.add_node(node("n2"), f.keys(&n2)).await.unwrap();
-    let new = NewBuild { source: "repo".into(), revision: "main".into(), reason: String::new() };
+    let new = NewBuild { source: "repo".into(), revision: "main".into(), ..NewBuild::default() };
     assert!(f.controller.submit_build(with(&new, |it| it.revision.insert(0, '-'))).await.is_err());
     let id = f.controller.submit_build(new.clone()).await.unwrap().request.id;
     let good = BuildOutcome { id, node: node("n1"), ok: false, artefact: None, log };
@@ -308,7 +318,7 @@ async fn subscriptions_resume_after_denial() {
     broker.set_permissions(&principal, &Permissions::default());
     f.apply(desired("2", ""));
     sleep(QUIET_AFTER).await;
-    assert_eq!(f.controller.status().await.unwrap().warnings.len(), 4);
+    assert_eq!(f.controller.status().await.unwrap().warnings.len(), 5);
     broker.set_permissions(&principal, &Permissions::for_controller());
     f.run(20).await;
     let status = f.controller.status().await.unwrap();
@@ -331,7 +341,7 @@ async fn missing_report_causes_resend_only_after_backlog() {
 #[tokio::test(start_paused = true)]
 async fn restart_repeats_only_build_requests_that_the_broker_has_lost() {
     let mut f = Fixture::joined().await;
-    let new = NewBuild { source: "repo".into(), revision: "main".into(), reason: String::new() };
+    let new = NewBuild { source: "repo".into(), revision: "main".into(), ..NewBuild::default() };
     f.controller.submit_build(new).await.unwrap();
     for is_lost in [false, true] {
         // The broker's deduplication must not hide a repeat.

@@ -95,7 +95,8 @@ fn new_administrator_gains_only_other_tools() {
     assert_eq!(
         forward.0,
         "~ person.bob\n  + mesh.tools.> (mesh.tools.x), mesh.toml:19:17: people[1].administrator\n  \
-         - mesh.tools.vault.open, mesh.toml:19:10: people[1].tools[0]"
+         - mesh.tools.vault.open, mesh.toml:19:10: people[1].tools[0]\n  \
+         - mesh.tools.mesh-catalog.catalog_tools, every person may list their tools"
     );
     assert!(forward.1);
     assert!(reverse.0.contains("\n  + mesh.tools.vault.open, "), "{}", reverse.0);

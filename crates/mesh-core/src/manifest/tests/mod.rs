@@ -4,6 +4,7 @@ mod realms;
 mod resolve;
 mod run;
 mod schema;
+mod sdk;
 
 use proptest::prelude::*;
 
@@ -47,6 +48,10 @@ fn unknown_keys_report_line_and_column() {
             "m.toml:8:3: error: tools[0].repeat: unknown key \"repeat\" (did you mean `repeatable`?)"
         ]
     );
+    let manifest = manifest_errors("name = 'a'\nversion = '1'\n[delivery]\nsdk = 'b'\nname = 'c'");
+    let mesh = mesh_file_errors("nodes = [{ name = 'n1' }]\n[bus]\npeople = []");
+    let is_moved = |error: &String| error.ends_with("move it above the first table)");
+    assert_eq!([&manifest[0], &manifest[1], &mesh[0]].map(is_moved), [true, false, true]);
 }
 
 #[test]

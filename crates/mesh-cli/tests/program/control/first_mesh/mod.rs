@@ -120,7 +120,8 @@ fn shell(project: &Project, script: &str, output: &str) -> Command {
     shell.args(["-ec", script]).current_dir(project.path("guide")).stdin(Stdio::null());
     shell.env("PATH", format!("{}:{}", project.path("bin").display(), env::var("PATH").unwrap()));
     shell.env("MESH_NATS_SERVER", find_program().unwrap()).env("MESH_STATE", project.path("state"));
-    for name in ["CI", "MESH_LOG", "CLICOLOR_FORCE", "MESH_CREDENTIAL"] {
+    shell.env("XDG_CONFIG_HOME", project.path("config"));
+    for name in ["CI", "MESH_LOG", "CLICOLOR_FORCE", "MESH_CREDENTIAL", "MESH_CONTEXT"] {
         shell.env_remove(name);
     }
     let output = File::create(project.path(output)).unwrap();

@@ -58,12 +58,22 @@ fn sha256(text: &str) -> String {
 async fn source_change_is_built_as_requested(mut plane: Plane) {
     let digest = install_build_command(&plane, "4f2a");
     plane.start();
-    let output = plane.project.ok(&["build submit web 4f2a --reason push"]);
+    let submit = |code, arguments, keys: &str| {
+        plane.project.write("web.toml", format!("name = 'web'\nversion = '1'\n{keys}"));
+        plane.project.run(code, &["build submit --manifest web.toml web", arguments])
+    };
+    assert_contains!(submit(2, "unknown", "sdk = 'mesh-py'"), "unknown SDK mesh-py");
+    let sdks = "sdks = [{ name = 'mesh-py', passed = ['connection', 'events'] }]\n[bus]";
+    plane.project.edit("mesh.toml", "[bus]", sdks);
+    plane.apply();
+    let output = submit(1, "refused", &format!("sdk = 'mesh-py'\n{WEB}"));
+    assert_contains!(output, "the capability `tools`, which SDK mesh-py has not passed");
+    let output = submit(0, "4f2a --reason push", "sdk = 'mesh-py'\nemits = ['tick']");
     assert_contains!(output, "artefact = {", "file:///", &digest);
     assert_contains!(plane.project.run(1, &["build submit web broken"]), "syntax error");
     assert_contains!(plane.project.ok(&["build list"]), "4f2a", "broken");
 
-    // Both nodes are builders, but each request ran once.
+    // Both nodes are builders, but each request that was not refused ran once.
     let builds = plane.lines("builds", "build");
     let requests: Vec<_> = builds.iter().map(|build| build.split_once(' ').unwrap().1).collect();
     assert_eq!(requests, ["web 4f2a", "web broken"]);

@@ -14,9 +14,18 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     let mut predecessor = Predecessor::connect(port.address()).await;
     plane.assign("web", "1", NODES, WEB);
     plane.start();
+    let people = "[{ name = 'ada', tools = ['web.node'] }, { name = 'bob', tools = ['web.node'] }]";
+    plane.project.edit("mesh.toml", "[bus]", &format!("people = {people}\n[bus]"));
+    plane.apply();
+    call_with_a_sealed_credential(&plane);
+    let issue = "operator issue ada --store .mesh/secrets --bus .mesh/bus --plain --out";
+    plane.project.ok(&[issue, ".mesh/credentials/person.ada.json"]);
+    plane.project.ok(&["context add ada --credential .mesh/rabbitmq/credentials/person.ada.json"]);
     for verb in ["plan", "arm", "switch", "finish"] {
         plane.project.ok(&["cutover", verb]);
         plane.expect_next("n1.web", "handled n2");
+        assert_contains!(plane.project.ok(&["tool list"]), "web.node");
+        assert_contains!(plane.project.ok(&["tool call web.node"]), "\"n");
     }
 
     for (node, other) in [("n1", "n2"), ("n2", "n1")] {
@@ -31,6 +40,17 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     assert!(predecessor.is_connected().await);
     let retired = plane.project.run(1, &["cutover retire --quiet 1s --timeout 0s"]);
     assert_contains!(retired, "users: predecessor;");
+}
+
+fn call_with_a_sealed_credential(plane: &Plane) {
+    let (project, (server, proxy)) = (&plane.project, plane.rabbit.as_ref().unwrap());
+    let issue = "operator issue bob --rotate --store .mesh/rabbitmq/secrets --store-only";
+    let url = format!("--url amqps://{}/mesh --fingerprint", proxy.address());
+    let key = project.ok(&["operator keygen bob.key"]);
+    project.ok(&[issue, &url, &server.fingerprint(), "--out bob.age --recipient", &key]);
+    plane.apply();
+    plane.expect_next("n1.web", "handled n2");
+    project.ok(&["tool call web.node --credential bob.age --identity bob.key"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,185 @@
+//! `mesh conformance run` on NATS, with conforming, wrong and broken drivers.
+#![allow(clippy::panic, reason = "test helpers")]
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use mesh_tests::servers::install::find_python;
+use mesh_tests::servers::nats::find_program;
+
+use super::{TestDir, program, text};
+
+pub(crate) const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/python");
+const WRONG_DRIVERS: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/wrong_drivers.py");
+const MESH: &str = env!("CARGO_BIN_EXE_mesh");
+
+/// Returns `mesh conformance run` for a driver.
+fn suite(options: &[&str], driver: &[&str]) -> Command {
+    let mut command = program();
+    command.args(["conformance", "run"]).args(options).arg("--").args(driver);
+    command.env("MESH_NATS_SERVER", find_program().unwrap()).env("PYTHONPATH", EXAMPLE);
+    command
+}
+
+fn python_suite(arguments: &[&str]) -> Command {
+    let python = find_python().unwrap();
+    suite(&[], &[&[python.to_str().unwrap(), "-B"], arguments].concat())
+}
+
+/// Runs a command, checks its exit code, and returns stdout followed by stderr.
+#[track_caller]
+fn run(code: i32, mut command: Command) -> String {
+    let result = command.output().unwrap();
+    let output = text(&result.stdout) + &text(&result.stderr);
+    assert_eq!(result.status.code(), Some(code), "{command:?}\n{output}");
+    output
+}
+
+/// Asserts the statuses of `connection`, `events`, `tools` and `provisioning`.
+#[track_caller]
+fn assert_statuses(output: &str, statuses: [&str; 4]) {
+    for (name, status) in ["connection", "events", "tools", "provisioning"].iter().zip(statuses) {
+        assert!(output.contains(&format!("{name:<14}{status}")), "{name}: {status}\n{output}");
+    }
+}
+
+/// Asserts that a case failed with a detail, and that its capability is not in the `sdks` entry.
+#[track_caller]
+fn assert_failed(output: &str, case: &str, detail: &str) {
+    let failure = output.split("FAILED ").find(|failure| failure.starts_with(case));
+    let failure = failure.unwrap_or_else(|| panic!("{case} did not fail:\n{output}"));
+    let words: Vec<_> = failure.split_whitespace().collect();
+    assert!(words.join(" ").contains(detail), "expected {detail:?} in:\n{failure}");
+    let (capability, _) = case.split_once('/').unwrap();
+    let mut entries = output.lines().filter(|line| line.starts_with("sdks = "));
+    assert!(entries.all(|entry| !entry.contains(capability)), "{output}");
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn rust_sdk_passes_every_capability() {
+    assert_statuses(&run(0, suite(&[], &[MESH, "conformance", "driver"])), ["passed"; 4]);
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn python_sdk_passes_two_capabilities_and_check_refuses_a_tool() {
+    let output = run(0, python_suite(&[&format!("{EXAMPLE}/driver.py")]));
+    assert_statuses(&output, ["passed", "passed", "not claimed", "not claimed"]);
+
+    let dir = TestDir::new("conformance-check");
+    let entry = output.lines().find(|line| line.starts_with("sdks = ")).unwrap();
+    let assignments = "assignments = [{ module = 'a', manifest = 'a.toml', nodes = ['n1'] }]";
+    dir.write("mesh.toml", format!("nodes = [{{ name = 'n1' }}]\n{assignments}\n{entry}"));
+    let manifest = "name = 'a'\nversion = '1'\nsdk = 'mesh-py'\nemits = ['sent']\n";
+    dir.write("a.toml", manifest);
+    assert_eq!(dir.run("check").0, 0);
+
+    dir.write("a.toml", format!("{manifest}tools = [{{ name = 'count', description = 'A.' }}]"));
+    let (code, stdout, stderr) = dir.run("check");
+    let output = stdout + &stderr;
+    assert_eq!(code, 1, "{output}");
+    assert!(output.contains("`tools`, which SDK mesh-py has not passed"), "{output}");
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn careless_sdk_fails_exactly_the_cases_for_its_defects() {
+    let failures = [
+        ("connection/identity-ignores-environment", "actual `other-module`"),
+        ("connection/refuses-wrong-fingerprint", r#"expected {"type":"error"}"#),
+        ("connection/checks-fingerprint-before-login", "sent its password"),
+        ("connection/refuses-server-without-tls", "sent its password"),
+        ("events/publishes-envelope", "headers.x-node: - expected `conformance-"),
+        ("events/publishes-as-credential", r#"expected {"type":"ok"}"#),
+        ("events/publishes-supplied-id", "headers.x-node: - expected `conformance-"),
+        ("events/handles-duplicate-once", "expected `second` + actual `first`"),
+        ("tools/replies-with-failure", "expected `OUT_OF_STOCK`"),
+        ("tools/refuses-expired-request", "expected `MESH.TIMED_OUT`"),
+        ("tools/refuses-non-json-input", "expected `MESH.BAD_REQUEST`"),
+        ("tools/checks-reply-address", "the reply address is not an inbox"),
+        ("tools/calls-tool", "headers.content-type: - expected"),
+        ("tools/reports-tool-failure", "reply: - expected `_INBOX.sample."),
+        ("tools/distinguishes-call-failures", "expected `no-responders`"),
+    ];
+    let output = run(1, python_suite(&[WRONG_DRIVERS, "Careless"]));
+    let failed: Vec<_> = output.lines().filter_map(|line| line.strip_prefix("FAILED ")).collect();
+    assert_eq!(failed, failures.map(|(case, _)| case), "{output}");
+    for (case, detail) in failures {
+        assert_failed(&output, case, detail);
+    }
+}
+
+/// A class in `wrong_drivers.py`, a case that must fail, and a part of that case's failure. These
+/// defects show only after a timeout, or in the same case as one of `Careless`.
+const WRONG_VARIANTS: [(&str, &str, &str); 3] = [
+    ("RefusesUnknownHeader", "events/accepts-unknown-header", r#"waiting for the line {"#),
+    ("DeadLettersDuplicates", "events/handles-duplicate-once", "json.sequence: - expected"),
+    ("AcknowledgesFirst", "events/acknowledges-after-handler", "the broker has 0"),
+];
+
+#[test]
+#[ignore = "full tier"]
+fn full_tier_each_wrong_variant_fails_its_case() {
+    // The runs mostly wait for timeouts, so they can overlap.
+    thread::scope(|scope| {
+        for (class, case, detail) in WRONG_VARIANTS {
+            let command = python_suite(&[WRONG_DRIVERS, class]);
+            scope.spawn(move || assert_failed(&run(1, command), case, detail));
+        }
+    });
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn grant_with_node_and_module_swapped_fails() {
+    // Changes the Rust driver's claims, and the consumer that its grant handler reports.
+    let claims = r#"s/"events","tools",//"#;
+    let swap = r#"/"grant"/{s/"node"/"swapped"/; s/"module"/"node"/; s/"swapped"/"module"/;}"#;
+    let script = format!("\"$0\" conformance driver | sed -u -e '{claims}' -e '{swap}'");
+    let output = run(1, suite(&[], &["sh", "-c", &script, MESH]));
+    assert_statuses(&output, ["passed", "not claimed", "not claimed", "failed"]);
+    let diff = "module: - expected `mail` + actual `n7`";
+    assert_failed(&output, "provisioning/grant-names-consumer", diff);
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn broken_drivers_fail_with_the_cause_and_leave_nothing_behind() {
+    let hello = r#"echo '{"type":"hello","protocol":1,"sdk":"a","capabilities":["connection"]}'"#;
+    for (script, timeout, message) in [
+        ("wait".to_owned(), "1s", "timed out after 1s waiting for the driver's `hello`"),
+        (format!("{hello}; wait"), "3s", "timed out after 3s waiting for the line"),
+        (format!("{hello}; read _; exit 3"), "60s", "exited early (exit status: 3)"),
+        ("sleep 60 & exit 4".to_owned(), "3s", "the driver has exited (exit status: 4)"),
+        ("echo out of memory >&2; kill -9 $$".to_owned(), "60s", "stderr | out of memory"),
+        (r"printf 'a\033[2J\n'; wait".to_owned(), "60s", "not JSON (log to stderr instead)"),
+    ] {
+        // The command lines of the broker, the driver and the driver's child name this directory.
+        let dir = tempfile::tempdir().unwrap();
+        let marker = tempfile::NamedTempFile::new_in(&dir).unwrap();
+        let script = format!("tail -f \"$0\" >/dev/null 2>&1 & {script}");
+        let driver = ["sh", "-c", &script, marker.path().to_str().unwrap()];
+        let mut command = suite(&["--timeout", timeout], &driver);
+        command.env("TMPDIR", dir.path());
+
+        let output = run(1, command);
+        assert!(output.contains(message) && !output.contains('\u{1b}'), "{script}: {output}");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "{script} left files");
+        wait_for_no_process(dir.path().to_str().unwrap());
+    }
+}
+
+fn wait_for_no_process(argument: &str) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let processes = Command::new("ps").args(["-Aww", "-o", "args"]).output().unwrap();
+        assert!(processes.status.success());
+        let processes = String::from_utf8_lossy(&processes.stdout);
+        let Some(process) = processes.lines().find(|line| line.contains(argument)) else { return };
+        assert!(Instant::now() < deadline, "still running: {process}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}

@@ -1,0 +1,80 @@
+//! `mesh tool` and `mesh context`.
+
+use super::*;
+use crate::event::start_tail;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn calls_keep_their_json_fail_distinctly_and_need_no_controller() {
+    let (project, up) = Project::up_with_people();
+    let _stock = project.serve_stock(STOCK_FILE).await;
+    project.ok(&["context add ada --credential ada.age --identity ada.key"]);
+    let exact = "{\"z\":1.50,\"a\":[12345678901234567890123,1e400]}\n";
+    assert_eq!(project.ok(&["tool call stock.echo", exact]), exact);
+    assert_eq!(project.ok(&["tool call stock.echo --json"]), "{}\n");
+    project.write("input.json", "[\n\"\u{9b}\"]");
+    let mut piped = project.command(&["tool call stock.echo -"]);
+    piped.stdin(File::open(project.path("input.json")).unwrap());
+    assert_eq!(text(&piped.output().unwrap().stdout), "[\"\\u009b\"]\n");
+    assert_contains!(project.ok(&["tool describe stock.count"]), "articles", "\"article\": {");
+
+    project.write("large.json", json!("x".repeat(2 << 20)).to_string());
+    for (arguments, code, kind, expected) in [
+        ("stock.echo {x", 2, "invalid", "not valid JSON"),
+        ("stock.echo --credential ada.key --identity ada.age", 2, "connection", "is a key, not"),
+        ("stock.restock", 2, "denied", "ask the operator"),
+        ("stock.cuont", 2, "denied", "did you mean stock.count?"),
+        ("stock.idle", 2, "no_responders", "stock is running"),
+        ("stock.hang", 2, "timed_out", "after 1s"),
+        ("stock.hang --timeout 50ms", 2, "timed_out", "after 50ms"),
+        ("stock.echo --file large.json", 2, "too_large", "too large"),
+        ("stock.fail", 1, "tool_failed", r#""details":{"missing":2}"#),
+    ] {
+        let error = project.json(code, &["tool call", arguments]);
+        assert_eq!(error["kind"], kind, "{error}");
+        assert_contains!(error.to_string(), expected);
+    }
+
+    drop(start_tail(project.dir.path(), "shop.> shop.*", Stdio::null()).await);
+    let notes = project.read("notes.log");
+    assert!(notes.starts_with("note: shop.* matches no declared event"), "{notes}");
+
+    // The broker outlives a killed `mesh up`, but the controller does not.
+    let _server = Orphan(project.up_server_pid());
+    signal(up.child.id(), Signal::KILL);
+    up.wait();
+    assert_contains!(project.fails(&["tool list"]), "check that the controller is running");
+    assert_eq!(project.ok(&["tool call stock.count"]), "{\"count\":3}\n");
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn selected_credential_lists_exactly_its_tools() {
+    let (project, _up) = Project::up_with_people();
+    // With these descriptions, Ada's list has three pages.
+    let long = format!("description = '{}", "x".repeat(25_000));
+    project.edit("modules/stock.toml", "description = '", &long);
+    assert_contains!(project.fails(&["operator issue eve --plain --out eve"]), "`mesh apply`");
+    project.ok(&["apply"]);
+    wait_until(|| project.ok(&["tool list --credential bob.json"]).len() > 25_000);
+    assert_contains!(project.fails(&["context add ada --credential ada.age"]), "--identity");
+    project.ok(&["context add ada --credential ada.age --identity ada.key"]);
+    assert_contains!(project.ok(&["context add bob --credential bob.json"]), "*  ada");
+    let list = |flags, (variable, value): (&str, &str)| {
+        let mut command = project.command(&["tool list", flags]);
+        let output = command.current_dir(project.path("modules")).env(variable, value).output();
+        let output = text(&output.unwrap().stdout);
+        Vec::from_iter(output.lines().skip(1).filter_map(|row| row.split(' ').next())).join(" ")
+    };
+    let (ada, bob) = ("stock.count stock.echo stock.fail stock.hang stock.idle", "stock.count");
+    assert_eq!(list("", ("MESH_CREDENTIAL", &format!("../{STOCK_FILE}"))), ada);
+    assert_eq!(list("", ("MESH_CREDENTIAL", "../bob.json")), bob);
+    assert_eq!(list("", ("MESH_CONTEXT", "bob")), bob);
+    assert_eq!(list("--context ada", ("MESH_CONTEXT", "bob")), ada);
+    assert_eq!(list("--credential ../bob.json", ("MESH_CONTEXT", "ada")), bob);
+
+    assert_eq!(project.json(0, &["context use bob"])["current"], "bob");
+    project.ok(&["context remove bob"]);
+    assert_contains!(project.fails(&["tool list"]), "no current context");
+    assert_contains!(project.fails(&["context use bob"]), "no context bob");
+}

@@ -1,0 +1,85 @@
+//! The result of a run.
+
+use std::fmt;
+
+use mesh_core::manifest::{BUILT_IN_SDK, SdkCapability};
+use mesh_core::name::SdkName;
+use serde::Serialize;
+
+/// The result of a run. `Display` shows each failure, a summary and the entry for the mesh file.
+#[derive(Debug, Serialize)]
+pub struct Report {
+    pub(crate) sdk: SdkName,
+    pub(crate) capabilities: Vec<CapabilityReport>,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct CapabilityReport {
+    pub(crate) capability: SdkCapability,
+    pub(crate) status: Status,
+    /// The cases that ran. None run after the driver has failed to claim or make a connection.
+    pub(crate) cases: Vec<CaseReport>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Status {
+    Passed,
+    Failed,
+    NotClaimed,
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct CaseReport {
+    pub(crate) name: String,
+    pub(crate) rule: String,
+    /// The failed step and the differences, with control characters escaped.
+    pub(crate) failure: Option<String>,
+}
+
+impl Report {
+    /// Returns the capabilities that modules may use. There are none unless `connection` passed.
+    #[must_use]
+    pub fn passed(&self) -> Vec<SdkCapability> {
+        let passed = self.capabilities.iter().filter(|report| report.status == Status::Passed);
+        let passed: Vec<_> = passed.map(|report| report.capability).collect();
+        if passed.contains(&SdkCapability::Connection) { passed } else { Vec::new() }
+    }
+
+    /// Returns `true` if `connection` and every other claimed capability passed.
+    #[must_use]
+    pub fn is_success(&self) -> bool {
+        let has_failure = self.capabilities.iter().any(|report| report.status == Status::Failed);
+        !has_failure && !self.passed().is_empty()
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for CapabilityReport { capability, cases, .. } in &self.capabilities {
+            for CaseReport { name, rule, failure } in cases {
+                let Some(failure) = failure else { continue };
+                writeln!(f, "FAILED {capability}/{name}\n  rule: {rule}")?;
+                writeln!(f, "  {}\n", failure.replace('\n', "\n  "))?;
+            }
+        }
+        for CapabilityReport { capability, status, cases } in &self.capabilities {
+            let failed = cases.iter().filter(|case| case.failure.is_some()).count();
+            write!(f, "{capability:<14}")?;
+            match (status, cases.len()) {
+                (Status::NotClaimed, _) => writeln!(f, "not claimed")?,
+                (Status::Passed, total) => writeln!(f, "passed ({total} cases)")?,
+                (Status::Failed, 0) => writeln!(f, "failed (not run without a connection)")?,
+                (Status::Failed, total) => writeln!(f, "failed ({failed} of {total} cases)")?,
+            }
+        }
+        let passed: Vec<_> = self.passed().into_iter().map(SdkCapability::as_str).collect();
+        if passed.is_empty() {
+            writeln!(f, "\nNo capability counts until `connection` passes.")?;
+        } else if self.sdk.as_str() != BUILT_IN_SDK {
+            let entry = format!("{{ name = \"{}\", passed = {passed:?} }}", self.sdk);
+            writeln!(f, "\nFor the top of mesh.toml:\nsdks = [{entry}]")?;
+        }
+        Ok(())
+    }
+}

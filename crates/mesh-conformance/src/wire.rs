@@ -1,0 +1,77 @@
+//! The runner's own access to the broker.
+//!
+//! Implementations use the broker's client library directly. With this project's adapters, a
+//! defect in an adapter could hide the same defect in the Rust SDK.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde::{Deserialize, Serialize};
+
+/// The pause between two reads of a broker's state.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// An error of the broker or of the runner's connection to it.
+pub type WireError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A message, in the terms of the fixtures.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Message {
+    /// The address and properties, such as `subject` and `reply` on NATS, or `exchange` and
+    /// `routing_key` on AMQP.
+    #[serde(flatten)]
+    pub properties: BTreeMap<String, String>,
+    /// The headers. The values of a repeated header are joined with `, `.
+    #[serde(default)]
+    pub headers: BTreeMap<String, String>,
+    /// The body. Invalid UTF-8 is replaced with U+FFFD, which no fixture contains.
+    #[serde(default)]
+    pub body: String,
+}
+
+/// The user that injects a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Sender {
+    /// The module `peer`.
+    Peer,
+    /// The controller that calls the provisioning tools.
+    Controller,
+}
+
+/// A source of the driver's messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Source {
+    /// The events that `sample` publishes.
+    Events,
+    /// The requests to `peer.lookup`.
+    Requests,
+    /// The replies to `peer` and to the controller.
+    Replies,
+    /// The failure records of `sample` on NATS, and the dead letters on RabbitMQ.
+    DeadLetters,
+}
+
+/// Injects and observes messages. The runner applies a timeout to every call.
+#[async_trait]
+pub trait Wire: Send {
+    /// Discards every message of earlier cases. No driver is running.
+    async fn reset(&mut self) -> Result<(), WireError>;
+
+    /// Publishes a message, and waits for its confirmation if it is an event.
+    async fn inject(&mut self, sender: Sender, message: Message) -> Result<(), WireError>;
+
+    /// Waits for the next message from `source`.
+    async fn observe(&mut self, source: Source) -> Result<Message, WireError>;
+
+    /// Returns the number of events that `sample` has not settled. While the driver is running, the
+    /// number may omit those that it has received. After the driver has exited, it must be exact.
+    async fn backlog(&mut self, driver_running: bool) -> Result<u64, WireError>;
+
+    /// Returns the stream sequence of the last injected event, if the broker has sequences.
+    fn last_sequence(&self) -> Option<u64> {
+        None
+    }
+}

@@ -1,0 +1,136 @@
+//! SDKs and the capabilities for which they have passed the conformance suite.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::bus::read_choice;
+use super::diagnostic::similar_name;
+use super::field::{Field, expect_unique, strings_at_key};
+use super::resolve::error;
+use super::{Diagnostic, DiagnosticKind, MeshFile, ModuleManifest};
+use crate::name::SdkName;
+
+/// The name of the Rust SDK, which has passed every capability and needs no entry in `sdks`.
+pub const BUILT_IN_SDK: &str = "mesh-sdk";
+
+/// An entry of the mesh file's `sdks`, as `mesh conformance run` prints it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sdk {
+    /// The name that manifests use in `sdk`.
+    pub name: SdkName,
+    /// The capabilities that the SDK has passed.
+    pub passed: Vec<SdkCapability>,
+}
+
+/// A part of the protocol that an SDK implements, and that `mesh conformance run` tests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum SdkCapability {
+    /// Connecting with a credential. Every module needs it.
+    Connection,
+    /// Publishing and handling events.
+    Events,
+    /// Serving and calling tools.
+    Tools,
+    /// Providing resources and reading grants.
+    Provisioning,
+}
+
+impl SdkCapability {
+    /// All capabilities.
+    pub const ALL: [Self; 4] = [Self::Connection, Self::Events, Self::Tools, Self::Provisioning];
+
+    /// Returns the lowercase name.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Connection => "connection",
+            Self::Events => "events",
+            Self::Tools => "tools",
+            Self::Provisioning => "provisioning",
+        }
+    }
+}
+
+impl fmt::Display for SdkCapability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl MeshFile {
+    /// Returns the capabilities that `sdk` has passed, or `None` if the SDK is unknown. An entry in
+    /// `sdks` takes precedence over [`BUILT_IN_SDK`].
+    #[must_use]
+    pub fn passed_capabilities(&self, sdk: &SdkName) -> Option<&[SdkCapability]> {
+        match self.sdks.iter().find(|entry| entry.name == *sdk) {
+            Some(entry) => Some(&entry.passed),
+            None => (sdk.as_str() == BUILT_IN_SDK).then_some(&SdkCapability::ALL),
+        }
+    }
+}
+
+impl ModuleManifest {
+    /// Returns the capabilities that the module needs from its SDK.
+    ///
+    /// ```
+    /// use mesh_core::manifest::{ModuleManifest, SdkCapability};
+    ///
+    /// let mail = ModuleManifest::parse("mail.toml", "name = 'mail'\nversion = '1'\nemits = ['sent']")?;
+    /// assert_eq!(mail.used_capabilities(), [SdkCapability::Connection, SdkCapability::Events]);
+    /// # Ok::<(), mesh_core::manifest::Diagnostics>(())
+    /// ```
+    #[must_use]
+    pub fn used_capabilities(&self) -> Vec<SdkCapability> {
+        SdkCapability::ALL.into_iter().filter(|it| self.field_using(*it).is_some()).collect()
+    }
+
+    /// Returns the first field that needs `capability`.
+    fn field_using(&self, capability: SdkCapability) -> Option<&'static str> {
+        match capability {
+            SdkCapability::Connection => Some("sdk"),
+            SdkCapability::Events if !self.emits.is_empty() => Some("emits"),
+            SdkCapability::Events if !self.consumes.is_empty() => Some("consumes"),
+            SdkCapability::Tools if !self.tools.is_empty() => Some("tools"),
+            SdkCapability::Tools if !self.calls.is_empty() => Some("calls"),
+            SdkCapability::Provisioning if !self.provides.is_empty() => Some("provides"),
+            SdkCapability::Provisioning if !self.requires.is_empty() => Some("requires"),
+            _ => None,
+        }
+    }
+}
+
+/// Checks that the manifest's SDK, if it names one, has passed every capability that it uses.
+pub(super) fn check_sdk(
+    file: &MeshFile,
+    manifest: &ModuleManifest,
+    suggest: bool,
+) -> Vec<Diagnostic> {
+    let Some(sdk) = &manifest.sdk else { return Vec::new() };
+    let Some(passed) = file.passed_capabilities(sdk) else {
+        let known = file.sdks.iter().map(|entry| &entry.name);
+        let suggestion = suggest.then(|| similar_name(sdk.as_str(), known)).flatten().cloned();
+        let kind = DiagnosticKind::UnknownSdk { sdk: sdk.clone(), suggestion };
+        return vec![error(manifest, "sdk", kind)];
+    };
+    let missing = SdkCapability::ALL.into_iter().filter(|it| !passed.contains(it));
+    let diagnostics = missing.filter_map(|capability| {
+        let (module, sdk) = (manifest.name.clone(), sdk.clone());
+        let kind = DiagnosticKind::MissingCapability { module, sdk, capability };
+        Some(error(manifest, manifest.field_using(capability)?, kind))
+    });
+    diagnostics.collect()
+}
+
+pub(super) fn read_sdks(array: &Field<'_>) -> Vec<Sdk> {
+    let tables = array.tables(&["name", "passed"], &[]);
+    expect_unique(strings_at_key(&tables, "name"));
+    let choices = SdkCapability::ALL.map(|capability| (capability.as_str(), capability));
+    let sdks = tables.iter().filter_map(|table| {
+        let passed = table.get("passed").list(|field| read_choice(field, choices));
+        Some(Sdk { name: table.get("name").parse()?, passed })
+    });
+    sdks.collect()
+}
