@@ -8,7 +8,7 @@ use mesh_core::topology::AmqpExchange;
 use tokio::time::Instant;
 
 use super::Session;
-use crate::error::session_lost;
+use crate::error::{disconnected, session_lost};
 
 impl Session {
     /// Declares a durable topic exchange, or only looks it up if `passive` is set.
@@ -44,7 +44,9 @@ impl Session {
         let declare = |passive| self.declare_exchange(operation, deadline, exchange, passive);
         match declare(true).await {
             Err(error) if error.kind() == ErrorKind::NotFound && existed => {
-                self.abort("an exchange was deleted");
+                // The sockets stay open so that subscriptions can cancel their consumers. RabbitMQ
+                // can miss an abrupt close of a TLS socket and keep delivering to that connection.
+                self.status.close(disconnected("an exchange was deleted"));
                 return Err(session_lost(operation, self.status.closed().await));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
