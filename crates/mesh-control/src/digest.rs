@@ -25,6 +25,7 @@ impl Digest {
         Self(Sha256::digest(bytes).into())
     }
 
+    #[cfg(feature = "supervisor")]
     pub(crate) fn from_hash(hash: Sha256) -> Self {
         Self(hash.finalize().into())
     }
