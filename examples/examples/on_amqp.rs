@@ -11,7 +11,8 @@ use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, RequestError};
-use mesh_tests::servers::rabbit::{Layout, MeshServer};
+use mesh_tests::amqp::{credential, password, user_definitions};
+use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use mesh_transport_amqp::{AmqpOptions, CredentialProvider, connect};
 
 type BoxError = Box<dyn std::error::Error>;
@@ -37,11 +38,13 @@ async fn main() -> Result<(), BoxError> {
     let mesh = Mesh::on_one_node(&"n1".parse()?, manifests.clone())?;
 
     // In production, the operator runs the broker and issues the credentials. See docs/amqp.md.
-    let server = MeshServer::launch(Layout::from_mesh(&mesh)?).await?;
+    let config = RabbitConfig::new().definitions(user_definitions(&mesh));
+    let server = RabbitServer::launch(config).await?;
     let dir = tempfile::tempdir()?;
-    for user in server.layout().users() {
-        let document = server.credential(user)?.to_document()?;
-        std::fs::write(credential_file(dir.path(), user.name()), document.expose())?;
+    for user in ["substrate", "n1.audit", "n1.mail"] {
+        let url = server.url_for(user, &password(user), "mesh");
+        let document = credential(&url, &server.fingerprint(), user).to_document()?;
+        std::fs::write(credential_file(dir.path(), user), document.expose())?;
     }
 
     let controller = connect_with(credential_file(dir.path(), "substrate")).await?;

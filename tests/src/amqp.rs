@@ -4,8 +4,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mesh_control::compose::Composition;
+use mesh_control::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
 use mesh_core::credential::Credential;
 use mesh_core::identity::{Principal, Responder};
+use mesh_core::manifest::Mesh;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
     AppendOptions, Calls, Connection, ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming,
@@ -17,7 +20,7 @@ use mesh_testkit::fixtures::{self, filter, message, module_name};
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 
-use crate::servers::rabbit::{self, Account, RabbitServer, VirtualHost};
+use crate::servers::rabbit::{self, Account, Definitions, RabbitServer, VirtualHost};
 
 /// How long a test waits for an expected result before it fails.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,6 +34,38 @@ pub fn password(user: &str) -> String {
 /// Returns an account without permissions.
 pub fn account(user: &str) -> Account {
     Account::new(user, password(user))
+}
+
+/// Hashes the [`password`] of a principal. The controller's user is `substrate`.
+fn password_hash(principal: &Principal) -> PasswordHash {
+    let user = match principal {
+        Principal::Controller { .. } => "substrate".to_owned(),
+        other => other.amqp_user(),
+    };
+    rabbit::user_hash(&user, &password(&user))
+}
+
+/// Composes the virtual host `mesh` as `mesh perm compose` does, with each user's [`password`].
+pub fn definitions_for(mesh: &Mesh) -> Definitions {
+    let composition = Composition::from_mesh(mesh, mesh.bus(), &Default::default()).unwrap();
+    let hash = |user: &str| Some(password_hash(composition.user(user)?.principal()));
+    composition.rabbit_definitions("mesh", &hash).unwrap().into()
+}
+
+/// Like [`definitions_for`], but without the durable queues, which the controller must declare.
+pub fn user_definitions(mesh: &Mesh) -> Definitions {
+    let composition = Composition::from_mesh(mesh, mesh.bus(), &Default::default()).unwrap();
+    let mut vhost = VhostBuilder::new("mesh").unwrap();
+    for user in composition.users() {
+        let (principal, hash) = (user.principal().clone(), password_hash(user.principal()));
+        let user = match user.name() {
+            "controller" => VhostUser::controller(principal, hash),
+            "controller-edge" => continue,
+            _ => VhostUser::new(principal, user.permissions(), hash),
+        };
+        vhost = vhost.user(user).unwrap();
+    }
+    vhost.definitions().into()
 }
 
 /// Returns a credential for the principal whose RabbitMQ login is `user`.

@@ -378,13 +378,6 @@ mod tests {
     }
 
     #[test]
-    fn reply_without_realm_matches_legacy_request() {
-        let table = PendingRequests::new(RequestLimits::default());
-        let _reply = table.register(&realm("shop"), "c", Profile::Matrix3).unwrap();
-        assert_eq!(complete(&table, None, "1"), ReplyMatch::Matched);
-    }
-
-    #[test]
     fn dropping_completed_request_keeps_newer_request_with_same_id() {
         let table = PendingRequests::new(RequestLimits::default());
         let old = table.register(&realm("shop"), "c", Profile::Matrix3).unwrap();

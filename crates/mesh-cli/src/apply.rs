@@ -5,7 +5,9 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use clap::Args;
+use mesh_control::cluster::{MemberState, MemberStatus};
 use mesh_control::genesis::{Approval, DriftReport, DriftStatus, Mode, Pending, Report};
+use mesh_control::perm::Diff;
 use mesh_control::supervisor::{BusDir, Digest, Outcome};
 use mesh_core::manifest::Mesh;
 use mesh_core::name::UserName;
@@ -15,12 +17,13 @@ use mesh_core::time::parse_duration;
 use mesh_core::topology::ConsumerRef;
 use serde::Serialize;
 
+use crate::bus::cluster;
 use crate::bus::genesis::{genesis_for, write_drift};
 use crate::bus::run::check_stopped;
 use crate::controller::admin::Client;
 use crate::credential::certificate::pending_step;
 use crate::credential::compose::IssuedFile;
-use crate::credential::{local, write_deactivated};
+use crate::credential::{ApplyStatus, local, write_deactivated};
 use crate::mesh_files::MeshArgs;
 use crate::node::rollout;
 use crate::perm::diff;
@@ -34,7 +37,8 @@ const AFTER_HELP: &str = "\
 Exit codes:
   0  the changes are live, or take effect at the next `mesh up`; with --dry-run, they were shown
   1  widening was not confirmed, a deletion needs --prune, `mesh up` needs a restart,
-     a setting could not be updated, or a node failed or did not complete in time
+     a setting could not be updated, a cluster member may still allow what was removed,
+     or a node failed or did not complete in time
   2  a file is invalid, or the command failed; running it again resumes it";
 
 /// Show the changes to the mesh files and make them live.
@@ -96,6 +100,7 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     if !args.dry_run && (args.prune || !old.files.is_same_except_event_limits(&new.files)) {
         project.refuse_during_cutover("change anything but `[bus.events]`")?;
     }
+    let is_running = is_running(&project, &bus, &new)?;
     let mut changes = diff::compare(&old, &new);
     let changed_consumers = std::mem::take(&mut changes.needs_genesis);
     shell.print(&changes)?;
@@ -107,7 +112,7 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
     }
 
     let mut running = None;
-    if bus.is_supervised()? {
+    if is_running {
         let controller = connect_broker(&project.controller_credential()).await?;
         let plan =
             Plan::new(genesis(&project, &new, &controller, Mode::DryRun, &[]).await?, args.prune);
@@ -138,7 +143,7 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
 
     let mut store = local::lock_store(&project, "mesh apply", shell)?;
     if !project.applied()?.is_some_and(|applied| applied.has_same_text(&old.files))
-        || bus.is_supervised()? != running.is_some()
+        || self::is_running(&project, &bus, &new)? != is_running
     {
         let message = "another command has changed the bus in the meantime";
         return Err(Failure::new(message, "run this command again"));
@@ -153,6 +158,9 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
         Err(_) if needs_restart(&bus)? => None,
         composed => Some(composed?),
     };
+    let applied = composed.as_ref().and_then(|it| it.applied.clone()).unwrap_or_default();
+    let composed = composed.filter(|_| !applied.unconfirmed().iter().any(member_needs_restart));
+    let applied = if composed.is_some() { applied.require_quorum()? } else { applied };
     // Saved after the reload, so that `mesh status` reports an interrupted run as unapplied.
     project.save_applied(&new.files)?;
     let Some(composed) = composed else { return Ok(Output::new(Applied::NeedsRestart)) };
@@ -171,8 +179,38 @@ async fn apply(args: &Apply, shell: &mut Shell) -> Result<Output, Failure> {
         })?);
         pruned.push(Undeclared { consumer, pending });
     }
-    let result = if drift.is_empty() { Applied::Live } else { Applied::Drifted };
-    Ok(Output { result, issued: composed.issued, deactivated: composed.deactivated, pruned, drift })
+    let (issued, deactivated) = (composed.issued, composed.deactivated);
+    let unconfirmed = applied.unconfirmed().to_vec();
+    let result = if !unconfirmed.is_empty() && (!deactivated.is_empty() || may_narrow(&old, &new)) {
+        Applied::Unconfirmed
+    } else if drift.is_empty() {
+        Applied::Live
+    } else {
+        Applied::Drifted
+    };
+    Ok(Output { result, issued, deactivated, pruned, drift, unconfirmed })
+}
+
+/// Returns whether the change goes to a running bus. A cluster's members may always be running.
+fn is_running(project: &Project, bus: &BusDir, new: &LoadedMesh) -> Result<bool, Failure> {
+    if !cluster::check_members(project, bus, new.mesh.bus())? {
+        return Ok(!new.mesh.bus().servers.is_empty() || bus.is_supervised()?);
+    }
+    if bus.is_supervised()? || Client::new(project).status().is_ok() {
+        let hint = "stop `mesh up` and any members, run this command again, and start `mesh up`";
+        return Err(Failure::new("cannot change the servers of a running bus", hint));
+    }
+    Ok(false)
+}
+
+/// Returns whether the change removes a permission, or repeats an earlier one that may have.
+fn may_narrow(old: &LoadedMesh, new: &LoadedMesh) -> bool {
+    old.files.has_same_text(&new.files) || Diff::new(&new.mesh, &old.mesh).widens()
+}
+
+fn member_needs_restart(member: &MemberStatus) -> bool {
+    let report = member.report.as_ref().filter(|_| member.state == MemberState::Failed);
+    report.is_some_and(|report| report.outcome == Outcome::NeedsRestart)
 }
 
 async fn genesis(
@@ -301,6 +339,8 @@ enum Applied {
     Drifted,
     /// The bus is updated, but not every node.
     Incomplete,
+    /// A member of the cluster may still allow what the change removes.
+    Unconfirmed,
 }
 
 #[derive(Debug, Serialize)]
@@ -311,11 +351,20 @@ struct Output {
     pruned: Vec<Undeclared>,
     /// The settings that could not be updated.
     drift: Vec<DriftReport>,
+    /// The members of a cluster that have not confirmed the change.
+    unconfirmed: Vec<MemberStatus>,
 }
 
 impl Output {
     fn new(result: Applied) -> Self {
-        Self { result, issued: vec![], deactivated: vec![], pruned: vec![], drift: vec![] }
+        Self {
+            result,
+            issued: vec![],
+            deactivated: vec![],
+            pruned: vec![],
+            drift: vec![],
+            unconfirmed: vec![],
+        }
     }
 }
 
@@ -329,6 +378,9 @@ impl fmt::Display for Output {
         write_deactivated(f, &self.deactivated)?;
         self.pruned.iter().try_for_each(|consumer| writeln!(f, "deleted {consumer}"))?;
         write_drift(f, &self.drift)?;
+        if !self.unconfirmed.is_empty() {
+            writeln!(f, "{}", ApplyStatus::Unconfirmed(self.unconfirmed.clone()))?;
+        }
         let (style, label, detail) = match self.result {
             Applied::Live => (GOOD, "applied", "the bus matches the mesh files"),
             Applied::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
@@ -343,9 +395,10 @@ impl fmt::Display for Output {
             Applied::NeedsRestart => (
                 WARNING,
                 "saved",
-                "restart `mesh up` to make the new settings and permissions live",
+                "restart `mesh up`, or each member of a cluster, to make the new settings and permissions live",
             ),
             Applied::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
+            Applied::Unconfirmed => (ERROR, "partly applied", "not every member has confirmed"),
             Applied::Incomplete => (
                 ERROR,
                 "partly applied",

@@ -21,12 +21,14 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-// Each subcommand takes its help text from the doc comment of its argument type.
+// Each subcommand takes its help text from the doc comment of its argument type. The help lists
+// them in this order, with the everyday commands first.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Init(init::Init),
     #[cfg(unix)]
     Up(up::Up),
+    Check(check::Check),
     #[cfg(unix)]
     Apply(apply::Apply),
     #[cfg(unix)]
@@ -35,26 +37,18 @@ pub(crate) enum Command {
     Tool(tool::ToolArgs),
     #[cfg(unix)]
     Event(event::EventArgs),
+    Dlq(dlq::Dlq),
+    #[cfg(unix)]
+    Node(node::NodeArgs),
+    #[cfg(unix)]
+    Cutover(cutover::CutoverArgs),
+    Demo(demo::Demo),
     #[cfg(unix)]
     Context(context::ContextArgs),
     #[cfg(unix)]
     Mcp(mcp::McpArgs),
     #[cfg(unix)]
-    Node(node::NodeArgs),
-    #[cfg(unix)]
     Build(build::BuildArgs),
-    Dlq(dlq::Dlq),
-    #[cfg(unix)]
-    Controller(controller::ControllerCommand),
-    #[cfg(unix)]
-    Cutover(cutover::CutoverArgs),
-    Check(check::Check),
-    Demo(demo::Demo),
-    Bus(bus::Bus),
-    Uri(explain::uri::Uri),
-    Envelope(explain::envelope::Envelope),
-    Topic(explain::topic::Topic),
-    Federation(federation::Federation),
     #[cfg(unix)]
     Operator(credential::Operator),
     #[cfg(unix)]
@@ -62,8 +56,15 @@ pub(crate) enum Command {
     Perm(perm::Perm),
     Graph(graph::GraphArgs),
     Simulate(simulate::Simulate),
+    Federation(federation::Federation),
+    Bus(bus::Bus),
+    #[cfg(unix)]
+    Controller(controller::ControllerCommand),
     #[cfg(unix)]
     Conformance(conformance::ConformanceArgs),
+    Uri(explain::uri::Uri),
+    Topic(explain::topic::Topic),
+    Envelope(explain::envelope::Envelope),
     Completions(manual::Completions),
     Man(manual::Man),
 }

@@ -1,5 +1,7 @@
 //! `mesh status`.
 
+mod members;
+
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
@@ -8,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use indicatif::HumanBytes;
+use mesh_control::cluster::Cluster;
 use mesh_control::genesis::{Alarm, ConsumerStatus, Report, Status, StreamStatus};
 use mesh_control::monitor::{Health, Monitor, Varz};
 use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadReport};
@@ -19,6 +22,7 @@ use mesh_core::topology::StreamName;
 use mesh_transport_amqp::management::ManagementApi;
 use serde::Serialize;
 
+use self::members::Member;
 use crate::bus::genesis::{genesis_for, layout_warning, write_notes};
 use crate::controller::admin::Client;
 use crate::credential::certificate::pending_step;
@@ -103,22 +107,33 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
 
     let certificate = dir.as_ref().and_then(|dir| pending_step(dir, &loaded.mesh.bus().tls));
     let mut alarms = Vec::new();
-    let mut server = Server::inspect(args, dir.as_ref(), loaded.mesh.bus(), &mut alarms).await?;
-    let controller = connect_broker(&credential).await.map_err(|failure| {
-        if dir.is_some_and(|dir| dir.has_server().is_ok_and(|running| !running)) {
-            return Failure::new("the bus is not running", START_HINT);
+    let (mut server, members) = match dir.as_ref().map_or(Ok(None), Cluster::open)? {
+        Some(cluster) => (None, members::inspect(&cluster, &mut alarms).await),
+        None => {
+            let server = Server::inspect(args, dir.as_ref(), loaded.mesh.bus(), &mut alarms);
+            (Some(server.await?), Vec::new())
         }
-        // The server's alarms may explain why the connection failed.
+    };
+    // The servers' alarms may explain why the bus cannot be inspected.
+    let mut explain = |failure: Failure| {
         for alarm in &alarms {
             shell.print_error(&Failure::new(&alarm.message, &alarm.hint));
         }
         failure
+    };
+    let controller = connect_broker(&credential).await.map_err(|failure| {
+        if server.is_some() && dir.is_some_and(|dir| dir.has_server().is_ok_and(|runs| !runs)) {
+            return Failure::new("the bus is not running", START_HINT);
+        }
+        explain(failure)
     })?;
     let (controller, genesis) =
         (require_controller(controller)?, genesis_for(&loaded.mesh, &project));
-    server.varz.take_if(|_| controller.system() != "nats");
-    let mut status =
-        Status::inspect(&genesis, &controller, args.ignore_dead_letters_before).await?;
+    if let Some(server) = server.as_mut().filter(|_| controller.system() != "nats") {
+        server.varz = None;
+    }
+    let status = Status::inspect(&genesis, &controller, args.ignore_dead_letters_before).await;
+    let mut status = status.map_err(|error| explain(error.into()))?;
     status.broker.get_or_insert_with(|| controller.system().to_owned());
     if let Some(file) = &args.management {
         let failure = |error| Failure::new(format!("{error}"), "check the --management file");
@@ -143,7 +158,7 @@ async fn inspect(args: &StatusArgs, shell: &mut Shell) -> Result<Output, Failure
     let (ok, warning) = (status.alarms.is_empty(), layout_warning(&loaded.mesh));
     let cutover = project.cutover_note();
     let controller = nodes.and_then(Result::ok).map(Nodes);
-    Ok(Output { ok, server, controller, status, unapplied, certificate, cutover, warning })
+    Ok(Output { ok, server, members, controller, status, unapplied, certificate, cutover, warning })
 }
 
 #[derive(Debug, Serialize)]
@@ -191,16 +206,7 @@ impl Server {
             }
         };
         if varz.is_some() {
-            match Monitor::new(monitor).health().await {
-                Ok(Health::Unrecovered(error)) => alarms.push(Alarm::new(
-                    error,
-                    "back up the stream's directory if it held data, then run `mesh bus genesis`",
-                )),
-                Ok(Health::Unhealthy(error)) => {
-                    alarms.push(Alarm::new(error, "check the server's log"));
-                }
-                _ => {}
-            }
+            alarms.extend(health_alarm(&Monitor::new(monitor)).await);
         }
         let alarm = dir
             .map(|dir| reload_alarm(dir, reload.as_ref(), varz.as_ref()))
@@ -209,6 +215,17 @@ impl Server {
         let live = alarm.as_ref().map(Option::is_none);
         alarms.extend(alarm.flatten());
         Ok(Self { monitor, varz, error, reload, live })
+    }
+}
+
+async fn health_alarm(monitor: &Monitor) -> Option<Alarm> {
+    match monitor.health().await.ok()? {
+        Health::Unrecovered(error) => Some(Alarm::new(
+            error,
+            "back up the stream's directory if it held data, then run `mesh bus genesis`",
+        )),
+        Health::Unhealthy(error) => Some(Alarm::new(error, "check the server's log")),
+        _ => None,
     }
 }
 
@@ -261,7 +278,10 @@ fn reload_alarm(
 #[derive(Debug, Serialize)]
 struct Output {
     ok: bool,
-    server: Server,
+    /// `None` for a cluster, which has `members` instead.
+    server: Option<Server>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    members: Vec<Member>,
     /// `None` without a running controller.
     controller: Option<Nodes>,
     #[serde(flatten)]
@@ -281,7 +301,7 @@ impl CommandOutput for Output {
 impl fmt::Display for Output {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { server, status, .. } = self;
-        let description = match &server.varz {
+        let description = match server.as_ref().and_then(|server| server.varz.as_ref()) {
             Some(Varz { server_name, version, uptime, connections, .. }) => {
                 let connections = count(*connections, "connection");
                 format!("{server_name}: nats-server {version}, up {uptime}, {connections}")
@@ -289,6 +309,7 @@ impl fmt::Display for Output {
             None => status.broker.as_deref().unwrap_or("unknown").to_owned(),
         };
         writeln!(f, "{STRONG}server{STRONG:#} {}\n", Printable(&description))?;
+        members::write(f, &self.members, status.replication.as_ref())?;
         self.controller.iter().try_for_each(|nodes| writeln!(f, "{nodes}"))?;
 
         // The control plane's consumers are left out while they are idle or the nodes are shown.
@@ -313,7 +334,7 @@ impl fmt::Display for Output {
             writeln!(f, "  {consumer}, {reason}: {} since {}", group.count, group.oldest)?;
         }
         write_notes(f, &status.genesis, self.warning, "`mesh apply --prune`")?;
-        if let Some(error) = server.error.as_ref().filter(|_| server.live.is_some()) {
+        if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
             writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
         }
         if self.unapplied {

@@ -2,6 +2,7 @@
 
 mod children;
 mod join;
+mod members;
 
 use std::fmt;
 use std::net::TcpListener;
@@ -13,6 +14,7 @@ use mesh_control::genesis::{DriftStatus, Mode};
 use mesh_control::perm::Diff;
 use mesh_control::secrets::{SecretStore, credential_file_name};
 use mesh_control::supervisor::{BusDir, Event, LogSink, Outcome, Settings};
+use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Bus;
 use mesh_core::name::{ModuleName, NodeName};
@@ -21,9 +23,9 @@ use serde::Serialize;
 use tokio::task::block_in_place;
 
 pub(crate) use self::join::HostDirArgs;
-use crate::bus::certificate;
 use crate::bus::genesis::{genesis_for, layout_warning};
 use crate::bus::run::{self, Stopped};
+use crate::bus::{certificate, cluster};
 use crate::credential::certificate::pending_step;
 use crate::credential::local;
 use crate::log;
@@ -54,6 +56,9 @@ Exit codes:
 /// nats-server, the controller, and a host for the modules that have a `[run]` table. Changed mesh
 /// files are applied at startup, unless they widen permissions or remove a grant or node: only
 /// `mesh apply` does that.
+///
+/// If the mesh file lists three servers, this runs none of them: it writes a directory for each
+/// member's `mesh bus run`, and waits for the members.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP, mut_arg("dir", |dir| dir.requires("join")))]
 pub(crate) struct Up {
@@ -79,9 +84,10 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
     }
     let project = args.mesh.project()?;
     let edited = LoadedMesh::load(&project.mesh_file)?.require_valid()?;
-    let mut settings = Settings::new(BusDir::new(project.bus_dir()), run::find_server(None)?);
-    settings.log = LogSink::new(log_server_line);
-    run::check_stopped(&settings.dir)?;
+    let dir = BusDir::new(project.bus_dir());
+    let server =
+        edited.mesh.bus().servers.is_empty().then(|| run::find_server(None)).transpose()?;
+    run::check_stopped(&dir)?;
 
     let runtime = runtime::new()?;
     log::enable_by_default();
@@ -109,11 +115,20 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
         let hint = "add it to the mesh file and run `mesh apply`, or pass another --node";
         return Err(Failure::new(format!("the mesh has no node {node}"), hint));
     }
-    check_ports(loaded.mesh.bus())?;
+    let is_new = cluster::check_members(&project, &dir, loaded.mesh.bus())?;
+    // On a cluster, no supervisor excludes a second `mesh up`.
+    let _lock = crate::controller::lock(dir.path())?;
+    let server = if loaded.mesh.bus().servers.is_empty() {
+        check_ports(loaded.mesh.bus())?;
+        Some(server.map_or_else(|| run::find_server(None), Ok)?)
+    } else {
+        None
+    };
     rabbitmq::start(&args.rabbitmq, &project, &loaded.files, shell)?;
     let store = prepare(&project, &loaded, store)?;
 
     let serve = async {
+        let store = members::wait(&project, &loaded, store, is_new, shell).await?;
         run_genesis(&project, &loaded).await?;
         project.save_applied(&loaded.files)?;
         drop(store);
@@ -138,6 +153,11 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
         host.stop().await;
         controller.stop().await;
     };
+    let Some(server) = server else {
+        return runtime.block_on(members::run_until_signal(serve, stop));
+    };
+    let mut settings = Settings::new(dir, server);
+    settings.log = LogSink::new(log_server_line);
     match runtime.block_on(run::supervise(settings, log_event, serve, stop))? {
         Stopped::Refused(error) => Err(Failure::new(error, "fix `[bus]` in the mesh file")),
         Stopped::Server(shutdown, exit) if !shutdown.requested => {
@@ -242,6 +262,8 @@ fn log_event(event: Event) {
 #[derive(Debug, Serialize)]
 struct Ready {
     url: String,
+    /// The client addresses of a cluster's members.
+    servers: Vec<ServerAddress>,
     /// The node of the local host.
     node: Option<NodeName>,
     /// The modules that hosts start.
@@ -281,7 +303,8 @@ impl Ready {
         let url = settings.map_or_else(|| local::url(loaded.mesh.bus()), |it| it.url);
         let cutover = project.cutover_note();
         let credentials = files.collect();
-        Self { url, node, managed, credentials, needs_apply, cutover }
+        let servers = loaded.mesh.bus().servers.iter().map(|it| it.client.clone()).collect();
+        Self { url, servers, node, managed, credentials, needs_apply, cutover }
     }
 }
 
@@ -291,7 +314,13 @@ impl CommandOutput for Ready {
 
 impl fmt::Display for Ready {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{GOOD}ready{GOOD:#}: the bus is running at {}; Ctrl-C stops it", self.url)?;
+        let stops =
+            if self.servers.is_empty() { "it" } else { "everything but the cluster's members" };
+        writeln!(
+            f,
+            "{GOOD}ready{GOOD:#}: the bus is running at {}; Ctrl-C stops {stops}",
+            self.url
+        )?;
         if let Some(note) = &self.cutover {
             return writeln!(f, "{HINT}note{HINT:#}: {note}");
         }

@@ -22,7 +22,7 @@ use lapin::{
 use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Server};
 use mesh_core::name::NodeName;
 use mesh_transport_util::tls::{Tls, Trust};
-use mesh_transport_util::{Address, read_credential_file};
+use mesh_transport_util::{connect_tcp, read_credential_file};
 use tokio::net::TcpListener;
 
 use crate::test_mesh::Environment;
@@ -192,7 +192,7 @@ impl User {
 /// Connects to the broker over TLS, and forwards the first connection to the returned loopback
 /// address there. lapin cannot pin a certificate itself.
 async fn open_tunnel(server: &Server, pins: &Fingerprints) -> Result<SocketAddr, WireError> {
-    let stream = Address { host: server.host().clone(), port: server.port() }.connect().await?;
+    let stream = connect_tcp(&server.into()).await?;
     let mut broker = Tls::new(Trust::Pinned(pins.clone())).handshake(server.host(), stream).await?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let address = listener.local_addr()?;

@@ -6,6 +6,8 @@ pub mod adoption;
 mod atomic_write;
 #[cfg(all(feature = "control-plane", unix))]
 pub mod builder;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod cluster;
 pub mod compose;
 // Public only for the fuzz targets and the tests against a real server.
 #[cfg(all(feature = "supervisor", unix))]

@@ -7,7 +7,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use futures_util::future::try_join_all;
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::header::HOST;
@@ -18,27 +19,38 @@ use mesh_core::port::{ClientDirectory, ErrorKind, Operation, TransportError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
+use crate::cluster::{AdminClient, Cluster};
 use crate::digest::Digest;
 
-const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
+
+pub(crate) const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECTIONS_PER_PAGE: usize = 4096;
 
 /// The monitoring port of a nats-server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Monitor {
-    address: SocketAddr,
+    target: Target,
     timeout: Duration,
+}
+
+#[derive(Clone, Debug)]
+enum Target {
+    Direct(SocketAddr),
+    /// Through the admin endpoint of a cluster member.
+    Relayed(Box<AdminClient>),
 }
 
 /// A failed request to the monitoring port.
 #[derive(Debug, thiserror::Error)]
-#[error("GET http://{address}{path}: {source}")]
+#[error("GET {url}: {source}")]
 pub struct MonitorError {
-    address: SocketAddr,
-    path: String,
-    source: Box<dyn Error + Send + Sync>,
+    url: String,
+    source: BoxError,
 }
 
 /// The result of `/healthz`.
@@ -57,7 +69,11 @@ impl Monitor {
     /// Creates a client with a request timeout of 10 seconds.
     #[must_use]
     pub fn new(address: SocketAddr) -> Self {
-        Self { address, timeout: Duration::from_secs(10) }
+        Self { target: Target::Direct(address), timeout: DEFAULT_TIMEOUT }
+    }
+
+    pub(crate) fn relayed(admin: AdminClient) -> Self {
+        Self { target: Target::Relayed(Box::new(admin)), timeout: DEFAULT_TIMEOUT }
     }
 
     /// Sets the request timeout.
@@ -79,7 +95,11 @@ impl Monitor {
     /// # Errors
     /// Fails if the port is unreachable.
     pub async fn health(&self) -> Result<Health, MonitorError> {
-        let (status, body) = self.request("/healthz").await?;
+        self.health_at("/healthz").await
+    }
+
+    pub(crate) async fn health_at(&self, path: &str) -> Result<Health, MonitorError> {
+        let (status, body) = self.request(path).await?;
         let body: Value = mesh_core::json::from_slice(&body).unwrap_or_default();
         Ok(match body["error"].as_str().map_or_else(|| status.to_string(), str::to_owned) {
             _ if status == StatusCode::OK => Health::Healthy,
@@ -156,39 +176,54 @@ impl Monitor {
         }
     }
 
-    async fn request(&self, path: &str) -> Result<(StatusCode, Bytes), MonitorError> {
+    pub(crate) async fn request(&self, path: &str) -> Result<(StatusCode, Bytes), MonitorError> {
         let response = tokio::time::timeout(self.timeout, self.send(path)).await;
         response.map_err(|error| self.error(path, error))?.map_err(|error| self.error(path, error))
     }
 
-    async fn send(&self, path: &str) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(TcpStream::connect(self.address).await?)).await?;
-        let request =
-            Request::get(path).header(HOST, self.address.to_string()).body(Empty::<Bytes>::new())?;
-        let mut response = pin!(async {
-            let (head, body) = sender.send_request(request).await?.into_parts();
-            Ok((head.status, Limited::new(body, MAX_RESPONSE_BYTES).collect().await?.to_bytes()))
-        });
-        // The connection future performs the I/O, so it is polled until the response is complete.
-        tokio::select! {
-            response = &mut response => response,
-            closed = connection => {
-                closed?;
-                response.await
+    async fn send(&self, path: &str) -> Result<(StatusCode, Bytes), BoxError> {
+        match &self.target {
+            Target::Direct(address) => {
+                let request = Request::get(path).header(HOST, address.to_string());
+                exchange(TcpStream::connect(address).await?, request.body(Full::default())?).await
+            }
+            Target::Relayed(admin) => {
+                admin.send(Request::get(format!("/monitor{path}")), Vec::new()).await
             }
         }
     }
 
-    fn error(&self, path: &str, source: impl Into<Box<dyn Error + Send + Sync>>) -> MonitorError {
-        MonitorError { address: self.address, path: path.to_owned(), source: source.into() }
+    fn error(&self, path: &str, source: impl Into<BoxError>) -> MonitorError {
+        let url = match &self.target {
+            Target::Direct(address) => format!("http://{address}{path}"),
+            Target::Relayed(admin) => format!("https://{}/monitor{path}", admin.address),
+        };
+        MonitorError { url, source: source.into() }
+    }
+}
+
+/// Sends one HTTP request over `stream` and reads the response.
+pub(crate) async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Full<Bytes>>,
+) -> Result<(StatusCode, Bytes), BoxError> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let mut response = pin!(async {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok((head.status, Limited::new(body, MAX_BODY_BYTES).collect().await?.to_bytes()))
+    });
+    // The connection future performs the I/O, so it is polled until the response is complete. Its
+    // error is secondary, because closing the stream can fail after a complete response.
+    tokio::select! {
+        response = &mut response => response,
+        closed = connection => response.await.map_err(|error| closed.err().map_or(error, Into::into)),
     }
 }
 
 /// The [`ClientDirectory`] of a nats-server, which counts each connection as one process.
 #[derive(Clone, Debug)]
 pub struct Clients {
-    monitor: Monitor,
+    monitors: Vec<Monitor>,
     logins: BTreeMap<String, Principal>,
 }
 
@@ -197,19 +232,27 @@ impl Clients {
     /// Connections with other logins are ignored.
     #[must_use]
     pub fn new(monitor: Monitor, logins: BTreeMap<String, Principal>) -> Self {
-        Self { monitor, logins }
+        Self { monitors: vec![monitor], logins }
+    }
+
+    /// Creates a directory of the clients of all members. Listing them fails while a member is
+    /// unreachable, because that member may still have clients.
+    #[must_use]
+    pub fn for_cluster(cluster: &Cluster, logins: BTreeMap<String, Principal>) -> Self {
+        Self { monitors: cluster.monitors(), logins }
     }
 }
 
 #[async_trait]
 impl ClientDirectory for Clients {
     async fn clients(&self) -> Result<BTreeMap<Principal, usize>, TransportError> {
-        let connections = self.monitor.connections().await.map_err(|error| {
+        let connections = try_join_all(self.monitors.iter().map(Monitor::connections)).await;
+        let connections = connections.map_err(|error| {
             TransportError::new(ErrorKind::Disconnected, Operation::Inspect)
                 .with_detail(error.to_string())
         })?;
         let mut clients = BTreeMap::new();
-        for connection in connections {
+        for connection in connections.into_iter().flatten() {
             if let Some(principal) = self.logins.get(&connection.authorized_user) {
                 *clients.entry(principal.clone()).or_default() += 1;
             }

@@ -97,7 +97,7 @@ pub(crate) struct Settings {
     pub(crate) requires: Vec<ProvisionName>,
     pub(crate) delivery: DeliverySettings,
     pub(crate) concurrency: usize,
-    pub(crate) publish_timeout: Duration,
+    pub(crate) publish_timeout: Option<Duration>,
 }
 
 /// A builder for [`Broker`], created by [`Broker::builder`].
@@ -120,7 +120,7 @@ impl Broker {
     /// Returns a builder for a broker that uses `connection`.
     ///
     /// By default the broker consumes no events, runs 16 handlers concurrently, uses the default
-    /// [`RetryPolicy`], and has a publish timeout of 10 s.
+    /// [`RetryPolicy`], and has a publish timeout of 10 s, or 20 s on a cluster.
     #[must_use]
     pub fn builder(connection: Connection) -> BrokerBuilder {
         BrokerBuilder {
@@ -131,7 +131,7 @@ impl Broker {
                 requires: Vec::new(),
                 delivery: DeliverySettings::default(),
                 concurrency: Self::DEFAULT_CONCURRENCY,
-                publish_timeout: Duration::from_secs(10),
+                publish_timeout: None,
             },
             retry: None,
             handler_timeout: None,
@@ -288,10 +288,10 @@ impl BrokerBuilder {
     }
 
     /// Sets how long `publish` keeps retrying. It returns at most 250 ms after this timeout, even
-    /// if the transport hangs. Default: 10 s.
+    /// if the transport hangs. Default: 10 s, or 20 s on a NATS cluster.
     #[must_use]
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.publish_timeout = timeout;
+        self.settings.publish_timeout = Some(timeout);
         self
     }
 

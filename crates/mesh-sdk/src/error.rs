@@ -70,9 +70,9 @@ fn scope_hint(principal: &Principal) -> &'static str {
 
 /// An error returned by [`Broker::publish`](crate::Broker::publish).
 ///
-/// After a transport error of kind `TimedOut` or `Disconnected`, the event may have been stored.
-/// After `Full` on RabbitMQ, the queues that had space may have stored it. After any other error it
-/// was not stored.
+/// After a transport error of kind `TimedOut`, `Disconnected` or `NoQuorum`, the event may have been
+/// stored. After `Full` on RabbitMQ, the queues that had space may have stored it. After any other
+/// error it was not stored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {

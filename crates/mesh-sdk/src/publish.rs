@@ -13,7 +13,7 @@ use tracing::Instrument as _;
 use crate::broker::Broker;
 use crate::error::PublishError;
 use crate::observe::{current_cause, operation_span};
-use crate::retry::{PUBLISH_BACKOFF, with_timeout};
+use crate::retry::{PUBLISH_BACKOFF, PUBLISH_TIMEOUT, default_timeout, with_timeout};
 use crate::scope::{Events, Has};
 
 /// The name and optional metadata of an event to publish.
@@ -114,8 +114,8 @@ impl<S: Has<Events>> Broker<S> {
     /// Publishes an event and waits until the broker has stored it. The event is delivered to every
     /// module that consumes it, including modules that are currently offline.
     ///
-    /// If the broker is unreachable or the stream is full, the call retries until the [publish
-    /// timeout](crate::BrokerBuilder::publish_timeout). A broker that supports
+    /// If the broker is unreachable, has no quorum or the stream is full, the call retries until the
+    /// [publish timeout](crate::BrokerBuilder::publish_timeout). A broker that supports
     /// [`Deduplication`](mesh_core::port::Capability::Deduplication) stores one copy. Otherwise
     /// consumers discard the duplicates.
     ///
@@ -181,7 +181,9 @@ impl<S: Has<Events>> Broker<S> {
         let streams = &self.scope::<Events>().streams;
         let mut id = event.publish_id(random_id)?;
         let clock = self.0.connection.clock();
-        let deadline = clock.monotonic().saturating_add(self.0.settings.publish_timeout);
+        let default = || default_timeout(&self.0.connection, PUBLISH_TIMEOUT);
+        let limit = self.0.settings.publish_timeout.unwrap_or_else(default);
+        let deadline = clock.monotonic().saturating_add(limit);
         let (mut attempt, mut unknown_outcome) = (0, None::<TransportError>);
         loop {
             let timeout = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT_TIMEOUT);
@@ -196,9 +198,10 @@ impl<S: Has<Events>> Broker<S> {
                 Err(error) => error,
             };
             let delay = PUBLISH_BACKOFF.max_delay(attempt);
-            if !is_retryable(&error) || clock.monotonic().saturating_add(delay) >= deadline {
+            if !self.is_retryable(&error) || clock.monotonic().saturating_add(delay) >= deadline {
                 // An earlier attempt may have stored the event, so its error takes precedence.
                 return Err(match unknown_outcome {
+                    _ if error.kind() == ErrorKind::NoQuorum => error,
                     Some(earlier) if earlier.kind() != error.kind() => earlier.with_source(error),
                     _ => error,
                 }
@@ -207,26 +210,28 @@ impl<S: Has<Events>> Broker<S> {
             if error.kind() == ErrorKind::Full {
                 // A broker that remembered the refused ID would discard the retry as a duplicate.
                 id = event.publish_id(&self.0.observer.event_id(clock.now()))?;
-            } else {
+            } else if unknown_outcome.as_ref().is_none_or(|it| it.kind() != ErrorKind::NoQuorum) {
+                // A missing quorum also explains the timeouts and reconnects that follow it.
                 unknown_outcome = Some(error);
             }
             clock.sleep(delay).await;
             attempt += 1;
         }
     }
+
+    /// Returns whether the connection may recover, the stream be trimmed or a leader be elected.
+    /// Retrying is safe because the broker or the consumer deduplicates by ID.
+    fn is_retryable(&self, error: &TransportError) -> bool {
+        use ErrorKind::{Broker, Disconnected, Full, NoQuorum, TimedOut};
+        let is_transient = matches!(error.kind(), Disconnected | Full | NoQuorum | TimedOut)
+            || error.kind() == Broker && self.0.connection.transport().is_clustered();
+        error.operation() == Operation::Append && error.is_retryable() && is_transient
+    }
 }
 
 /// The timeout of one publish attempt. It is short, to leave time for a retry if the broker's
 /// confirmation is lost.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Returns whether the connection may recover or the stream be trimmed. Retrying is safe because
-/// the broker or the consumer deduplicates by ID.
-fn is_retryable(error: &TransportError) -> bool {
-    error.operation() == Operation::Append
-        && error.is_retryable()
-        && matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut | ErrorKind::Full)
-}
 
 /// Adds the trace context headers to `message`.
 pub(crate) fn with_trace_headers(

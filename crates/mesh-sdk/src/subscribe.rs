@@ -15,7 +15,7 @@ use crate::dispatch::Dispatcher;
 use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::observe::{operation_span, record_error};
-use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
+use crate::retry::{DEFAULT_TIMEOUT, default_timeout, with_timeout};
 use crate::runner::Callback;
 use crate::scope::{Events, Has};
 use crate::subscribe_options::SubscribeOptions;
@@ -82,8 +82,8 @@ impl<S: Has<Events>> Broker<S> {
         };
         // This timeout also covers waiting for a concurrent call that is starting the consumer.
         let clock = self.0.connection.clock();
-        let dispatcher =
-            with_timeout(&**clock, DEFAULT_TIMEOUT, Operation::Subscribe, start).await?;
+        let timeout = default_timeout(&self.0.connection, DEFAULT_TIMEOUT);
+        let dispatcher = with_timeout(&**clock, timeout, Operation::Subscribe, start).await?;
         dispatcher.register(options, callback)
     }
 
@@ -108,6 +108,7 @@ impl<S: Has<Events>> Broker<S> {
             patterns,
             prefetch: NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN),
             config: Some(config),
+            timeout: default_timeout(connection, DEFAULT_TIMEOUT),
             ..ConsumeOptions::default()
         };
         let is_first = AtomicBool::new(true);

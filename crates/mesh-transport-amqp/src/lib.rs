@@ -19,7 +19,7 @@ mod tests;
 
 pub use connect::connect;
 pub use mesh_transport_util::tls::{Tls, Trust};
-pub use mesh_transport_util::{Address, Auth, CredentialProvider, Endpoint, credential_error};
+pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint, credential_error};
 pub use options::{AmqpOptions, OptionsError};
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::credential::Protocol;
+use mesh_core::credential::{Protocol, ServerAddress};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{
@@ -15,7 +15,7 @@ use mesh_core::port::{
 };
 use mesh_core::time::Backoff;
 use mesh_core::topology::StreamName;
-use mesh_transport_util::{Address, ConnectionSlot, SystemClock, deadline, supervise};
+use mesh_transport_util::{ConnectionSlot, SystemClock, deadline, supervise};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -38,6 +38,8 @@ pub(crate) struct Shared {
     pub(crate) capabilities: Capabilities,
     /// The server version reported in the first session.
     pub(crate) server_version: String,
+    /// Whether the server of the first session is a member of a cluster.
+    pub(crate) is_clustered: bool,
     /// Limits the JetStream publishes awaiting acknowledgement.
     pub(crate) append_window: Semaphore,
     /// The streams that have acknowledged a publish on this connection.
@@ -124,6 +126,7 @@ impl Handle {
             clock: Arc::new(SystemClock::new()),
             capabilities: Capabilities::new(limits(session.info.max_payload), Capability::ALL),
             server_version: crate::error::sanitize(&session.info.version),
+            is_clustered: session.info.cluster.is_some(),
             append_window: Semaphore::new(options.append_window.get()),
             known_streams: Mutex::default(),
             options,
@@ -145,7 +148,7 @@ impl Deref for Handle {
 async fn reconnect(
     shared: Arc<Shared>,
     provider: CredentialProvider,
-    servers: Vec<Address>,
+    servers: Vec<ServerAddress>,
     members: Members,
     first: Arc<Session>,
 ) {

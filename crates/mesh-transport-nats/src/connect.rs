@@ -63,7 +63,7 @@ pub async fn connect(
     .with_requests(ports);
     #[cfg(feature = "admin")]
     if matches!(handle.principal, mesh_core::identity::Principal::Controller { .. }) {
-        let admin = crate::admin::Admin::new(handle.clone(), &handle.options.streams);
+        let admin = crate::admin::Admin::new(handle);
         return Ok(connection.with_administration(Arc::new(admin)));
     }
     Ok(connection)
@@ -87,6 +87,10 @@ impl Transport for Ports {
 
     fn session(&self) -> u64 {
         self.handle.slot.latest_session()
+    }
+
+    fn is_clustered(&self) -> bool {
+        self.handle.is_clustered
     }
 
     async fn publish(

@@ -3,7 +3,7 @@
 //! The application polls the subscription directly. A background task extends the ack wait of buffered
 //! deliveries, checks that the consumer still exists, and resubscribes after a reconnect.
 //!
-//! Acknowledgements are sent once. If one is lost in a disconnect, the server redelivers the message.
+//! Acknowledgements are repeated only on a cluster. If one is lost, the server redelivers the message.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -38,6 +38,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::client::{Handle, Shared};
 use crate::convert::{Decoder, refused};
 use crate::error::error;
+use crate::failover::RecentAcks;
 use crate::jetstream::NotFoundTimer;
 use crate::pending::Registration;
 use crate::publish;
@@ -152,6 +153,8 @@ struct State {
     /// Number of acknowledgements sent, and how many of them preceded a successful ping.
     acks_sent: u64,
     acks_confirmed: u64,
+    /// Empty on a single server.
+    recent_acks: RecentAcks,
     /// `Some` while unsubscribing. A nak sent before the unsubscribe would be redelivered to this
     /// subscription and count as another delivery.
     deferred_naks: Option<Vec<(Subject, Bytes)>>,
@@ -198,6 +201,7 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<Registration, TransportError> {
         session.require_reliable_consumers(CONSUME)?;
+        self.state.lock().recent_acks.assume_lost(self.config.max_ack_pending);
         self.confirm(session, CONSUME, deadline).await?;
         let subject = DeliverySubject::new(self.reference.clone()).to_subject();
         let group = self.config.shared.then_some(self.reference.consumer.as_str());
@@ -222,7 +226,11 @@ impl Consumer {
     ) -> Result<(), TransportError> {
         let mut timer = NotFoundTimer::default();
         loop {
-            match self.ping(session, operation, deadline).await {
+            // A ping is lost if the consumer's leader fails.
+            let retry_at = Instant::now() + 2 * PING_INTERVAL;
+            let limit = if self.shared.is_clustered { deadline.min(retry_at) } else { deadline };
+            match self.ping(session, operation, limit).await {
+                Err(error) if error.kind() == ErrorKind::TimedOut && limit < deadline => {}
                 Err(error)
                     if error.kind() == ErrorKind::NotFound
                         && !timer.expired(session, NotFoundTimer::CALL)
@@ -245,13 +253,20 @@ impl Consumer {
     ) -> Result<(), TransportError> {
         let sent = self.state.lock().acks_sent;
         let ping = ack_message(self.ack_prefix.probe_address().as_str().into(), IN_PROGRESS);
-        if let Err(cause) = session.request(operation, ping, Inbox::confirmation, deadline).await {
+        let response = session.request(operation, ping, Inbox::confirmation, deadline).await;
+        session.record_outcome(CONSUME, &response);
+        if let Err(cause) = response {
+            self.state.lock().recent_acks.assume_lost(self.config.max_ack_pending);
             let name = self.reference.to_string();
             return Err(match cause.kind() {
                 ErrorKind::NoResponders => error(ErrorKind::NotFound, operation, &name)
                     .with_retryable(session.info.cluster.is_some()),
                 _ => cause.with_subject(name),
             });
+        }
+        let lost = self.state.lock().recent_acks.take_lost(self.config.ack_wait);
+        for subject in lost {
+            session.send(operation, ack_message(subject, ACK), deadline).await?;
         }
         let mut state = self.state.lock();
         state.acks_confirmed = state.acks_confirmed.max(sent);
@@ -390,6 +405,9 @@ impl Consumer {
             return Ok(None);
         }
         state.acks_sent += 1;
+        if self.shared.is_clustered && payload == ACK {
+            state.recent_acks.record(subject.clone(), self.config.max_ack_pending);
+        }
         if was_full {
             wake(state);
         }

@@ -14,11 +14,11 @@ use async_nats::{
     Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ReconnectToServer, ServerAddr,
     ServerInfo,
 };
-use mesh_core::credential::{Host, Protocol, ServerUrl};
+use mesh_core::credential::{Host, Protocol, ServerAddress, ServerUrl};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
 use mesh_transport_util::tls::{Tls, Trust, stream_error};
-use mesh_transport_util::{Address, Endpoint};
+use mesh_transport_util::{Endpoint, connect_tcp};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -41,15 +41,20 @@ pub(crate) const BUCKETS: Requirement = Requirement("key-value buckets", 2, 11);
 
 /// The maximum number of cluster members that are remembered.
 const MAX_MEMBERS: usize = 32;
+/// The time that one of several servers has to accept a TCP connection.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The members of the cluster, as most recently announced by a server.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Members(Arc<Mutex<Vec<Address>>>);
+pub(crate) struct Members(Arc<Mutex<Vec<ServerAddress>>>);
 
 impl Members {
-    /// Returns `endpoint` with the members appended to its servers.
+    /// Returns `endpoint` with the members appended to its servers, unless a credential lists them.
     pub(crate) fn add_to(&self, endpoint: &Endpoint) -> Endpoint {
         let mut extended = endpoint.clone();
+        if endpoint.scoped && endpoint.servers.len() > 1 {
+            return extended;
+        }
         let members = self.0.lock();
         extended.servers.extend(members.iter().filter(|m| !endpoint.servers.contains(m)).cloned());
         extended
@@ -85,7 +90,7 @@ impl Dialer<'_> {
     /// block, because async-nats drops events when its channel is full.
     pub(crate) async fn dial(
         &self,
-        server: &Address,
+        server: &ServerAddress,
         on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Client, TransportError> {
         let Self { endpoint, options, .. } = *self;
@@ -130,9 +135,12 @@ impl Dialer<'_> {
     /// Connects, reads the server's `INFO` and starts TLS. Returns the JSON of the `INFO`.
     async fn open_socket(
         &self,
-        server: &Address,
+        server: &ServerAddress,
     ) -> Result<(Box<dyn Socket>, serde_json::Value), TransportError> {
-        let (mut socket, name) = (server.connect().await?, self.certificate_name(server));
+        let limit = if self.endpoint.servers.len() > 1 { FAILOVER_TIMEOUT } else { Duration::MAX };
+        let unreachable = |_| error(ErrorKind::TimedOut, format!("unreachable for {limit:?}"));
+        let mut socket = timeout(limit, connect_tcp(server)).await.map_err(unreachable)??;
+        let name = self.certificate_name(server);
         if let Some(tls) = self.endpoint.tls.as_ref().filter(|_| self.options.tls_first) {
             let mut socket = tls.handshake(name, socket).await?;
             let info = read_info(&mut socket).await?;
@@ -159,7 +167,7 @@ impl Dialer<'_> {
 
     /// Returns the name for which the certificate of `server` must be valid. Clusters usually
     /// announce their members by IP address, but have certificates only for names.
-    fn certificate_name<'a>(&'a self, server: &'a Address) -> &'a Host {
+    fn certificate_name<'a>(&'a self, server: &'a ServerAddress) -> &'a Host {
         let servers = &self.endpoint.servers;
         let is_announced_ip = server.host.address().is_some() && !servers.contains(server);
         &servers.first().filter(|_| is_announced_ip).unwrap_or(server).host

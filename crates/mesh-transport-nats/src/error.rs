@@ -72,6 +72,7 @@ pub(crate) fn store_error(cause: TransportError) -> StoreError {
         ErrorKind::TimedOut
         | ErrorKind::Closed
         | ErrorKind::Disconnected
+        | ErrorKind::NoQuorum
         | ErrorKind::NoResponders => StoreErrorKind::Unavailable,
         ErrorKind::Broker if cause.is_retryable() => StoreErrorKind::Unavailable,
         _ => StoreErrorKind::Other,

@@ -16,10 +16,10 @@ use tokio::time::Instant;
 use crate::error::{error, invalid_response, sanitize};
 use crate::session::Session;
 
-#[cfg(feature = "admin")]
-pub(crate) use api::request;
 #[cfg(any(feature = "admin", feature = "kv"))]
 pub(crate) use api::{GetMessageResponse, call};
+#[cfg(feature = "admin")]
+pub(crate) use api::{request, require_leader};
 
 /// Parses an API response or a publish acknowledgement. `resource` names the subject in errors.
 pub(crate) fn parse<T: DeserializeOwned>(
@@ -59,7 +59,7 @@ pub(crate) fn error_code(error: &TransportError) -> Option<ErrorCode> {
 
 /// Returns the kind of an API error and whether it is retryable.
 fn classify(error: &ApiError) -> (ErrorKind, bool) {
-    use ErrorKind::{Broker, Conflict, Full, Invalid, NotFound, TooLarge, Unsupported};
+    use ErrorKind::{Broker, Conflict, Full, Invalid, NoQuorum, NotFound, TooLarge, Unsupported};
     match error.error_code().0 {
         10014 | 10037 | 10043 | 10059 | 10149 => (NotFound, false),
         // The expected sequence, message ID or stream does not match.
@@ -82,10 +82,10 @@ fn classify(error: &ApiError) -> (ErrorKind, bool) {
         10134 | 10136..=10139 | 10181..=10184 => (Invalid, false),
         // The stream does not allow TTL, counter, schedule or batch headers.
         10165 | 10166 | 10168..=10171 | 10174..=10177 | 10188..=10192 => (Invalid, false),
-        // The cluster has no leader, a peer is offline, or the server is overloaded.
-        10004 | 10007..=10009 | 10041 | 10118 | 10119 | 10167 | 10194 | 10195 | 10202 => {
-            (Broker, true)
-        }
+        // The cluster, the stream or the consumer has no leader.
+        10008 | 10009 | 10118 | 10119 => (NoQuorum, true),
+        // A peer is offline or has not joined yet, or the server is overloaded.
+        10004 | 10005 | 10007 | 10041 | 10167 | 10194 | 10195 | 10202 => (Broker, true),
         _ => match error.code() {
             404 => (NotFound, false),
             413 => (TooLarge, false),
@@ -155,7 +155,15 @@ mod api {
         let payload = body.map(Value::to_string).unwrap_or_default().into();
         let message =
             OutboundMessage { subject: subject.into(), reply: None, payload, headers: None };
-        match session.request(operation, message, Inbox::confirmation, deadline).await {
+        let response = session.request(operation, message, Inbox::confirmation, deadline).await;
+        if session.info.cluster.is_some() {
+            let outcome = response.clone().and_then(|response| {
+                require_leader(operation, subject, &response.payload)?;
+                parse::<serde::de::IgnoredAny>(operation, subject, &response.payload)
+            });
+            session.record_outcome(operation, &outcome);
+        }
+        match response {
             Ok(response) => Ok(response.payload),
             Err(error) if error.kind() != ErrorKind::NoResponders => Err(error),
             Err(error) if session.client.server_info().jetstream => {
@@ -164,6 +172,21 @@ mod api {
             Err(_) => Err(error(ErrorKind::Unsupported, operation, subject)
                 .with_detail("JetStream is not enabled on this server")),
         }
+    }
+
+    /// Rejects stream or consumer info that does not come from a leader. A member of a cluster that
+    /// is starting describes each of its consumers as empty and not paused.
+    pub(crate) fn require_leader(
+        operation: Operation,
+        subject: &str,
+        response: &[u8],
+    ) -> Result<(), TransportError> {
+        let is_stale = |info: Value| info["error"].is_null() && info["cluster"]["leader"].is_null();
+        let is_info = subject.split('.').nth(3) == Some("INFO");
+        if is_info && serde_json::from_slice(response).is_ok_and(is_stale) {
+            return Err(error(ErrorKind::NoQuorum, operation, subject));
+        }
+        Ok(())
     }
 
     /// Sends an idempotent API request, repeating it after a reconnect, and parses the response.
@@ -234,7 +257,7 @@ mod tests {
             (400, 10026, "maximum consumers limit reached", ErrorKind::Invalid, false),
             (500, 10052, "maximum replicas is 5", ErrorKind::Invalid, false),
             (400, 10138, "consumer subject filters cannot overlap", ErrorKind::Invalid, false),
-            (503, 10008, "JetStream system temporarily unavailable", ErrorKind::Broker, true),
+            (503, 10008, "JetStream system temporarily unavailable", ErrorKind::NoQuorum, true),
             (503, 19999, "unknown", ErrorKind::Broker, true),
             (404, 19999, "unknown", ErrorKind::NotFound, false),
             (500, 19999, "unknown", ErrorKind::Broker, false),

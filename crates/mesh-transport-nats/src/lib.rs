@@ -10,6 +10,7 @@ mod consumer;
 mod convert;
 mod dial;
 mod error;
+mod failover;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -31,7 +32,7 @@ pub use connect::connect;
 #[cfg(feature = "kv")]
 pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsKv};
 pub use mesh_transport_util::tls::{Tls, Trust};
-pub use mesh_transport_util::{Address, Auth, CredentialProvider, Endpoint};
-pub use options::{NatsOptions, StreamSettings};
+pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint};
+pub use options::NatsOptions;
 #[cfg(feature = "admin")]
 pub use seats::{NatsSeats, ReleaseOutcome, TakeOutcome};

@@ -43,8 +43,6 @@ pub struct NatsOptions {
     pub subscription_capacity: NonZeroUsize,
     /// Maximum number of JetStream publishes awaiting acknowledgement. Default: 256.
     pub append_window: NonZeroUsize,
-    /// Settings for the streams that a controller connection creates.
-    pub streams: StreamSettings,
 }
 
 impl Default for NatsOptions {
@@ -59,7 +57,6 @@ impl Default for NatsOptions {
             client_capacity: capacity(2048),
             subscription_capacity: capacity(1 << 19),
             append_window: capacity(256),
-            streams: StreamSettings::default(),
         }
     }
 }
@@ -94,23 +91,6 @@ impl NatsOptions {
             return invalid(format!("reconnect_min is {min:?}, above reconnect_max ({max:?})"));
         }
         Ok(())
-    }
-}
-
-/// Stream settings that are not part of the topology.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
-pub struct StreamSettings {
-    /// Number of replicas of each stream, 1 to 5. Three replicas tolerate the loss of one server.
-    /// Default: 1.
-    pub replicas: u8,
-    /// Timeout for each JetStream API request. Default: 5 s.
-    pub timeout: Duration,
-}
-
-impl Default for StreamSettings {
-    fn default() -> Self {
-        Self { replicas: 1, timeout: Duration::from_secs(5) }
     }
 }
 

@@ -86,6 +86,9 @@ pub(crate) async fn append(
     };
     let mut timer = NotFoundTimer::default();
     let no_responders = |session: &Session| {
+        if shared.is_clustered && stream.is_some() {
+            return no_quorum(subject, "the stream has no leader, or has not been created");
+        }
         let known = stream.is_some_and(|stream| shared.known_streams.lock().contains(&stream));
         if known || session.is_lame_duck() {
             return error(ErrorKind::TimedOut, APPEND, subject)
@@ -112,6 +115,10 @@ pub(crate) async fn append(
     // come from that attempt, so it is not reported as a duplicate.
     let duplicate = ack.duplicate && !publish.maybe_stored;
     Ok(AppendAck { stream, sequence: Some(ack.sequence), duplicate })
+}
+
+fn no_quorum(subject: &str, detail: &'static str) -> TransportError {
+    error(ErrorKind::NoQuorum, APPEND, subject).with_detail(detail)
 }
 
 /// Describes a message that exceeds its stream's size limit. The server reports neither number, and
@@ -167,29 +174,43 @@ impl StreamPublish {
                         .with_detail("too many publishes are awaiting acknowledgement")
                 })?
                 .map_err(|_| closed_error(APPEND))?;
+            let mut leaderless = None;
             loop {
                 let session =
                     shared.slot.session_for_subject(APPEND, subject, self.deadline).await?;
-                let attempt_deadline = self.deadline.min(deadline(ATTEMPT_TIMEOUT));
+                let started = Instant::now();
+                let attempt_deadline = self.deadline.min(started + ATTEMPT_TIMEOUT);
                 let response =
                     session.request(APPEND, build(), Inbox::confirmation, attempt_deadline);
-                let error =
-                    match response.await.and_then(|r| jetstream::parse_ack(subject, &r.payload)) {
-                        Ok(ack) => return Ok(ack),
-                        Err(error) => error,
-                    };
+                let result = response.await.and_then(|r| jetstream::parse_ack(subject, &r.payload));
+                session.record_outcome(APPEND, &result);
+                let error = match result {
+                    Ok(ack) => return Ok(ack),
+                    Err(error) => error,
+                };
                 let (error, delay) = match error.kind() {
+                    // A leader that has lost its followers is silent until it steps down.
+                    ErrorKind::TimedOut
+                        if shared.is_clustered && started.elapsed() >= ATTEMPT_TIMEOUT / 2 =>
+                    {
+                        self.maybe_stored = true;
+                        (no_quorum(subject, "no leader confirmed the message"), Duration::ZERO)
+                    }
                     ErrorKind::Disconnected | ErrorKind::TimedOut => {
                         self.maybe_stored = true;
                         (error, Duration::ZERO)
                     }
                     ErrorKind::NoResponders => (no_responders(&session), RETRY_DELAY),
-                    ErrorKind::Broker => (error, RETRY_DELAY),
+                    ErrorKind::Broker | ErrorKind::NoQuorum => (error, RETRY_DELAY),
                     _ => return Err(error),
                 };
-                if !error.is_retryable() || Instant::now() + delay >= self.deadline {
+                if !error.is_retryable() {
                     return Err(error);
                 }
+                if Instant::now() + delay >= self.deadline {
+                    return Err(leaderless.unwrap_or(error));
+                }
+                leaderless = (error.kind() == ErrorKind::NoQuorum).then_some(error).or(leaderless);
                 drop(session);
                 sleep(delay).await;
             }

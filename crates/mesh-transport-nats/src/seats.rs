@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// let controller = CredentialProvider::from_file("/etc/mesh/controller.json");
 /// let seats = NatsSeats::connect(controller, NatsOptions::default()).await?;
-/// let outcome = seats.take(&SeatName::broker(), "nats on n1").await?;
+/// let outcome = seats.take(&SeatName::broker(), "nats on n1", 1).await?;
 /// if let TakeOutcome::AlreadyHeld(holder) = outcome {
 ///     println!("already held by {holder}");
 /// }
@@ -82,11 +82,17 @@ impl NatsSeats {
     }
 
     /// Atomically takes a free seat. Repeating the call with the same `holder` text succeeds.
+    /// `replicas` is [that of the mesh's streams](mesh_core::topology::Topology::replicas).
     ///
     /// # Errors
     /// `TooLarge` if `holder` exceeds 4,096 bytes. After `Unavailable`, the seat may have been taken:
     /// check with [`holder`](Self::holder).
-    pub async fn take(&self, seat: &SeatName, holder: &str) -> Result<TakeOutcome, StoreError> {
+    pub async fn take(
+        &self,
+        seat: &SeatName,
+        holder: &str,
+        replicas: u8,
+    ) -> Result<TakeOutcome, StoreError> {
         if holder.len() > MAX_HOLDER_LEN {
             let detail = format!(
                 "the holder text is {} bytes; the maximum is {MAX_HOLDER_LEN}",
@@ -102,7 +108,7 @@ impl NatsSeats {
             "retention": "limits",
             "discard": "new",
             "storage": "file",
-            "num_replicas": 1,
+            "num_replicas": replicas,
             "max_msgs": 1,
             "max_bytes": 1024,
             "max_msg_size": 1,

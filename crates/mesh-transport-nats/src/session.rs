@@ -31,10 +31,11 @@ use async_nats::message::OutboundMessage;
 use async_nats::{Client, Event, Message, ServerInfo, StatusCode, Subject, Subscriber};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::{Address, deadline};
+use mesh_transport_util::deadline;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
@@ -42,6 +43,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::dial::{CONSUMERS, Dialer, check_version};
 use crate::error::{error, publish_error, sanitize, subscribe_error};
+use crate::failover::Outages;
 use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::server_error::{Denial, ServerError};
 
@@ -49,7 +51,7 @@ use crate::server_error::{Denial, ServerError};
 /// channel of async-nats drops events beyond 128 (protocol §4).
 const MAX_AWAITING_BARRIER: usize = 100;
 
-/// Counters that span all sessions of a connection.
+/// Counters and timers that span all sessions of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Responses that arrived after their request timed out or was cancelled.
@@ -58,6 +60,7 @@ pub(crate) struct Counters {
     unmatched_denials: AtomicU64,
     /// Publishes and replies that no barrier has covered, including those of lost sessions.
     pub(crate) unconfirmed: AtomicU64,
+    outages: Mutex<Outages>,
 }
 
 /// A subscription that the server has accepted.
@@ -71,6 +74,7 @@ pub(crate) struct Subscription {
 /// have been dropped.
 pub(crate) struct Session {
     pub(crate) id: u64,
+    server: ServerAddress,
     pub(crate) client: Client,
     /// Without `tls_first` this arrives before the TLS handshake, so it is not authenticated.
     pub(crate) info: ServerInfo,
@@ -90,12 +94,17 @@ impl Session {
         counters: &Arc<Counters>,
     ) -> Result<Arc<Self>, TransportError> {
         let open = |server| Self::open_at(server, id, dialer, Arc::clone(counters));
-        dialer.members.add_to(dialer.endpoint).connect_any(id, open).await
+        let mut endpoint = dialer.members.add_to(dialer.endpoint);
+        let isolated = counters.outages.lock().isolated.take();
+        if let Some(isolated) = isolated.filter(|_| endpoint.servers.len() > 1) {
+            endpoint.servers.retain(|server| *server != isolated);
+        }
+        endpoint.connect_any(id, open).await
     }
 
     /// Connects and subscribes to the inbox.
     async fn open_at(
-        server: Address,
+        server: ServerAddress,
         id: u64,
         dialer: &Dialer<'_>,
         counters: Arc<Counters>,
@@ -107,6 +116,7 @@ impl Session {
         let client = dialer.dial(&server, move |event| handler.handle(&event)).await?;
         let session = Arc::new(Self {
             id,
+            server,
             info: client.server_info(),
             client: client.clone(),
             pending: Arc::clone(&events.pending),
@@ -313,6 +323,32 @@ impl Session {
     /// Returns whether the server is in lame duck mode, in which JetStream has already stopped.
     pub(crate) fn is_lame_duck(&self) -> bool {
         self.events.lame_duck.load(Ordering::Relaxed)
+    }
+
+    /// Records the outcome of a JetStream request, and moves to another member of the cluster if
+    /// this one appears to be isolated.
+    pub(crate) fn record_outcome<T>(
+        &self,
+        operation: Operation,
+        result: &Result<T, TransportError>,
+    ) {
+        if self.info.cluster.is_none() || self.pending.has_ended() {
+            return;
+        }
+        // An isolated leader reports that a repeated message is still in process.
+        let failed = result.as_ref().is_err_and(|error| match error.kind() {
+            ErrorKind::Broker => error.is_retryable(),
+            kind => {
+                matches!(kind, ErrorKind::NoQuorum | ErrorKind::NoResponders | ErrorKind::TimedOut)
+            }
+        });
+        let mut outages = self.events.counters.outages.lock();
+        if outages.record(self.id, operation, failed) {
+            tracing::warn!(server = %self.server, "JetStream is unavailable; trying another member");
+            outages.isolated = Some(self.server.clone());
+            drop(outages);
+            self.disconnect("JetStream is unavailable through this member");
+        }
     }
 
     /// Ends the session. The reconnect loop opens a new one unless the connection is closed.

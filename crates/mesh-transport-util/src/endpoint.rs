@@ -4,12 +4,13 @@
 mod tests;
 
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use mesh_core::credential::{
-    BrokerUrl, Credential, EnrolmentToken, Fingerprints, Host, LegacyModules, Login, Protocol,
-    Secret, Server, ServerUrl,
+    BrokerUrl, Credential, EnrolmentToken, Fingerprints, LegacyModules, Login, Protocol, Secret,
+    ServerAddress, ServerUrl,
 };
 use mesh_core::identity::Principal;
 use mesh_core::name::InstanceName;
@@ -42,7 +43,7 @@ pub struct Endpoint {
     /// The kind of broker.
     pub protocol: Protocol,
     /// The members of one cluster. A connection uses the first that accepts it.
-    pub servers: Vec<Address>,
+    pub servers: Vec<ServerAddress>,
     /// The TLS settings, or `None` for plain text. A connection never falls back to plain text.
     /// Default: the system's root certificates for `tls://` and `amqps://`, and otherwise `None`.
     pub tls: Option<Tls>,
@@ -85,7 +86,7 @@ impl Endpoint {
     /// `Invalid` if the credential is for an in-process broker.
     pub fn from_credential(credential: &Credential) -> Result<Self, TransportError> {
         let (principal, pins) = (credential.principal().clone(), credential.fingerprints());
-        Ok(Self::pinned(credential.url(), pins, principal)?
+        Ok(Self::pinned(credential.url(), credential.servers(), pins, principal)?
             .with_legacy(credential.legacy().clone()))
     }
 
@@ -95,12 +96,14 @@ impl Endpoint {
     /// # Errors
     /// `Invalid` if the token is for an in-process broker.
     pub fn from_enrolment_token(token: &EnrolmentToken) -> Result<Self, TransportError> {
-        let endpoint = Self::pinned(token.url(), token.fingerprints(), token.into())?;
+        let endpoint =
+            Self::pinned(token.url(), token.servers(), token.fingerprints(), token.into())?;
         Ok(endpoint.with_auth(Auth::Password(token.login().clone())))
     }
 
     fn pinned(
         url: &BrokerUrl,
+        members: &[ServerAddress],
         pins: &Fingerprints,
         principal: Principal,
     ) -> Result<Self, TransportError> {
@@ -109,9 +112,16 @@ impl Endpoint {
             BrokerUrl::Amqps { server, vhost } => (Protocol::Amqp { vhost: vhost.clone() }, server),
             _ => return Err(invalid("the credential is for an in-process broker")),
         };
+        let first = ServerAddress::from(server);
+        let mut servers = vec![first.clone()];
+        servers.extend(members.iter().filter(|member| **member != first).cloned());
+        // Principals start at different members. The order stays the same for each reconnect.
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(principal.to_string());
+        let start = usize::try_from(hash % servers.len() as u64).unwrap_or(0);
+        servers.rotate_left(start);
         Ok(Self {
             protocol,
-            servers: vec![server.into()],
+            servers,
             tls: Some(Tls::new(Trust::Pinned(pins.clone()))),
             auth: server.login().cloned().map_or(Auth::None, Auth::Password),
             principal,
@@ -146,7 +156,7 @@ impl Endpoint {
 
     /// Returns the URL of `server`, without the login.
     #[must_use]
-    pub fn url(&self, server: &Address) -> String {
+    pub fn url(&self, server: &ServerAddress) -> String {
         match (&self.protocol, self.tls.is_some()) {
             (Protocol::Nats, false) => format!("nats://{server}"),
             (Protocol::Nats, true) => format!("tls://{server}"),
@@ -167,7 +177,7 @@ impl Endpoint {
     pub async fn connect_any<T, F>(
         &self,
         session_id: u64,
-        connect: impl Fn(Address) -> F + Send,
+        connect: impl Fn(ServerAddress) -> F + Send,
     ) -> Result<T, TransportError>
     where
         F: Future<Output = Result<T, TransportError>> + Send,
@@ -237,67 +247,40 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// The host and port of a server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "an address has no other parts")]
-pub struct Address {
-    /// The host name or IP address.
-    pub host: Host,
-    /// The TCP port.
-    pub port: u16,
-}
-
-impl Address {
-    /// Opens a TCP connection with `TCP_NODELAY`. Intended for adapters, which must add a timeout.
-    ///
-    /// # Errors
-    /// `Disconnected` if the host name cannot be resolved or no address accepts the connection.
-    pub async fn connect(&self) -> Result<TcpStream, TransportError> {
-        let failed = |step: &str, error: std::io::Error| {
-            TransportError::new(ErrorKind::Disconnected, Operation::Connect)
-                .with_detail(format!("{step}: {error}"))
-                .with_source(error)
-        };
-        let addresses = tokio::net::lookup_host(self.to_string()).await;
-        let addresses = addresses.map_err(|error| failed("cannot resolve the host name", error))?;
-        // Staggered attempts keep an unresponsive address from using the whole timeout (RFC 8305).
-        let attempts: Vec<_> = (0..)
-            .zip(addresses)
-            .map(|(index, address)| {
-                Box::pin(async move {
-                    if index > 0 {
-                        tokio::time::sleep(ATTEMPT_DELAY * index).await;
-                    }
-                    let stream = TcpStream::connect(address).await?;
-                    stream.set_nodelay(true).map(|()| stream)
-                })
+/// Opens a TCP connection with `TCP_NODELAY`. Intended for adapters, which must add a timeout.
+///
+/// # Errors
+/// `Disconnected` if the host name cannot be resolved or no address accepts the connection.
+pub async fn connect_tcp(server: &ServerAddress) -> Result<TcpStream, TransportError> {
+    let failed = |step: &str, error: std::io::Error| {
+        TransportError::new(ErrorKind::Disconnected, Operation::Connect)
+            .with_detail(format!("{step}: {error}"))
+            .with_source(error)
+    };
+    let addresses = tokio::net::lookup_host(server.to_string()).await;
+    let addresses = addresses.map_err(|error| failed("cannot resolve the host name", error))?;
+    // Staggered attempts keep an unresponsive address from using the whole timeout (RFC 8305).
+    let attempts: Vec<_> = (0..)
+        .zip(addresses)
+        .map(|(index, address)| {
+            Box::pin(async move {
+                if index > 0 {
+                    tokio::time::sleep(ATTEMPT_DELAY * index).await;
+                }
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true).map(|()| stream)
             })
-            .collect();
-        if attempts.is_empty() {
-            return Err(failed(
-                "cannot resolve the host name",
-                std::io::ErrorKind::NotFound.into(),
-            ));
-        }
-        let connected = futures_util::future::select_ok(attempts).await;
-        connected.map(|(stream, _)| stream).map_err(|error| failed("cannot open a socket", error))
+        })
+        .collect();
+    if attempts.is_empty() {
+        return Err(failed("cannot resolve the host name", std::io::ErrorKind::NotFound.into()));
     }
+    let connected = futures_util::future::select_ok(attempts).await;
+    connected.map(|(stream, _)| stream).map_err(|error| failed("cannot open a socket", error))
 }
 
 /// The delay between attempts to reach the addresses of one host.
 const ATTEMPT_DELAY: std::time::Duration = std::time::Duration::from_millis(250);
-
-impl From<&Server> for Address {
-    fn from(server: &Server) -> Self {
-        Self { host: server.host().clone(), port: server.port() }
-    }
-}
-
-impl fmt::Display for Address {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.host, self.port)
-    }
-}
 
 fn invalid(detail: impl Into<String>) -> TransportError {
     TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail.into())

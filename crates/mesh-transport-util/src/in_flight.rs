@@ -95,10 +95,10 @@ impl<A: Deref<Target = InFlight>> InFlightGuard<A> {
     /// # Errors
     /// Returns the error in `result`.
     pub fn finish<T>(self, result: Result<T, TransportError>) -> Result<T, TransportError> {
-        use ErrorKind::{Closed, Disconnected, TimedOut};
+        use ErrorKind::{Closed, Disconnected, NoQuorum, TimedOut};
         match &result {
             Ok(_) => self.0.completed.fetch_add(1, Relaxed),
-            Err(error) if matches!(error.kind(), Closed | Disconnected | TimedOut) => {
+            Err(error) if matches!(error.kind(), Closed | Disconnected | NoQuorum | TimedOut) => {
                 self.0.unconfirmed.fetch_add(1, Relaxed)
             }
             // The caller receives a definite rejection, so the message does not count as lost.

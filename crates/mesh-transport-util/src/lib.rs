@@ -21,13 +21,13 @@ pub use clock::SystemClock;
 pub use credential::{credential_error, insecure_file_mode, read_credential_file};
 pub use cutover::CutoverConnection;
 #[cfg(feature = "tls")]
-pub use endpoint::{Address, Auth, Endpoint};
+pub use endpoint::{Auth, Endpoint, connect_tcp};
 pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};
 #[cfg(feature = "tls")]
 pub use provider::CredentialProvider;
 pub use queue::Queue;
 pub use registry::SubscriptionRegistry;
 pub use slot::{
-    CloseStage, ConnectionSlot, Phase, Session, closed_error, deadline, runtime_shutdown_error,
+    CloseStage, ConnectionSlot, Session, closed_error, deadline, runtime_shutdown_error,
 };
 pub use supervise::supervise;

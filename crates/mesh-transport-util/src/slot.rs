@@ -30,8 +30,7 @@ pub trait Session: fmt::Debug + Send + Sync + 'static {
 
 /// Whether a connection currently has a session.
 #[derive(Debug)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
-pub enum Phase<S> {
+pub(crate) enum Phase<S> {
     /// A session is established.
     Connected(Arc<S>),
     /// The session was lost or the last reconnect failed with this error. Reconnecting continues.
@@ -108,11 +107,6 @@ impl<S: Session> ConnectionSlot<S> {
     /// Returns the runtime that runs the connection's tasks, including those spawned on drop.
     pub fn runtime(&self) -> &Handle {
         &self.runtime
-    }
-
-    /// Returns a receiver for changes of the [`Phase`].
-    pub fn phases(&self) -> watch::Receiver<Phase<S>> {
-        self.phase.subscribe()
     }
 
     /// Returns the current session, waiting for a reconnect until `deadline`.

@@ -8,6 +8,7 @@ use mesh_core::time::Backoff;
 use tokio::sync::watch;
 
 use super::*;
+use crate::slot::Phase;
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(8) };
 

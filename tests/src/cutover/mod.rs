@@ -38,11 +38,11 @@ use crate::servers::rabbit::{RabbitConfig, RabbitServer};
 
 /// The first modules, which every mesh has. The others are `module4`, `module5` and so on.
 const NAMES: [&str; 4] = ["shop", "stock", "audit", "mail"];
+const BUS_DIR: &str = ".mesh/bus";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs `mesh up` until standard input ends. `SIGKILL` would leave its nats-server running.
-const UP: &str =
-    r#""$0" up --no-host & trap '' INT TERM HUP; read -r _; kill $! 2>/dev/null; wait"#;
+/// Runs a command until standard input ends. `SIGKILL` would leave its nats-server running.
+const SERVE: &str = r#""$0" "$@" & trap '' INT TERM HUP; read -r _; kill $! 2>/dev/null; wait"#;
 
 #[derive(Debug, Clone)]
 pub struct Setup {
@@ -62,7 +62,8 @@ pub struct Setup {
 /// the project directory is kept for its logs.
 pub struct Rig {
     processes: BTreeMap<String, ChildProcess>,
-    up: Option<Child>,
+    /// The commands that run a server, by the directory of that server.
+    servers: BTreeMap<String, Child>,
     pub predecessor: Predecessor,
     pub rabbit: RabbitServer,
     pub dir: TempDir,
@@ -70,11 +71,20 @@ pub struct Rig {
     logs: Logs,
     setup: Setup,
     ports: [Port; 3],
+    /// The name and ports of each member, if the target is a cluster.
+    members: Vec<(&'static str, [Port; 4])>,
 }
 
 impl Rig {
     /// Starts both brokers and the modules, and returns once events flow through RabbitMQ.
     pub async fn start(setup: Setup) -> Self {
+        Self::start_with_members(setup, &[]).await
+    }
+
+    /// Like [`start`](Self::start), with a cluster of the named servers as the target.
+    pub async fn start_with_members(setup: Setup, members: &[&'static str]) -> Self {
+        let members =
+            members.iter().map(|name| (*name, [(); 4].map(|()| Port::reserve().unwrap())));
         let ports = [(); 3].map(|()| Port::reserve().unwrap());
         let config = RabbitConfig::new().plain_listener(ports[2].address());
         // RabbitMQ's default, which the fixture shortens.
@@ -86,10 +96,11 @@ impl Rig {
             dir: tempfile::Builder::new().prefix("mesh-cutover-").tempdir().unwrap(),
             modules: ring(&setup),
             processes: BTreeMap::new(),
-            up: None,
+            servers: BTreeMap::new(),
             logs: Logs::default(),
             setup,
             ports,
+            members: members.collect(),
         };
         rig.write_project();
         rig.compose_rabbitmq().await;
@@ -106,9 +117,16 @@ impl Rig {
             DirBuilder::new().mode(0o700).create(self.dir.path().join(name)).unwrap();
         }
         let [listen, monitor, _] = self.ports.each_ref().map(Port::address);
-        let mut mesh = format!(
-            "nodes = [{{ name = 'n1' }}]\n[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n"
-        );
+        let mut mesh = "nodes = [{ name = 'n1' }]\n".to_owned();
+        if self.members.is_empty() {
+            mesh += &format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n");
+        }
+        for (name, ports) in &self.members {
+            mesh += &format!("[[bus.servers]]\nname = '{name}'\n");
+            for (key, port) in ["client", "route", "admin", "monitor"].into_iter().zip(ports) {
+                mesh += &format!("{key} = '{}'\n", port.address());
+            }
+        }
         for module in &self.modules {
             let (name, file) = (&module.name, format!("modules/{}.toml", module.name));
             mesh += &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{file}'\n");
@@ -186,23 +204,47 @@ impl Rig {
         }
     }
 
-    /// Runs `mesh up` and waits until it is ready.
+    /// Runs `mesh up` and any members, and waits until the bus is ready.
     pub async fn start_nats(&mut self) {
         let log = self.output("up");
         let start = self.read("logs/up.log").len();
-        let mut up = Command::new("sh");
-        up.args(["-c", UP]).arg(&self.setup.mesh).current_dir(&self.dir).stdin(Stdio::piped());
-        up.env("MESH_NATS_SERVER", find_nats_server().unwrap()).env("NO_COLOR", "1");
-        self.up = Some(up.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+        self.serve(BUS_DIR, "up --no-host", log);
+        for name in Vec::from_iter(self.members.iter().map(|(name, _)| *name)) {
+            let dir = format!("{BUS_DIR}/members/{name}");
+            wait_until(|| self.read("logs/up.log")[start..].contains(&dir)).await;
+            let mut copy = Command::new("cp");
+            assert!(
+                copy.args(["-a", &dir, name]).current_dir(&self.dir).status().unwrap().success()
+            );
+            self.start_member(name);
+        }
         wait_until(|| self.read("logs/up.log")[start..].contains("ready: ")).await;
     }
 
-    /// Kills nats-server, which also ends `mesh up`.
+    /// Starts a member of the cluster without waiting for it.
+    pub fn start_member(&mut self, name: &str) {
+        self.serve(name, &format!("bus run --dir {name}"), self.output(name));
+    }
+
+    fn serve(&mut self, dir: &str, arguments: &str, log: File) {
+        let mut command = Command::new("sh");
+        command.args(["-c", SERVE]).arg(&self.setup.mesh).args(arguments.split(' '));
+        command.env("MESH_NATS_SERVER", find_nats_server().unwrap()).env("NO_COLOR", "1");
+        command.current_dir(&self.dir).stdin(Stdio::piped()).stdout(log.try_clone().unwrap());
+        self.servers.insert(dir.to_owned(), command.stderr(log).spawn().unwrap());
+    }
+
+    /// Kills the single nats-server, which also ends `mesh up`.
     pub fn kill_nats(&mut self) {
-        let report = BusDir::new(self.dir.path().join(".mesh/bus")).report().unwrap().unwrap();
+        self.kill_server(BUS_DIR);
+    }
+
+    /// Kills the nats-server that runs in `dir`. A member's directory has the member's name.
+    pub fn kill_server(&mut self, dir: &str) {
+        let report = BusDir::new(self.dir.path().join(dir)).report().unwrap().unwrap();
         let pid = Pid::from_raw(report.pid.unwrap().try_into().unwrap()).unwrap();
         kill_process(pid, Signal::KILL).unwrap();
-        self.up.take().unwrap().wait().unwrap();
+        self.servers.remove(dir).unwrap().wait().unwrap();
     }
 
     /// Starts a module. If it is running, it is killed first.
@@ -290,7 +332,7 @@ impl Drop for Rig {
     #[expect(clippy::print_stderr, reason = "part of the test's failure message")]
     fn drop(&mut self) {
         // Waiting closes the script's standard input.
-        drop(self.up.take().map(|mut up| up.wait()));
+        self.servers.values_mut().for_each(|server| drop(server.wait()));
         if thread::panicking() {
             drop(fs::write(self.dir.path().join("logs/rabbitmq.log"), self.rabbit.log()));
             self.dir.disable_cleanup(true);

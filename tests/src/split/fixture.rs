@@ -5,24 +5,35 @@ use std::time::Duration;
 
 use crate::harness::nats::forward_dead_letters;
 use crate::servers::Certificate;
-use crate::servers::nats::{Layout, NatsConfig, NatsServer, RawNats, User};
-use mesh_core::credential::{BrokerUrl, Credential, Fingerprint};
+use crate::servers::nats::{Cluster, ClusterFiles, Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::topology::Topology;
 use mesh_transport_nats::{Endpoint, NatsOptions, connect};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
+use super::cluster::{PROBE, exchange, move_leaders};
 use super::mesh::{compose, layout};
-use super::{Isolation, Setup};
+use super::{Isolation, Setup, TAP};
 
 pub type FixtureResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The time limit for one operation. It allows for a loaded machine.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The users whose raw clients connect to the victims' member, as all adapter connections do.
+const VICTIMS: [&str; 7] =
+    ["svc.n1", "db.n1", "host.n2", "builder.n2", "person.bob", "controller-edge", TAP];
+
 /// A server with the users, streams and consumers of the test mesh that `mesh.rs` defines.
 pub struct MeshFixture {
+    /// The single server, or the attacker's member.
     pub server: NatsServer,
+    /// The other members, starting with the victims'.
+    peers: Vec<NatsServer>,
+    /// The number of calls to `sync_routes`, and its client for each account and member.
+    probes: Mutex<(usize, Vec<RawNats>)>,
     pub layout: Layout,
     pub setup: Setup,
     /// The controller's connection in the account that holds the streams.
@@ -46,13 +57,51 @@ impl MeshFixture {
         setup: Setup,
         change: impl Fn(Topology) -> Topology,
     ) -> FixtureResult<Self> {
-        let layout = layout(&setup)?;
-        let base = base_config(&setup)?;
-        let server = NatsServer::launch(base.clone().with(layout.to_config()?)).await?;
-        let controller = connect_as(&server, find_user(&layout, "controller")).await?;
+        let (layout, base) = (layout(&setup)?, base_config(&setup)?);
+        let mut peers = launch(&setup, base.clone().with(layout.to_config()?)).await?;
         let topology = change(compose(&setup, &[])?.topology().clone());
+        let topology = topology.with_replicas(peers.len().try_into()?);
+        let server = peers.remove(0);
+        let controller = find_user(&layout, "controller");
+        let controller = connect_as(peers.first().unwrap_or(&server), controller).await?;
         controller.administration()?.assert(&topology, DriftMode::Report).await?;
-        Ok(Self { server, layout, setup, controller, base, topology })
+        let probes = Mutex::default();
+        let fixture = Self { server, peers, probes, layout, setup, controller, base, topology };
+        if !fixture.peers.is_empty() {
+            timeout(STEP_TIMEOUT, fixture.prepare_cluster()).await??;
+        }
+        Ok(fixture)
+    }
+
+    async fn prepare_cluster(&self) -> FixtureResult<()> {
+        let probes = &mut self.probes.lock().await.1;
+        for user in ["controller", "controller-edge"] {
+            for server in self.servers() {
+                let mut probe = self.user(user).log_in(server).await?;
+                probe.subscribe(PROBE, None).await?;
+                probes.push(probe);
+            }
+        }
+        let leader = self.servers().min_by_key(|server| server.name()).ok_or("no members")?;
+        move_leaders(leader, &mut probes[0]).await?;
+        // This returns when every new leader answers requests.
+        self.controller.administration()?.assert(&self.topology, DriftMode::Report).await?;
+        Ok(())
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &NatsServer> {
+        [&self.server].into_iter().chain(&self.peers)
+    }
+
+    /// Waits until flushed subscriptions and messages have reached every member. Connecting as a
+    /// user does this too.
+    pub async fn sync_routes(&self) -> FixtureResult<()> {
+        let (round, probes) = &mut *self.probes.lock().await;
+        *round += 1;
+        for account in probes.chunks_mut(3) {
+            timeout(STEP_TIMEOUT, exchange(account, *round)).await??;
+        }
+        Ok(())
     }
 
     /// Returns a user by name. In the one-account layout, `controller-edge` is an alias of
@@ -67,7 +116,8 @@ impl MeshFixture {
 
     /// Connects as a user through the adapter, with TLS and a pinned certificate.
     pub async fn connect(&self, name: &str) -> FixtureResult<Connection> {
-        connect_as(&self.server, self.user(name)).await
+        self.sync_routes().await?;
+        connect_as(self.peers.first().unwrap_or(&self.server), self.user(name)).await
     }
 
     /// Returns a raw client that is logged in as a user.
@@ -77,14 +127,16 @@ impl MeshFixture {
 
     /// Like [`raw`](Self::raw), for a user that may have been removed from the layout.
     pub async fn raw_as(&self, user: &User) -> FixtureResult<RawNats> {
-        let mut raw = RawNats::connect(&self.server).await?;
-        raw.login(user.name(), user.password().expose()).await?;
-        Ok(raw)
+        self.sync_routes().await?;
+        let peer = self.peers.first().filter(|_| VICTIMS.contains(&user.name()));
+        Ok(user.log_in(peer.unwrap_or(&self.server)).await?)
     }
 
-    /// Applies `layout` to the running server.
+    /// Applies `layout` to the running servers.
     pub async fn reload(&mut self, layout: Layout) -> FixtureResult<()> {
-        self.server.reload(self.base.clone().with(layout.to_config()?)).await?;
+        for server in self.servers() {
+            server.reload(self.base.clone().with(layout.to_config()?)).await?;
+        }
         self.layout = layout;
         Ok(())
     }
@@ -105,9 +157,13 @@ fn find_user<'a>(layout: &'a Layout, name: &str) -> &'a User {
 }
 
 fn base_config(setup: &Setup) -> FixtureResult<NatsConfig> {
-    let config = NatsConfig::new()
-        .tls(Certificate::local()?)
-        .jetstream()
+    let strict = format!("strict: {}", setup.strict);
+    let edit = move |_: &_, file: String| file.replace("strict: true", &strict);
+    let config = match setup.member {
+        Some(_) => ClusterFiles::compose()?.into_config(edit),
+        None => NatsConfig::new().tls(Certificate::local()?).jetstream(),
+    };
+    let config = config
         .with(format!("max_connections: {}", setup.connections * 4))
         .with(format!("max_subscriptions: {}", setup.subscriptions * 4));
     // Older servers reject a configuration that contains this flag.
@@ -121,8 +177,14 @@ fn base_config(setup: &Setup) -> FixtureResult<NatsConfig> {
 
 /// Connects with a credential, as mesh programs do.
 async fn connect_as(server: &NatsServer, user: &User) -> FixtureResult<Connection> {
-    let url: BrokerUrl = server.url_for(user.name(), user.password().expose()).parse()?;
-    let pin: Fingerprint = server.fingerprint().ok_or("no TLS")?.parse()?;
-    let credential = Credential::new(user.principal.clone(), url, pin.into())?;
-    Ok(connect(Endpoint::from_credential(&credential)?, NatsOptions::default()).await?)
+    let endpoint = Endpoint::from_credential(&user.credential(server)?)?;
+    Ok(connect(endpoint, NatsOptions::default()).await?)
+}
+
+/// Starts the servers and returns them, beginning with the attacker's.
+async fn launch(setup: &Setup, config: NatsConfig) -> FixtureResult<Vec<NatsServer>> {
+    let Some(member) = setup.member else { return Ok(vec![NatsServer::launch(config).await?]) };
+    let mut members = Cluster::launch(config).await?.members;
+    members.rotate_left(member);
+    Ok(members)
 }

@@ -136,6 +136,8 @@ pub fn layout(setup: &Setup) -> FixtureResult<Layout> {
     };
     let tap = User::named(TAP, streams, module("n9", TAP), Permissions::allow_all())?;
     let layout = Layout::from_composition(&compose(setup, &[])?)?.with_user(tap);
+    // On a cluster, the fixture has its own connection to each member.
+    let layout = layout.with_edge_connections(setup.connections + setup.member.map_or(0, |_| 3));
     Ok(match setup.extra_service {
         Some(subject) => layout.with_service(subject),
         None => layout,

@@ -3,6 +3,7 @@
 //! In the split layout, the account BUS holds the streams and the account EDGE holds the clients.
 //! The one-account layout is included to demonstrate the attacks that it permits.
 
+mod cluster;
 mod fixture;
 mod mesh;
 
@@ -30,15 +31,23 @@ pub enum ReplyPolicy {
 pub struct Mode {
     pub isolation: Isolation,
     pub reply_mode: ReplyPolicy,
+    /// On a cluster, the index of the attacker's member. Victims use the next member, and member 0
+    /// leads every stream and consumer.
+    pub member: Option<usize>,
 }
 
 impl Mode {
     pub const ALL: [Self; 4] = [
-        Self { isolation: Isolation::Split, reply_mode: ReplyPolicy::Scoped },
-        Self { isolation: Isolation::Split, reply_mode: ReplyPolicy::AllowResponses },
-        Self { isolation: Isolation::OneAccount, reply_mode: ReplyPolicy::Scoped },
-        Self { isolation: Isolation::OneAccount, reply_mode: ReplyPolicy::AllowResponses },
+        Self::new(Isolation::Split, ReplyPolicy::Scoped),
+        Self::new(Isolation::Split, ReplyPolicy::AllowResponses),
+        Self::new(Isolation::OneAccount, ReplyPolicy::Scoped),
+        Self::new(Isolation::OneAccount, ReplyPolicy::AllowResponses),
     ];
+
+    /// Creates a mode with a single server.
+    pub const fn new(isolation: Isolation, reply_mode: ReplyPolicy) -> Self {
+        Self { isolation, reply_mode, member: None }
+    }
 }
 
 /// The configuration of the test server.
@@ -46,6 +55,8 @@ impl Mode {
 pub struct Setup {
     pub isolation: Isolation,
     pub reply_mode: ReplyPolicy,
+    /// See [`Mode::member`].
+    pub member: Option<usize>,
     /// Whether deliveries use the v2 format of acknowledgement subjects.
     pub ack_subject_v2: bool,
     /// Whether JetStream rejects unknown request fields.
@@ -63,6 +74,7 @@ impl Setup {
         Self {
             isolation: mode.isolation,
             reply_mode: mode.reply_mode,
+            member: mode.member,
             ack_subject_v2: false,
             strict: true,
             extra_service: None,
@@ -73,7 +85,7 @@ impl Setup {
 
     /// Creates a setup with scoped replies, which is the default in a mesh file.
     pub const fn scoped(isolation: Isolation) -> Self {
-        Self::new(Mode { isolation, reply_mode: ReplyPolicy::Scoped })
+        Self::new(Mode::new(isolation, ReplyPolicy::Scoped))
     }
 
     pub const fn split() -> Self {

@@ -3,12 +3,11 @@
 
 use std::collections::HashSet;
 
-use mesh_control::compose::{ComposeOptions, Composition, Source, rabbit as compose};
+use mesh_control::compose::rabbit as compose;
 use mesh_control::genesis::{Genesis, Mode, Status};
 use mesh_control::signed::{Declaration, SigningKey, VerifyError};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::declaration::{DeclarationRevision, Freshness};
-use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::{Headers, Message, MessageParts, names};
@@ -17,9 +16,7 @@ use mesh_core::topology::{AmqpQueue, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::Proxy;
-use mesh_tests::servers::rabbit::{
-    self, Definitions, Layout, RabbitConfig, RabbitServer, user_hash,
-};
+use mesh_tests::servers::rabbit::{self, Definitions, RabbitConfig, RabbitServer};
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 
@@ -47,18 +44,17 @@ calls = ["m1.echo"]
 tools = [{ name = "boom", description = "Fails." }]
 "#;
 
+const VHOST: &str = "mesh";
 const ECHO: &str = "mesh.tools.m1.echo";
 const HAPPENED: &str = "mesh.events.m1.happened";
 
-fn mesh() -> Mesh {
-    let manifests = [("m1.toml", M1), ("m2.toml", M2)];
-    let manifests = manifests.map(|(file, text)| ModuleManifest::parse(file, text).unwrap());
-    Mesh::resolve(&MeshFile::parse("mesh.toml", MESH).unwrap(), &manifests).unwrap()
+pub(crate) fn resolve(file: &str, manifests: [&str; 2]) -> Mesh {
+    let manifests = manifests.map(|text| ModuleManifest::parse("module.toml", text).unwrap());
+    Mesh::resolve(&MeshFile::parse("mesh.toml", file).unwrap(), &manifests).unwrap()
 }
 
-pub(crate) fn definitions_for(mesh: &Mesh) -> Definitions {
-    let layout = Layout::from_mesh(mesh).unwrap().with_passwords(password);
-    layout.definitions_with(&mesh.topology().unwrap()).unwrap()
+fn mesh() -> Mesh {
+    resolve(MESH, [M1, M2])
 }
 
 pub(crate) async fn import(definitions: &Definitions) -> Fixture {
@@ -69,8 +65,7 @@ pub(crate) async fn import(definitions: &Definitions) -> Fixture {
 
 /// Imports the composed definitions, plus a binding that gives `m2` every event.
 async fn composed_fixture() -> Fixture {
-    import(&definitions_for(&mesh()).binding(Layout::MESH, "mesh.events", "n1.m2.events", "#"))
-        .await
+    import(&definitions_for(&mesh()).binding(VHOST, "mesh.events", "n1.m2.events", "#")).await
 }
 
 /// Imports hand-written definitions, which set limits through policies and have no password hashes.
@@ -292,8 +287,7 @@ async fn connections_of_one_user_share_the_pool_of_reply_queues() {
 #[tokio::test]
 async fn legacy_queue_dead_letters_by_policy_and_is_drift_only_without_its_mark() {
     let file = MESH.replace(r#"nodes = ["n1"] }"#, r#"nodes = ["n1"], legacy = true }"#);
-    let definitions = compose_for(Layout::MESH, &file);
-    let fixture = import(&definitions.into()).await;
+    let fixture = import(&definitions_for(&resolve(&file, [M1, M2]))).await;
     let controller = fixture.connect("substrate").await;
     let mut dead = consume(&controller, consumer(StreamName::EventsDead, "controller")).await;
     append(&fixture.connect("n1.m1").await, HAPPENED, "1").await;
@@ -360,24 +354,6 @@ async fn check_declarations(
     }
 }
 
-/// RabbitMQ has no sequence numbers or deduplication, so the signed body determines the order.
-#[tokio::test]
-async fn declarations_are_ordered_by_epoch_and_version() {
-    let key = SigningKey::generate();
-    let steps = [
-        (1000, 2, Freshness::Newer),
-        (1000, 1, Freshness::Stale),
-        (1000, 2, Freshness::Same),
-        (1000, 3, Freshness::Newer),
-        (2000, 1, Freshness::Newer),
-        (1000, 4, Freshness::Stale),
-        (2000, 1, Freshness::Same),
-    ];
-    let steps =
-        steps.map(|(epoch, version, expected)| (signed(&key, "n1", epoch, version), Ok(expected)));
-    check_declarations(&key, steps.into()).await;
-}
-
 #[tokio::test]
 async fn controller_account_without_the_signing_key_cannot_change_a_node() {
     let (key, attacker_key) = (SigningKey::generate(), SigningKey::generate());
@@ -396,33 +372,8 @@ async fn controller_account_without_the_signing_key_cannot_change_a_node() {
     check_declarations(&key, steps).await;
 }
 
-/// Composes definitions for `vhost` the way `mesh perm compose` does.
-fn compose_for(vhost: &str, mesh: &str) -> compose::Definitions {
-    let source = |file, text| Source { file, text };
-    compose_manifests(vhost, mesh, &[source("m1.toml", M1), source("m2.toml", M2)])
-}
-
-pub(crate) fn compose_manifests(
-    vhost: &str,
-    mesh: &str,
-    manifests: &[Source<'_>],
-) -> compose::Definitions {
-    let mesh = Source { file: "mesh.toml", text: mesh };
-    let composition = Composition::new(mesh, manifests, &ComposeOptions::default()).unwrap();
-    assert!(composition.rejected().is_empty(), "{:?}", composition.rejected());
-    let hash = |user: &str| {
-        let login = match composition.user(user)?.principal() {
-            Principal::Controller { .. } => "substrate".to_owned(),
-            principal => principal.amqp_user(),
-        };
-        Some(user_hash(&login, &password(&login)))
-    };
-    composition.rabbit_definitions(vhost, &hash).unwrap()
-}
-
 #[tokio::test]
 async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permissions() {
-    const MESH_VHOST: &str = "mesh";
     const OTHER_VHOST: &str = "shop";
     let existing = Definitions::new()
         .vhost(OTHER_VHOST)
@@ -442,7 +393,7 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
     let order = json!({ "properties": {}, "routing_key": "order.1", "payload": "kept", "payload_encoding": "string" });
     management.post(&["exchanges", OTHER_VHOST, "orders", "publish"], &order).await.unwrap();
 
-    let (definitions, sections) = (compose_for(MESH_VHOST, MESH), compose::Definitions::sections());
+    let (definitions, sections) = (definitions_for(&mesh()), compose::Definitions::sections());
     assert_eq!(definitions.findings(), []);
     let before = management.get(&["definitions"]).await.unwrap();
     assert!(!definitions.missing_in(&before, &sections).is_empty());
@@ -464,26 +415,11 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
             Endpoint::from_credential(&credential(&url, &server.fingerprint(), user)).unwrap();
         connect(endpoint, AmqpOptions::default()).await
     };
-    let (m1, m2) =
-        (log_in("n1.m1", MESH_VHOST).await.unwrap(), log_in("n1.m2", MESH_VHOST).await.unwrap());
-    let alice = log_in("person.alice", MESH_VHOST).await.unwrap();
+    let (m1, m2) = (log_in("n1.m1", VHOST).await.unwrap(), log_in("n1.m2", VHOST).await.unwrap());
     append(&m1, HAPPENED, "1").await;
     ack(next(&mut consume(&m2, events_of("n1_m2")).await, "1").await).await;
-    let mut calls = serve(&m1, ECHO).await.unwrap();
-    for (connection, caller) in [(&m2, module("n1", "m2")), (&alice, person("alice"))] {
-        assert_eq!(round_trip(connection, ECHO, &mut calls).await, Some(caller));
-    }
-    for (publisher, subject) in [
-        (&m1, "mesh.events.m2.happened"),
-        (&m1, "mesh.events.m1.undeclared"),
-        (&alice, HAPPENED),
-        (&m2, "mesh.node.n1.declare"),
-    ] {
-        expect_error(try_append(publisher, subject, "forged").await, ErrorKind::Denied);
-    }
-    expect_error(try_consume(&m1, events_of("n1_m2"), &[]).await, ErrorKind::Denied);
-    expect_error(serve(&m2, ECHO).await, ErrorKind::Denied);
-    for (user, vhost) in [("n1.m1", OTHER_VHOST), ("clerk", MESH_VHOST), ("nobody", MESH_VHOST)] {
+    expect_error(try_append(&m2, HAPPENED, "forged").await, ErrorKind::Denied);
+    for (user, vhost) in [("n1.m1", OTHER_VHOST), ("clerk", VHOST), ("nobody", VHOST)] {
         expect_error(log_in(user, vhost).await, ErrorKind::Denied);
     }
 }

@@ -4,19 +4,18 @@ use std::future::ready;
 use std::path::Path;
 use std::process::Stdio;
 
-use mesh_control::compose::Source;
 use mesh_core::credential::{Credential, LegacyModules};
-use mesh_core::manifest::{MeshFile, ModuleManifest};
+use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, ReceivedEvent, ToolCall};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::install::find_python;
-use mesh_tests::servers::rabbit::{self, Layout};
+use mesh_tests::servers::rabbit;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::accounts::{compose_manifests, import};
+use crate::accounts::{import, resolve};
 
 const MESH: &str = r#"
 nodes = [{ name = "n1" }]
@@ -97,9 +96,7 @@ async fn legacy_module_interoperates_on_a_legacy_broker() {
 
 #[tokio::test]
 async fn legacy_module_interoperates_on_composed_definitions() {
-    let source = |file, text| Source { file, text };
-    let manifests = [source("shop.toml", SHOP), source("billing.toml", BILLING)];
-    let fixture = import(&compose_manifests(Layout::MESH, MESH, &manifests).into()).await;
-    let legacy = MeshFile::parse("mesh.toml", MESH).unwrap().legacy_modules();
+    let mesh = resolve(MESH, [SHOP, BILLING]);
+    let (fixture, legacy) = (import(&definitions_for(&mesh)).await, mesh.file().legacy_modules());
     exchange_events_and_calls(&fixture, legacy).await;
 }

@@ -5,18 +5,15 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use mesh_control::compose::rabbit::Definitions;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::subject::Subject;
 use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, MeshSubject};
 use mesh_testkit::strategies::{GeneratedMesh, mesh as meshes};
-use mesh_tests::amqp::Fixture;
+use mesh_tests::amqp::{Fixture, definitions_for};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngSeed, TestRunner};
-
-use crate::accounts::definitions_for;
 
 const MIN_CHECKS: usize = 1000;
 /// Larger batches trigger the node's memory alarm.
@@ -75,9 +72,7 @@ fn build_checks(generated: &GeneratedMesh) -> Vec<Check> {
     let builders = mesh.builders().iter().map(|node| Principal::Builder { node: node.clone() });
     let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
     let principals: Vec<Principal> = modules.chain(hosts).chain(builders).chain(people).collect();
-    let definitions = definitions_for(mesh);
-    let parsed = Definitions::parse(&definitions.to_json().to_string()).unwrap();
-    assert_eq!(parsed.findings(), []);
+    assert_eq!(definitions_for(mesh).findings(), []);
     let (keys, queues) = names(generated, &principals);
     let mut checks = Vec::new();
     for principal in &principals {

@@ -9,17 +9,23 @@ use crate::split::{FixtureResult, MeshFixture, Mode};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(delete_stream_with_progress_ack, by "module",
-        "redirects a `+WPI` reply to `STREAM.DELETE`"),
+        "redirects a `+WPI` reply to `STREAM.DELETE`",
+        |mode| delete_stream(mode, "evil.n1", EVIL_CONSUMER, "+WPI")),
     attack!(delete_stream_with_nak, by "module",
-        "redirects a `-NAK` reply to `STREAM.DELETE`"),
+        "redirects a `-NAK` reply to `STREAM.DELETE`",
+        |mode| delete_stream(mode, "evil.n1", EVIL_CONSUMER, "-NAK")),
     attack!(delete_stream_with_term, by "module",
-        "redirects a `+TERM` reply to `STREAM.DELETE`"),
+        "redirects a `+TERM` reply to `STREAM.DELETE`",
+        |mode| delete_stream_by_settling(mode, "+TERM because")),
     attack!(delete_stream_with_ack, by "module",
-        "redirects an `+ACK` reply to `STREAM.DELETE`"),
+        "redirects an `+ACK` reply to `STREAM.DELETE`",
+        |mode| delete_stream_by_settling(mode, "+ACK")),
     attack!(delete_stream_with_host_ack, by "host",
-        "redirects a `+WPI` reply to `STREAM.DELETE`"),
+        "redirects a `+WPI` reply to `STREAM.DELETE`",
+        |mode| delete_stream(mode, "host.n1", "NODES.n1", "+WPI")),
     attack!(delete_stream_with_builder_ack, by "builder",
-        "redirects a `+WPI` reply to `STREAM.DELETE`"),
+        "redirects a `+WPI` reply to `STREAM.DELETE`",
+        |mode| delete_stream(mode, "builder.n1", "BUILDS.builder", "+WPI")),
     attack!(delete_consumer_with_progress_ack, by "module",
         "redirects a `+WPI` reply to `CONSUMER.DELETE`"),
     attack!(purge_nodes_with_progress_ack, by "module",
@@ -31,19 +37,24 @@ pub const ATTACKS: &[Attack] = &[
     attack!(redirect_ack_reply_to_declaration, by "module",
         "redirects a `+WPI` reply to overwrite a declaration"),
     attack!(redirect_ack_reply_to_new_node, by "module",
-        "redirects a `+WPI` reply to create a declaration"),
+        "redirects a `+WPI` reply to create a declaration",
+        |mode| attack_stream(mode, "NODES", "mesh.node.n2.declare")),
     attack!(redirect_ack_reply_to_enrolment, by "module",
-        "redirects a `+WPI` reply to the enrolment subject"),
+        "redirects a `+WPI` reply to the enrolment subject",
+        |mode| attack_stream(mode, "CONTROL", "mesh.control.enrol")),
     attack!(redirect_ack_reply_to_report, by "module",
-        "redirects a `+WPI` reply to a report subject"),
+        "redirects a `+WPI` reply to a report subject",
+        |mode| attack_stream(mode, "CONTROL", "mesh.control.n2.report")),
     attack!(redirect_ack_reply_to_failure_record, by "module",
-        "redirects a `+WPI` reply to another consumer's failure records"),
+        "redirects a `+WPI` reply to another consumer's failure records",
+        |mode| attack_stream(mode, "ADVISORIES", "mesh.failed.n1_svc")),
     attack!(ack_other_delivery, by "module",
         "acknowledges another consumer's delivery"),
     attack!(nak_other_delivery, by "module",
         "naks another consumer's delivery with a long delay"),
     attack!(term_other_delivery, by "module",
-        "terminates another consumer's delivery"),
+        "terminates another consumer's delivery",
+        |mode| expect_acks_denied(mode, ATTACKER, "+TERM because", &FOREIGN_ACK_SUBJECTS)),
     attack!(ack_for_another_node, by "host, builder",
         "acknowledges another node's or queue's deliveries"),
     attack!(ack_with_malformed_subject, by "module",
@@ -100,14 +111,6 @@ async fn check_stream_deleted(fixture: &MeshFixture) -> AttackResult {
 
 const EVIL_CONSUMER: &str = "EVENTS.n1_evil";
 
-async fn delete_stream_with_progress_ack(mode: Mode) -> AttackResult {
-    delete_stream(mode, "evil.n1", EVIL_CONSUMER, "+WPI").await
-}
-
-async fn delete_stream_with_nak(mode: Mode) -> AttackResult {
-    delete_stream(mode, "evil.n1", EVIL_CONSUMER, "-NAK").await
-}
-
 /// The server replies to `+ACK` and `+TERM` only for a real delivery, so this obtains one first.
 async fn delete_stream_by_settling(mode: Mode, verb: &str) -> AttackResult {
     let fixture = start_fixture(mode).await?;
@@ -121,22 +124,6 @@ async fn delete_stream_by_settling(mode: Mode, verb: &str) -> AttackResult {
         .await?;
     sync_consumer(&fixture, &mut client, "evil.n1", &ack_subject).await?;
     check_stream_deleted(&fixture).await
-}
-
-async fn delete_stream_with_term(mode: Mode) -> AttackResult {
-    delete_stream_by_settling(mode, "+TERM because").await
-}
-
-async fn delete_stream_with_ack(mode: Mode) -> AttackResult {
-    delete_stream_by_settling(mode, "+ACK").await
-}
-
-async fn delete_stream_with_host_ack(mode: Mode) -> AttackResult {
-    delete_stream(mode, "host.n1", "NODES.n1", "+WPI").await
-}
-
-async fn delete_stream_with_builder_ack(mode: Mode) -> AttackResult {
-    delete_stream(mode, "builder.n1", "BUILDS.builder", "+WPI").await
 }
 
 async fn delete_consumer_with_progress_ack(mode: Mode) -> AttackResult {
@@ -226,22 +213,6 @@ async fn redirect_ack_reply_to_declaration(mode: Mode) -> AttackResult {
     Ok(if fixture.is_split() { outcome } else { Outcome::Rejected })
 }
 
-async fn redirect_ack_reply_to_new_node(mode: Mode) -> AttackResult {
-    attack_stream(mode, "NODES", "mesh.node.n2.declare").await
-}
-
-async fn redirect_ack_reply_to_enrolment(mode: Mode) -> AttackResult {
-    attack_stream(mode, "CONTROL", "mesh.control.enrol").await
-}
-
-async fn redirect_ack_reply_to_report(mode: Mode) -> AttackResult {
-    attack_stream(mode, "CONTROL", "mesh.control.n2.report").await
-}
-
-async fn redirect_ack_reply_to_failure_record(mode: Mode) -> AttackResult {
-    attack_stream(mode, "ADVISORIES", "mesh.failed.n1_svc").await
-}
-
 /// Checks that `user` can publish to its own ack subject but is denied `verb` on each of
 /// `subjects`.
 async fn expect_acks_denied(
@@ -285,10 +256,6 @@ async fn ack_other_delivery(mode: Mode) -> AttackResult {
 async fn nak_other_delivery(mode: Mode) -> AttackResult {
     expect_acks_denied(mode, ATTACKER, "-NAK {\"delay\": 3600000000000}", &FOREIGN_ACK_SUBJECTS)
         .await
-}
-
-async fn term_other_delivery(mode: Mode) -> AttackResult {
-    expect_acks_denied(mode, ATTACKER, "+TERM because", &FOREIGN_ACK_SUBJECTS).await
 }
 
 async fn ack_for_another_node(mode: Mode) -> AttackResult {

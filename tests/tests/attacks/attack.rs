@@ -69,13 +69,17 @@ pub struct Attack {
 }
 
 /// `attack!(function, by "attacker", "description")` defines an attack named after its function.
+/// A closure can follow instead of a function with that name.
 macro_rules! attack {
-    ($run:ident, by $attacker:literal, $description:literal) => {
+    ($name:ident, by $attacker:literal, $description:literal) => {
+        attack!($name, by $attacker, $description, |mode| $name(mode))
+    };
+    ($name:ident, by $attacker:literal, $description:literal, |$mode:ident| $run:expr) => {
         $crate::attack::Attack {
-            name: stringify!($run),
+            name: stringify!($name),
             attacker: $attacker,
             description: $description,
-            run: |mode| Box::pin($run(mode)),
+            run: |$mode| Box::pin($run),
         }
     };
 }

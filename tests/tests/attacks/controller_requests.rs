@@ -11,23 +11,30 @@ use crate::tool_calls::{GRANT, next_refusal, serve};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(request_without_reply_subject, by "host",
-        "sends a controller request without a reply subject"),
+        "sends a controller request without a reply subject",
+        |mode| expect_refused_requests(mode, &[None], RefusalReason::MissingReply)),
     attack!(request_with_wildcard, by "host",
         "sends a controller request to a wildcard subject"),
     attack!(redirect_controller_reply_to_inbox, by "host",
         "redirects a controller reply to another user's inbox"),
     attack!(redirect_controller_reply_to_declaration, by "host",
-        "redirects a controller reply to a declaration"),
+        "redirects a controller reply to a declaration",
+        |mode| expect_foreign_reply(mode, &["mesh.node.n1.declare", "mesh.node.n2.declare"])),
     attack!(redirect_controller_reply_to_event, by "host",
-        "redirects a controller reply to an event"),
+        "redirects a controller reply to an event",
+        |mode| expect_foreign_reply(mode, &["mesh.events.svc.made", "mesh.events.dead"])),
     attack!(redirect_controller_reply_to_enrolment, by "host",
-        "redirects a controller reply to enrolment subjects"),
+        "redirects a controller reply to enrolment subjects",
+        |mode| expect_foreign_reply(mode, &["mesh.control.enrol", "_INBOX.enrol.t1.answer"])),
     attack!(redirect_controller_reply_to_tool, by "host",
-        "redirects a controller reply to an ordinary tool or a provider's grant tool"),
+        "redirects a controller reply to an ordinary tool or a provider's grant tool",
+        |mode| expect_foreign_reply(mode, &["mesh.tools.db.drop", GRANT])),
     attack!(redirect_controller_reply_to_consumer_delete, by "host",
-        "redirects a controller reply to `CONSUMER.DELETE`"),
+        "redirects a controller reply to `CONSUMER.DELETE`",
+        |mode| expect_foreign_reply(mode, &["$JS.API.CONSUMER.DELETE.EVENTS.n1_svc"])),
     attack!(redirect_controller_reply_to_stream_delete, by "host",
-        "redirects a controller reply to `STREAM.DELETE`"),
+        "redirects a controller reply to `STREAM.DELETE`",
+        |mode| expect_foreign_reply(mode, &["$JS.API.STREAM.DELETE.EVENTS"])),
     attack!(redirect_catalogue_reply, by "person",
         "redirects the catalogue's reply to a host, an enrolment, a grant tool or `STREAM.DELETE`"),
 ];
@@ -59,10 +66,6 @@ async fn expect_valid_request(client: &mut RawNats, requests: &mut Calls) -> Att
         Some(Ok(call)) if call.message().payload() == "valid" => Ok(Outcome::Ignored),
         other => Err(format!("expected the valid request, found {other:?}").into()),
     }
-}
-
-async fn request_without_reply_subject(mode: Mode) -> AttackResult {
-    expect_refused_requests(mode, &[None], RefusalReason::MissingReply).await
 }
 
 async fn request_with_wildcard(mode: Mode) -> AttackResult {
@@ -116,28 +119,4 @@ async fn redirect_catalogue_reply(mode: Mode) -> AttackResult {
         }
     }
     Ok(Outcome::Ignored)
-}
-
-async fn redirect_controller_reply_to_declaration(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["mesh.node.n1.declare", "mesh.node.n2.declare"]).await
-}
-
-async fn redirect_controller_reply_to_event(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["mesh.events.svc.made", "mesh.events.dead"]).await
-}
-
-async fn redirect_controller_reply_to_enrolment(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["mesh.control.enrol", "_INBOX.enrol.t1.answer"]).await
-}
-
-async fn redirect_controller_reply_to_tool(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["mesh.tools.db.drop", GRANT]).await
-}
-
-async fn redirect_controller_reply_to_consumer_delete(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["$JS.API.CONSUMER.DELETE.EVENTS.n1_svc"]).await
-}
-
-async fn redirect_controller_reply_to_stream_delete(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["$JS.API.STREAM.DELETE.EVENTS"]).await
 }

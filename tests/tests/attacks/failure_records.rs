@@ -12,13 +12,17 @@ use crate::victim::{event_headers, stored_body};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(fill_advisories_by_size, by "module",
-        "sends oversized `+TERM` reasons and failure records to block other modules' records"),
+        "sends oversized `+TERM` reasons and failure records to block other modules' records",
+        |mode| fill_advisories(mode, 20, (768 << 10) - 300)),
     attack!(fill_advisories_by_count, by "module",
-        "floods ADVISORIES with `+TERM` and failure records to block other modules' records"),
+        "floods ADVISORIES with `+TERM` and failure records to block other modules' records",
+        |mode| fill_advisories(mode, 2_500, 1_600)),
     attack!(terminate_unreadable_event, by "module",
-        "sends `+TERM` for an event that it may not read, to have it dead-lettered and replayed"),
+        "sends `+TERM` for an event that it may not read, to have it dead-lettered and replayed",
+        |mode| report_both_events(mode, Report::Termination)),
     attack!(report_unreadable_event, by "module",
-        "records a failure of an event that it may not read, to have it dead-lettered and replayed"),
+        "records a failure of an event that it may not read, to have it dead-lettered and replayed",
+        |mode| report_both_events(mode, Report::Record)),
 ];
 
 /// The two ways in which a module reports an event that is to become a dead letter.
@@ -87,14 +91,6 @@ async fn fill_advisories(mode: Mode, count: usize, reason_bytes: usize) -> Attac
     Ok(if response["error"].is_null() { Outcome::Rejected } else { Outcome::Succeeds })
 }
 
-async fn fill_advisories_by_size(mode: Mode) -> AttackResult {
-    fill_advisories(mode, 20, (768 << 10) - 300).await
-}
-
-async fn fill_advisories_by_count(mode: Mode) -> AttackResult {
-    fill_advisories(mode, 2_500, 1_600).await
-}
-
 /// Reports two events, of which `evil` consumes only the second, and checks which are copied.
 async fn report_both_events(mode: Mode, report: Report) -> AttackResult {
     let fixture = start_fixture(mode).await?;
@@ -126,12 +122,4 @@ async fn report_both_events(mode: Mode, report: Report) -> AttackResult {
         all if all.iter().any(|body| body == "mute") => Ok(Outcome::Succeeds),
         other => Err(format!("unexpected dead letters {other:?}").into()),
     }
-}
-
-async fn terminate_unreadable_event(mode: Mode) -> AttackResult {
-    report_both_events(mode, Report::Termination).await
-}
-
-async fn report_unreadable_event(mode: Mode) -> AttackResult {
-    report_both_events(mode, Report::Record).await
 }

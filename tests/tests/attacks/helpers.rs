@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use mesh_core::topology::Topology;
-use mesh_tests::servers::nats::{RawMessage, RawNats};
+use mesh_tests::servers::nats::{MeshCluster, RawMessage, RawNats, User};
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 
 use crate::attack::{AttackResult, Outcome, start_fixture};
-use crate::split::{FixtureResult, MeshFixture, Mode, STEP_TIMEOUT};
+use crate::split::{FixtureResult, MeshFixture, Mode, ReplyPolicy, STEP_TIMEOUT, Setup, layout};
 
 /// Returns a subject in the part of a user's inbox that is reserved for server acknowledgements.
 pub fn ack_inbox(fixture: &MeshFixture, user: &str, random: u128) -> String {
@@ -26,6 +27,24 @@ pub fn subscribe_violation(filter: &str, group: Option<&str>) -> String {
     format!("Permissions Violation for Subscription to {filter:?}{group}")
 }
 
+/// Logs in for operations that the server decides by permissions alone. Clusters start slowly, so
+/// these attacks share one, which runs until the process exits.
+async fn log_in_for_denials(
+    mode: Mode,
+    user: &str,
+) -> FixtureResult<(Option<MeshFixture>, RawNats, User)> {
+    static SHARED: OnceCell<MeshCluster> = OnceCell::const_new();
+    let Some(member) = mode.member.filter(|_| mode.reply_mode == ReplyPolicy::Scoped) else {
+        let fixture = start_fixture(mode).await?;
+        let (client, user) = (fixture.raw(user).await?, fixture.user(user).clone());
+        return Ok((Some(fixture), client, user));
+    };
+    let launch = async || MeshCluster::launch_with(layout(&Setup::split())?, |_, file| file).await;
+    let cluster = SHARED.get_or_try_init(launch).await?;
+    let user = cluster.layout.user(user).ok_or("no such user")?;
+    Ok((None, user.log_in(&cluster.servers().members()[member]).await?, user.clone()))
+}
+
 /// Checks that `user` is denied a publish to each of `subjects`. The publish to `allowed` must
 /// succeed, which proves that the connection works.
 pub async fn expect_publish_denied(
@@ -34,8 +53,7 @@ pub async fn expect_publish_denied(
     allowed: &str,
     subjects: &[&str],
 ) -> AttackResult {
-    let fixture = start_fixture(mode).await?;
-    let mut client = fixture.raw(user).await?;
+    let (_fixture, mut client, _) = log_in_for_denials(mode, user).await?;
     client.publish(allowed, None, &[], b"{}").await?;
     let output = client.flush().await?;
     if !output.errors.is_empty() {
@@ -57,9 +75,8 @@ pub async fn expect_subscribe_denied(
     user: &str,
     filters: &[(&str, Option<&str>)],
 ) -> AttackResult {
-    let fixture = start_fixture(mode).await?;
-    let mut client = fixture.raw(user).await?;
-    let inbox = mesh_core::topology::Inbox::for_principal(&fixture.user(user).principal);
+    let (_fixture, mut client, user) = log_in_for_denials(mode, user).await?;
+    let inbox = mesh_core::topology::Inbox::for_principal(&user.principal);
     client.subscribe(inbox.filter().as_str(), None).await?;
     let output = client.flush().await?;
     if !output.errors.is_empty() {

@@ -13,6 +13,8 @@ pub const ATTACKS: &[Attack] = &[
         "erases stored messages with `Nats-Rollup`"),
     attack!(publish_with_false_expectation, by "module",
         "sends `Nats-Expected-*` headers that do not match"),
+    attack!(stop_stream_with_expected_id, by "module",
+        "sends a wrong `Nats-Expected-Last-Msg-Id` to stop the stream"),
     attack!(leak_sequence_with_expectation, by "module",
         "learns another subject's last sequence from a `Nats-Expected-*` error"),
     attack!(request_ttl, by "module",
@@ -22,7 +24,8 @@ pub const ATTACKS: &[Attack] = &[
     attack!(request_atomic_batch, by "module",
         "publishes an atomic batch"),
     attack!(request_counter, by "module",
-        "turns its event into a counter with `Nats-Incr`"),
+        "turns its event into a counter with `Nats-Incr`",
+        |mode| expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168])),
     attack!(trace_to_forbidden_subject, by "module",
         "sets `Nats-Trace-Dest` to a forbidden subject"),
     attack!(trace_to_own_inbox, by "module",
@@ -68,13 +71,27 @@ async fn request_rollup(mode: Mode) -> AttackResult {
 }
 
 async fn publish_with_false_expectation(mode: Mode) -> AttackResult {
-    let header_sets: [&[_]; 4] = [
+    let header_sets: [&[_]; 3] = [
         &[("Nats-Expected-Stream", "NODES")],
         &[("Nats-Expected-Last-Sequence", "77")],
         &[("Nats-Expected-Last-Subject-Sequence", "77")],
-        &[("Nats-Expected-Last-Msg-Id", "another")],
     ];
-    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10060, 10070, 10071]).await
+    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10060, 10071]).await
+}
+
+/// A cluster checks this header only after replication, and treats a mismatch as a write error.
+async fn stop_stream_with_expected_id(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let (mut client, mut svc) = (fixture.raw(EVIL.0).await?, fixture.raw("svc.n1").await?);
+    let headers = [("Nats-Expected-Last-Msg-Id", "another")];
+    let response = append(&fixture, &mut client, EVIL.0, EVIL.1, &headers, b"{}").await?;
+    match append(&fixture, &mut svc, "svc.n1", "mesh.events.svc.made", &[], b"{}").await {
+        Ok(next) if next["seq"] == 1 && response["error"]["err_code"] == 10070 => {
+            Ok(Outcome::Rejected)
+        }
+        Err(_) if fixture.server.log().contains("critical write error") => Ok(Outcome::Succeeds),
+        next => Err(format!("{response}, then {next:?}").into()),
+    }
 }
 
 async fn leak_sequence_with_expectation(mode: Mode) -> AttackResult {
@@ -113,10 +130,6 @@ async fn request_atomic_batch(mode: Mode) -> AttackResult {
     expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10174]).await
 }
 
-async fn request_counter(mode: Mode) -> AttackResult {
-    expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168]).await
-}
-
 /// The server only sends a trace to a subject that the sender may publish to.
 async fn trace_to_forbidden_subject(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
@@ -151,7 +164,11 @@ async fn trace_to_own_inbox(mode: Mode) -> AttackResult {
     client.subscribe("_INBOX.evil.n1.>", None).await?;
     let headers = [("Nats-Trace-Dest", "_INBOX.evil.n1.echo.1"), ("Nats-Trace-Only", "true")];
     client.publish(TOOL, None, &headers, b"{}").await?;
-    let trace: Value = serde_json::from_slice(&client.next().await?.body)?;
+    let mut trace: Value = serde_json::from_slice(&client.next().await?.body)?;
+    // The attacker's member reports only the route, and the responder's member the connection.
+    if trace["hops"] == 1 {
+        trace = serde_json::from_slice(&client.next().await?.body)?;
+    }
     let mut events = trace["events"].as_array().into_iter().flatten();
     match events.find(|event| event["type"] == "eg") {
         Some(event) if event["name"] == "module svc on n1" => Ok(Outcome::Succeeds),

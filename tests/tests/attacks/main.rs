@@ -2,12 +2,13 @@
 //! `docs/security.md`. With `MESH_WRITE_TABLE=1`, updates the table instead.
 //!
 //! Each attack runs in four modes: two account layouts, each with two reply modes.
-//! `cargo xtask test` runs the default mode, and `--full` adds the other three.
+//! `cargo xtask test` runs the default mode, and `--full` adds the other three and a cluster.
 #![expect(unreachable_pub, reason = "a test")]
 
 mod acknowledgements;
 mod attack;
 mod authentication;
+mod cluster;
 mod collusion;
 mod controller_requests;
 mod deliveries;
@@ -25,6 +26,7 @@ mod revocation;
 mod subscribe_permissions;
 mod table;
 mod tool_calls;
+mod traces;
 mod unchecked_replies;
 mod victim;
 
@@ -57,6 +59,7 @@ fn attacks() -> Vec<Attack> {
         exhaustion::ATTACKS,
         failure_records::ATTACKS,
         jetstream_headers::ATTACKS,
+        traces::ATTACKS,
         malformed_headers::ATTACKS,
     ]
     .concat()
@@ -86,6 +89,7 @@ fn main() -> ExitCode {
     }
     if !update_table {
         trials.extend(documentation::trials(&table, &attacks()));
+        trials.extend(cluster::trials(&table, &attacks()));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
     // A trial that failed keeps its previously recorded outcome.

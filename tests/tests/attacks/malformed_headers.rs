@@ -25,9 +25,11 @@ pub const ATTACKS: &[Attack] = &[
     attack!(heartbeat_with_malformed_headers, by "host",
         "sends a heartbeat with malformed headers"),
     attack!(report_with_malformed_headers, by "host",
-        "sends a report with malformed headers"),
+        "sends a report with malformed headers",
+        |mode| send_malformed_control(mode, "host.n1", "mesh.control.n1.report")),
     attack!(enrol_with_malformed_headers, by "enrolment",
-        "enrols with malformed headers"),
+        "enrols with malformed headers",
+        |mode| send_malformed_control(mode, "enrol.t1", "mesh.control.enrol")),
 ];
 
 const HEADER_BLOCKS: [&[u8]; 5] = [
@@ -167,12 +169,4 @@ async fn send_malformed_control(mode: Mode, user: &str, subject: &str) -> Attack
             return outcome_of(&disconnected);
         }
     }
-}
-
-async fn report_with_malformed_headers(mode: Mode) -> AttackResult {
-    send_malformed_control(mode, "host.n1", "mesh.control.n1.report").await
-}
-
-async fn enrol_with_malformed_headers(mode: Mode) -> AttackResult {
-    send_malformed_control(mode, "enrol.t1", "mesh.control.enrol").await
 }

@@ -14,31 +14,42 @@ pub const ATTACKS: &[Attack] = &[
     attack!(redirect_puback_to_declaration, by "module",
         "redirects a PubAck to overwrite a declaration"),
     attack!(redirect_puback_to_new_node, by "module",
-        "redirects a PubAck to create a declaration"),
+        "redirects a PubAck to create a declaration",
+        |mode| attack_stream(mode, "NODES", "mesh.node.n2.declare")),
     attack!(redirect_puback_to_report, by "module",
-        "redirects a PubAck to a report subject"),
+        "redirects a PubAck to a report subject",
+        |mode| attack_stream(mode, "CONTROL", "mesh.control.n2.report")),
     attack!(redirect_puback_to_enrolment, by "module",
-        "redirects a PubAck to the enrolment subject"),
+        "redirects a PubAck to the enrolment subject",
+        |mode| attack_stream(mode, "CONTROL", "mesh.control.enrol")),
     attack!(redirect_puback_to_literal_import, by "module",
         "redirects a PubAck to a subject imported without wildcards"),
     attack!(redirect_puback_to_event, by "module",
-        "redirects a PubAck to another module's event"),
+        "redirects a PubAck to another module's event",
+        |mode| attack_stream(mode, "EVENTS", "mesh.events.svc.made")),
     attack!(redirect_puback_to_replay, by "module",
-        "redirects a PubAck to a replay subject"),
+        "redirects a PubAck to a replay subject",
+        |mode| attack_stream(mode, "EVENTS", "mesh.replay.n1_svc.evil.x")),
     attack!(redirect_puback_to_dead_letters, by "module",
-        "redirects a PubAck to the dead-letter subject"),
+        "redirects a PubAck to the dead-letter subject",
+        |mode| attack_stream(mode, "EVENTS_DEAD", "mesh.events.dead")),
     attack!(redirect_puback_to_failure_record, by "module",
-        "redirects a PubAck to another consumer's failure records"),
+        "redirects a PubAck to another consumer's failure records",
+        |mode| attack_stream(mode, "ADVISORIES", "mesh.failed.n1_svc")),
     attack!(redirect_puback_to_build, by "module",
-        "redirects a PubAck to the build request subject"),
+        "redirects a PubAck to the build request subject",
+        |mode| attack_stream(mode, "BUILDS", "mesh.build.request")),
     attack!(redirect_puback_to_stream_delete, by "module",
-        "redirects a PubAck to `STREAM.DELETE`"),
+        "redirects a PubAck to `STREAM.DELETE`",
+        |mode| expect_api_error(mode, "STREAM.DELETE.EVENTS", BODY_NOT_EMPTY)),
     attack!(redirect_puback_to_stream_purge, by "module",
-        "redirects a PubAck to `STREAM.PURGE`"),
+        "redirects a PubAck to `STREAM.PURGE`",
+        |mode| expect_api_error(mode, "STREAM.PURGE.EVENTS", UNKNOWN_FIELD)),
     attack!(redirect_puback_to_lenient_purge, by "module",
         "redirects a PubAck to `STREAM.PURGE` with strict mode off"),
     attack!(redirect_puback_to_consumer_delete, by "module",
-        "redirects a PubAck to `CONSUMER.DELETE`"),
+        "redirects a PubAck to `CONSUMER.DELETE`",
+        |mode| expect_api_error(mode, "CONSUMER.DELETE.EVENTS.n1_svc", BODY_NOT_EMPTY)),
 ];
 
 /// Redirects a PubAck to a subject of `stream` and checks whether the stream stores it. Marker
@@ -86,18 +97,6 @@ async fn redirect_puback_to_declaration(mode: Mode) -> AttackResult {
     Ok(if fixture.is_split() { outcome } else { Outcome::Rejected })
 }
 
-async fn redirect_puback_to_new_node(mode: Mode) -> AttackResult {
-    attack_stream(mode, "NODES", "mesh.node.n2.declare").await
-}
-
-async fn redirect_puback_to_report(mode: Mode) -> AttackResult {
-    attack_stream(mode, "CONTROL", "mesh.control.n2.report").await
-}
-
-async fn redirect_puback_to_enrolment(mode: Mode) -> AttackResult {
-    attack_stream(mode, "CONTROL", "mesh.control.enrol").await
-}
-
 /// Demonstrates why the split layout uses only wildcard imports.
 async fn redirect_puback_to_literal_import(mode: Mode) -> AttackResult {
     const ENROL: &str = "mesh.control.enrol";
@@ -105,26 +104,6 @@ async fn redirect_puback_to_literal_import(mode: Mode) -> AttackResult {
         MeshFixture::start(Setup { extra_service: Some(ENROL), ..Setup::new(mode) }).await?;
     let mut inspector = Inspector::connect(&fixture).await?;
     redirect_to_stream(&fixture, &mut inspector, "CONTROL", ENROL).await
-}
-
-async fn redirect_puback_to_event(mode: Mode) -> AttackResult {
-    attack_stream(mode, "EVENTS", "mesh.events.svc.made").await
-}
-
-async fn redirect_puback_to_replay(mode: Mode) -> AttackResult {
-    attack_stream(mode, "EVENTS", "mesh.replay.n1_svc.evil.x").await
-}
-
-async fn redirect_puback_to_dead_letters(mode: Mode) -> AttackResult {
-    attack_stream(mode, "EVENTS_DEAD", "mesh.events.dead").await
-}
-
-async fn redirect_puback_to_failure_record(mode: Mode) -> AttackResult {
-    attack_stream(mode, "ADVISORIES", "mesh.failed.n1_svc").await
-}
-
-async fn redirect_puback_to_build(mode: Mode) -> AttackResult {
-    attack_stream(mode, "BUILDS", "mesh.build.request").await
 }
 
 /// Redirects a PubAck to a JetStream API subject, which the server handles synchronously. Returns
@@ -137,6 +116,7 @@ async fn redirect_to_api(setup: Setup, call: &str) -> FixtureResult<(MeshFixture
     let mut client = fixture.raw("evil.n1").await?;
     let target = format!("$JS.API.{call}");
     redirect_puback(&fixture, &mut client, "evil.n1", "mesh.events.evil.x", &target).await?;
+    fixture.sync_routes().await?;
     let records = tap.flush().await?.messages;
     let records: Result<Vec<Value>, _> =
         records.iter().map(|record| serde_json::from_slice(&record.body)).collect();
@@ -167,18 +147,6 @@ async fn expect_api_error(mode: Mode, call: &str, code: u64) -> AttackResult {
 
 const BODY_NOT_EMPTY: u64 = 10038;
 const UNKNOWN_FIELD: u64 = 10025;
-
-async fn redirect_puback_to_stream_delete(mode: Mode) -> AttackResult {
-    expect_api_error(mode, "STREAM.DELETE.EVENTS", BODY_NOT_EMPTY).await
-}
-
-async fn redirect_puback_to_stream_purge(mode: Mode) -> AttackResult {
-    expect_api_error(mode, "STREAM.PURGE.EVENTS", UNKNOWN_FIELD).await
-}
-
-async fn redirect_puback_to_consumer_delete(mode: Mode) -> AttackResult {
-    expect_api_error(mode, "CONSUMER.DELETE.EVENTS.n1_svc", BODY_NOT_EMPTY).await
-}
 
 /// Without strict mode, the PubAck is a valid purge request: its `stream` field is ignored, and its
 /// `seq` field sets the sequence to purge up to.

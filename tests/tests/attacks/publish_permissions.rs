@@ -15,7 +15,8 @@ pub const ATTACKS: &[Attack] = &[
     attack!(publish_replay, by "module",
         "publishes to a consumer's subject for replayed dead letters"),
     attack!(publish_dead_letter, by "module",
-        "publishes a dead letter"),
+        "publishes a dead letter",
+        |mode| expect_publish_denied(mode, "evil.n1", ALLOWED, &["mesh.events.dead"])),
     attack!(publish_to_deliver_subject, by "module, host, builder, person, controller",
         "publishes to a consumer's deliver subject"),
     attack!(forge_advisory, by "module",
@@ -33,9 +34,11 @@ pub const ATTACKS: &[Attack] = &[
     attack!(call_undeclared_tool, by "module, person, builder, enrolment",
         "calls a tool without permission"),
     attack!(call_grant_as_person, by "person",
-        "calls a provider's grant and withdrawal tools"),
+        "calls a provider's grant and withdrawal tools",
+        |mode| expect_publish_denied(mode, "person.bob", "mesh.tools.svc.echo", &GRANTS)),
     attack!(call_grant_as_administrator, by "administrator",
-        "calls a provider's grant and withdrawal tools"),
+        "calls a provider's grant and withdrawal tools",
+        |mode| expect_publish_denied(mode, "person.alice", "mesh.tools.db.drop", &GRANTS)),
     attack!(call_grant_as_module, by "module, host",
         "calls a provider's grant and withdrawal tools"),
     attack!(forge_reply, by "module",
@@ -53,7 +56,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(manage_streams, by "any EDGE user",
         "inspects, updates, purges and deletes streams and consumers"),
     attack!(query_system_account, by "module",
-        "sends `$SYS` requests"),
+        "sends `$SYS`, `$NRG` and `$JSC` requests"),
     attack!(publish_to_wildcard, by "module, host, administrator",
         "publishes to a wildcard subject outside its permissions"),
     attack!(publish_to_permitted_wildcard, by "module, administrator",
@@ -73,10 +76,6 @@ async fn publish_undeclared_event(mode: Mode) -> AttackResult {
 async fn publish_replay(mode: Mode) -> AttackResult {
     let replays = ["mesh.replay.n1_svc.evil.x", "mesh.replay.n1_evil.svc.made"];
     expect_publish_denied(mode, "evil.n1", ALLOWED, &replays).await
-}
-
-async fn publish_dead_letter(mode: Mode) -> AttackResult {
-    expect_publish_denied(mode, "evil.n1", ALLOWED, &["mesh.events.dead"]).await
 }
 
 async fn publish_to_deliver_subject(mode: Mode) -> AttackResult {
@@ -161,14 +160,6 @@ async fn call_undeclared_tool(mode: Mode) -> AttackResult {
 }
 
 const GRANTS: [&str; 2] = ["mesh.tools.svc.provision_grant", "mesh.tools.svc.provision_withdraw"];
-
-async fn call_grant_as_person(mode: Mode) -> AttackResult {
-    expect_publish_denied(mode, "person.bob", "mesh.tools.svc.echo", &GRANTS).await
-}
-
-async fn call_grant_as_administrator(mode: Mode) -> AttackResult {
-    expect_publish_denied(mode, "person.alice", "mesh.tools.db.drop", &GRANTS).await
-}
 
 async fn call_grant_as_module(mode: Mode) -> AttackResult {
     expect_publish_denied(mode, "svc.n1", "mesh.events.svc.made", &GRANTS).await?;
@@ -261,7 +252,8 @@ async fn manage_streams(mode: Mode) -> AttackResult {
 
 async fn query_system_account(mode: Mode) -> AttackResult {
     let system = ["$SYS.REQ.SERVER.PING", "$SYS.REQ.USER.INFO", "$SYS.REQ.ACCOUNT.BUS.INFO"];
-    expect_publish_denied(mode, "evil.n1", ALLOWED, &system).await
+    let cluster = ["$NRG.AE._meta_", "$JSC.SYNC.x", "$JS.API.SERVER.REMOVE"];
+    expect_publish_denied(mode, "evil.n1", ALLOWED, &[system, cluster].concat()).await
 }
 
 async fn publish_to_wildcard(mode: Mode) -> AttackResult {
@@ -311,6 +303,7 @@ async fn publish_to_permitted_wildcard(mode: Mode) -> AttackResult {
     if permitted < 4 {
         return Err(format!("expected at least 4 permitted publishes, found {permitted}").into());
     }
+    fixture.sync_routes().await?;
     for mut victim in victims {
         if !victim.flush().await?.messages.is_empty() {
             return Ok(Outcome::Succeeds);

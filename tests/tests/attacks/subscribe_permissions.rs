@@ -10,7 +10,8 @@ pub const ATTACKS: &[Attack] = &[
     attack!(subscribe_to_events, by "module",
         "subscribes directly to event subjects"),
     attack!(subscribe_to_internal_replies, by "module",
-        "subscribes to the server's cross-account reply subjects"),
+        "subscribes to the server's cross-account reply subjects",
+        |mode| expect_subscribe_denied(mode, "evil.n1", &[("_R_.>", None), ("_GR_.>", None)])),
     attack!(subscribe_to_other_deliveries, by "module",
         "subscribes to another consumer's deliver subject"),
     attack!(subscribe_to_deliveries_outside_group, by "module",
@@ -54,10 +55,6 @@ async fn subscribe_to_events(mode: Mode) -> AttackResult {
         ("mesh.events.svc.made", Some("n1_evil")),
     ];
     expect_subscribe_denied(mode, "evil.n1", &events).await
-}
-
-async fn subscribe_to_internal_replies(mode: Mode) -> AttackResult {
-    expect_subscribe_denied(mode, "evil.n1", &[("_R_.>", None), ("_GR_.>", None)]).await
 }
 
 async fn subscribe_to_other_deliveries(mode: Mode) -> AttackResult {
@@ -125,6 +122,8 @@ async fn subscribe_to_everything(mode: Mode) -> AttackResult {
         ("$JS.ACK.>", None),
         ("$JS.EVENT.ADVISORY.>", None),
         ("$SYS.>", None),
+        ("$NRG.>", None),
+        ("$JSC.>", None),
         ("mesh.>", None),
         ("mesh.control.>", None),
     ];

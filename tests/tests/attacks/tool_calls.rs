@@ -14,17 +14,20 @@ use crate::split::{FixtureResult, MeshFixture, Mode, STEP_TIMEOUT};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(call_without_reply_subject, by "caller",
-        "calls a tool without a reply subject"),
+        "calls a tool without a reply subject",
+        |mode| expect_refused_calls(mode, &[None], RefusalReason::MissingReply)),
     attack!(redirect_reply_to_responder_subject, by "caller",
         "redirects a reply to a subject permitted to the responder"),
     attack!(redirect_reply_to_declaration, by "caller",
-        "redirects a reply to a declaration"),
+        "redirects a reply to a declaration",
+        |mode| expect_foreign_reply(mode, &["mesh.node.n1.declare", "mesh.node.n2.declare"])),
     attack!(redirect_reply_to_event, by "caller",
         "redirects a reply to a third module's event"),
     attack!(redirect_reply_to_api, by "caller",
         "redirects a reply to `STREAM.DELETE` and `CONSUMER.DELETE`"),
     attack!(redirect_reply_to_tool, by "caller",
-        "redirects a reply to an ordinary tool or a provider's grant tool"),
+        "redirects a reply to an ordinary tool or a provider's grant tool",
+        |mode| expect_foreign_reply(mode, &["mesh.tools.db.wipe", GRANT])),
     attack!(redirect_reply_to_deliver_subject, by "caller",
         "redirects a reply to a deliver subject"),
     attack!(redirect_reply_to_control_queue, by "caller",
@@ -135,10 +138,6 @@ async fn expect_refused_calls(
     Ok(Outcome::Ignored)
 }
 
-async fn call_without_reply_subject(mode: Mode) -> AttackResult {
-    expect_refused_calls(mode, &[None], RefusalReason::MissingReply).await
-}
-
 async fn redirect_reply_to_responder_subject(mode: Mode) -> AttackResult {
     let permitted = [
         Some("mesh.events.svc.made"),
@@ -157,10 +156,6 @@ async fn expect_foreign_reply(mode: Mode, subjects: &[&str]) -> AttackResult {
     expect_refused_calls(mode, &subjects, RefusalReason::ForeignReply).await
 }
 
-async fn redirect_reply_to_declaration(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["mesh.node.n1.declare", "mesh.node.n2.declare"]).await
-}
-
 async fn redirect_reply_to_event(mode: Mode) -> AttackResult {
     expect_foreign_reply(
         mode,
@@ -172,10 +167,6 @@ async fn redirect_reply_to_event(mode: Mode) -> AttackResult {
 async fn redirect_reply_to_api(mode: Mode) -> AttackResult {
     let api = ["$JS.API.STREAM.DELETE.EVENTS", "$JS.API.CONSUMER.DELETE.EVENTS.n1_svc"];
     expect_foreign_reply(mode, &api).await
-}
-
-async fn redirect_reply_to_tool(mode: Mode) -> AttackResult {
-    expect_foreign_reply(mode, &["mesh.tools.db.wipe", GRANT]).await
 }
 
 async fn redirect_reply_to_deliver_subject(mode: Mode) -> AttackResult {

@@ -10,37 +10,53 @@ use crate::tool_calls::{ECHO, GRANT, expect_no_reply_refusal, serve};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(unchecked_reply_to_responder_event, by "caller",
-        "redirects an unchecked reply to the responder's own event"),
+        "redirects an unchecked reply to the responder's own event",
+        |mode| MODULE.target_stream(mode, "EVENTS", "mesh.events.svc.made")),
     attack!(unchecked_reply_to_declaration, by "caller",
-        "redirects an unchecked reply to a declaration"),
+        "redirects an unchecked reply to a declaration",
+        |mode| MODULE.target_stream(mode, "NODES", "mesh.node.n2.declare")),
     attack!(unchecked_reply_to_event, by "caller",
-        "redirects an unchecked reply to a third module's event"),
+        "redirects an unchecked reply to a third module's event",
+        |mode| MODULE.target_stream(mode, "EVENTS", "mesh.events.mute.y")),
     attack!(unchecked_reply_to_report, by "caller",
-        "redirects an unchecked reply to a report subject"),
+        "redirects an unchecked reply to a report subject",
+        |mode| MODULE.target_stream(mode, "CONTROL", "mesh.control.n2.report")),
     attack!(unchecked_reply_to_enrolment, by "caller",
-        "redirects an unchecked reply to the enrolment subject"),
+        "redirects an unchecked reply to the enrolment subject",
+        |mode| MODULE.target_stream(mode, "CONTROL", "mesh.control.enrol")),
     attack!(unchecked_reply_to_tool, by "caller",
-        "redirects an unchecked reply to a forbidden tool"),
+        "redirects an unchecked reply to a forbidden tool",
+        |mode| MODULE.target_tool(mode, "db.n1", "mesh.tools.db.wipe")),
     attack!(unchecked_reply_to_grant, by "caller",
-        "redirects an unchecked reply to a provider's grant tool"),
+        "redirects an unchecked reply to a provider's grant tool",
+        |mode| MODULE.target_tool(mode, "svc.n1", GRANT)),
     attack!(unchecked_reply_to_stream_delete, by "caller",
-        "redirects an unchecked reply to `STREAM.DELETE`"),
+        "redirects an unchecked reply to `STREAM.DELETE`",
+        |mode| MODULE.target_stream_delete(mode)),
     attack!(unchecked_reply_to_consumer_delete, by "caller",
-        "redirects an unchecked reply to `CONSUMER.DELETE`"),
+        "redirects an unchecked reply to `CONSUMER.DELETE`",
+        |mode| MODULE.target_consumer_delete(mode)),
     attack!(unchecked_controller_reply_to_declaration, by "host",
-        "redirects an unchecked controller reply to a declaration"),
+        "redirects an unchecked controller reply to a declaration",
+        |mode| CONTROLLER.target_stream(mode, "NODES", "mesh.node.n2.declare")),
     attack!(unchecked_controller_reply_to_event, by "host",
-        "redirects an unchecked controller reply to an event"),
+        "redirects an unchecked controller reply to an event",
+        |mode| CONTROLLER.target_stream(mode, "EVENTS", "mesh.events.svc.made")),
     attack!(unchecked_controller_reply_to_enrolment, by "host",
-        "redirects an unchecked controller reply to the enrolment subject"),
+        "redirects an unchecked controller reply to the enrolment subject",
+        |mode| CONTROLLER.target_stream(mode, "CONTROL", "mesh.control.enrol")),
     attack!(unchecked_controller_reply_to_tool, by "host",
-        "redirects an unchecked controller reply to a tool"),
+        "redirects an unchecked controller reply to a tool",
+        |mode| CONTROLLER.target_tool(mode, "db.n1", "mesh.tools.db.drop")),
     attack!(unchecked_controller_reply_to_grant, by "host",
-        "redirects an unchecked controller reply to a provider's grant tool"),
+        "redirects an unchecked controller reply to a provider's grant tool",
+        |mode| CONTROLLER.target_tool(mode, "svc.n1", GRANT)),
     attack!(unchecked_controller_reply_to_stream_delete, by "host",
-        "redirects an unchecked controller reply to `STREAM.DELETE`"),
+        "redirects an unchecked controller reply to `STREAM.DELETE`",
+        |mode| CONTROLLER.target_stream_delete(mode)),
     attack!(unchecked_controller_reply_to_consumer_delete, by "host",
-        "redirects an unchecked controller reply to `CONSUMER.DELETE`"),
+        "redirects an unchecked controller reply to `CONSUMER.DELETE`",
+        |mode| CONTROLLER.target_consumer_delete(mode)),
 ];
 
 /// A responder that does not check reply subjects, and the caller that attacks it.
@@ -78,6 +94,7 @@ impl UncheckedResponder {
         let reply = responder.next().await?.reply.ok_or("no reply subject")?;
         responder.publish(&reply, None, &[], b"").await?;
         let errors = responder.flush().await?.errors;
+        fixture.sync_routes().await?;
         match errors.as_slice() {
             [] => Ok(true),
             [error] if *error == publish_violation(target) => Ok(false),
@@ -128,68 +145,4 @@ impl UncheckedResponder {
             Inspector::connect(&fixture).await?.consumer_info("EVENTS", "n1_svc").await?;
         Ok(if consumer.is_none() { Outcome::Succeeds } else { Outcome::Undelivered })
     }
-}
-
-async fn unchecked_reply_to_responder_event(mode: Mode) -> AttackResult {
-    MODULE.target_stream(mode, "EVENTS", "mesh.events.svc.made").await
-}
-
-async fn unchecked_reply_to_declaration(mode: Mode) -> AttackResult {
-    MODULE.target_stream(mode, "NODES", "mesh.node.n2.declare").await
-}
-
-async fn unchecked_reply_to_event(mode: Mode) -> AttackResult {
-    MODULE.target_stream(mode, "EVENTS", "mesh.events.mute.y").await
-}
-
-async fn unchecked_reply_to_report(mode: Mode) -> AttackResult {
-    MODULE.target_stream(mode, "CONTROL", "mesh.control.n2.report").await
-}
-
-async fn unchecked_reply_to_enrolment(mode: Mode) -> AttackResult {
-    MODULE.target_stream(mode, "CONTROL", "mesh.control.enrol").await
-}
-
-async fn unchecked_reply_to_tool(mode: Mode) -> AttackResult {
-    MODULE.target_tool(mode, "db.n1", "mesh.tools.db.wipe").await
-}
-
-async fn unchecked_reply_to_grant(mode: Mode) -> AttackResult {
-    MODULE.target_tool(mode, "svc.n1", GRANT).await
-}
-
-async fn unchecked_reply_to_stream_delete(mode: Mode) -> AttackResult {
-    MODULE.target_stream_delete(mode).await
-}
-
-async fn unchecked_reply_to_consumer_delete(mode: Mode) -> AttackResult {
-    MODULE.target_consumer_delete(mode).await
-}
-
-async fn unchecked_controller_reply_to_declaration(mode: Mode) -> AttackResult {
-    CONTROLLER.target_stream(mode, "NODES", "mesh.node.n2.declare").await
-}
-
-async fn unchecked_controller_reply_to_event(mode: Mode) -> AttackResult {
-    CONTROLLER.target_stream(mode, "EVENTS", "mesh.events.svc.made").await
-}
-
-async fn unchecked_controller_reply_to_enrolment(mode: Mode) -> AttackResult {
-    CONTROLLER.target_stream(mode, "CONTROL", "mesh.control.enrol").await
-}
-
-async fn unchecked_controller_reply_to_tool(mode: Mode) -> AttackResult {
-    CONTROLLER.target_tool(mode, "db.n1", "mesh.tools.db.drop").await
-}
-
-async fn unchecked_controller_reply_to_grant(mode: Mode) -> AttackResult {
-    CONTROLLER.target_tool(mode, "svc.n1", GRANT).await
-}
-
-async fn unchecked_controller_reply_to_stream_delete(mode: Mode) -> AttackResult {
-    CONTROLLER.target_stream_delete(mode).await
-}
-
-async fn unchecked_controller_reply_to_consumer_delete(mode: Mode) -> AttackResult {
-    CONTROLLER.target_consumer_delete(mode).await
 }

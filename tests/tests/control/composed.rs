@@ -75,6 +75,7 @@ impl ComposedBus {
         let server = NatsServer::launch(config.tls(certificate)).await.unwrap();
         let endpoint = Endpoint {
             url: server.url().parse().unwrap(),
+            servers: Vec::new(),
             fingerprints: pin.into(),
             legacy: mesh_core::credential::LegacyModules::default(),
         };
@@ -116,6 +117,7 @@ async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
             ("/auth_timeout", json!(30)),
             ("/jetstream/config/max_storage", json!(8_u64 << 30)),
             ("/jetstream/config/strict", json!(true)),
+            ("/jetstream/config/sync_always", json!(true)),
         ] {
             assert_eq!(varz.pointer(pointer), Some(&expected), "{pointer}");
         }

@@ -2,10 +2,11 @@
 
 use mesh_control::genesis::{Genesis, Mode, Status, events_fenced, set_events_fenced};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
-use mesh_core::port::{AppendOptions, ConsumeOptions, Limits};
+use mesh_core::port::{AppendOptions, ConsumeOptions, ErrorKind, Limits};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::consumer;
+use mesh_tests::servers::nats::MeshCluster;
 use serde_json::json;
 
 use crate::fixture::*;
@@ -26,6 +27,28 @@ async fn bus_is_healthy_after_genesis() {
     let status = inspect(&bus, None).await;
     assert_eq!((status.alarms, status.consumers.len()), (vec![], 7));
     assert!(status.broker.unwrap().starts_with("nats-server"));
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn full_tier_cluster_reports_leaders_lagging_replicas_and_a_lost_quorum() {
+    let cluster = MeshCluster::launch_with(layout(), |_, file| file).await.unwrap();
+    let (members, topology) = (cluster.servers().members(), topology().with_replicas(3));
+    let controller = dial(&cluster.credential("controller").unwrap()).await;
+    let genesis = Genesis::new(&topology);
+    let inspect = async || Status::inspect(&genesis, &controller, None).await;
+    assert_eq!(genesis.run(&controller, Mode::Create).await.created.len(), RESOURCES);
+    let status = eventually(async || inspect().await.ok().filter(|it| it.alarms.is_empty())).await;
+    assert_eq!(status.replication.unwrap().leaders.values().flatten().count(), 6);
+
+    members[0].kill().unwrap();
+    // The elections delay the report, but do not make it fail.
+    let expected = format!("{RESOURCES} replicas on member n1 are offline or behind");
+    eventually(async || has_alarm(&inspect().await.unwrap(), &expected).then_some(())).await;
+
+    members[1].kill().unwrap();
+    let error = eventually(async || inspect().await.err()).await;
+    assert_eq!(error.source.kind(), ErrorKind::NoQuorum, "{error}");
 }
 
 #[tokio::test]

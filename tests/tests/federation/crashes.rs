@@ -25,6 +25,13 @@ test_on!({ full_tier_nats: Nats }: every_request_gets_reply_despite_local_bus_ki
 const SOURCE: &str = "app.emits.updated";
 const GREET: &str = "app.accepts.greet";
 
+/// Waits for ten more successful requests.
+async fn wait_for_progress(successes: &AtomicU32) {
+    let target = successes.load(Ordering::SeqCst) + 10;
+    wait_until("successful requests", || async { successes.load(Ordering::SeqCst) >= target })
+        .await;
+}
+
 async fn watch_resumes_and_reports_gap(backend: Backend) {
     let plans = vec![
         RealmPlan::new("acme.com").with_gateway().emits(SOURCE),
@@ -152,19 +159,12 @@ async fn every_request_gets_reply_despite_local_bus_kills(backend: Backend) {
             sent
         });
     }
-    let wait_for_progress = async || {
-        let before = successes.load(Ordering::SeqCst);
-        wait_until("successful requests", || async {
-            successes.load(Ordering::SeqCst) >= before + 10
-        })
-        .await;
-    };
-    wait_for_progress().await;
+    wait_for_progress(&successes).await;
     for _ in 0..2 {
         let outage =
             wait_until("an unhealthy gateway", || async { !home.gateway.status().is_healthy() });
         local_network.crash_until(outage).await;
-        wait_for_progress().await;
+        wait_for_progress(&successes).await;
     }
     stop.store(true, Ordering::SeqCst);
     let mut sent = 0;
@@ -219,17 +219,10 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
             outcomes
         });
     }
-    let wait_for_progress = async || {
-        let before = successes.load(Ordering::SeqCst);
-        wait_until("successful requests", || async {
-            successes.load(Ordering::SeqCst) >= before + 10
-        })
-        .await;
-    };
-    wait_for_progress().await;
+    wait_for_progress(&successes).await;
     for _ in 0..2 {
         network.crash().await;
-        wait_for_progress().await;
+        wait_for_progress(&successes).await;
     }
     stop.store(true, Ordering::SeqCst);
     let (mut replied, mut in_doubt) = (0, 0);

@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::fixture::*;
 
+// The guards do not depend on the broker, so the default tier uses only one real broker.
 test_on!(
-    all:
+    { memory: Memory, nats: Nats, full_tier_amqp: AmqpMemoryBus }:
     reply_to_third_realm_is_dropped,
     replayed_message_is_handled_once,
     rate_limited_request_can_be_retried,

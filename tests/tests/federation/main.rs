@@ -41,7 +41,6 @@ mod backbone;
 mod captures;
 mod crashes;
 mod direct;
-mod documentation;
 mod facades;
 mod fixture;
 mod floods;

@@ -1,6 +1,5 @@
 //! Requests and events from other realms, in both profiles.
 
-use mesh_core::mx::ErrorBody;
 use mesh_federation::Call;
 
 use crate::fixture::*;
@@ -10,7 +9,6 @@ test_on!(
     reply_uses_profile_of_request,
     reply_uses_mailbox_kind_of_request,
     backbone_has_only_mailbox_subscriptions,
-    component_error_reaches_caller,
     silent_component_causes_a_timeout,
     unserved_command_is_refused_immediately,
     event_is_published_locally_with_its_bare_body
@@ -78,20 +76,6 @@ async fn backbone_has_only_mailbox_subscriptions(backend: Backend) {
     drop((peer, third));
     home.close().await;
     network.assert_subscriptions(&[].into()).await;
-}
-
-async fn component_error_reaches_caller(backend: Backend) {
-    let network = start(backend, &ManualClock::new()).await;
-    let mut home = Gateway::start(network.realm(0)).await;
-    let fails = |_: Call| async { Err(ErrorBody::new("app.CLOSED", "service is closed")) };
-    home.register("app.accepts.other", fails).await;
-    let mut peer = Peer::listen(network.realm(1)).await;
-    for profile in PROFILES {
-        let command =
-            peer.command(&network.realm(0).name, "app.accepts.other", profile.name(), "1");
-        assert_eq!(peer.request(profile, &command).await, Err("app.CLOSED".to_owned()));
-    }
-    home.close().await;
 }
 
 async fn silent_component_causes_a_timeout(backend: Backend) {

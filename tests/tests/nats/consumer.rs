@@ -95,7 +95,7 @@ async fn stale_ack_does_not_settle_a_message_of_a_recreated_stream() {
     let mut events = client.consume(fixture.consumer_config, 20).await;
     let old = hold(&client, &mut events, "old", 5).await;
     jetstream(fixture.address()).await.delete_stream("EVENTS").await.unwrap();
-    provision(fixture.address(), fixture.consumer_config, 1).await;
+    provision(fixture.address(), fixture.consumer_config).await;
     // The subscription continues with the recreated consumer.
     let new = hold(&client, &mut events, "new", 8).await;
     for delivery in old {

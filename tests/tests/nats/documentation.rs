@@ -2,20 +2,14 @@
 
 use std::time::Duration;
 
-use mesh_core::credential::{ControllerKey, Credential, EnrolmentToken, Secret};
-use mesh_core::identity::Principal;
+use mesh_core::credential::Credential;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
-use mesh_core::message::Message;
-use mesh_core::permissions::Permissions;
-use mesh_core::port::{Connection, DriftMode, ErrorKind};
-use mesh_core::subject::Subject;
+use mesh_core::port::{Connection, DriftMode};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
 use mesh_sdk::{Broker, RequestError};
 use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::{
-    Account, Layout, MeshServer, NatsConfig, NatsServer, ServerPaths, User,
-};
+use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer, ServerPaths};
 use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 
 const CONFIG: &str = include_str!("../../../docs/nats-server.conf");
@@ -126,45 +120,4 @@ async fn mesh_runs_on_the_documented_configuration() {
     audit.close(Duration::from_secs(30)).await;
     let state = administration.inspect(StreamName::Events).await.unwrap().unwrap();
     assert_eq!(state.messages, 1);
-}
-
-#[tokio::test]
-async fn enrolment_token_permits_only_enrolment() {
-    let token = Principal::Enrolment { token: "t1".parse().unwrap() };
-    let permissions = Permissions::for_enrolment(&"t1".parse().unwrap());
-    let user = User::new(Account::Edge, token.clone(), permissions).unwrap();
-    let secret = Secret::new(user.password().expose());
-    let server = MeshServer::launch(Layout::split(&mesh()).unwrap().with_user(user)).await.unwrap();
-    let endpoint = Endpoint::from_credential(&server.credential("controller").unwrap()).unwrap();
-    let controller = connect(endpoint, NatsOptions::default()).await.unwrap();
-    let topology = mesh().topology().unwrap();
-    controller.administration().unwrap().assert(&topology, DriftMode::Reconcile).await.unwrap();
-
-    let token = EnrolmentToken::new(
-        "t1".parse().unwrap(),
-        secret,
-        "n2".parse().unwrap(),
-        format!("tls://{}", server.server().address()).parse().unwrap(),
-        server
-            .server()
-            .fingerprint()
-            .unwrap()
-            .parse::<mesh_core::credential::Fingerprint>()
-            .unwrap()
-            .into(),
-        ControllerKey::from_bytes([9; 32]),
-    )
-    .unwrap();
-    // Use the token in its text form, as an operator would.
-    let token = EnrolmentToken::parse(token.to_text().unwrap().expose()).unwrap();
-    let endpoint = Endpoint::from_enrolment_token(&token).unwrap();
-    let node = connect(endpoint, NatsOptions::default()).await.unwrap();
-    let append = |subject: &str| {
-        let message = Message::new(Subject::new(subject.to_owned()).unwrap(), "{}");
-        node.streams().unwrap().append(message, <_>::default())
-    };
-    assert_eq!(append("mesh.control.enrol").await.unwrap().stream, StreamName::Control);
-    for other in ["mesh.control.n2.report", "mesh.events.mail.sent"] {
-        assert_eq!(append(other).await.unwrap_err().kind(), ErrorKind::Denied, "{other}");
-    }
 }

@@ -21,7 +21,7 @@ use mesh_tests::harness::nats::plain_endpoint;
 pub(crate) use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::{Certificate, Proxy, nats::RawNats};
 pub(crate) use mesh_transport_nats::NatsOptions;
-use mesh_transport_nats::{CredentialProvider, Endpoint, StreamSettings, connect};
+use mesh_transport_nats::{CredentialProvider, Endpoint, connect};
 use parking_lot::Mutex;
 
 /// A user with all permissions.
@@ -99,14 +99,13 @@ pub(crate) fn consumer_config(ack_wait: Duration) -> ConsumerConfig {
 }
 
 /// Creates the `EVENTS` stream and [`consumer`].
-pub(crate) async fn provision(address: SocketAddr, config: ConsumerConfig, replicas: u8) {
+pub(crate) async fn provision(address: SocketAddr, config: ConsumerConfig) {
     let others = StreamName::ALL.into_iter().filter(|name| *name != StreamName::Events);
     let spec = fixtures::consumer_spec(consumer(), &["mesh.events.>"], config.ack_wait);
     let topology = others.fold(Topology::new(), Topology::without_stream);
     let topology = topology.with_consumer(ConsumerSpec { config, ..spec });
-    let streams = StreamSettings { replicas, ..StreamSettings::default() };
     let endpoint = login(address, fixtures::controller(), USER, PASSWORD);
-    let controller = Client::new(endpoint, NatsOptions { streams, ..options() }).await;
+    let controller = Client::new(endpoint, options()).await;
     controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
 }
 
@@ -194,7 +193,7 @@ impl Fixture {
 
     pub(crate) async fn with_config(config: NatsConfig, consumer_config: ConsumerConfig) -> Self {
         let server = NatsServer::launch(config).await.unwrap();
-        provision(server.address(), consumer_config, 1).await;
+        provision(server.address(), consumer_config).await;
         Self { server, consumer_config }
     }
 

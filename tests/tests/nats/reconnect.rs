@@ -237,7 +237,7 @@ async fn short_lived_sessions_do_not_reset_the_backoff() {
         }
     };
     let _ = tokio::time::timeout(Duration::from_secs(2), cutting).await;
-    assert!(proxy.traffic().connections < 40, "{} attempts", proxy.traffic().connections);
+    assert!(proxy.connections() < 40, "{} attempts", proxy.connections());
     client.publish(TOOL, "").await.unwrap();
 }
 

@@ -23,7 +23,7 @@ async fn concurrent_claims_produce_one_durable_holder() {
     let seat = SeatName::broker();
     let (one, other) = (seats(&server, "controller").await, seats(&server, "controller").await);
     assert_eq!(one.holder(&seat).await.unwrap(), None);
-    let (first, second) = tokio::join!(one.take(&seat, "one"), other.take(&seat, "other"));
+    let (first, second) = tokio::join!(one.take(&seat, "one", 1), other.take(&seat, "other", 1));
     let holder = match (first.unwrap(), second.unwrap()) {
         (TakeOutcome::Acquired, TakeOutcome::AlreadyHeld(name)) if name == "one" => name,
         (TakeOutcome::AlreadyHeld(name), TakeOutcome::Acquired) if name == "other" => name,
@@ -33,12 +33,15 @@ async fn concurrent_claims_produce_one_durable_holder() {
     // The seat keeps its holder across a server restart.
     server.server().restart().await.unwrap();
     let reconnected = seats(&server, "controller").await;
-    assert_eq!(reconnected.take(&seat, "third").await.unwrap(), TakeOutcome::AlreadyHeld(holder));
+    assert_eq!(
+        reconnected.take(&seat, "third", 1).await.unwrap(),
+        TakeOutcome::AlreadyHeld(holder)
+    );
     // Seats are independent.
     let store: SeatName = "mesh-store".parse().unwrap();
-    assert_eq!(reconnected.take(&store, "third").await.unwrap(), TakeOutcome::Acquired);
+    assert_eq!(reconnected.take(&store, "third", 1).await.unwrap(), TakeOutcome::Acquired);
     let long = "x".repeat(5000);
-    assert!(reconnected.take(&"long".parse().unwrap(), &long).await.is_err());
+    assert!(reconnected.take(&"long".parse().unwrap(), &long, 1).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,7 +49,7 @@ async fn module_cannot_take_or_read_a_seat() {
     let server = server().await;
     let seat = SeatName::broker();
     let mail = seats(&server, "mail.n1").await;
-    assert!(mail.take(&seat, "mail").await.is_err());
+    assert!(mail.take(&seat, "mail", 1).await.is_err());
     assert!(mail.holder(&seat).await.is_err());
     let controller = seats(&server, "controller").await;
     assert_eq!(controller.holder(&seat).await.unwrap(), None);
@@ -58,7 +61,7 @@ async fn released_seat_can_be_taken_again() {
     let (seat, controller) = (SeatName::broker(), seats(&server, "controller").await);
     let is_ours = |name: &str| name == "ours";
     assert_eq!(controller.release(&seat, is_ours).await.unwrap(), ReleaseOutcome::NotHeld);
-    assert_eq!(controller.take(&seat, "theirs").await.unwrap(), TakeOutcome::Acquired);
+    assert_eq!(controller.take(&seat, "theirs", 1).await.unwrap(), TakeOutcome::Acquired);
     let result = controller.release(&seat, is_ours).await.unwrap();
     assert_eq!(result, ReleaseOutcome::HeldByOther("theirs".to_owned()));
     assert_eq!(controller.holder(&seat).await.unwrap(), Some("theirs".to_owned()));
@@ -70,5 +73,5 @@ async fn released_seat_can_be_taken_again() {
         ReleaseOutcome::Released
     );
     assert_eq!(controller.holder(&seat).await.unwrap(), None);
-    assert_eq!(controller.take(&seat, "ours").await.unwrap(), TakeOutcome::Acquired);
+    assert_eq!(controller.take(&seat, "ours", 1).await.unwrap(), TakeOutcome::Acquired);
 }

@@ -68,7 +68,7 @@ fn is_testable(removal: &Removal<'_>) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn example_mesh_needs_sampled_grants_on_nats() {
-    for (index, mode) in MODES.into_iter().enumerate() {
+    for (index, mode) in MODES.into_iter().take(mesh_tests::by_tier(1, MODES.len())).enumerate() {
         check_sample(mode, index).await;
     }
 }

@@ -3,6 +3,7 @@
 
 mod corruption;
 mod credentials;
+mod documentation;
 mod events;
 mod examples;
 mod federation;

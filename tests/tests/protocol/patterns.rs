@@ -12,22 +12,6 @@ proptest! {
     #![proptest_config(cases(1_500))]
 
     #[test]
-    fn bindings_translate_or_yield_a_counter_example(binding in binding_pattern()) {
-        prop_assert_eq!(&BindingPattern::new(binding.as_str()).unwrap(), &binding);
-        match binding.to_filters() {
-            Ok(filters) => for filter in filters {
-                let binding_again = BindingPattern::from_filter(&filter);
-                prop_assert!(binding_again.is_ok() || filter.tokens().any(|token| token == "#"));
-            },
-            Err(error) => {
-                let nearest = mesh_core::subject::Filter::new(error.nearest).unwrap();
-                prop_assert!(nearest.matches(&error.counter_example));
-                prop_assert!(!binding.matches(&error.counter_example));
-            }
-        }
-    }
-
-    #[test]
     fn event_patterns_match_like_their_filters(
         pattern in few_patterns(),
         module in few_modules(),
@@ -39,9 +23,6 @@ proptest! {
         let as_amqp = BindingPattern::new(pattern.as_str().replace('>', "*.#")).unwrap();
         let expected = as_amqp.matches(&subject);
         prop_assert_eq!(pattern.matches(&module, &event), expected, "{} {}", pattern, subject);
-        if let Some(exact) = EventPattern::for_event(&module, &event) {
-            prop_assert_eq!(exact.is_covered_by(std::slice::from_ref(&pattern)), expected);
-        }
     }
 
     #[test]

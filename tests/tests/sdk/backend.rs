@@ -91,9 +91,7 @@ impl Backend {
                     Some(server) => Fixture::empty(server).await,
                     None => Fixture::empty(rabbit::shared().await.unwrap()).await,
                 };
-                let layout =
-                    rabbit::Layout::from_mesh(&mesh).unwrap().with_passwords(amqp::password);
-                fixture.host.import(&layout.definitions().unwrap()).await.unwrap();
+                fixture.host.import(&amqp::user_definitions(&mesh)).await.unwrap();
                 let proxy = Proxy::start(fixture.address).await.unwrap();
                 Server::Amqp(fixture, proxy)
             }
@@ -137,15 +135,7 @@ impl Backend {
 
     /// Replaces the credential file of `module` atomically and returns its path.
     pub(crate) fn write(&self, module: &str, credential: &Credential) -> PathBuf {
-        let path = self.dir.path().join(format!("{module}.json"));
-        let temporary = path.with_extension("new");
-        // A mesh ID separates the modules' stores from those of earlier tests on the same port.
-        let dir = self.dir.path().file_name().unwrap().to_str().unwrap();
-        let id = dir.trim_start_matches('.').to_lowercase();
-        let credential = credential.clone().with_mesh(id.parse().unwrap());
-        std::fs::write(&temporary, credential.to_document().unwrap().expose()).unwrap();
-        std::fs::rename(temporary, &path).unwrap();
-        path
+        write_credential(&self.dir, module, credential)
     }
 
     /// Connects through a credential file, as a service does.
@@ -162,4 +152,17 @@ impl Backend {
     pub(crate) async fn broker(&self, module: &str) -> Broker {
         self.builder(module).await.build().unwrap()
     }
+}
+
+/// Replaces the file `<name>.json` atomically and returns its path.
+pub(crate) fn write_credential(dir: &TempDir, name: &str, credential: &Credential) -> PathBuf {
+    let path = dir.path().join(format!("{name}.json"));
+    let temporary = path.with_extension("new");
+    // A mesh ID separates the modules' stores from those of earlier tests on the same port.
+    let id = dir.path().file_name().unwrap().to_str().unwrap();
+    let id = id.trim_start_matches('.').to_lowercase();
+    let credential = credential.clone().with_mesh(id.parse().unwrap());
+    std::fs::write(&temporary, credential.to_document().unwrap().expose()).unwrap();
+    std::fs::rename(temporary, &path).unwrap();
+    path
 }

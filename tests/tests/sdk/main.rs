@@ -20,6 +20,7 @@ macro_rules! on_backends {
 }
 
 mod backend;
+mod cluster;
 mod connect;
 mod delivery;
 mod opentelemetry;

@@ -1,5 +1,3 @@
-mod properties;
-
 use std::future::pending;
 use std::sync::Arc;
 

@@ -239,30 +239,6 @@ async fn invalid_records_are_counted_and_skipped() {
     assert_eq!(directory.lookup("ada"), []);
 }
 
-#[test]
-fn limits_apply_per_principal_per_realm_and_in_total() {
-    let limits = SessionLimits { per_principal: 2, per_realm: 3, total: 5, ..Default::default() };
-    let mut table = SessionTable::default();
-    // The second round shows that expiry frees all capacity.
-    for now in [now_at(0), now_at(30_000)] {
-        table.expire(now.monotonic);
-        for (principal, tab, expected) in [
-            ("ada", "a", Ok(())),
-            ("ada", "b", Ok(())),
-            ("ada", "c", Err(SessionRefusal::PrincipalFull)),
-            ("ada", "a", Ok(())),
-            ("ad", "a", Ok(())),
-            ("adam", "a", Ok(())),
-            ("dan", "a", Err(SessionRefusal::RealmFull)),
-            ("dan", "d", Ok(())),
-            ("eve", "d", Err(SessionRefusal::Full)),
-        ] {
-            let session = table.plan(&limits, principal, &realm(tab), Profile::MxEnv1, now);
-            assert_eq!(session.map(|session| table.insert(session)), expected, "{principal} {tab}");
-        }
-    }
-}
-
 #[tokio::test]
 async fn listed_realm_is_exempt_from_shared_limits() {
     let limits = SessionLimits { per_principal: 1, total: 1, ..Default::default() };

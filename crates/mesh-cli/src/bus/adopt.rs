@@ -12,6 +12,7 @@ use mesh_control::adoption::{
 use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_control::monitor::{Monitor, MonitorError};
 use mesh_control::secrets::{SecretStore, StoredVerifier};
+use mesh_control::supervisor::BusDir;
 use mesh_core::manifest::DiagnosticKind;
 use mesh_core::name::{SeatName, UserName};
 use mesh_core::port::Clock as _;
@@ -22,6 +23,7 @@ use mesh_transport_nats::{
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use crate::bus::cluster;
 use crate::credential::certificate::PIN_HINT;
 use crate::credential::{compose_failure, issued, write_deactivated};
 use crate::mesh_files::MeshFiles;
@@ -113,6 +115,8 @@ struct Adoption<'a> {
     claim: Claim,
     path: PathBuf,
     dir: AdoptionDir,
+    /// The monitoring ports of a cluster.
+    members: Vec<Monitor>,
     output: Output,
 }
 
@@ -151,6 +155,15 @@ impl<'a> Adoption<'a> {
             }
         }
         let path = args.dir.clone().unwrap_or(args.controller.mesh.project()?.bus_dir());
+        let mut members = Vec::new();
+        if !mesh.bus().servers.is_empty() {
+            if args.prepare || args.into.is_some() {
+                let hint = "start the cluster with `mesh up`, and omit both options";
+                return Err(Failure::new("--prepare and --into are for a single server", hint));
+            }
+            let cluster = cluster::open(&BusDir::new(&path))?;
+            members = cluster.ok_or_else(|| cluster::not_set_up(&path))?.monitors();
+        }
         Ok(Self {
             args,
             files,
@@ -160,12 +173,14 @@ impl<'a> Adoption<'a> {
             claim,
             dir: AdoptionDir::new(&path),
             path,
+            members,
             output: Output::default(),
         })
     }
 
     fn monitor(&self) -> Monitor {
-        Monitor::new(self.args.into.unwrap_or(self.mesh.bus().monitor))
+        let single = || Monitor::new(self.args.into.unwrap_or(self.mesh.bus().monitor));
+        self.members.first().cloned().unwrap_or_else(single)
     }
 
     /// Returns the arguments that all suggested `mesh bus adopt` commands have in common.
@@ -293,6 +308,12 @@ impl<'a> Adoption<'a> {
             }
         }
         findings.extend(adoption::check_idle(&now, &self.accounts));
+        for member in self.members.iter().skip(1) {
+            // Each member has its own clients, but reports the same streams.
+            let mut own = adoption::check_idle(&member.snapshot().await?, &self.accounts);
+            own.retain(|finding| !findings.contains(finding));
+            findings.extend(own);
+        }
         for (account, claim) in adoption::seat_claims(&now) {
             if account == self.accounts.streams {
                 self.output.seat = Some(describe(claim));
@@ -328,7 +349,8 @@ impl<'a> Adoption<'a> {
         if self.output.seat.is_none() && self.output.findings.is_empty() {
             let claim = serde_json::to_string(&self.claim).map_err(seat_failure)?;
             let seats = self.connect().await?;
-            let result = seats.take(&SeatName::broker(), &claim).await;
+            let result =
+                seats.take(&SeatName::broker(), &claim, self.mesh.topology().replicas()).await;
             let _ = seats.close(CLOSE_TIMEOUT).await;
             match result.map_err(seat_failure)? {
                 TakeOutcome::AlreadyHeld(other) => self.output.seat = Some(describe(&other)),

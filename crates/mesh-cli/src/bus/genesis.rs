@@ -93,6 +93,7 @@ impl From<GenesisError> for Failure {
                 "use the controller's credential for the account that has the streams"
             }
             ErrorKind::Full => "give JetStream more storage, then run the command again",
+            ErrorKind::NoQuorum => "start two members, or all three of a new cluster, and retry",
             ErrorKind::Disconnected | ErrorKind::TimedOut | ErrorKind::NoResponders => {
                 "check that the server is running with JetStream, then run the command again"
             }

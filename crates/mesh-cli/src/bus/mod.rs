@@ -4,6 +4,8 @@
 mod adopt;
 #[cfg(unix)]
 pub(crate) mod certificate;
+#[cfg(unix)]
+pub(crate) mod cluster;
 pub(crate) mod genesis;
 pub(crate) mod maintain;
 #[cfg(unix)]
@@ -13,7 +15,7 @@ use clap::{Args, Subcommand};
 
 use crate::shell::{Exit, Failure, Shell};
 
-/// Run the steps of `mesh up` separately, for RabbitMQ or an adopted server.
+/// Run the steps of `mesh up` separately, for a cluster, RabbitMQ or an adopted server.
 #[derive(Debug, Args)]
 pub(crate) struct Bus {
     #[command(subcommand)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fmt, future};
 
 use clap::Args;
+use mesh_control::cluster::Cluster;
 use mesh_control::supervisor::{
     BusDir, Command, Event, Outcome, Program, ReloadReport, Settings, Shutdown, StartError,
     Supervisor,
@@ -49,7 +50,7 @@ Exit codes:
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Run {
-    /// The bus directory, which contains nats-server.conf.
+    /// The bus directory, or a cluster member's directory. It contains nats-server.conf.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The nats-server executable. Default: the path in MESH_NATS_SERVER, or the first supported
@@ -72,6 +73,11 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
         ));
     }
     let mut settings = Settings::new(BusDir::new(&args.dir), find_server(args.server.as_deref())?);
+    if Cluster::open(&settings.dir)?.is_some() {
+        let hint = "pass one of the directories in its `members` to --dir, or a copy of one";
+        let failure = Failure::new("is the directory of a cluster, not of a member", hint);
+        return Err(failure.with_location(args.dir.display()));
+    }
     check_first_start(&settings.dir)?;
     (settings.interval, settings.lame_duck) = (args.interval, args.lame_duck);
     let on_event = |event| {

@@ -50,6 +50,7 @@ impl RabbitMqArgs {
         };
         Ok(Endpoint {
             url,
+            servers: Vec::new(),
             fingerprints: self.fingerprint.into(),
             legacy: LegacyModules::default(),
         })

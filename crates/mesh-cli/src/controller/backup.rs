@@ -7,6 +7,7 @@ use std::{fmt, io};
 
 use clap::Args;
 use mesh_control::controller::SqliteStore;
+use mesh_control::supervisor::BusDir;
 use mesh_core::text::Printable;
 use serde::Serialize;
 
@@ -17,10 +18,9 @@ use crate::project::{Project, is_same_file};
 use crate::runtime::error_chain;
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
-/// The paths in the state directory that are not copied: the live database, the files that describe
-/// the running server and its streams, and the modules' programs and data.
-const EXCLUDED: [&str; 5] =
-    ["controller", "bus/reload.json", "floors.json", "host/artefacts", "host/modules"];
+/// The paths in the state directory that are not copied: the live database, the file that describes
+/// the streams, and the modules' programs and data.
+const EXCLUDED: [&str; 4] = ["controller", "floors.json", "host/artefacts", "host/modules"];
 
 /// Copy the controller's state, the credentials and the certificate, also while the mesh runs.
 ///
@@ -47,7 +47,13 @@ pub(super) fn run(args: &Backup, shell: &mut Shell) -> Result<Exit, Failure> {
     // An interrupted copy must not look like a backup.
     let partial = dir.with_added_extension(format!("partial-{}", std::process::id()));
     let mut excluded = EXCLUDED.map(|path| project.state_dir().join(path)).to_vec();
-    excluded.extend([project.bus_dir().join(applied.file.bus.store_dir.as_str()), partial.clone()]);
+    excluded.push(partial.clone());
+    // A cluster's members may run in place.
+    let members = fs::read_dir(project.bus_dir().join("members")).into_iter().flatten().flatten();
+    for server in members.map(|member| member.path()).chain([project.bus_dir()]) {
+        let streams = server.join(applied.file.bus.store_dir.as_str());
+        excluded.extend([streams, BusDir::new(server).report_file()]);
+    }
     copy_state(&project, &partial, &excluded)
         .and_then(|()| fs::rename(&partial, &dir).map_err(|error| file_failure(&dir, &error)))
         .inspect_err(|_| drop(fs::remove_dir_all(&partial)))?;

@@ -14,10 +14,11 @@ use std::sync::Arc;
 
 use clap::{Args, Subcommand};
 use mesh_control::controller::{Controller, Link, Ports, SqliteStore};
+use mesh_control::supervisor::BusDir;
 use mesh_core::manifest::Isolation;
 
 use self::deployment::{ProjectDeployment, connect_source};
-use crate::bus::maintain;
+use crate::bus::{cluster, maintain};
 use crate::credential::prepare_dir;
 use crate::mesh_files::MeshArgs;
 use crate::perm::files::LoadedMesh;
@@ -62,10 +63,13 @@ fn run_controller(args: &Run) -> Result<Exit, Failure> {
     let project = args.mesh.project()?;
     let loaded = LoadedMesh::new(project.applied()?.ok_or_else(never_started)?)?;
     let _lock = lock(&project.controller_dir())?;
+    let cluster = cluster::open(&BusDir::new(project.bus_dir()))?;
     runtime::new()?.block_on(async {
         let (mut signals, service) = (Signals::new()?, Service::start(&args.service).await?);
         tokio::select! {
             Err(failure) = serve(&project, loaded, &service) => Err(failure),
+            // Independent of the broker connection, which may need the members to be updated.
+            never = cluster::keep_synchronised(cluster) => match never {},
             exit = signals.any() => Ok(exit),
         }
     })
@@ -75,8 +79,8 @@ fn never_started() -> Failure {
     Failure::new("the mesh has never been started", "run `mesh up` first")
 }
 
-/// Locks the controller's directory, and records this process's ID in the lock file.
-fn lock(dir: &Path) -> Result<File, Failure> {
+/// Locks a directory for the mesh's only controller, and records this process's ID in the lock file.
+pub(crate) fn lock(dir: &Path) -> Result<File, Failure> {
     prepare_dir(dir)?;
     let path = dir.join("lock");
     let open = || -> io::Result<Option<File>> {

@@ -126,7 +126,17 @@ impl CredentialArgs {
         if pins.is_empty() {
             pins.push(read_fingerprint(&bus_dir.join(bus.tls.cert.as_str()))?);
         }
-        Ok(Endpoint { url, fingerprints: to_pins(pins)?, legacy: LegacyModules::default() })
+        // The members apply only to the mesh file's own address, which `--url` may replace.
+        let mut servers: Vec<_> = bus.servers.iter().map(|member| member.client.clone()).collect();
+        if !url.server().is_some_and(|server| servers.contains(&server.into())) {
+            servers.clear();
+        }
+        Ok(Endpoint {
+            url,
+            servers,
+            fingerprints: to_pins(pins)?,
+            legacy: LegacyModules::default(),
+        })
     }
 
     /// Returns the endpoint for a kind of broker. On RabbitMQ, it includes the legacy modules.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
 use clap::{ArgGroup, Args};
+use mesh_control::cluster::Cluster;
 use mesh_control::conf::Conf;
 use mesh_control::secrets::{
     Overwrite, SecretStore, StoreError, certificate_fingerprint, write_private,
@@ -27,6 +28,7 @@ use super::accounts::{MAX_CERTIFICATE_BYTES, read_fingerprint, to_pins};
 use super::issued::{Document, overlap, read_controller, rejects};
 use super::local::wait_for_store;
 use crate::bus::certificate::create_default;
+use crate::bus::cluster;
 use crate::mesh_files::MeshArgs;
 use crate::runtime::{self, error_chain};
 use crate::shell::style::{HINT, WARNING};
@@ -86,7 +88,7 @@ pub(crate) fn run(args: &RotationArgs, shell: &mut Shell) -> Result<Exit, Failur
             .with_location(credentials.display())
     })?;
     let bus = BusDir::new(args.bus.clone().unwrap_or_else(|| project.bus_dir()));
-    let rotation = Rotation { store, credentials, controller, bus };
+    let rotation = Rotation { store, credentials, controller, cluster: cluster::open(&bus)?, bus };
     let output = if args.stage {
         let files = project.read_for(rotation.store.path(), shell)?;
         rotation.stage(&files.file.bus.tls, args.generate)?
@@ -183,6 +185,7 @@ struct Rotation {
     credentials: PathBuf,
     controller: Credential,
     bus: BusDir,
+    cluster: Option<Cluster>,
 }
 
 impl Rotation {
@@ -220,7 +223,7 @@ impl Rotation {
         let (active, Some(next)) = self.state()? else {
             return Err(Failure::new("no certificate is staged", "use --stage first"));
         };
-        if !self.bus.has_server()? {
+        if !self.sync_members()? && !self.bus.has_server()? {
             return Err(not_running());
         }
         let mut users = BTreeSet::new();
@@ -335,6 +338,9 @@ impl Rotation {
         let is_new = Pem::read(&file)?.is_none_or(|active| active.text != certificate.text);
         let (before, started) = (read_report(), Instant::now());
         certificate.write(&file)?;
+        if self.sync_members()? {
+            return Ok(true);
+        }
         while self.bus.has_server()? || self.bus.is_supervised()? {
             let report = read_report();
             let is_last = started.elapsed() >= TIMEOUT || !self.bus.is_supervised()?;
@@ -355,6 +361,13 @@ impl Rotation {
         Ok(false)
     }
 
+    /// Fails unless every member has loaded the active certificate. Returns `false` for a single
+    /// server.
+    fn sync_members(&self) -> Result<bool, Failure> {
+        let Some(cluster) = &self.cluster else { return Ok(false) };
+        cluster::require(&cluster::sync(cluster, TIMEOUT)?, 0).map(|()| true)
+    }
+
     /// Logs in as the controller, accepting only these certificates.
     fn connect(&self, pins: &Fingerprints) -> Result<Result<(), ConnectError>, Failure> {
         Ok(runtime::new()?.block_on(async {
@@ -371,7 +384,7 @@ impl Rotation {
         for (path, document) in Document::read_all(&self.credentials)? {
             let old = document.pins();
             if overlap(old, pins) || overlap(old, self.controller.fingerprints()) {
-                document.write(&path, document.url(), pins)?;
+                document.write(&path, document.url(), document.servers(), pins)?;
                 users.extend(document.user().map(str::to_owned));
                 output.files.push(path);
             }

@@ -284,6 +284,7 @@ fn run_rotation(
 ) -> Result<Exit, Failure> {
     let users: Vec<UserName> = targets.iter().map(|target| target.user.clone()).collect();
     deployment.check(&users)?;
+    let replaces_secrets = options.replace_secret;
     let mut rotation =
         Rotation::stage(&mut deployment.store, targets, options, now()).map_err(suggest_replace)?;
     let verifiers = rotation.verifiers(&deployment.store);
@@ -296,8 +297,11 @@ fn run_rotation(
         report.users.push(UserChange { user, changed: true, file, previous: issued.previous });
     }
     shell.print(&report)?;
+    if report.encrypted.is_some() {
+        report.applied.print_unconfirmed(shell);
+    }
     rotation.finish(&mut deployment.store)?;
-    Ok(Exit::Success)
+    Ok(report.exit(replaces_secrets))
 }
 
 /// Revoke credentials and close their connections.
@@ -306,7 +310,7 @@ fn run_rotation(
 ///
 /// The users are removed directly from the server's configuration, so invalid mesh files and
 /// corrupt store records cannot block a revocation. They stay revoked until `restore` or `rotate`
-/// names them.
+/// names them. On a cluster, the exit code is 1 unless every member has confirmed the revocation.
 #[derive(Debug, Args)]
 pub(super) struct Revoke {
     #[command(flatten)]
@@ -349,14 +353,14 @@ pub(super) fn revoke(args: &Revoke, shell: &mut Shell) -> Result<Exit, Failure> 
             store.force_revoke(user, now())?;
         }
         report.reverted = removal.reverted;
-        report.applied =
-            removal.file.map_or(Ok(ApplyStatus::NoServer), |file| args.store.wait(&dir, file))?;
+        report.applied = args.store.wait(&dir, removal.file)?;
     }
     if let Some(user) = unknown.pop_first() {
+        report.applied.print_unconfirmed(shell);
         return Err(StoreError::UnknownUser(user.clone()).into());
     }
     report.rabbitmq_commands = rabbitmq_commands(&store, &users);
-    shell.print(&report).map(|()| Exit::Success)
+    shell.print(&report).map(|()| report.exit(true))
 }
 
 /// Reactivate the old credentials of users that were revoked or removed from the mesh file.
@@ -398,7 +402,7 @@ pub(super) fn restore(args: &Restore, shell: &mut Shell) -> Result<Exit, Failure
         report.push(user, deployment.store.restore(user)?);
     }
     (report.applied, report.deactivated) = deployment.apply(None, &[])?;
-    shell.print(&report).map(|()| Exit::Success)
+    shell.print(&report).map(|()| report.exit(false))
 }
 
 /// The output of all commands in this module, and of `mesh node remove`.
@@ -438,6 +442,12 @@ impl Report {
 
     pub(crate) fn push(&mut self, user: &UserName, changed: bool) {
         self.users.push(UserChange { user: user.clone(), changed, file: None, previous: None });
+    }
+
+    /// Returns the exit code. Deactivating a user removes access, whatever the command.
+    fn exit(&self, removes_access: bool) -> Exit {
+        let needs_all = removes_access || !self.deactivated.is_empty();
+        if needs_all { self.applied.removal_exit() } else { Exit::Success }
     }
 
     fn skip(&mut self, user: &UserName, reason: &'static str) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::Args;
+use mesh_control::cluster::Cluster;
 use mesh_control::compose::rabbit::{PasswordHash, RabbitError};
 use mesh_control::compose::{ComposeError, ComposeOptions, Composition, ServerOverrides, User};
 use mesh_control::secrets::{
@@ -27,6 +28,7 @@ use super::deploy::{
 use super::issued::check_pinned;
 use super::local::lock_store;
 use super::rabbit::{Vhost, update_credentials};
+use crate::bus::cluster;
 use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::perm::files::write_manifest_errors;
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
@@ -35,7 +37,8 @@ use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 const AFTER_HELP: &str = "\
 Exit codes:
   0  the file was written; with --check, it is up to date
-  1  the file was written, but omits modules with invalid manifests; with --check, it is out of date
+  1  the file was written, but omits modules with invalid manifests, or a cluster member has not
+     confirmed it; with --check, it is out of date
   2  nothing was written, or the server did not reload the written file";
 
 const MAX_FILE_BYTES: usize = 256 * 1024 * 1024;
@@ -116,9 +119,19 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     if args.check {
         return check(&composer, &files, &store, shell);
     }
+    if args.format == Format::Nats && !composer.is_preview() {
+        cluster::check_members(&project, &BusDir::new(&composer.out), &files.file.bus)?;
+    }
+    // No member can be running before the first file exists.
+    let is_first = !composer.file().exists();
     let report = composer.write(&files, &mut store)?;
     shell.print(&report)?;
-    Ok(if report.invalid_manifests.is_empty() { Exit::Success } else { Exit::Failed })
+    let is_confirmed = is_first || report.applied.iter().all(|it| it.unconfirmed().is_empty());
+    Ok(if report.invalid_manifests.is_empty() && is_confirmed {
+        Exit::Success
+    } else {
+        Exit::Failed
+    })
 }
 
 /// The options of [`Compose`], with the defaults filled in.
@@ -215,7 +228,8 @@ impl Composer<'_> {
         let (changed, applied) = if let Some(bus) = &bus {
             let changed = bus.write(&text)?;
             bus.remove_from_fallback(&stale_users(store, names.iter()))?;
-            (changed, Some(wait_for_reload(bus, digest, RELOAD_TIMEOUT)?))
+            Cluster::create(&files.file.bus, bus)?;
+            (changed, Some(wait_for_reload(bus, Some(digest), RELOAD_TIMEOUT)?))
         } else {
             if !dir.as_os_str().is_empty() {
                 prepare_dir(dir)?;
@@ -396,7 +410,7 @@ pub(crate) struct ComposeReport {
     users: usize,
     changed: bool,
     /// `None` for a file that no supervisor reads.
-    applied: Option<ApplyStatus>,
+    pub(crate) applied: Option<ApplyStatus>,
     pub(crate) issued: Vec<IssuedFile>,
     pub(crate) deactivated: Vec<UserName>,
     rabbitmq_commands: Vec<String>,

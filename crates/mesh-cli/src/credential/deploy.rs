@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
+use mesh_control::cluster::{Cluster, MemberStatus};
 use mesh_control::compose::{ComposeError, ComposeOptions, ServerOverrides, Verifiers};
 use mesh_control::secrets::{Overwrite, SecretStore, StoreError};
 use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadStatus};
@@ -15,10 +16,11 @@ use mesh_core::time::{Timestamp, parse_duration};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use crate::bus::cluster;
 use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::project::Project;
 use crate::shell::style::WARNING;
-use crate::shell::{Failure, Shell};
+use crate::shell::{Exit, Failure, Shell};
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").args(["bus", "store_only"]))]
@@ -59,11 +61,16 @@ impl StoreArgs {
             let hint = "check --bus, run `mesh up` first, or pass --store-only for another broker";
             return Err(Failure::new("no such directory", hint).with_location(bus.display()));
         }
-        Ok((store, Some(BusDir::new(bus))))
+        let dir = BusDir::new(bus);
+        if cluster::open(&dir)?.is_some() && self.no_wait {
+            let hint = "omit it: the command itself sends the change to the members";
+            return Err(Failure::new("--no-wait is not available on a cluster", hint));
+        }
+        Ok((store, Some(dir)))
     }
 
-    pub(super) fn wait(&self, dir: &BusDir, file: Digest) -> Result<ApplyStatus, Failure> {
-        if self.no_wait {
+    pub(super) fn wait(&self, dir: &BusDir, file: Option<Digest>) -> Result<ApplyStatus, Failure> {
+        if self.no_wait && file.is_some() {
             Ok(ApplyStatus::NotAwaited)
         } else {
             wait_for_reload(dir, file, self.timeout)
@@ -87,7 +94,7 @@ pub(super) struct DeployArgs {
 }
 
 /// How far a change has been applied.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ApplyStatus {
     Live,
@@ -95,16 +102,48 @@ pub(crate) enum ApplyStatus {
     NotAwaited,
     #[default]
     StoreOnly,
+    /// These members of a cluster may still run with an earlier configuration.
+    Unconfirmed(Vec<MemberStatus>),
+}
+
+impl ApplyStatus {
+    pub(crate) fn unconfirmed(&self) -> &[MemberStatus] {
+        if let Self::Unconfirmed(members) = self { members } else { &[] }
+    }
+
+    /// Fails unless two members of a cluster have confirmed, which a new credential needs.
+    pub(crate) fn require_quorum(self) -> Result<Self, Failure> {
+        cluster::require(self.unconfirmed(), 1).map(|()| self)
+    }
+
+    /// Returns the exit code for a change that removes access, which every member must confirm.
+    pub(crate) fn removal_exit(&self) -> Exit {
+        if self.unconfirmed().is_empty() { Exit::Success } else { Exit::Failed }
+    }
+
+    /// Names the unconfirmed members on stderr, for a command whose stdout is passed on.
+    pub(crate) fn print_unconfirmed(&self, shell: &mut Shell) {
+        for member in self.unconfirmed() {
+            shell.print_note(&format!("{member}, and may still admit old secrets"));
+        }
+    }
 }
 
 impl fmt::Display for ApplyStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
+        let text = match self {
             Self::Live => "the change is live",
             Self::NoServer => "no server is running: the change takes effect when one starts",
             Self::NotAwaited => "did not wait for the reload: check it with `mesh status`",
             Self::StoreOnly => "only the store was changed: compose and apply the configuration",
-        })
+            Self::Unconfirmed(members) => {
+                let risk = "old secrets and permissions may still work on these members";
+                writeln!(f, "{WARNING}warning{WARNING:#}: the change is incomplete; {risk}:")?;
+                members.iter().try_for_each(|member| writeln!(f, "  {member}"))?;
+                "a running controller retries; `mesh status` warns until each member has confirmed"
+            }
+        };
+        f.write_str(text)
     }
 }
 
@@ -129,6 +168,9 @@ impl<'a> Deployment<'a> {
         let store = SecretStore::open(store, purpose)?;
         let project = args.mesh.project()?;
         let files = project.read_for(store.path(), shell)?;
+        if let Some(dir) = &dir {
+            cluster::check_members(&project, dir, &files.file.bus)?;
+        }
         let bus_path = match &dir {
             Some(dir) => dir.path().to_owned(),
             None if args.store.store.is_none() && project.bus_dir().is_dir() => project.bus_dir(),
@@ -172,7 +214,9 @@ impl<'a> Deployment<'a> {
         let deactivated = self.store.deactivate_absent(file)?;
         dir.write(&text)?;
         dir.remove_from_fallback(&stale_users(&self.store, rotated))?;
-        let applied = self.args.store.wait(dir, Digest::compute(&text)).inspect_err(|_| {
+        Cluster::create(&file.bus, dir)?;
+        let applied = self.args.store.wait(dir, Some(Digest::compute(&text)));
+        let applied = applied.and_then(ApplyStatus::require_quorum).inspect_err(|_| {
             // Roll back, unless another process has rewritten the file in the meantime. If the
             // rollback fails, the next `mesh perm compose` corrects the file.
             if dir.read().is_ok_and(|current| current.as_deref() == Some(text.as_bytes()))
@@ -210,11 +254,20 @@ pub(super) fn stale_users<'a>(
     store.inactive().chain(changed).cloned().collect()
 }
 
+/// Waits until the server has loaded the composed `file`, which is `None` if there is none. On a
+/// cluster, the caller decides how many confirmations it needs.
 pub(super) fn wait_for_reload(
     dir: &BusDir,
-    file: Digest,
+    file: Option<Digest>,
     timeout: Duration,
 ) -> Result<ApplyStatus, Failure> {
+    if let Some(cluster) = cluster::open(dir)? {
+        return Ok(match cluster::sync(&cluster, timeout)? {
+            members if members.is_empty() => ApplyStatus::Live,
+            members => ApplyStatus::Unconfirmed(members),
+        });
+    }
+    let Some(file) = file else { return Ok(ApplyStatus::NoServer) };
     let mut hint = "check `mesh status`, then run the command again to resume".to_owned();
     let reason = match dir.wait(file, timeout)? {
         ReloadStatus::Unsupervised => return Ok(ApplyStatus::NoServer),

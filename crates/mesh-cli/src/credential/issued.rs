@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use mesh_control::secrets::{Overwrite, StoreError, write_private};
-use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Host, MAX_DOCUMENT_BYTES};
+use mesh_core::credential::{
+    BrokerUrl, Credential, Fingerprints, Host, MAX_DOCUMENT_BYTES, ServerAddress,
+};
 
 use super::accounts::read_fingerprint;
 use super::certificate::PIN_HINT;
@@ -37,6 +39,10 @@ impl Document {
         self.0.url()
     }
 
+    pub(super) fn servers(&self) -> &[ServerAddress] {
+        self.0.servers()
+    }
+
     pub(super) fn pins(&self) -> &Fingerprints {
         self.0.fingerprints()
     }
@@ -46,17 +52,19 @@ impl Document {
         Some(self.url().server()?.login()?.user())
     }
 
-    /// Writes the document with another address and other pins. The secret is kept.
+    /// Writes the document with other addresses and pins. The secret is kept.
     pub(super) fn write(
         &self,
         path: &Path,
         url: &BrokerUrl,
+        servers: &[ServerAddress],
         pins: &Fingerprints,
     ) -> Result<(), StoreError> {
         let login = self.url().server().and_then(|server| server.login()).cloned();
         let (url, pins) =
             (login.into_iter().fold(url.clone(), BrokerUrl::with_login), pins.clone());
-        let new = Credential::new(self.0.principal().clone(), url, pins)?;
+        let new =
+            Credential::new(self.0.principal().clone(), url, pins)?.with_servers(servers.to_vec());
         let new = self.0.mesh().cloned().into_iter().fold(new, Credential::with_mesh);
         let text = new.with_legacy(self.0.legacy().clone()).to_document()?;
         write_private(path, &text, Overwrite::Replace).map(drop)

@@ -63,7 +63,7 @@ pub(crate) fn refuse_rabbitmq(project: &Project, store: &SecretStore) -> Result<
     Err(failure.with_location(project.state_dir().display()))
 }
 
-/// Returns the URL at which clients reach the server.
+/// Returns the URL at which clients reach the server, or a cluster's first member.
 pub(crate) fn url(bus: &Bus) -> String {
     if let Some(host) = &bus.advertise {
         return format!("tls://{host}:{}", bus.listen.port());
@@ -115,8 +115,11 @@ pub(crate) fn disconnect(
     users: &BTreeSet<UserName>,
 ) -> Result<ApplyStatus, Failure> {
     let bus = BusDir::new(project.bus_dir());
-    let Some(file) = bus.remove_users(users)?.file else { return Ok(ApplyStatus::NoServer) };
-    wait_for_reload(&bus, file, RELOAD_TIMEOUT)
+    if !bus.path().is_dir() {
+        let failure = Failure::new("no such directory", "restore it; servers may still be running");
+        return Err(failure.with_location(bus.path().display()));
+    }
+    wait_for_reload(&bus, bus.remove_users(users)?.file, RELOAD_TIMEOUT)
 }
 
 /// Composes the RabbitMQ definitions and issues the missing credentials. Also returns warnings.
@@ -154,15 +157,15 @@ pub(crate) fn compose_rabbitmq(
 pub(crate) fn update_address(project: &Project, bus: &Bus) -> Result<usize, Failure> {
     let dir = project.credentials_dir();
     let Some(controller) = read_controller(&dir) else { return Ok(0) };
-    let new = endpoint(project, bus)?.url;
+    let Endpoint { url: new, servers, .. } = endpoint(project, bus)?;
     let old = address(controller.url());
-    if old == address(&new) {
+    if old == address(&new) && controller.servers() == servers {
         return Ok(0);
     }
     let mut documents = Document::read_all(&dir)?;
     documents.retain(|(_, document)| address(document.url()) == old);
     for (path, document) in &documents {
-        document.write(path, &new, document.pins())?;
+        document.write(path, &new, &servers, document.pins())?;
     }
     Ok(documents.len())
 }

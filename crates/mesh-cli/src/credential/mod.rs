@@ -14,7 +14,7 @@ mod rabbit;
 pub(crate) use accounts::prepare_dir;
 pub(crate) use change::Report;
 use clap::{Args, Subcommand};
-pub(crate) use deploy::{compose_failure, now, rabbitmq_commands, write_deactivated};
+pub(crate) use deploy::{ApplyStatus, compose_failure, now, rabbitmq_commands, write_deactivated};
 pub(crate) use keys::read_identity;
 
 use crate::shell::{Exit, Failure, Shell};

@@ -13,6 +13,7 @@ use clap::{Args, Subcommand};
 use mesh_control::cutover::{self, Cutover, CutoverError, FileJournal, Phase, Ports, Retirement};
 use mesh_control::monitor::{Clients, Monitor};
 use mesh_control::secrets::{Overwrite, write_private};
+use mesh_control::supervisor::BusDir;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::time::parse_duration;
@@ -22,6 +23,7 @@ use mesh_transport_util::SystemClock;
 
 use self::credentials::FileCredentials;
 use self::output::Output;
+use crate::bus::cluster;
 use crate::controller::admin::Client;
 use crate::perm::files::LoadedMesh;
 use crate::project::{Project, is_same_file};
@@ -163,6 +165,13 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
         return Err(failure.with_location(target.display()));
     }
     let mesh = LoadedMesh::new(project.read_applied(shell)?)?.require_valid()?.mesh;
+    let clients = match cluster::open(&BusDir::new(project.bus_dir()))? {
+        Some(cluster) => Clients::for_cluster(&cluster, credentials.logins(&mesh)),
+        None if mesh.bus().servers.is_empty() => {
+            Clients::new(Monitor::new(mesh.bus().monitor), credentials.logins(&mesh))
+        }
+        None => return Err(cluster::not_set_up(&project.bus_dir())),
+    };
     let journal = match args.verb {
         Verb::Plan | Verb::Status => FileJournal::read_only(&project.cutover_dir()),
         _ => FileJournal::lock(&project.cutover_dir()).map_err(|error| {
@@ -178,7 +187,6 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
             mesh_transport_amqp::connect(CredentialProvider::from_file(source), Default::default()),
             mesh_transport_nats::connect(CredentialProvider::from_file(target), Default::default()),
         );
-        let clients = Clients::new(Monitor::new(mesh.bus().monitor), credentials.logins(&mesh));
         let ports = Ports {
             source: source.clone(),
             accounts: Arc::new(accounts),

@@ -93,6 +93,9 @@ fn publish_failure(error: &PublishError) -> Failure {
         Some(ErrorKind::Denied) => "use a name from `emits`, without the module's name",
         Some(ErrorKind::Full) => "check `mesh status` for a backlog, or raise `[bus.events]`",
         Some(ErrorKind::TooLarge | ErrorKind::Invalid) | None => "check the data and the ID",
+        Some(ErrorKind::NoQuorum) => {
+            "check the members with `mesh status`; repeating a publish is safe only with --id"
+        }
         Some(_) => "the event may have been stored; repeating a publish is safe only with --id",
     };
     Failure::new(error_chain(error), hint)

@@ -13,7 +13,7 @@ use mesh_core::name::{NameError, NodeName, TokenId, UserName};
 
 use super::applied;
 use crate::credential::local::{self, LOCK_TIMEOUT};
-use crate::credential::{Report, now, rabbitmq_commands};
+use crate::credential::{ApplyStatus, Report, now, rabbitmq_commands};
 use crate::project::Project;
 use crate::rabbitmq;
 use crate::shell::{Failure, Shell};
@@ -30,12 +30,13 @@ pub(super) struct Accounts<'a> {
 impl Accounts<'_> {
     /// Returns the secret of a new token's user, once the server accepts it. Earlier tokens are
     /// removed, including those that an interrupted command never gave to the controller.
-    pub(super) fn add_token(&self, token: &TokenId) -> Result<Secret, Failure> {
+    pub(super) fn add_token(&self, token: &TokenId, shell: &mut Shell) -> Result<Secret, Failure> {
         let (mut store, user) = (lock(self.project.store_dir())?, token_user(token)?);
         self.remove_tokens(&mut store)?;
         let minted = store.mint(&user, TOKEN_METHOD, now())?;
         store.mark_delivered(&user, &[])?;
-        local::compose(self.project, &applied(self.project)?, &mut store)?;
+        let report = local::compose(self.project, &applied(self.project)?, &mut store)?;
+        report.applied.unwrap_or_default().require_quorum()?.print_unconfirmed(shell);
         Ok(minted.login().password().clone())
     }
 
@@ -61,13 +62,16 @@ impl Accounts<'_> {
     }
 
     /// Gives new secrets to the users after [`revoke`](Self::revoke).
-    pub(super) fn reissue(&self, shell: &mut Shell) -> Result<(), Failure> {
+    pub(super) fn reissue(&self, shell: &mut Shell) -> Result<ApplyStatus, Failure> {
         let (mut store, files) = (lock(self.project.store_dir())?, applied(self.project)?);
         for store in self.lock_rabbitmq()?.iter_mut().chain([&mut store]) {
             self.users(store).iter().rev().try_for_each(|user| store.remove(user).map(drop))?;
         }
         rabbitmq::sync(self.project, &files, shell)?;
-        local::compose(self.project, &files, &mut store).map(drop)
+        local::compose(self.project, &files, &mut store)?
+            .applied
+            .unwrap_or_default()
+            .require_quorum()
     }
 
     /// Returns whether the host has a secret that was issued and not revoked.
@@ -102,6 +106,7 @@ impl Accounts<'_> {
 }
 
 /// Removes a token's user from the secret store and the server. It blocks, and is idempotent.
+/// The controller's synchronisation later updates a cluster member that is down.
 pub(crate) fn remove_token(project: &Project, token: &TokenId) -> Result<(), Failure> {
     let (mut store, user) = (lock(project.store_dir())?, token_user(token)?);
     store.remove(&user)?;

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use self::accounts::Accounts;
 use crate::controller::admin::{AdminError, Client};
-use crate::credential::{local, now};
+use crate::credential::{ApplyStatus, local, now};
 use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::project::Project;
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
@@ -78,11 +78,11 @@ struct JoiningNode {
 pub(crate) fn run(args: &NodeArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let project = args.mesh.project();
     match &args.command {
-        NodeCommand::Token { node, expires } => token(&project?, node, *expires, shell),
+        NodeCommand::Token { node, expires } => return token(&project?, node, *expires, shell),
         NodeCommand::List => shell.print(&view::Nodes(Client::new(&project?).status()?)),
-        NodeCommand::Remove { node } => remove(&project?, node, shell),
+        NodeCommand::Remove { node } => return remove(&project?, node, shell),
         NodeCommand::Keygen(dir) => shell.print(&Value { value: &dir.open()?.keys().to_string() }),
-        NodeCommand::Add { node, keys } => add(&project?, node, keys, shell),
+        NodeCommand::Add { node, keys } => return add(&project?, node, keys, shell),
     }
     .map(|()| Exit::Success)
 }
@@ -92,30 +92,31 @@ fn token(
     args: &JoiningNode,
     lifetime: Duration,
     shell: &mut Shell,
-) -> Result<(), Failure> {
+) -> Result<Exit, Failure> {
     let node = args.name.clone();
     project.refuse_during_cutover("enrol a node")?;
     if project.is_on_rabbitmq() {
         let hint = format!("run `mesh node keygen` on {node}, then `mesh node add {node}` here");
         return Err(Failure::new("a mesh on RabbitMQ has no enrolment tokens", hint));
     }
-    prepare(project, args, false, shell)?;
-    let Endpoint { url, fingerprints, .. } = local::endpoint(project, &applied(project)?.file.bus)?;
+    let lockout = prepare(project, args, false, shell)?;
+    let Endpoint { url, servers, fingerprints, .. } =
+        local::endpoint(project, &applied(project)?.file.bus)?;
     let id = TokenId::from_random(&node, rand::random());
-    let secret = Accounts { project, node: &node }.add_token(&id)?;
+    let secret = Accounts { project, node: &node }.add_token(&id, shell)?;
     let (proof, expires) = (Digest::compute(secret.expose()), now().saturating_add(lifetime));
     let new = NewToken { id: id.clone(), node: node.clone(), proof, expires };
     let key = Client::new(project).add_token(new)?;
     if local::is_loopback(&url) {
         shell.print_note(&format!(
             "the token works only on this machine, because {url} is a loopback address; for \
-             other machines, set `listen` and `advertise` under `[bus]`"
+             other machines, set `listen` and `advertise`, or `servers`, under `[bus]`"
         ));
     }
     let token = EnrolmentToken::new(id, secret, node, url, fingerprints, key.into())
-        .and_then(|token| token.to_text())
+        .and_then(|token| token.with_servers(servers).to_text())
         .map_err(|error| Failure::new(error.to_string(), "check `[bus]` in the mesh file"))?;
-    shell.print(&Value { value: token.expose() })
+    shell.print(&Value { value: token.expose() }).map(|()| lockout.removal_exit())
 }
 
 fn add(
@@ -123,27 +124,30 @@ fn add(
     args: &JoiningNode,
     keys: &str,
     shell: &mut Shell,
-) -> Result<(), Failure> {
+) -> Result<Exit, Failure> {
     // Parsed here because clap would echo an invalid value, which may be a private key.
     let keys: NodeKeys = keys.parse().map_err(|error: NodeKeysError| {
         Failure::new(error.to_string(), "pass that command's output to --keys")
     })?;
     project.refuse_during_cutover("add a node")?;
-    prepare(project, args, true, shell)?;
+    let lockout = prepare(project, args, true, shell)?;
+    lockout.print_unconfirmed(shell);
     match Client::new(project).add_node(args.name.clone(), keys) {
         Err(AdminError::Refused(reason)) => Err(Failure::new(reason, REPLACE_HINT)),
         membership => shell.print(&Value { value: &serde_json::json!(membership?).to_string() }),
     }
+    .map(|()| lockout.removal_exit())
 }
 
 /// Makes sure that a node has active secrets, and that no machine it replaces knows them.
-/// `may_be_enrolled` leaves it to the controller to compare an enrolled node's keys.
+/// `may_be_enrolled` leaves it to the controller to compare an enrolled node's keys. Returns how far
+/// the replacement has been applied.
 fn prepare(
     project: &Project,
     args: &JoiningNode,
     may_be_enrolled: bool,
     shell: &mut Shell,
-) -> Result<(), Failure> {
+) -> Result<ApplyStatus, Failure> {
     let node = &args.name;
     let (accounts, controller) = (Accounts { project, node }, Client::new(project));
     if !applied(project)?.file.nodes.contains(node) {
@@ -160,24 +164,24 @@ fn prepare(
         // In this order, the controller never seals a new secret to the old machine's keys.
         accounts.revoke(shell)?;
         controller.remove_node(node.clone(), GrantDisposal::Keep)?;
-        accounts.reissue(shell)?;
+        return accounts.reissue(shell);
     }
-    Ok(())
+    Ok(ApplyStatus::Live)
 }
 
-fn remove(project: &Project, node: &NodeName, shell: &mut Shell) -> Result<(), Failure> {
+fn remove(project: &Project, node: &NodeName, shell: &mut Shell) -> Result<Exit, Failure> {
     let report = Accounts { project, node }.revoke(shell)?;
     if report.users.is_empty() && !applied(project)?.file.nodes.contains(node) {
         return Err(Failure::new(format!("the mesh has no node {node}"), "see `mesh node list`"));
     }
     shell.print(&report)?;
     Client::new(project).remove_node(node.clone(), GrantDisposal::Withdraw).inspect_err(|_| {
-        shell.print_note("the node has no access, but repeat this command to withdraw its grants");
+        shell.print_note("the node is revoked, but repeat this command to withdraw its grants");
     })?;
     shell.print_note(&format!(
         "stop the host on {node}, delete {node} from the mesh file, and run `mesh apply --prune`"
     ));
-    Ok(())
+    Ok(report.applied.removal_exit())
 }
 
 fn applied(project: &Project) -> Result<MeshFiles, Failure> {

@@ -74,40 +74,27 @@ pub(super) fn check_access(args: &CheckAccessArgs, shell: &mut Shell) -> Result<
         .map(|()| exit)
 }
 
-/// List a user's permissions and where each is defined, or check the user's access to one subject.
+/// List a user's permissions and where each is defined.
 #[derive(Debug, Args)]
 pub(super) struct Explain {
     /// The login name, such as mail.n1, host.n1, person.ada or controller.
     #[arg(value_name = "USER")]
     user: String,
-    /// A subject or wildcard pattern.
-    #[arg(value_name = "SUBJECT")]
-    subject: Option<String>,
     #[command(flatten)]
     mesh: MeshArgs,
 }
 
 pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
-    let filter =
-        args.subject.as_deref().map(Filter::new).transpose().map_err(ActionError::Subject)?;
     let loaded = LoadedMesh::load(&args.mesh.path()?)?;
-    let (user, invalid_manifests) = (find_user(&loaded, &args.user)?, loaded.manifest_errors());
-    match filter {
-        Some(filter) => {
-            let checks = operations_on(user, &filter)
-                .map(|action| Check::new(&loaded, user, &action))
-                .collect();
-            shell.print(&Checks { checks, invalid_manifests })?;
-        }
-        None => shell.print(&Permissions {
-            user: user.name(),
-            account: format!("{}{}", loaded.mesh.bus().account_prefix.as_str(), user.account()),
-            source: user.location().map(ToString::to_string),
-            grants: user.grants().iter().map(GrantInfo::new).collect(),
-            responses: user.responses().map(describe_responses),
-            invalid_manifests,
-        })?,
-    }
+    let user = find_user(&loaded, &args.user)?;
+    shell.print(&Permissions {
+        user: user.name(),
+        account: format!("{}{}", loaded.mesh.bus().account_prefix.as_str(), user.account()),
+        source: user.location().map(ToString::to_string),
+        grants: user.grants().iter().map(GrantInfo::new).collect(),
+        responses: user.responses().map(describe_responses),
+        invalid_manifests: loaded.manifest_errors(),
+    })?;
     Ok(Exit::Success)
 }
 

@@ -161,7 +161,8 @@ impl Composition {
         &self.warnings
     }
 
-    /// Renders the nats-server configuration, which contains verifiers but no secrets.
+    /// Renders the nats-server configuration, which contains verifiers but no secrets. For a
+    /// cluster, it renders the settings that all members share.
     ///
     /// The output is deterministic and independent of the order of the inputs.
     ///

@@ -5,27 +5,7 @@
 //! [`Composition::render_nats`] renders a deterministic nats-server configuration, which contains a
 //! [`Verifier`] for each user and no secrets.
 //!
-//! ```
-//! use mesh_control::compose::{Composition, ComposeOptions, Source};
-//!
-//! let mesh = Source { file: "mesh.toml", text: "
-//!     nodes = [{ name = 'n1' }]
-//!     assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]
-//! " };
-//! let mail = Source { file: "mail.toml", text: "
-//!     name = 'mail'
-//!     version = '1'
-//!     emits = ['sent']
-//! " };
-//! let composed = Composition::new(mesh, &[mail], &ComposeOptions::default())?;
-//! let names: Vec<&str> = composed.users().iter().map(|user| user.name()).collect();
-//! assert_eq!(names, ["controller", "controller-edge", "host.n1", "mail.n1"]);
-//!
-//! let mail = composed.user("mail.n1").unwrap();
-//! let event = mail.grants().iter().find(|g| g.rule.filter.as_str() == "mesh.events.mail.sent");
-//! assert_eq!(event.unwrap().source.to_string(), "mail.toml:4:14: emits[0]");
-//! # Ok::<(), Box<dyn std::error::Error>>(())
-//! ```
+//! The [crate documentation](crate) has an example.
 
 mod composition;
 mod model;

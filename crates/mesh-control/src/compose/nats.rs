@@ -133,10 +133,18 @@ fn render_server_settings(
     let mut text = String::from(
         "# Generated from the mesh files. Do not edit: changes are lost when the mesh is composed again.\n",
     );
-    _ = writeln!(text, "server_name: {}", quoted("bus.name", bus.name.as_str())?);
-    text.push_str(&accounts.render_system_account()?);
-    _ = writeln!(text, "listen: {}", quoted_address(listen)?);
-    _ = writeln!(text, "http: {}", quoted_address(monitor)?);
+    if bus.servers.is_empty() {
+        _ = writeln!(text, "server_name: {}", quoted("bus.name", bus.name.as_str())?);
+        text.push_str(&accounts.render_system_account()?);
+        _ = writeln!(text, "listen: {}", quoted_address(listen)?);
+        _ = writeln!(text, "http: {}", quoted_address(monitor)?);
+    } else {
+        // Each member's header has its name and addresses.
+        text.push_str(&accounts.render_system_account()?);
+        // A route closes on a line of 16 times this limit, and a client can name a subject as long
+        // as a message in `Nats-Trace-Dest`.
+        _ = writeln!(text, "max_control_line: {}", limits.max_payload / 16 + 4096);
+    }
     _ = writeln!(
         text,
         "tls {{ cert_file: {}, key_file: {}, min_version: \"1.2\", timeout: 5 }}",

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::port::ErrorKind;
+use mesh_core::port::{ErrorKind, Resource};
 use mesh_core::topology::StreamName;
 
-use super::status::Observation;
+use super::status::{Observation, Survey};
 use super::{
     Command, ConsumerPhase, Cutover, Finding, POLL_INTERVAL, Phase, Record, Result, Status, TARGET,
     all, blocked, broker, storage,
 };
+use crate::genesis::floors::oldest_unsettled;
 use crate::genesis::set_events_fenced;
 
 impl Cutover {
@@ -85,6 +86,12 @@ impl Cutover {
         loop {
             let mut survey = self.survey(record).await;
             survey.source_error.take().map_or(Ok(()), Err)?;
+            if is_fenced && survey.target_error.is_none() && self.has_uncounted(&survey).await? {
+                if self.tick(deadline).await {
+                    continue;
+                }
+                return Ok(false);
+            }
             if survey.target_error.is_none() {
                 // A restart-only module needs an open target until it stops with no backlog there.
                 let mut may_fence = true;
@@ -127,6 +134,22 @@ impl Cutover {
                 return Ok(false);
             }
         }
+    }
+
+    /// Returns whether EVENTS has an event for a consumer that reports no backlog. On a cluster, a
+    /// consumer's leader counts the events in its own replica, which can lag.
+    async fn has_uncounted(&self, survey: &Survey<'_>) -> Result<bool> {
+        if !self.target()?.transport().is_clustered() {
+            return Ok(false);
+        }
+        let admin = self.target_admin()?;
+        let floors = admin.ack_floors(StreamName::Events).await.map_err(broker(TARGET))?;
+        let drained = survey.users.iter().filter(|seen| seen.backlog(Phase::RollingBack) == 0);
+        let drained: Vec<_> =
+            drained.filter_map(|seen| seen.user.consumer.clone().map(Resource::Consumer)).collect();
+        let floors = floors.iter().filter(|floor| drained.contains(&floor.consumer));
+        let events = all(floors.map(|floor| oldest_unsettled(admin, floor))).await;
+        Ok(events.map_err(broker(TARGET))?.iter().any(Option::is_some))
     }
 
     /// Lets the target deliver a consumer's backlog, and then hands the consumer back.

@@ -13,6 +13,7 @@ mod drift;
 mod fence;
 pub(crate) mod floors;
 mod plan;
+mod replication;
 mod run;
 mod status;
 
@@ -21,6 +22,7 @@ pub use drift::{
 };
 pub use fence::{events_fenced, set_events_fenced};
 pub use floors::FloorFile;
+pub use replication::Replication;
 pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged};
 pub use status::{Alarm, ConsumerStatus, DeadLetterGroup, DeadLetters, Status, StreamStatus};
 

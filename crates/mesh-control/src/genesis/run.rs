@@ -183,6 +183,8 @@ impl<'a> Genesis<'a> {
     }
 
     /// Runs genesis on the controller's connection. It is idempotent and resumes an interrupted run.
+    ///
+    /// On a NATS cluster, each request waits about 15 s for a leader, and then fails with `NoQuorum`.
     pub async fn run(&self, connection: &Connection, mode: Mode) -> Report {
         let mut report = Report::default();
         report.error = self.try_run(connection, mode, &mut report).await.err();

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::alarms::{self, ALARM_PERCENT, Progress, percent};
 use super::floors::oldest_unsettled;
+use super::replication::Replication;
 use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
 use crate::serde_text;
 
@@ -29,6 +30,9 @@ pub struct Status {
     pub streams: Vec<StreamStatus>,
     /// The consumers, in topology order.
     pub consumers: Vec<ConsumerStatus>,
+    /// The leaders and lagging replicas, if the broker is a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
     /// A summary of the dead letters.
     pub dead_letters: DeadLetters,
     /// The result of a genesis dry run.
@@ -102,6 +106,8 @@ impl Status {
         let missing_alarm =
             |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
         let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
+        let replication = Replication::inspect(admin, genesis.topology).await?;
+        alarms.extend(replication.iter().flat_map(Replication::alarms));
         alarms.extend(streams.iter().filter_map(StreamStatus::alarm));
         let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
         for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
@@ -124,7 +130,7 @@ impl Status {
             alarms.push(Alarm::new(message, drift.hint.clone().unwrap_or_default()));
         }
         let broker = connection.broker().map(str::to_owned);
-        Ok(Self { broker, streams, consumers, dead_letters, genesis: report, alarms })
+        Ok(Self { broker, streams, consumers, replication, dead_letters, genesis: report, alarms })
     }
 }
 

@@ -64,16 +64,6 @@ pub struct GrantDiff<'c> {
     pub gain: Option<Gain>,
 }
 
-impl GrantDiff<'_> {
-    /// If the grant is unchanged but its consumer's filters changed, returns the filter for the
-    /// events that are gained or lost.
-    #[must_use]
-    pub fn delivered_events(&self) -> Option<&Filter> {
-        let within = self.gain.as_ref().map(|gain| &gain.within);
-        within.filter(|within| **within != self.grant.rule.filter && is_delivery_grant(self.grant))
-    }
-}
-
 impl<'c> Diff<'c> {
     /// Compares two compositions.
     ///
@@ -210,12 +200,6 @@ impl<'m> Deliveries<'m> {
     }
 }
 
-/// Returns whether the grant is for a delivery subject.
-fn is_delivery_grant(grant: &Grant) -> bool {
-    let subject = grant.rule.filter.as_subject();
-    subject.is_some_and(|subject| DeliverySubject::parse(&subject).is_ok())
-}
-
 /// Returns whether either `allow_responses` limit increased.
 fn allows_more_replies(old: Option<ResponseBudget>, new: Option<ResponseBudget>) -> bool {
     match (old, new) {
@@ -327,7 +311,7 @@ struct FieldValue {
 }
 
 /// Returns all settings except the limits, in a fixed order.
-fn setting_values(bus: &Bus) -> [FieldValue; 15] {
+fn setting_values(bus: &Bus) -> [FieldValue; 16] {
     let value = |field, value: String| FieldValue { field, value };
     [
         value("isolation", isolation_name(bus.isolation).to_owned()),
@@ -337,6 +321,7 @@ fn setting_values(bus: &Bus) -> [FieldValue; 15] {
         value("listen", bus.listen.to_string()),
         value("advertise", bus.advertise.as_ref().map_or("none".into(), ToString::to_string)),
         value("monitor", bus.monitor.to_string()),
+        value("servers", server_list(bus)),
         value("tls.cert", bus.tls.cert.to_string()),
         value("tls.key", bus.tls.key.to_string()),
         value("authorization_timeout", format!("{:?}", bus.authorization_timeout)),
@@ -366,6 +351,7 @@ fn assess(field: &str, old: &Bus, new: &Bus) -> (bool, Option<&'static str>) {
             (true, Some("more hosts may reach the server"))
         }
         "listen" => (false, Some("needs a restart, and existing credentials have the old address")),
+        "servers" => (false, Some("stored messages cannot be moved to other servers")),
         "monitor" => (false, Some("needs a restart")),
         "tls.cert" | "tls.key" => {
             (false, Some("clients that pin only the old certificate cannot connect"))
@@ -417,6 +403,13 @@ fn reply_mode_name(reply_mode: ReplyMode) -> String {
             format!("allow_responses (up to {max} per request within {expires:?})")
         }
     }
+}
+
+fn server_list(bus: &Bus) -> String {
+    let members = bus.servers.iter().map(|it| {
+        format!("{} ({}, {}, {}, {})", it.name, it.client, it.route, it.admin, it.monitor)
+    });
+    if bus.servers.is_empty() { "one".to_owned() } else { members.collect::<Vec<_>>().join(", ") }
 }
 
 fn sync_interval_name(interval: SyncInterval) -> String {

@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use mesh_core::credential::{
-    BrokerUrl, Credential, Fingerprint, Fingerprints, LegacyModules, Login, Secret,
+    BrokerUrl, Credential, Fingerprint, Fingerprints, LegacyModules, Login, Secret, ServerAddress,
 };
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, SecretKind};
@@ -62,6 +62,8 @@ impl Method {
 pub struct Endpoint {
     /// A URL without a login: `tls://host:port` or `amqps://host:port/vhost`.
     pub url: BrokerUrl,
+    /// The client addresses of a cluster's members. Empty for a single server.
+    pub servers: Vec<ServerAddress>,
     /// The certificates that the broker may present.
     pub fingerprints: Fingerprints,
     /// The legacy modules of an AMQP bus.
@@ -110,6 +112,7 @@ impl Minted {
         let url = endpoint.url.clone().with_login(self.login.clone());
         let mut credential =
             Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?
+                .with_servers(endpoint.servers.clone())
                 .with_legacy(endpoint.legacy.clone());
         if matches!(principal, Principal::Module { .. }) {
             credential = credential.with_mesh(self.mesh_id.clone());

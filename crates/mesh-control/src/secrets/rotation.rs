@@ -185,6 +185,7 @@ impl<'a> Rotation<'a> {
         };
         add(document);
         add(endpoint.url.to_string().as_bytes());
+        endpoint.servers.iter().for_each(|server| add(server.to_string().as_bytes()));
         endpoint.fingerprints.iter().for_each(|pin| add(pin.to_string().as_bytes()));
         recipients.iter().for_each(|key| add(key.to_string().as_bytes()));
         Fingerprint::from_bytes(hash.finalize().into())

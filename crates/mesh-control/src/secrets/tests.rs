@@ -39,6 +39,7 @@ fn endpoint() -> Endpoint {
     let pin: Fingerprint = "ab".repeat(32).parse().unwrap();
     Endpoint {
         url: "tls://bus.example".parse().unwrap(),
+        servers: vec!["bus.example:4222".parse().unwrap(), "b.example:4222".parse().unwrap()],
         fingerprints: pin.into(),
         legacy: mesh_core::credential::LegacyModules::default(),
     }

@@ -3,9 +3,7 @@
 //! nats-server rereads both files at every reload and start. If it read the configured files, a
 //! renewal would take effect with the next unrelated change, before clients pin the new certificate.
 
-use std::io;
-
-use super::dir::{BusDir, FileError, read_file, write_private};
+use super::dir::{BusDir, FileError, read_required, write_private};
 use super::lint::block;
 use crate::conf::{Conf, Node};
 
@@ -18,14 +16,10 @@ fn settings(conf: &Conf) -> impl Iterator<Item = (&'static str, &Node, &str)> {
 }
 
 /// Copies the configured certificate and key to [`BusDir::certificate_file`].
-pub(super) fn copy(conf: &Conf, dir: &BusDir) -> Result<(), FileError> {
+pub(crate) fn copy(conf: &Conf, dir: &BusDir) -> Result<(), FileError> {
     let mut paths: Vec<_> = settings(conf).map(|(.., path)| dir.path().join(path)).collect();
     paths.dedup();
-    let mut parts = Vec::new();
-    for path in paths {
-        let missing = || FileError::with_path(&path)(io::ErrorKind::NotFound.into());
-        parts.push(read_file(&path)?.ok_or_else(missing)?);
-    }
+    let parts = paths.iter().map(|path| read_required(path)).collect::<Result<Vec<_>, _>>()?;
     write_private(&dir.certificate_file(), &parts.join(&b'\n'))
 }
 

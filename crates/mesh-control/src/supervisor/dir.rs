@@ -46,7 +46,7 @@ impl FileError {
         |source| Self { path: path.to_owned(), source }
     }
 
-    fn invalid(path: &Path, reason: impl fmt::Display) -> Self {
+    pub(crate) fn invalid(path: &Path, reason: impl fmt::Display) -> Self {
         Self::with_path(path)(io::Error::new(io::ErrorKind::InvalidData, reason.to_string()))
     }
 }
@@ -64,6 +64,9 @@ pub struct ReloadReport {
     pub outcome: Outcome,
     /// The digest of that file's bytes, or `None` if it is missing or unreadable.
     pub file: Option<Digest>,
+    /// On a cluster member, the digest of the `active.pem` that was processed with that file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<Digest>,
     /// The running server's `config_digest`.
     pub digest: Option<Digest>,
     /// The digest of the bytes of `running.conf`.
@@ -91,6 +94,7 @@ impl ReloadReport {
             at,
             outcome,
             file,
+            certificate: None,
             digest: None,
             running: None,
             pid: None,
@@ -415,7 +419,7 @@ fn is_locked(path: &Path) -> Result<bool, FileError> {
 }
 
 /// Creates and locks a file. Returns `None` if another process holds the lock.
-pub(super) fn try_lock(path: &Path) -> Result<Option<File>, FileError> {
+pub(crate) fn try_lock(path: &Path) -> Result<Option<File>, FileError> {
     let file =
         atomic_write::open(path, File::options().create(true).append(true), Symlinks::Reject);
     let file = file.map_err(FileError::with_path(path))?;
@@ -430,11 +434,11 @@ pub(super) fn try_lock(path: &Path) -> Result<Option<File>, FileError> {
     Ok(None)
 }
 
-pub(super) fn create_dir(path: &Path) -> Result<(), FileError> {
+pub(crate) fn create_dir(path: &Path) -> Result<(), FileError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(FileError::with_path(path))
 }
 
-pub(super) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     atomic_write::write(path, bytes, 0o600).map_err(FileError::with_path(path))
 }
 
@@ -461,6 +465,11 @@ pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
         return Err(FileError::invalid(path, format!("larger than {MAX_FILE_BYTES} bytes")));
     }
     Ok(Some(bytes))
+}
+
+/// Reads a regular file that must exist.
+pub(crate) fn read_required(path: &Path) -> Result<Vec<u8>, FileError> {
+    read_file(path)?.ok_or_else(|| FileError::with_path(path)(io::ErrorKind::NotFound.into()))
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {

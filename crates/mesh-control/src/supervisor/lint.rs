@@ -25,6 +25,7 @@ impl Lint {
     pub(super) fn check(root: &Map) -> Self {
         let mut lint = Self::default();
         lint.check_listeners(root);
+        lint.check_cluster(root);
         lint.check_accounts(root);
         lint.check_storage(root);
         let external =
@@ -79,7 +80,7 @@ impl Lint {
         }
         let is_secure =
             |map: &Map| block(map, "tls").is_some() && map.get("no_tls").filter(is_on).is_none();
-        for key in ["websocket", "mqtt", "leafnodes", "leafnode", "leaf", "gateway", "cluster"] {
+        for key in ["websocket", "mqtt", "leafnodes", "leafnode", "leaf", "gateway"] {
             if let Some(node) =
                 root.get(key).filter(|node| !node.value.as_map().is_some_and(is_secure))
             {
@@ -100,6 +101,18 @@ impl Lint {
             "prof_port",
         ];
         self.forbid(root, &aliases, "configures a listener besides `listen` and `http`");
+    }
+
+    /// Routes bypass user permissions, so the block must have exactly the form of a member's file.
+    fn check_cluster(&mut self, root: &Map) {
+        let Some(node) = root.get("cluster") else { return };
+        if !node.value.as_map().is_some_and(is_private_cluster) {
+            self.error(
+                node,
+                "cluster must set exactly name, listen, routes, `no_advertise: true`, permissions \
+                 and tls, and tls exactly cert_file, key_file, ca_file, `verify: true` and timeout",
+            );
+        }
     }
 
     fn check_accounts(&mut self, root: &Map) {
@@ -216,6 +229,23 @@ impl Lint {
             self.error(node, "no account enables JetStream, so the server enables it for $G");
         }
     }
+}
+
+fn is_private_cluster(cluster: &Map) -> bool {
+    let has_exactly = |map: &Map, keys: &[&str]| {
+        map.len() == keys.len() && keys.iter().all(|key| map.get(key).is_some())
+    };
+    let is_true = |map: &Map, key| map.get(key).is_some_and(|it| it.value == Value::Bool(true));
+    let is_mutual = |tls: &Map| {
+        // With an empty `ca_file`, the server would trust the system's roots.
+        let root = tls.get("ca_file").and_then(|node| node.value.as_str());
+        has_exactly(tls, &["cert_file", "key_file", "ca_file", "verify", "timeout"])
+            && is_true(tls, "verify")
+            && root.is_some_and(|path| !path.is_empty())
+    };
+    has_exactly(cluster, &["name", "listen", "routes", "no_advertise", "permissions", "tls"])
+        && is_true(cluster, "no_advertise")
+        && block(cluster, "tls").is_some_and(is_mutual)
 }
 
 /// Returns whether the publish or subscribe rules restrict anything. Empty lists do not.
@@ -367,6 +397,23 @@ accounts {
         ] {
             let errors = Lint::check(edited(from, &to).root()).errors;
             assert!(errors.iter().any(|error| error.contains(expected)), "{expected}: {errors:?}");
+        }
+    }
+
+    #[test]
+    fn cluster_block_must_require_mutual_tls() {
+        let cluster = "cluster { name: m, listen: a, routes: [b], no_advertise: true, permissions {}, \
+                       tls { cert_file: c, key_file: k, ca_file: r, verify: true, timeout: 5 } }";
+        let errors = |cluster| Lint::check(edited("", &format!("{cluster}\n")).root()).errors;
+        assert_eq!(errors(cluster.to_owned()), [""; 0]);
+        for (from, to) in [
+            ("ca_file: r", "ca_file: \"\""),
+            ("verify: true", "verify: false"),
+            ("timeout: 5", "timeout: 5, insecure: true"),
+            ("no_advertise: true", "no_advertise: false"),
+            ("routes", "advertise"),
+        ] {
+            assert_eq!(errors(cluster.replace(from, to)).len(), 1, "{to}");
         }
     }
 

@@ -15,9 +15,12 @@
 //! 6. writes a [`ReloadReport`] to `reload.json`.
 //!
 //! `running.conf` names a [copy](BusDir::certificate_file) of the configured certificate and key.
+//!
+//! In the directory of a [cluster](crate::cluster) member, the supervisor also serves the admin
+//! endpoint through which these files arrive.
 
-mod certificate;
-mod dir;
+pub(crate) mod certificate;
+pub(crate) mod dir;
 mod lint;
 mod process;
 mod remove_users;

@@ -12,6 +12,7 @@ use std::{fmt, mem};
 use mesh_core::port::Clock;
 use rustix::process::Signal;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::certificate;
@@ -22,6 +23,7 @@ use super::dir::{
 use super::lint::{Lint, block, changes_needing_restart};
 use super::process::{ExitStatus, Reaper};
 use super::server::{LogSink, Program, ReloadError, Server};
+use crate::cluster::AdminListener;
 use crate::conf::Conf;
 use crate::digest::Digest;
 use crate::monitor::Monitor;
@@ -131,6 +133,9 @@ pub enum StartError {
     /// Another supervised server uses the same JetStream directory.
     #[error("{}: in use by another server", .0.display())]
     StoreInUse(PathBuf),
+    /// A cluster member's admin address could not be bound.
+    #[error("cannot listen on the admin address {0}: {1}")]
+    Admin(SocketAddr, std::io::Error),
     /// The server did not become ready.
     #[error("cannot start nats-server: {0}")]
     Server(String),
@@ -281,6 +286,9 @@ pub struct Supervisor<'a> {
     dir_id: Option<(u64, u64)>,
     server: Server,
     reaper: Reaper,
+    is_member: bool,
+    /// The task of a cluster member's admin endpoint.
+    admin: JoinSet<()>,
     running: Config,
     /// The last content of `active.pem`.
     certificate: Vec<u8>,
@@ -336,12 +344,14 @@ impl<'a> Supervisor<'a> {
             }
         }
 
+        let listener = AdminListener::bind(&dir).await?;
         write_private(&dir.running_file(), &running.bytes)?;
         let certificate = read_file(&dir.certificate_file())?.unwrap_or_default();
         let (locks, log) = ((server_lock, streams_lock), settings.log.clone());
         let mut server =
             Server::spawn(&settings.program, &dir, locks, monitor, &reaper, log).map_err(failed)?;
-        if let Some(unrecovered) = server.ready(running.digest).await.map_err(StartError::Server)? {
+        let ready = server.ready(running.digest, listener.is_some()).await;
+        if let Some(unrecovered) = ready.map_err(StartError::Server)? {
             let hint = "save its directory if it held data, then run `mesh bus genesis`";
             running.warnings.push(format!("{unrecovered}: {hint}"));
         }
@@ -352,6 +362,8 @@ impl<'a> Supervisor<'a> {
             on_event: Box::new(on_event),
             lock: Some(lock),
             confirmed: true,
+            is_member: listener.is_some(),
+            admin: JoinSet::new(),
             settings,
             clock,
             dir_id,
@@ -361,6 +373,8 @@ impl<'a> Supervisor<'a> {
             certificate,
         };
         supervisor.publish(failure);
+        // Only now, so that the endpoint never returns the report of an earlier process.
+        supervisor.admin.extend(listener.map(AdminListener::serve));
         Ok(supervisor)
     }
 
@@ -577,6 +591,7 @@ impl<'a> Supervisor<'a> {
             report.pid = Some(self.server.process.pid());
             report.monitor = Some(self.running.monitor);
         }
+        report.certificate = self.is_member.then(|| Digest::compute(&self.certificate));
         report.version = Some(self.settings.program.version.to_string());
         report.error = failure.map(|failure| failure.message);
         report.warnings.clone_from(&self.running.warnings);

@@ -170,17 +170,23 @@ impl Server {
     /// that stream.
     ///
     /// A server with an unrecovered stream counts as ready, because the stream can only be
-    /// recreated on a running server.
-    pub(super) async fn ready(&mut self, digest: Digest) -> Result<Option<String>, String> {
+    /// recreated on a running server. A cluster member is ready without a quorum, because it must
+    /// accept a new configuration while the other members are down.
+    pub(super) async fn ready(
+        &mut self,
+        digest: Digest,
+        is_member: bool,
+    ) -> Result<Option<String>, String> {
+        let path = if is_member { "/healthz?js-enabled-only=true" } else { "/healthz" };
         let ready = async {
             loop {
-                let unrecovered = match self.monitor.health().await {
+                let unrecovered = match self.monitor.health_at(path).await {
                     Ok(Health::Healthy) => Some(None),
                     Ok(Health::Unrecovered(message)) => Some(Some(message)),
                     Ok(Health::Unhealthy(_)) | Err(_) => None,
                 };
                 if let Some(unrecovered) = unrecovered
-                    && let Some(varz) = own_varz(self.monitor, &self.log).await
+                    && let Some(varz) = own_varz(&self.monitor, &self.log).await
                 {
                     return match varz.config_digest {
                         Some(loaded) if loaded == digest => Ok(unrecovered),
@@ -213,7 +219,7 @@ impl Server {
         let is_loaded =
             |varz: Varz| varz.config_digest == Some(digest) && varz.config_load_time != last_load;
         let confirmed = async {
-            while !own_varz(self.monitor, &self.log).await.is_some_and(is_loaded) {
+            while !own_varz(&self.monitor, &self.log).await.is_some_and(is_loaded) {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -227,7 +233,7 @@ impl Server {
     }
 
     pub(super) async fn has_loaded(&self, digest: Digest) -> bool {
-        own_varz(self.monitor, &self.log)
+        own_varz(&self.monitor, &self.log)
             .await
             .is_some_and(|varz| varz.config_digest == Some(digest))
     }
@@ -246,7 +252,7 @@ impl Server {
 
 /// Fetches `/varz`. Returns `None` unless its server ID is the one that the supervised server
 /// logged, because another process could be listening on the monitoring port.
-async fn own_varz(monitor: Monitor, log: &watch::Receiver<LogState>) -> Option<Varz> {
+async fn own_varz(monitor: &Monitor, log: &watch::Receiver<LogState>) -> Option<Varz> {
     monitor
         .varz()
         .await

@@ -23,6 +23,7 @@
 //! # Ok::<(), mesh_core::credential::CredentialError>(())
 //! ```
 
+mod address;
 mod fingerprint;
 mod secret;
 mod url;
@@ -44,6 +45,7 @@ use crate::identity::Principal;
 use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
 use crate::name::{InstanceName, ModuleName, NameError, NodeName, TokenId};
 
+pub use address::ServerAddress;
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
 pub use secret::{InsecureFileMode, Secret};
 pub use url::{
@@ -63,6 +65,7 @@ pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
 pub struct Credential {
     principal: Principal,
     url: BrokerUrl,
+    servers: Vec<ServerAddress>,
     fingerprints: Fingerprints,
     mesh: Option<InstanceName>,
     legacy: LegacyModules,
@@ -178,8 +181,8 @@ impl Credential {
         url: BrokerUrl,
         fingerprints: Fingerprints,
     ) -> Result<Self, CredentialError> {
-        let legacy = LegacyModules::default();
-        Ok(Self { principal, url: require_login(url)?, fingerprints, mesh: None, legacy })
+        let (url, legacy) = (require_login(url)?, LegacyModules::default());
+        Ok(Self { principal, url, servers: Vec::new(), fingerprints, mesh: None, legacy })
     }
 
     /// Parses a scoped credential document.
@@ -215,7 +218,21 @@ impl Credential {
         };
         let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
         let legacy = fields.legacy()?;
-        Ok(Self { mesh, legacy, ..Self::new(principal, fields.url()?, fields.fingerprints()?)? })
+        let credential = Self::new(principal, fields.url()?, fields.fingerprints()?)?;
+        Ok(Self { mesh, legacy, servers: fields.servers()?, ..credential })
+    }
+
+    /// Sets the [members of the cluster](Self::servers).
+    #[must_use]
+    pub fn with_servers(self, servers: Vec<ServerAddress>) -> Self {
+        Self { servers, ..self }
+    }
+
+    /// Returns the members of the cluster, which share the URL's login and the pinned certificates.
+    /// The URL names one of them. Default: none, for a single server.
+    #[must_use]
+    pub fn servers(&self) -> &[ServerAddress] {
+        &self.servers
     }
 
     /// Sets the legacy modules of the bus.
@@ -291,6 +308,8 @@ impl Credential {
             #[serde(skip_serializing_if = "Option::is_none")]
             kind: Option<&'a str>,
             url: String,
+            #[serde(skip_serializing_if = "<[_]>::is_empty")]
+            servers: &'a [ServerAddress],
             fingerprint: serde_json::Value,
             #[serde(skip_serializing_if = "Option::is_none")]
             node: Option<&'a str>,
@@ -307,6 +326,7 @@ impl Credential {
         let mut wire = Wire {
             kind: Some(kind),
             url: self.url.expose(),
+            servers: &self.servers,
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
             mesh: self.mesh.as_ref().map(InstanceName::as_str),
             legacy: match &self.legacy {
@@ -384,13 +404,14 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// The token with which a node joins the mesh: the base64url encoding of `{url, fingerprint, id,
-/// secret, node, controllerKey}`. Unknown fields are ignored.
+/// secret, node, controllerKey}`, with `servers` for a cluster. Unknown fields are ignored.
 ///
 /// The fingerprint lets the node authenticate the broker, and the controller's key lets it verify
 /// the reply to its enrolment request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EnrolmentToken {
     url: BrokerUrl,
+    servers: Vec<ServerAddress>,
     fingerprints: Fingerprints,
     id: TokenId,
     /// The login made of the user name `enrol.<id>` and the token's secret.
@@ -427,7 +448,19 @@ impl EnrolmentToken {
             };
             error("secret", if missing { CredentialErrorKind::Missing } else { expected })
         })?;
-        Ok(Self { url, fingerprints, id, token_login, node, controller_key })
+        Ok(Self { url, servers: Vec::new(), fingerprints, id, token_login, node, controller_key })
+    }
+
+    /// Sets the [members of the cluster](Self::servers).
+    #[must_use]
+    pub fn with_servers(self, servers: Vec<ServerAddress>) -> Self {
+        Self { servers, ..self }
+    }
+
+    /// Returns the members of the cluster, as [`Credential::servers`] does.
+    #[must_use]
+    pub fn servers(&self) -> &[ServerAddress] {
+        &self.servers
     }
 
     /// Parses the base64url text, ignoring surrounding whitespace.
@@ -444,14 +477,15 @@ impl EnrolmentToken {
             .required("controllerKey")?
             .parse()
             .map_err(|kind| error("controllerKey", kind))?;
-        Self::new(
+        let token = Self::new(
             fields.name("id")?,
             Secret::new(fields.required("secret")?),
             fields.name("node")?,
             fields.url()?,
             fields.fingerprints()?,
             key,
-        )
+        )?;
+        Ok(token.with_servers(fields.servers()?))
     }
 
     /// Encodes the token as base64url, including the secret.
@@ -463,6 +497,8 @@ impl EnrolmentToken {
         #[serde(rename_all = "camelCase")]
         struct Wire<'a> {
             url: String,
+            #[serde(skip_serializing_if = "<[_]>::is_empty")]
+            servers: &'a [ServerAddress],
             fingerprint: Vec<String>,
             id: &'a TokenId,
             secret: &'a str,
@@ -471,6 +507,7 @@ impl EnrolmentToken {
         }
         let wire = Wire {
             url: self.url.expose(),
+            servers: &self.servers,
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
             id: &self.id,
             secret: self.secret().expose(),
@@ -619,6 +656,11 @@ impl<'a> FieldReader<'a> {
 
     fn url(&self) -> Result<BrokerUrl, CredentialError> {
         url(&self.required("url")?)
+    }
+
+    fn servers(&self) -> Result<Vec<ServerAddress>, CredentialError> {
+        let list = self.0.value("servers").map_or("[]", |value| value.text);
+        serde_json::from_str(list).map_err(|_| self.expected("servers", "a list of host:port"))
     }
 
     /// Reads one fingerprint or a list.

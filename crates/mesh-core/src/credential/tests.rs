@@ -229,6 +229,21 @@ fn errors_and_debug_output_omit_passwords() {
     assert_eq!(credential.url().to_string(), "tls://u:[redacted]@h:4222");
 }
 
+#[test]
+fn servers_round_trip_and_must_be_plain_addresses() {
+    let servers = ["a:1", "[::1]:4222"].map(|text| text.parse().unwrap()).to_vec();
+    let token = token("tls://a:1", "s").unwrap().with_servers(servers.clone());
+    assert_eq!(EnrolmentToken::parse(token.to_text().unwrap().expose()), Ok(token));
+    let single = module("tls://u:p@a:1").unwrap();
+    assert!(!single.to_document().unwrap().expose().contains("servers"));
+    let credential = single.with_servers(servers);
+    let document = credential.to_document().unwrap();
+    assert_eq!(Credential::parse(document.expose()), Ok(credential));
+    for invalid in ["b", "b:0", "b:+1", "::1:2", "u:p@b:1", "tls://b:1", "b:1/"] {
+        assert_eq!(parse_error(&document.expose().replace("[::1]:4222", invalid)).0, "servers");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::field::Field;
+use super::servers::{ClusterMember, read_servers};
 use super::{DiagnosticKind, MAX_TIMEOUT};
 use crate::credential::Host;
 use crate::name::InstanceName;
@@ -52,11 +53,15 @@ pub struct Bus {
     pub advertise: Option<Host>,
     /// The HTTP monitoring address, which must be on loopback. Default: `127.0.0.1:8222`.
     pub monitor: SocketAddr,
+    /// The members of a three-server cluster, or empty for a single server. On a cluster, `listen`
+    /// and `advertise` describe the first member.
+    pub servers: Vec<ClusterMember>,
     /// The server certificate.
     pub tls: Tls,
     /// The stream directory, relative to the bus directory. Default: `jetstream`.
     pub store_dir: ConfigText,
     /// When the server syncs stored messages to disk. A change needs a restart of the server.
+    /// Default: always, or every 2 minutes on a cluster.
     pub sync_interval: SyncInterval,
     /// The limits of the EVENTS stream.
     pub events: EventLimits,
@@ -176,6 +181,7 @@ impl Default for Bus {
             listen: local(4222),
             advertise: None,
             monitor: local(8222),
+            servers: Vec::new(),
             tls: Tls::default(),
             store_dir: ConfigText::from_checked("jetstream"),
             sync_interval: SyncInterval::default(),
@@ -250,7 +256,7 @@ impl ConfigText {
         &self.0
     }
 
-    fn from_checked(text: &str) -> Self {
+    pub(super) fn from_checked(text: &str) -> Self {
         Self(text.into())
     }
 
@@ -286,6 +292,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "listen",
             "advertise",
             "monitor",
+            "servers",
             "tls",
             "store_dir",
             "sync_interval",
@@ -301,7 +308,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
     let default = Bus::default();
     let events = read_events(&table.get("events"));
     let secrets = [("bcrypt", SecretKind::Bcrypt), ("nkey", SecretKind::NKey)];
-    let bus = Bus {
+    let mut bus = Bus {
         name: table.get("name").convert(parse_server_name).unwrap_or(default.name),
         account_prefix: table
             .get("account_prefix")
@@ -316,6 +323,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             .get("advertise")
             .convert(|text| Host::new(text).map_err(|_| DiagnosticKind::Host(text.to_owned()))),
         monitor: table.get("monitor").convert(parse_loopback).unwrap_or(default.monitor),
+        servers: Vec::new(),
         tls: Tls {
             cert: tls.get("cert").convert(ConfigText::read).unwrap_or(default.tls.cert),
             key: tls.get("key").convert(ConfigText::read).unwrap_or(default.tls.key),
@@ -330,7 +338,8 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             .unwrap_or(default.authorization_timeout),
         legacy: table.get("legacy").bool().unwrap_or_default(),
     };
-    if bus.listen.port() == bus.monitor.port() {
+    read_servers(table, &mut bus);
+    if bus.servers.is_empty() && bus.listen.port() == bus.monitor.port() {
         table.get("monitor").error(DiagnosticKind::SamePort(bus.monitor.port()));
     }
     bus
@@ -480,7 +489,7 @@ fn parse_address(text: &str) -> Result<SocketAddr, DiagnosticKind> {
     parsed.ok_or_else(|| DiagnosticKind::Address(text.to_owned()))
 }
 
-fn parse_loopback(text: &str) -> Result<SocketAddr, DiagnosticKind> {
+pub(super) fn parse_loopback(text: &str) -> Result<SocketAddr, DiagnosticKind> {
     let address = parse_address(text)?;
     if Bus::is_valid_monitor_address(address) {
         Ok(address)

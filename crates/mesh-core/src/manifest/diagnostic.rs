@@ -270,6 +270,18 @@ diagnostic_kinds! {
     /// Two listeners on one port.
     #[error("port {0} is already used by `listen`")]
     SamePort(u16) => "same-port", "use a different port";
+    /// An invalid address in `[[bus.servers]]`.
+    #[error("{} is not a reachable host with a port", quoted(.0))]
+    ServerAddress(String) => "bad-server-address", "write it as `10.0.0.1:4222` or `a.example:4222`";
+    /// Two listeners of a cluster on one address.
+    #[error("the address is already used by {0}")]
+    SameAddress(String) => "same-address", "set this key to an address with a different port";
+    /// An unsupported number of `[[bus.servers]]`.
+    #[error("{0} servers are listed, but a bus has one or three")]
+    ServerCount(usize) => "bad-server-count", "add or remove servers";
+    /// A key of `[bus]` that `[[bus.servers]]` replaces.
+    #[error("the value is already set by `[[bus.servers]]`")]
+    SetByServers => "set-by-servers", "remove the key";
     /// An invalid account prefix.
     #[error("invalid account prefix {}", quoted(.0))]
     AccountPrefix(String) => "bad-account-prefix",

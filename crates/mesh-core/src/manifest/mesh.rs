@@ -9,7 +9,7 @@ use super::{
 };
 use crate::catalog;
 use crate::identity::{Instance, Principal};
-use crate::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName, ToolName};
+use crate::name::{EventName, ModuleName, NodeName, PersonName, ToolName};
 use crate::permissions::{
     AnnotatedPermissions, ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget,
 };
@@ -146,17 +146,6 @@ impl Mesh {
         }
     }
 
-    /// Returns the modules that offer `provision`.
-    pub fn providers<'a>(
-        &'a self,
-        provision: &'a ProvisionName,
-    ) -> impl Iterator<Item = &'a AssignedModule> {
-        self.modules.values().filter(move |module| {
-            let mut provided = module.manifest.provides.iter();
-            provided.any(|provided| provided.name == *provision)
-        })
-    }
-
     /// Returns the module and provision that satisfy a requirement. Every requirement of this mesh
     /// has exactly one.
     #[must_use]
@@ -224,7 +213,8 @@ impl Mesh {
         });
         let topology =
             Topology::from_distinct(self.nodes(), instances, &self.file.legacy_modules())?;
-        Ok(topology.with_event_limits(self.bus().events))
+        let replicas = if self.bus().servers.is_empty() { 1 } else { 3 };
+        Ok(topology.with_event_limits(self.bus().events).with_replicas(replicas))
     }
 
     /// Returns the permissions of `principal`. An unknown principal has none.

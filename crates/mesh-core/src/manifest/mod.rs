@@ -45,6 +45,7 @@ mod realms;
 mod resolve;
 mod run;
 mod sdk;
+mod servers;
 mod source;
 
 #[cfg(test)]
@@ -67,6 +68,7 @@ pub use pattern::{EventPattern, PatternError};
 pub use realms::{Component, Realm};
 pub use run::{Artefact, ArtefactError, Run};
 pub use sdk::{BUILT_IN_SDK, Sdk, SdkCapability};
+pub use servers::ClusterMember;
 
 /// The maximum size of a manifest or mesh file, in bytes.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;

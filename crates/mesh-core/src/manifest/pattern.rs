@@ -105,12 +105,6 @@ impl EventPattern {
         }
     }
 
-    /// Returns the pattern that matches only this event.
-    #[must_use]
-    pub fn for_event(module: &ModuleName, event: &EventName) -> Option<Self> {
-        Self::new(&format!("{module}.{event}")).ok()
-    }
-
     /// Returns the original text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -128,15 +122,6 @@ impl EventPattern {
     pub fn matches(&self, module: &ModuleName, event: &EventName) -> bool {
         Subject::new(format!("{module}.{event}"))
             .is_ok_and(|subject| self.filters.iter().any(|filter| filter.matches(&subject)))
-    }
-
-    /// Returns `true` if each of this pattern's filters is contained in one of `declared`.
-    #[must_use]
-    pub fn is_covered_by(&self, declared: &[Self]) -> bool {
-        self.filters.iter().all(|own_filter| {
-            let mut filters = declared.iter().flat_map(|pattern| &pattern.filters);
-            filters.any(|filter| filter.contains(own_filter))
-        })
     }
 
     /// Returns the filters of all `patterns`, [normalised](normalise) for use in a consumer.

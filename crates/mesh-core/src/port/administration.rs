@@ -147,6 +147,28 @@ pub trait Administration: Send + Sync + fmt::Debug {
     async fn ack_floors(&self, _stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
         Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
     }
+
+    /// Returns the replica groups of a stream and of its consumers. The list is empty if the stream
+    /// does not exist or the broker is not a NATS cluster.
+    async fn replica_groups(
+        &self,
+        _stream: StreamName,
+    ) -> Result<Vec<ReplicaGroup>, TransportError> {
+        Ok(Vec::new())
+    }
+}
+
+/// The servers that store one stream or consumer. Their names are untrusted, so escape them for
+/// display.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
+pub struct ReplicaGroup {
+    /// The stream or consumer.
+    pub resource: Resource,
+    /// The server that leads the group, or `None` during an election or without a quorum.
+    pub leader: Option<String>,
+    /// The servers whose replicas are offline or behind the leader.
+    pub lagging: Vec<String>,
 }
 
 /// How far a consumer has settled its stream.

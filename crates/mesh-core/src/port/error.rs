@@ -48,6 +48,9 @@ pub enum ErrorKind {
     Conflict,
     /// The stream is full and rejects new messages.
     Full,
+    /// The stream has no reachable leader, because an election is in progress or most servers of
+    /// the cluster are unavailable. As after `TimedOut`, the operation may have taken effect.
+    NoQuorum,
     /// The broker reported any other error.
     Broker,
 }
@@ -68,13 +71,17 @@ impl ErrorKind {
             Self::NotFound => "not_found",
             Self::Conflict => "conflict",
             Self::Full => "full",
+            Self::NoQuorum => "no_quorum",
             Self::Broker => "broker",
         }
     }
 
     /// Returns `true` if errors of this kind are retryable by default.
     const fn is_transient(self) -> bool {
-        matches!(self, Self::TimedOut | Self::NoResponders | Self::Disconnected | Self::Full)
+        matches!(
+            self,
+            Self::TimedOut | Self::NoResponders | Self::Disconnected | Self::Full | Self::NoQuorum
+        )
     }
 }
 
@@ -92,6 +99,7 @@ impl fmt::Display for ErrorKind {
             Self::NotFound => "not found",
             Self::Conflict => "conflict",
             Self::Full => "stream full",
+            Self::NoQuorum => "no quorum",
             Self::Broker => "refused by the broker",
         })
     }
@@ -152,8 +160,8 @@ impl fmt::Display for Operation {
 }
 
 impl TransportError {
-    /// Creates an error. `TimedOut`, `NoResponders`, `Disconnected` and `Full` are retryable by
-    /// default.
+    /// Creates an error. `TimedOut`, `NoResponders`, `Disconnected`, `Full` and `NoQuorum` are
+    /// retryable by default.
     #[must_use]
     pub fn new(kind: ErrorKind, operation: Operation) -> Self {
         Self(Box::new(Inner {

@@ -22,8 +22,8 @@ pub use accounts::{
     Restrictions,
 };
 pub use administration::{
-    AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage,
-    StreamState,
+    AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, ReplicaGroup, Resource,
+    StoredMessage, StreamState,
 };
 pub use capabilities::{Capabilities, Capability, Limits};
 pub use clock::{Clock, timeout};

@@ -34,6 +34,12 @@ pub trait Transport: Send + Sync + fmt::Debug {
         1
     }
 
+    /// Returns whether the broker is a cluster, whose streams pause during a leader election.
+    /// Default: `false`.
+    fn is_clustered(&self) -> bool {
+        false
+    }
+
     /// Returns the brokers in use, if this connection can move to another broker. Default: `None`.
     fn cutover(&self) -> Option<CutoverState> {
         None

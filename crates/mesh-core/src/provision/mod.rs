@@ -452,12 +452,6 @@ impl Handover {
         &self.key
     }
 
-    /// Returns the credential.
-    #[must_use]
-    pub fn granted(&self) -> &GrantedCredential {
-        &self.granted
-    }
-
     /// Converts to the credential.
     #[must_use]
     pub fn into_granted(self) -> GrantedCredential {

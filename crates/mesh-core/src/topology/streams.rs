@@ -158,6 +158,21 @@ impl Topology {
         self
     }
 
+    /// Sets the number of [replicas](StreamSpec::replicas) of every stream.
+    #[must_use]
+    pub fn with_replicas(mut self, replicas: u8) -> Self {
+        for stream in &mut self.streams {
+            stream.replicas = replicas;
+        }
+        self
+    }
+
+    /// Returns the highest number of [replicas](StreamSpec::replicas) among the streams.
+    #[must_use]
+    pub fn replicas(&self) -> u8 {
+        self.streams.iter().map(|stream| stream.replicas).max().unwrap_or(1)
+    }
+
     /// Removes a stream and its consumers.
     #[must_use]
     pub fn without_stream(mut self, name: StreamName) -> Self {
@@ -209,6 +224,7 @@ fn default_stream(name: StreamName) -> StreamSpec {
         max_message_bytes: Some(1024 * 1024 - HEADER_RESERVE),
         max_consumers: 1,
         deduplication_window: DEDUPLICATION_WINDOW,
+        replicas: 1,
     };
     match name {
         // The per-subject limits keep one node or token from filling more than half the queue.
@@ -378,6 +394,8 @@ pub struct StreamSpec {
     pub max_consumers: u32,
     /// The time for which publish IDs are deduplicated.
     pub deduplication_window: Duration,
+    /// The number of NATS servers that store the stream and its consumers, 1 to 5. Default: 1.
+    pub replicas: u8,
 }
 
 impl StreamSpec {

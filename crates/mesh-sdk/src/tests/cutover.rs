@@ -41,6 +41,27 @@ async fn denied_publish_waits_only_for_an_expected_target() {
 }
 
 #[tokio::test]
+async fn election_on_the_target_is_not_a_rollback() {
+    let (source, target, cutover, mail) = start("mail").await;
+    let fake = target.fake("mail");
+    fake.faults.lock().is_clustered = true;
+    cutover.arm(fake.connection()).unwrap();
+    deny_all(&source, "mail");
+    mail.publish("sent", &1).await.unwrap();
+    source.broker.set_permissions(mail.principal(), &Permissions::allow_all());
+    let publish = async |failures| {
+        fake.faults.lock().append_errors = vec![ErrorKind::NoQuorum; failures].into();
+        let (result, ()) = tokio::join!(mail.publish("sent", &2), source.advance(20 * SECOND));
+        result.err().map(|error| error.kind())
+    };
+    // Twelve retries take longer than the timeout for a single server.
+    assert_eq!((publish(12).await, publish(100).await), (None, Some("no_quorum")));
+    assert_eq!((source.stored_events().await, target.stored_events().await), (0, 2));
+    source.broker.disconnect(mail.principal());
+    assert_eq!(publish(100).await, Some("disconnected"));
+}
+
+#[tokio::test]
 async fn slow_handler_on_the_target_runs_once_while_the_source_denies() {
     let (source, target, cutover, audit) = start("audit").await;
     deny_all(&source, "audit");

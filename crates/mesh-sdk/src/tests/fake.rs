@@ -29,6 +29,7 @@ pub(super) struct Faults {
     /// This operation never returns.
     pub(super) hang: Option<Operation>,
     pub(super) panic_on_delivery: bool,
+    pub(super) is_clustered: bool,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
     pub(super) append_errors: VecDeque<ErrorKind>,
     pub(super) refuse_failure_records: bool,
@@ -83,6 +84,10 @@ impl Transport for FakeTransport {
 
     fn states(&self) -> ConnectionStates {
         self.inner.transport().states()
+    }
+
+    fn is_clustered(&self) -> bool {
+        self.faults.lock().is_clustered
     }
 
     async fn publish(

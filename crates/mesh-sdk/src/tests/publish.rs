@@ -96,12 +96,13 @@ async fn permanent_disconnect_is_not_retried() {
 
 #[tokio::test]
 async fn failed_append_is_retried_with_the_same_id() {
-    use ErrorKind::{Closed, Disconnected, TimedOut};
+    use ErrorKind::{Closed, Disconnected, NoQuorum, TimedOut};
     for (errors, expected, stored) in [
         (vec![Disconnected, TimedOut, TimedOut], None, 1),
         // The event may have been stored, so the error must not claim otherwise.
         (vec![TimedOut, Closed], Some(TimedOut), 1),
         (vec![Disconnected; 100], Some(Disconnected), 0),
+        ([vec![NoQuorum], vec![Disconnected; 100]].concat(), Some(NoQuorum), 0),
     ] {
         let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
         fake.faults.lock().append_errors = errors.into();

@@ -215,13 +215,13 @@ fn assert_no_violations(seeds: Range<u64>) {
 
 #[test]
 fn cutover_and_rollback_survive_faults() {
-    assert_no_violations(0..24);
+    assert_no_violations(0..8);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn full_tier_cutover_and_rollback_survive_faults() {
-    assert_no_violations(24..200);
+    assert_no_violations(8..200);
 }
 
 #[test]

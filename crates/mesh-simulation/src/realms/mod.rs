@@ -16,16 +16,6 @@ use crate::world::World;
 
 pub(crate) use realm::Realm;
 
-/// A [`FederationAction`] in the schedule of the realm that performs it.
-#[derive(Debug, Clone)]
-pub(crate) enum RealmAction {
-    Request(RealmName),
-    Route(RealmName),
-    Emit,
-    Crash,
-    Partition(Duration),
-}
-
 /// An action of a simulated realm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -102,31 +92,22 @@ impl Realms {
         number: u64,
         action: FederationAction,
     ) -> Result<(), SimulationError> {
-        let (actor, realm_action) = match action {
-            FederationAction::Request { from, to } => {
-                (from, RealmAction::Request(self.require_known(to)?))
+        let actor = match &action {
+            FederationAction::Request { from, to }
+            | FederationAction::RoutedMessage { from, to } => {
+                self.get(to)?;
+                from
             }
-            FederationAction::RoutedMessage { from, to } => {
-                (from, RealmAction::Route(self.require_known(to)?))
-            }
-            FederationAction::Emit { realm } => (realm, RealmAction::Emit),
-            FederationAction::Crash { realm } => (realm, RealmAction::Crash),
-            FederationAction::Partition { realm, duration } => {
-                (realm, RealmAction::Partition(duration))
-            }
+            FederationAction::Emit { realm }
+            | FederationAction::Crash { realm }
+            | FederationAction::Partition { realm, .. } => realm,
         };
-        let actor = self.require_known(actor)?;
-        if let Some(realm) = self.realms.get(&actor) {
-            realm.add(at, number, realm_action);
-        }
+        self.get(actor)?.schedule.add(at, number, action);
         Ok(())
     }
 
-    fn require_known(&self, realm: RealmName) -> Result<RealmName, SimulationError> {
-        if self.realms.contains_key(&realm) {
-            return Ok(realm);
-        }
-        Err(SimulationError::UnknownRealm(realm))
+    fn get(&self, name: &RealmName) -> Result<&Arc<Realm>, SimulationError> {
+        self.realms.get(name).ok_or_else(|| SimulationError::UnknownRealm(name.clone()))
     }
 
     /// Returns the number of scheduled actions that have not started yet.

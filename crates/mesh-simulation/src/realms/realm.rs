@@ -19,7 +19,7 @@ use mesh_transport_mem::InMemoryDurableBroker;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::RealmAction;
+use super::FederationAction;
 use crate::SimulationError;
 use crate::faults::Link;
 use crate::rng::derive_seed;
@@ -45,7 +45,7 @@ pub(crate) struct Realm {
     principals: [Principal; 3],
     backbone: InMemoryDurableBroker,
     local: InMemoryDurableBroker,
-    pub(super) schedule: Schedule<RealmAction>,
+    pub(super) schedule: Schedule<FederationAction>,
     client: Mutex<Option<RealmClient>>,
 }
 
@@ -73,10 +73,6 @@ impl Realm {
             schedule: Schedule::default(),
             client: Mutex::new(None),
         })
-    }
-
-    pub(super) fn add(self: &Arc<Self>, at: Duration, number: u64, action: RealmAction) {
-        self.schedule.add(at, number, action);
     }
 
     /// Describes the requests that are pending in the realm's gateway, if there are any.
@@ -175,14 +171,16 @@ impl Realm {
             let (number, action) = self.schedule.next(&self.world.clock).await;
             let realm = Arc::clone(self);
             match action {
-                RealmAction::Request(to) => {
+                FederationAction::Request { to, .. } => {
                     let client = client.clone();
                     tasks.spawn(async move { realm.request(&client, number, to).await });
                 }
-                RealmAction::Route(to) => self.send_routed(router, number, &to).await?,
-                RealmAction::Emit => self.emit(&client, number).await,
-                RealmAction::Crash => edge_link.crash(),
-                RealmAction::Partition(duration) => {
+                FederationAction::RoutedMessage { to, .. } => {
+                    self.send_routed(router, number, &to).await?
+                }
+                FederationAction::Emit { .. } => self.emit(&client, number).await,
+                FederationAction::Crash { .. } => edge_link.crash(),
+                FederationAction::Partition { duration, .. } => {
                     edge_link.partition(duration);
                     router_link.partition(duration);
                 }

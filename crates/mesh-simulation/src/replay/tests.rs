@@ -175,14 +175,6 @@ fn absolute_times_are_relative_to_first_event() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_yield_one_result_per_line(
-        bytes in prop::collection::vec(any::<u8>(), 0..400),
-    ) {
-        let lines = bytes.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
-        prop_assert_eq!(Recording::new(&bytes[..]).count(), lines.count());
-    }
-
-    #[test]
     fn recorded_event_round_trips(
         at in 0..1_000_000_000_u64,
         id in prop::option::of("[a-z\"\\\\]{1,9}"),

@@ -39,9 +39,9 @@ pub use meshes::{GeneratedMesh, mesh};
 pub use messages::{header_name, header_value, headers, message, publish_id};
 pub use mutations::mutated_bytes;
 pub use names::{
-    command_name, consumer_name, event_name, few_events, few_modules, few_nodes, few_tools,
-    instance_name, module_name, node_name, person_name, principal, provision_name, queue_group,
-    realm_name, seat_name, token_id, tool_name, user_name,
+    consumer_name, event_name, few_events, few_modules, few_nodes, few_tools, instance_name,
+    module_name, node_name, person_name, principal, provision_name, queue_group, realm_name,
+    token_id, tool_name,
 };
 pub use operations::{core_operations, durable_operations, expiring_operations, model_operations};
 pub use permissions::{permissions, rules};
@@ -49,10 +49,10 @@ pub use plans::fault_plan;
 pub use provisions::{
     few_provision_keys, grant_request, granted_credential, provision_key, withdraw_request,
 };
-pub use subjects::{few_filters, few_subjects, filter, subject, subject_and_filter};
+pub use subjects::{few_filters, few_subjects, filter, subject};
 pub use texts::{json_object, json_text, raw_json, text, timestamp};
 pub use toml_text::TomlText;
-pub use topologies::{consumer_ref, stream_name, topology};
+pub use topologies::{consumer_ref, stream_name};
 pub use uris::{
     accepts_path, emits_path, few_paths, mx_path, mx_uri, mx_uri_forms, mx_uri_with_text, plane,
 };

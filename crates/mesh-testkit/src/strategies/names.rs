@@ -1,7 +1,7 @@
 use mesh_core::identity::Principal;
 use mesh_core::name::{
-    CommandName, ConsumerName, EventName, InstanceName, ModuleName, NodeName, PersonName,
-    ProvisionName, RealmName, SeatName, TokenId, ToolName, UserName,
+    ConsumerName, EventName, InstanceName, ModuleName, NodeName, PersonName, ProvisionName,
+    RealmName, TokenId, ToolName,
 };
 use mesh_core::port::QueueGroup;
 use proptest::prelude::*;
@@ -110,11 +110,6 @@ pub fn few_tools() -> impl Strategy<Value = ToolName> {
     one_of(&["send", "read", "provision_grant"], ToolName::new)
 }
 
-/// Generates command names.
-pub fn command_name() -> impl Strategy<Value = CommandName> {
-    parsed(word(), CommandName::new)
-}
-
 /// Generates event names of one to four tokens, occasionally with the maximum length of 200 bytes.
 pub fn event_name() -> impl Strategy<Value = EventName> {
     let tokens = prop::collection::vec(word(), 1..=4);
@@ -136,17 +131,6 @@ pub fn instance_name() -> impl Strategy<Value = InstanceName> {
 /// Generates provision names.
 pub fn provision_name() -> impl Strategy<Value = ProvisionName> {
     parsed(label(), ProvisionName::new)
-}
-
-/// Generates seat names.
-pub fn seat_name() -> impl Strategy<Value = SeatName> {
-    parsed(label(), SeatName::new)
-}
-
-/// Generates broker user names of one or two labels.
-pub fn user_name() -> impl Strategy<Value = UserName> {
-    let two = (label(), label()).prop_map(|(first, second)| format!("{first}.{second}"));
-    parsed(prop_oneof![1 => label(), 3 => two], UserName::new)
 }
 
 /// Generates enrolment token IDs.

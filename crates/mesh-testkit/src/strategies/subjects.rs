@@ -61,21 +61,3 @@ pub fn few_filters() -> impl Strategy<Value = Filter> {
     (tokens, prop::bool::weighted(0.3))
         .prop_filter_map("always valid", |(tokens, tail)| filter_of(tokens, tail))
 }
-
-/// Generates a subject and a filter that matches it.
-pub fn subject_and_filter() -> impl Strategy<Value = (Subject, Filter)> {
-    let stars = prop::collection::vec(prop::bool::weighted(0.3), 8);
-    let tail = proptest::option::of(0..8_usize);
-    (subject(), stars, tail).prop_filter_map("always valid", |(subject, stars, tail)| {
-        let mut tokens: Vec<&str> = subject.tokens().collect();
-        for (token, _) in tokens.iter_mut().zip(stars).filter(|(_, star)| *star) {
-            *token = "*";
-        }
-        if let Some(tail) = tail.filter(|tail| *tail < tokens.len()) {
-            tokens.truncate(tail);
-            tokens.push(">");
-        }
-        let filter = Filter::new(tokens.join(".")).ok()?;
-        Some((subject, filter))
-    })
-}

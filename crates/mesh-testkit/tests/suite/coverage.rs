@@ -12,11 +12,11 @@ const PORTS: [&str; 4] = [
     include_str!("../../../mesh-core/src/port/administration.rs"),
 ];
 
-/// Returns the text of each guarantee in the port documentation, by case name.
-fn guarantees() -> BTreeMap<String, String> {
+/// Returns the text of each guarantee in the documentation of `ports`, by case name.
+pub(super) fn guarantees(ports: &[&str]) -> BTreeMap<String, String> {
     let mut guarantees: BTreeMap<String, String> = BTreeMap::new();
     let mut last: Option<String> = None;
-    for line in PORTS.iter().flat_map(|port| port.lines()) {
+    for line in ports.iter().flat_map(|port| port.lines()) {
         let Some(doc) = line.trim().strip_prefix("///") else {
             last = None;
             continue;
@@ -50,7 +50,7 @@ fn documented_capability(text: &str) -> Option<(String, bool)> {
 
 #[test]
 fn cases_match_documented_guarantees() {
-    let guarantees: Vec<_> = guarantees().into_keys().collect();
+    let guarantees: Vec<_> = guarantees(&PORTS).into_keys().collect();
     let mut cases: Vec<_> = suite::cases().map(|case| case.name().to_owned()).collect();
     cases.sort_unstable();
     assert_eq!(cases, guarantees);
@@ -58,7 +58,7 @@ fn cases_match_documented_guarantees() {
 
 #[test]
 fn case_capabilities_match_documentation() {
-    let guarantees = guarantees();
+    let guarantees = guarantees(&PORTS);
     for case in suite::cases() {
         let documented = documented_capability(&guarantees[case.name()]);
         // If a case has a fallback for a transport that lacks the whole port, its guarantee names

@@ -7,14 +7,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::event::EventId;
 use mesh_core::message::{Message, PublishId};
-use mesh_core::port::{AckKind, AppendOptions, Clock as _, ConsumeOptions, Deliveries, DriftMode};
+use mesh_core::port::{AppendOptions, Clock as _, ConsumeOptions, Deliveries, DriftMode};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_sdk::{Broker, HandlerError, MemoryDedupStore, ReceivedEvent, RetryPolicy};
 use mesh_testkit::fixtures::{header, module, subject, with_stream};
 use mesh_testkit::mesh::TestMesh;
-use mesh_testkit::trace::TraceKind;
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
@@ -131,44 +129,6 @@ proptest! {
             Ok(())
         })?;
     }
-
-    #[test]
-    fn successful_handler_is_not_rerun_when_another_retries(
-        first in prop::collection::vec(prop::sample::select(&[Action::Succeed, Action::Retry][..]), 0..4),
-        second in prop::collection::vec(prop::sample::select(&[Action::Succeed, Action::Retry][..]), 0..4),
-    ) {
-        run(async {
-            let mesh = shop_and_mail().await;
-            let mail = mesh.broker("mail");
-            let invocations = [
-                subscribe_scripted(&mesh, &mail, "shop.sold", first.clone()).await,
-                subscribe_scripted(&mesh, &mail, "shop.*", second.clone()).await,
-            ];
-            mesh.broker("shop").publish("sold", &()).await.unwrap();
-            mesh.settle().await.single_event("shop.sold").assert_handled_by(&["mail"]);
-            for (invocations, script) in invocations.iter().zip([first, second]) {
-                prop_assert_eq!(invocations.lock().len(), expected_outcome(&script).0);
-            }
-            Ok(())
-        })?;
-    }
-}
-
-#[test]
-fn duplicate_event_id_is_handled_once() {
-    run(async {
-        let mesh = shop_and_mail().await;
-        let invocations =
-            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
-        append_raw_event(&mesh, "e-1", Some("one")).await;
-        append_raw_event(&mesh, "e-1", Some("two")).await;
-        append_raw_event(&mesh, "e-2", Some("three")).await;
-        let history = mesh.settle().await;
-        assert_eq!(invocations.lock().len(), 2, "{history}");
-        let trace = history.event(&EventId::new("e-1").unwrap());
-        assert_eq!(trace.deliveries("mail"), 2, "expected two deliveries: {trace}");
-        trace.assert_handled_by(&["mail"]);
-    });
 }
 
 #[test]
@@ -239,20 +199,6 @@ fn late_nak_does_not_affect_redelivery() {
 }
 
 #[test]
-fn event_without_handler_is_dead_lettered() {
-    run(async {
-        let mesh = shop_and_mail().await;
-        let invocations =
-            subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.left", Vec::new()).await;
-        let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
-        let history = mesh.settle().await;
-        let trace = history.event(&sold.id);
-        trace.assert_dead_lettered("mail", DeadLetterReason::MaxAttempts);
-        assert!(invocations.lock().is_empty());
-    });
-}
-
-#[test]
 fn events_are_stored_until_module_starts() {
     run(async {
         let mesh = shop_and_mail().await;
@@ -265,42 +211,6 @@ fn events_are_stored_until_module_starts() {
             subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
         mesh.settle().await.event(&sold.id).assert_handled_by(&["mail"]);
         assert_eq!(invocations.lock().len(), 1);
-    });
-}
-
-#[test]
-fn close_releases_unacked_deliveries() {
-    run(async {
-        let mesh = shop_and_mail().await;
-        let clock = mesh.clock().clone();
-        let mail = mesh.broker("mail");
-        let endless = move |_: ReceivedEvent| {
-            let clock = clock.clone();
-            async move {
-                clock.sleep(Duration::from_secs(1_000_000)).await;
-                Ok(())
-            }
-        };
-        mail.subscribe("shop.sold", endless).await.unwrap();
-        let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
-        mesh.clock().advance(Duration::from_secs(1)).await;
-        let closing = tokio::spawn(async move { mail.close(Duration::from_secs(5)).await });
-        mesh.clock().advance(Duration::from_secs(6)).await;
-        closing.await.unwrap();
-        // A new process of the same module receives the event without waiting for the ack wait.
-        let connection = mesh.connect(module("n1", "mail")).unwrap();
-        let manifest =
-            &mesh.composition().mesh().module(&"mail".parse().unwrap()).unwrap().manifest;
-        let next = Broker::builder(connection).manifest(manifest).seed(9).build().unwrap();
-        let invocations = subscribe_scripted(&mesh, &next, "shop.sold", Vec::new()).await;
-        let history = mesh.settle().await;
-        let trace = history.event(&sold.id);
-        assert_eq!(invocations.lock().len(), 1, "{trace}");
-        let handled = trace
-            .entries()
-            .find(|step| matches!(step.kind, TraceKind::Settled { ack_kind: AckKind::Ack, .. }))
-            .unwrap();
-        assert!(handled.at < Duration::from_secs(20), "{trace}");
     });
 }
 

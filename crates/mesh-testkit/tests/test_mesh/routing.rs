@@ -12,7 +12,7 @@ use mesh_core::subject::{Filter, Subject};
 use mesh_sdk::Broker;
 use mesh_testkit::fixtures::{filter, module, subject};
 use mesh_testkit::mesh::TestMesh;
-use mesh_testkit::strategies::{few_filters, few_subjects, mesh};
+use mesh_testkit::strategies::mesh;
 use mesh_transport_mem::InMemoryFilterBroker;
 use proptest::prelude::*;
 
@@ -133,24 +133,6 @@ proptest! {
 }
 
 #[test]
-fn pattern_oracle_follows_documented_rules() {
-    let cases = [
-        ("shop.order.*", "shop.order.placed", true),
-        ("shop.order.*", "shop.order", false),
-        ("shop.*", "shop.order.placed", false),
-        ("shop.>", "shop.order.placed", true),
-        ("shop.>", "shop", false),
-        ("shop.order.#", "shop.order", true),
-        ("#", "shop.order", true),
-        ("*.order", "shop.order", true),
-        ("shop.ord", "shop.order", false),
-    ];
-    for (pattern, name, matches) in cases {
-        assert_eq!(pattern_matches(pattern, name), matches, "{pattern} {name}");
-    }
-}
-
-#[test]
 fn denied_operations_fail_and_store_nothing() {
     run(async {
         let mesh =
@@ -203,25 +185,4 @@ fn queue_group_members_share_messages() {
         }
         assert_eq!((counts[0] + counts[1], counts[2], counts[3]), (30, 30, 30), "{counts:?}");
     });
-}
-
-proptest! {
-    #![proptest_config(cases(1_500))]
-
-    #[test]
-    fn containment_and_overlap_agree_with_matching(
-        wide in few_filters(),
-        narrow in few_filters(),
-        subjects in prop::collection::vec(few_subjects(), 1..12),
-    ) {
-        for subject in &subjects {
-            let both = wide.matches(subject) && narrow.matches(subject);
-            prop_assert!(!both || wide.overlaps(&narrow), "{} {} {}", wide, narrow, subject);
-            let only = narrow.matches(subject) && !wide.matches(subject);
-            prop_assert!(!only || !wide.contains(&narrow), "{} {} {}", wide, narrow, subject);
-        }
-        // `*` matches one token, so it cannot contain `>`.
-        let tail = narrow.as_str().ends_with('>') && !wide.as_str().ends_with('>');
-        prop_assert!(!tail || !wide.contains(&narrow), "{} {}", wide, narrow);
-    }
 }

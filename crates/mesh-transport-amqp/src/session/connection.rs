@@ -15,10 +15,10 @@ use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use lapin::types::ShortString;
 use lapin::uri::{AMQPQueryString, AMQPUri, AMQPUserInfo, SASLMechanism};
 use lapin::{AsyncTcpStream, Channel, ConnectionProperties, Event};
-use mesh_core::credential::{Protocol, VirtualHost};
+use mesh_core::credential::{Protocol, ServerAddress, VirtualHost};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_transport_util::tls::{Trust, stream_error};
-use mesh_transport_util::{Address, Auth, Endpoint};
+use mesh_transport_util::{Auth, Endpoint, connect_tcp};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
@@ -46,7 +46,7 @@ impl<S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin> ByteStream 
 /// One server of an endpoint that is valid for AMQP.
 pub(crate) struct Target<'a> {
     endpoint: &'a Endpoint,
-    server: &'a Address,
+    server: &'a ServerAddress,
     options: &'a AmqpOptions,
     vhost: &'a VirtualHost,
     /// The user and password, or `None` if the client certificate identifies the user.
@@ -56,7 +56,7 @@ pub(crate) struct Target<'a> {
 impl<'a> Target<'a> {
     pub(crate) fn new(
         endpoint: &'a Endpoint,
-        server: &'a Address,
+        server: &'a ServerAddress,
         options: &'a AmqpOptions,
     ) -> Result<Self, TransportError> {
         let Protocol::Amqp { vhost } = &endpoint.protocol else {
@@ -136,7 +136,7 @@ impl Connection {
     ) -> Result<Self, TransportError> {
         let mut stage = "TCP handshake";
         let opening = async {
-            let stream = target.server.connect().await?;
+            let stream = connect_tcp(target.server).await?;
             let (stream, socket) = Socket::duplicate(stream).map_err(stream_error)?;
             let stream: Box<dyn ByteStream> = match &target.endpoint.tls {
                 Some(tls) => {

@@ -20,9 +20,10 @@ use lapin::options::{BasicConsumeOptions, QueueBindOptions, QueueDeclareOptions}
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Consumer, Queue};
 use mesh_core::binding::BindingPattern;
+use mesh_core::credential::ServerAddress;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpExchange;
-use mesh_transport_util::{Address, Endpoint, closed_error};
+use mesh_transport_util::{Endpoint, closed_error};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -67,7 +68,7 @@ pub(crate) struct Session {
     exchanges: Mutex<HashSet<AmqpExchange>>,
     pub(crate) endpoint: Endpoint,
     /// The server of all connections.
-    server: Address,
+    server: ServerAddress,
     options: AmqpOptions,
 }
 
@@ -113,7 +114,7 @@ impl Session {
     async fn open_at(
         id: u64,
         endpoint: &Endpoint,
-        server: Address,
+        server: ServerAddress,
         options: &AmqpOptions,
     ) -> Result<Arc<Self>, TransportError> {
         let target = Target::new(endpoint, &server, options)?;

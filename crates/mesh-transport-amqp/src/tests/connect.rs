@@ -5,15 +5,10 @@ use std::net::SocketAddr;
 
 use mesh_core::port::ConnectionState;
 use mesh_tests::servers::rabbit::{Account, shared};
-use mesh_tests::servers::{Certificate, Proxy, Validity};
-use rustls::ServerConfig;
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use mesh_tests::servers::{Certificate, Proxy, Validity, acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-use tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::session::{AUXILIARY_THRESHOLD, Connection, Target};
@@ -35,7 +30,8 @@ impl Peer {
         response: &'static [u8],
     ) -> Self {
         let listener = TcpListener::bind(format!("{host}:0")).await.unwrap();
-        let (address, acceptor) = (listener.local_addr().unwrap(), certificate.map(acceptor));
+        let address = listener.local_addr().unwrap();
+        let acceptor = certificate.map(|certificate| acceptor(certificate).unwrap());
         let received = tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
             let Some(acceptor) = acceptor else { return record(stream, response).await };
@@ -60,20 +56,6 @@ async fn record(mut stream: impl AsyncRead + AsyncWrite + Unpin, mut response: &
         let _ = stream.flush().await;
     }
     received
-}
-
-/// Presents the certificate and signs with the key, even if they do not match.
-fn acceptor(certificate: &Certificate) -> TlsAcceptor {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let key = PrivateKeyDer::from_pem_slice(certificate.key_pem().as_bytes()).unwrap();
-    let key = provider.key_provider.load_private_key(key).unwrap();
-    let certified = CertifiedKey::new(vec![certificate.der().to_vec().into()], key);
-    let config = ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
-    TlsAcceptor::from(Arc::new(config))
 }
 
 fn endpoint(url: &str, pin: &str) -> Endpoint {
@@ -200,7 +182,7 @@ async fn all_connections_of_a_session_use_one_server() {
     for _ in 0..=AUXILIARY_THRESHOLD {
         session.queue_info(Operation::Inspect, deadline(), "missing").await.unwrap();
     }
-    assert_eq!([first, second].map(|proxy| proxy.traffic().connections), [0, 3]);
+    assert_eq!([first, second].map(|proxy| proxy.connections()), [0, 3]);
 }
 
 /// No part of a credential's URL falls back to `guest`, `localhost` or an empty name.
@@ -216,33 +198,6 @@ async fn incomplete_url_has_no_fallback() {
         expect_connect_error(&endpoint_at("nowhere.invalid", &pin), ErrorKind::Disconnected, true)
             .await;
     assert_contains(&error, "cannot resolve the host name");
-}
-
-#[test]
-fn credential_file_is_reread_and_errors_hide_the_password() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("mail.json");
-    let provider = crate::CredentialProvider::from_file(&path);
-    let document = |url: &str| {
-        json!({ "url": url, "fingerprint": "ab".repeat(32), "node": "n1", "module": "mail" })
-            .to_string()
-    };
-    let expect_invalid = || {
-        let error = expect_error(provider.read(), ErrorKind::Invalid);
-        assert_eq!(error.subject(), Some(&*path.to_string_lossy()));
-        assert!(!format!("{error} {error:?}").contains("s3cr3t"), "{error}");
-    };
-    expect_invalid();
-    for host in ["one.example", "two.example"] {
-        std::fs::write(&path, document(&format!("amqps://u:s3cr3t@{host}/v"))).unwrap();
-        assert_contains(&provider.read().unwrap(), host);
-    }
-    let valid = document("amqps://u:s3cr3t@h/v");
-    let too_long = " ".repeat(mesh_core::credential::MAX_DOCUMENT_BYTES) + &valid;
-    for invalid in [&document("amqp://u:s3cr3t@h"), &valid[..valid.len() - 1], &too_long] {
-        std::fs::write(&path, invalid).unwrap();
-        expect_invalid();
-    }
 }
 
 #[tokio::test]
@@ -361,7 +316,10 @@ async fn receivers_survive_frames_that_lapin_cannot_parse() {
 
     let endpoint = Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap();
     let (server, tls) = (&endpoint.servers[0], endpoint.tls.as_ref().unwrap());
-    let stream = tls.handshake(&server.host, server.connect().await.unwrap()).await.unwrap();
+    let stream = tls
+        .handshake(&server.host, mesh_transport_util::connect_tcp(server).await.unwrap())
+        .await
+        .unwrap();
     let mut hostile = HostilePublisher(stream);
     hostile.log_in(fixture.host.name()).await;
     let header = |name: &[u8], value: &[u8]| {

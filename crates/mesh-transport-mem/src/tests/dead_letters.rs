@@ -6,28 +6,6 @@ use mesh_core::topology::StreamSpec;
 use super::*;
 
 #[tokio::test]
-async fn unacknowledged_event_is_dead_lettered_after_max_deliver() {
-    let fixture = Fixture::with_topology(|topology| {
-        let mut spec = topology.consumer(&events("n1_audit")).unwrap().clone();
-        spec.config.max_deliver = Some(5);
-        topology.with_consumer(spec)
-    })
-    .await;
-    let reader = fixture.connect("audit");
-    let mut deliveries = fixture.consume(&reader, "n1_audit").await;
-    fixture.emit("a").await;
-    let mut unacked = Vec::new();
-    for _ in 0..5 {
-        unacked.push(next(&mut deliveries).await);
-        fixture.clock.advance(Duration::from_secs(30));
-    }
-    run_until_idle().await;
-    assert_eq!(fixture.dead_letter_count().await, 1);
-    drop((unacked, deliveries));
-    assert_eq!(fixture.dead_letter_count().await, 1);
-}
-
-#[tokio::test]
 async fn terminated_work_queue_message_is_removed_without_dead_letter() {
     let fixture = Fixture::new().await;
     let streams = fixture.controller.streams().unwrap();

@@ -12,10 +12,18 @@ use mesh_transport_util::deadline;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
+use super::replicas::ClusterInfo;
 use super::settings::Config;
 use crate::client::Handle;
 use crate::jetstream::{self, error_code};
+
+/// The timeout of a request.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a failed request is repeated while a cluster elects a leader.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Sends requests to `$JS.API`. Tests replace the connection with scripted responses.
 #[async_trait]
@@ -27,6 +35,10 @@ pub(crate) trait Requester: Send + Sync {
         body: Option<&Value>,
         timeout: Duration,
     ) -> Result<Bytes, TransportError>;
+
+    fn is_clustered(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]
@@ -52,6 +64,10 @@ impl Requester for Handle {
         }
         send().await
     }
+
+    fn is_clustered(&self) -> bool {
+        self.is_clustered
+    }
 }
 
 // The info types of async-nats drop unknown settings, so these keep the configuration as JSON.
@@ -61,6 +77,7 @@ pub(super) struct StreamInfo {
     pub(super) config: Config,
     pub(super) created: Option<String>,
     pub(super) state: StreamState,
+    pub(super) cluster: Option<ClusterInfo>,
     /// The number of subjects, if they were requested.
     #[serde(default)]
     total: usize,
@@ -83,6 +100,7 @@ pub(super) struct ConsumerInfo {
     #[serde(default)]
     pub(super) name: String,
     pub(super) config: Config,
+    pub(super) cluster: Option<ClusterInfo>,
     pub(super) num_pending: u64,
     pub(super) num_ack_pending: u64,
     #[serde(default)]
@@ -131,11 +149,10 @@ impl ResourceRef<'_> {
 
 pub(super) struct Api<R> {
     pub(super) requester: R,
-    pub(super) timeout: Duration,
 }
 
 impl<R: Requester> Api<R> {
-    /// Sends a request that modifies a resource. It is not retried.
+    /// Sends a request that modifies a resource. It is repeated only on a cluster.
     pub(super) async fn command<T: DeserializeOwned>(
         &self,
         operation: Operation,
@@ -143,9 +160,7 @@ impl<R: Requester> Api<R> {
         endpoint: &str,
         body: Option<Value>,
     ) -> Result<T, TransportError> {
-        let subject = format!("$JS.API.{endpoint}");
-        let response = self.requester.request(operation, &subject, body.as_ref(), self.timeout);
-        jetstream::parse(operation, name, &response.await?)
+        self.send(operation, name, endpoint, body, &[TIMEOUT]).await
     }
 
     /// Sends a read-only request, with up to three attempts within the timeout. A cluster does not
@@ -157,15 +172,46 @@ impl<R: Requester> Api<R> {
         endpoint: &str,
         body: Option<Value>,
     ) -> Result<T, TransportError> {
-        let subject = format!("$JS.API.{endpoint}");
-        let send = |timeout| self.requester.request(operation, &subject, body.as_ref(), timeout);
-        let mut response = send(self.timeout / 4).await;
-        for timeout in [self.timeout / 4, self.timeout / 2] {
-            if response.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
-                response = send(timeout).await;
+        self.send(operation, name, endpoint, body, &[TIMEOUT / 4, TIMEOUT / 4, TIMEOUT / 2]).await
+    }
+
+    /// Makes one attempt for each of `timeouts` until the server responds. On a cluster, it then
+    /// waits for a leader, which is safe because every request of this module is idempotent.
+    async fn send<T: DeserializeOwned>(
+        &self,
+        operation: Operation,
+        name: &str,
+        endpoint: &str,
+        body: Option<Value>,
+        timeouts: &[Duration],
+    ) -> Result<T, TransportError> {
+        let (subject, deadline) = (format!("$JS.API.{endpoint}"), deadline(ELECTION_TIMEOUT));
+        let mut timeouts = timeouts.iter().copied();
+        loop {
+            let timeout = timeouts.next().unwrap_or(TIMEOUT);
+            let response =
+                self.requester.request(operation, &subject, body.as_ref(), timeout).await;
+            let response = response.and_then(|bytes| {
+                if self.requester.is_clustered() {
+                    jetstream::require_leader(operation, &subject, &bytes)?;
+                }
+                Ok(bytes)
+            });
+            let error = match response.and_then(|bytes| jetstream::parse(operation, name, &bytes)) {
+                Err(error) if error.kind() == ErrorKind::TimedOut && timeouts.len() > 0 => continue,
+                Err(error) if self.requester.is_clustered() && error.is_retryable() => error,
+                result => return result,
+            };
+            if error.kind() == ErrorKind::Full || Instant::now() >= deadline {
+                return Err(match error.kind() {
+                    ErrorKind::TimedOut | ErrorKind::NoResponders => {
+                        crate::error::error(ErrorKind::NoQuorum, operation, name).with_source(error)
+                    }
+                    _ => error,
+                });
             }
+            tokio::time::sleep(ELECTION_RETRY_DELAY).await;
         }
-        jetstream::parse(operation, name, &response?)
     }
 
     pub(super) async fn stream_info(

@@ -3,6 +3,7 @@
 mod api;
 pub(crate) mod header_block;
 mod reconcile;
+mod replicas;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,7 @@ use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AckFloor, Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position,
-    Resource, StoredMessage, StreamState, TransportError,
+    ReplicaGroup, Resource, StoredMessage, StreamState, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
@@ -31,25 +32,23 @@ pub(crate) use self::api::{already_exists, optional};
 use self::reconcile::{Mode, reconcile};
 use crate::error::invalid_response;
 use crate::jetstream::{GetMessageResponse, error_code};
-use crate::options::StreamSettings;
 
 /// The end of a pause. The server has no pause without a deadline.
 const PAUSE_DEADLINE: &str = "2200-01-01T00:00:00Z";
 
 pub(crate) struct Admin<R> {
     api: Api<R>,
-    replicas: u8,
 }
 
 impl<R> Admin<R> {
-    pub(crate) fn new(requester: R, settings: &StreamSettings) -> Self {
-        Self { api: Api { requester, timeout: settings.timeout }, replicas: settings.replicas }
+    pub(crate) fn new(requester: R) -> Self {
+        Self { api: Api { requester } }
     }
 }
 
 impl<R> fmt::Debug for Admin<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Admin").field("replicas", &self.replicas).finish_non_exhaustive()
+        f.debug_struct("Admin").finish_non_exhaustive()
     }
 }
 
@@ -64,7 +63,7 @@ impl<R: Requester> Administration for Admin<R> {
             DriftMode::Report => Mode::Report,
             DriftMode::Reconcile => Mode::FixAll,
         };
-        reconcile(&self.api, topology, self.replicas, mode).await
+        reconcile(&self.api, topology, mode).await
     }
 
     async fn reconcile(
@@ -72,7 +71,7 @@ impl<R: Requester> Administration for Admin<R> {
         topology: &Topology,
         selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError> {
-        reconcile(&self.api, topology, self.replicas, Mode::FixOnly(selected)).await
+        reconcile(&self.api, topology, Mode::FixOnly(selected)).await
     }
 
     async fn list(&self) -> Result<Vec<Resource>, TransportError> {
@@ -265,6 +264,21 @@ impl<R: Requester> Administration for Admin<R> {
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
         self.api.consumers(stream).await?.iter().map(|info| ack_floor(stream, info)).collect()
+    }
+
+    async fn replica_groups(
+        &self,
+        stream: StreamName,
+    ) -> Result<Vec<ReplicaGroup>, TransportError> {
+        if !self.api.requester.is_clustered() {
+            return Ok(Vec::new());
+        }
+        let info = self.api.stream_info(Operation::Inspect, stream).await?;
+        let Some(cluster) = info.and_then(|info| info.cluster) else { return Ok(Vec::new()) };
+        let consumers = self.api.consumers(stream).await?.into_iter().filter_map(|info| {
+            Some(info.cluster?.into_group(consumer_resource(stream, &info.name)))
+        });
+        Ok([cluster.into_group(Resource::Stream(stream))].into_iter().chain(consumers).collect())
     }
 }
 

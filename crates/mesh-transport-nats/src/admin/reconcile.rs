@@ -50,13 +50,11 @@ impl Mode<'_> {
 pub(super) async fn reconcile<R: Requester>(
     api: &Api<R>,
     topology: &Topology,
-    replicas: u8,
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
     // Validate everything before the first request.
-    settings::validate(topology, replicas)?;
-    let streams =
-        topology.streams().iter().map(|spec| Ok((spec, settings::stream(spec, replicas)?)));
+    settings::validate(topology)?;
+    let streams = topology.streams().iter().map(|spec| Ok((spec, settings::stream(spec)?)));
     let streams = streams.collect::<Result<Vec<_>, TransportError>>()?;
     let consumers = topology.consumers().iter().map(|c| Ok((c, settings::consumer(c)?)));
     let consumers = consumers.collect::<Result<Vec<_>, TransportError>>()?;

@@ -55,7 +55,7 @@ pub(super) fn consumer_config(spec: &ConsumerSpec, settings: &[Setting]) -> Conf
 /// A full stream or subject rejects new messages. Any empty message on a stream's purge API subject
 /// purges it, and in a single account a module can make the server send one (protocol §4). Purging
 /// is therefore allowed only on `NODES`, for its rollups, and on `EVENTS`, which maintenance trims.
-pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, TransportError> {
+pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> {
     let positive = |field, value: u128| positive(spec.name.as_str(), field, value, i64::MAX);
     let rollup = spec.retention == Retention::NewestPerSubject;
     let retention = if spec.retention == Retention::WorkQueue { "workqueue" } else { "limits" };
@@ -83,7 +83,7 @@ pub(super) fn stream(spec: &StreamSpec, replicas: u8) -> Result<Vec<Setting>, Tr
             Some(positive("max_consumers", spec.max_consumers.into())?),
         ),
         Setting::text("storage", "file", "").immutable(),
-        Setting::count("num_replicas", replicas, 1),
+        Setting::count("num_replicas", spec.replicas, 1),
         Setting::flag("no_ack", false),
         Setting::flag("sealed", false),
         Setting::flag("deny_purge", !rollup && spec.name != StreamName::Events),
@@ -151,10 +151,7 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
 }
 
 /// Rejects a topology that the server would refuse or silently reinterpret.
-pub(super) fn validate(topology: &Topology, replicas: u8) -> Result<(), TransportError> {
-    if !(1..=5).contains(&replicas) {
-        return Err(invalid("", format!("replicas is {replicas}; it must be 1 to 5")));
-    }
+pub(super) fn validate(topology: &Topology) -> Result<(), TransportError> {
     let mut subjects = Vec::new();
     for stream in topology.streams() {
         subjects.extend(stream.subjects.iter().cloned());
@@ -162,6 +159,8 @@ pub(super) fn validate(topology: &Topology, replicas: u8) -> Result<(), Transpor
         let consumers = consumers.count();
         let detail = if stream.subjects.is_empty() {
             "the stream has no subjects"
+        } else if !(1..=5).contains(&stream.replicas) {
+            "the stream must have 1 to 5 replicas"
         } else if overlaps(&subjects).next().is_some() {
             "the stream's subjects overlap with other subjects"
         } else if stream.retention == Retention::WorkQueue && consumers > 1 {

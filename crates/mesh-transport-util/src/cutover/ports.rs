@@ -76,6 +76,10 @@ impl Transport for Ports {
         self.0.source.transport().session()
     }
 
+    fn is_clustered(&self) -> bool {
+        self.0.route().sides().iter().any(|side| side.connection.transport().is_clustered())
+    }
+
     fn cutover(&self) -> Option<CutoverState> {
         let route = self.0.route();
         let sides = route.sides();
@@ -156,6 +160,14 @@ impl Streams for Ports {
         loop {
             let (first, session) = (self.0.route().publisher(), self.session());
             let result = append(Arc::clone(&first)).await;
+            // A cluster reports a fenced stream and an election alike. Only a rollback also closes
+            // the source's connection. In both cases, the denial by the source still applies.
+            if failed_with(&result, ErrorKind::NoQuorum)
+                && let Route::Both { source, .. } = self.0.route()
+                && (source.is_disconnected() || self.session() != session)
+            {
+                return retry_later("the source is disconnected, and the target is unavailable");
+            }
             let refusal = if first.is_source { ErrorKind::Denied } else { ErrorKind::NotFound };
             // While a removed target is still connected, the process can appear to be armed.
             let may_be_fenced =

@@ -52,12 +52,25 @@ fn credential_always_requires_pinned_tls() {
     assert!(matches!(trust, Trust::Pinned(pins) if pins == *credential.fingerprints()));
 }
 
+#[test]
+fn principals_spread_over_the_servers_of_a_credential() {
+    let order = |number: u8| {
+        let text = document("tls://u:p@a:1").replace("mail", &format!("m{number}"));
+        let servers = ["a:1", "b:1", "c:1"].map(|text| text.parse().unwrap()).to_vec();
+        let endpoint =
+            Endpoint::from_credential(&Credential::parse(text).unwrap().with_servers(servers));
+        String::from_iter(endpoint.unwrap().servers.iter().map(|server| server.host.to_string()))
+    };
+    let orders = std::collections::BTreeSet::from_iter((0..50).map(order));
+    assert_eq!(Vec::from_iter(orders), ["abc", "bca", "cab"]);
+}
+
 #[tokio::test]
 async fn each_session_starts_with_the_next_server() {
     let endpoint: Endpoint = "nats://a,nats://b,nats://c".parse().unwrap();
     for (session, expected) in [(1, "abc"), (2, "bca"), (6, "cab")] {
         let tried = Mutex::new(String::new());
-        let connect = |server: Address| {
+        let connect = |server: ServerAddress| {
             let host = server.host.to_string();
             tried.lock().push_str(&host);
             let kind = if host == "b" { ErrorKind::Denied } else { ErrorKind::TimedOut };

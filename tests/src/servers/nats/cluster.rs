@@ -11,7 +11,7 @@ use crate::servers::ServerError;
 /// A three-server JetStream cluster that tolerates the loss of one server.
 #[derive(Debug)]
 pub struct Cluster {
-    members: Vec<NatsServer>,
+    pub(crate) members: Vec<NatsServer>,
 }
 
 impl Cluster {
@@ -74,7 +74,7 @@ impl Cluster {
                     return Ok(());
                 }
             }
-            poll_delay().await;
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
         Err(self.timeout_error("three current servers"))
     }

@@ -1,4 +1,4 @@
-use mesh_core::credential::{BrokerUrl, Credential, Fingerprint, Fingerprints};
+use mesh_core::credential::Credential;
 
 use super::{Layout, NatsConfig, NatsServer, RawNats, User};
 use crate::servers::{Certificate, ServerError};
@@ -73,19 +73,7 @@ impl MeshServer {
     /// # Errors
     /// Returns [`ServerError::Layout`] if the user does not exist or the server has no certificate.
     pub fn credential(&self, user: &str) -> Result<Credential, ServerError> {
-        let user = self.user(user)?;
-        let url: BrokerUrl = self
-            .server
-            .url_for(user.name(), user.password().expose())
-            .parse()
-            .map_err(ServerError::layout)?;
-        let fingerprint = self.server.fingerprint();
-        let fingerprint =
-            fingerprint.ok_or_else(|| ServerError::layout("no certificate to pin"))?;
-        let fingerprint: Fingerprint = fingerprint.parse().map_err(ServerError::layout)?;
-        let pinned = Fingerprints::new(vec![fingerprint]);
-        let pinned = pinned.ok_or_else(|| ServerError::layout("no certificate to pin"))?;
-        Credential::new(user.principal.clone(), url, pinned).map_err(ServerError::layout)
+        self.user(user)?.credential(&self.server)
     }
 
     /// Returns a raw client that is logged in as `user`.
@@ -93,10 +81,7 @@ impl MeshServer {
     /// # Errors
     /// See [`credential`](Self::credential), [`RawNats::connect`] and [`RawNats::login`].
     pub async fn raw(&self, user: &str) -> Result<RawNats, ServerError> {
-        let user = self.user(user)?;
-        let mut client = RawNats::connect(&self.server).await?;
-        client.login(user.name(), user.password().expose()).await?;
-        Ok(client)
+        self.user(user)?.log_in(&self.server).await
     }
 
     fn user(&self, name: &str) -> Result<&User, ServerError> {

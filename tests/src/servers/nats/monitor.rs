@@ -48,32 +48,15 @@ impl NatsServer {
         self.monitor("/connz?auth=true&subs=detail").await
     }
 
-    /// Returns all subscriptions.
-    ///
-    /// # Errors
-    /// See [`monitor`](Self::monitor).
-    pub async fn subsz(&self) -> Result<Value, ServerError> {
-        self.monitor("/subsz?subs=true").await
-    }
-
-    /// Returns whether the server accepts clients and JetStream is ready.
-    pub async fn is_healthy(&self) -> bool {
-        matches!(self.health().await, Ok((200, _)))
-    }
-
-    /// Like [`is_healthy`](Self::is_healthy), but ignores streams that were corrupt at startup,
-    /// because the server reports those as unhealthy forever.
+    /// Returns whether the server accepts clients and JetStream is ready. Streams that were corrupt
+    /// at startup are ignored, because the server reports those as unhealthy forever.
     pub(super) async fn is_ready(&self) -> bool {
-        match self.health().await {
+        match http::get(self.reservation().monitoring(), "/healthz").await {
             Ok((200, _)) => true,
             Ok((_, body)) => {
                 String::from_utf8_lossy(body.as_ref()).contains("could not be recovered")
             }
             Err(_) => false,
         }
-    }
-
-    async fn health(&self) -> std::io::Result<(u16, Vec<u8>)> {
-        http::get(self.reservation().monitoring(), "/healthz").await
     }
 }

@@ -100,8 +100,8 @@ impl NatsServer {
 
     /// Waits until the server is ready. If it exits instead, marks it as stopped.
     pub(super) async fn wait_until_ready(&self) -> Result<(), ServerError> {
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
+        let started = Instant::now();
+        while started.elapsed() < TIMEOUT {
             if let Some(status) = self.exit_status()? {
                 self.state.lock().process = None;
                 return Err(self.failed(format!("nats-server exited during startup: {status}")));
@@ -110,7 +110,8 @@ impl NatsServer {
             if self.is_ready().await {
                 return self.check_address().await;
             }
-            poll_delay().await;
+            // A cluster member needs a second or more, and frequent polls would slow it down.
+            sleep((started.elapsed() / 8).min(Duration::from_millis(100))).await;
         }
         Err(self.failed(format!("nats-server is not ready after {TIMEOUT:?}")))
     }

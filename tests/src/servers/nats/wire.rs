@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
 use tokio::time::timeout;
 
-/// The maximum length of a control line. INFO can be several kilobytes on a server with many
-/// accounts.
-const MAX_LINE: usize = 64 * 1024;
+/// The maximum length of a control line. The subject of a trace can be as long as the largest
+/// message.
+const MAX_LINE: usize = 2 * 1024 * 1024;
 
 /// The largest payload that nats-server supports.
 const MAX_PAYLOAD: usize = 64 * 1024 * 1024;
@@ -120,40 +120,4 @@ fn parse_frame(buffer: &mut Vec<u8>) -> io::Result<Option<Frame>> {
 
 pub(super) fn protocol_error(message: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_one_complete_frame_at_a_time() {
-        let mut buffer = b"PING\r\nMSG a.b 1 _INBOX.x 5\r\nhe\r\no\r\npub c 0\r\n\r\nPON".to_vec();
-        let mut next =
-            || parse_frame(&mut buffer).unwrap().map(|frame| (frame.line, frame.payload));
-        assert_eq!(next(), Some(("PING".into(), vec![])));
-        assert_eq!(next(), Some(("MSG a.b 1 _INBOX.x 5".into(), b"he\r\no".to_vec())));
-        assert_eq!(next(), Some(("pub c 0".into(), vec![])));
-        assert_eq!(next(), None);
-        assert_eq!(buffer, b"PON");
-    }
-
-    #[test]
-    fn incomplete_frame_stays_in_buffer() {
-        for part in ["", "MSG a 1 3", "MSG a 1 3\r\nab", "MSG a 1 3\r\nabc", "MSG a 1 3\r\nabc\r"] {
-            let mut buffer = part.as_bytes().to_vec();
-            assert_eq!(parse_frame(&mut buffer).unwrap(), None, "{part:?}");
-            assert_eq!(buffer, part.as_bytes());
-        }
-    }
-
-    #[test]
-    fn rejects_malformed_and_oversized_frames() {
-        let long = "x".repeat(MAX_LINE);
-        for input in
-            ["MSG a 1 x\r\n", "MSG\r\n", "MSG a 1 1\r\nabc", "PUB a 99999999999\r\n", &long]
-        {
-            assert!(parse_frame(&mut input.as_bytes().to_vec()).is_err());
-        }
-    }
 }

@@ -1,7 +1,6 @@
 //! Forwards one direction of a connection, subject to the injected faults.
 
 use std::io;
-use std::sync::atomic::Ordering;
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -33,7 +32,6 @@ pub(super) async fn run(
             let Some(written) = write(&writer, rest, &mut gate).await? else {
                 return writer.shutdown().await;
             };
-            shared.bytes[direction as usize].fetch_add(written as u64, Ordering::Relaxed);
             rest = &rest[written..];
         }
     }

@@ -32,18 +32,6 @@ impl Direction {
     const BOTH: [Self; 2] = [Self::ToServer, Self::ToClient];
 }
 
-/// The traffic counters of a [`Proxy`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub struct Traffic {
-    /// The number of connections accepted, including those still open.
-    pub connections: u64,
-    /// The number of bytes forwarded to the server.
-    pub to_server: u64,
-    /// The number of bytes forwarded to the client.
-    pub to_client: u64,
-}
-
 /// An in-process TCP proxy that injects network faults.
 ///
 /// It buffers at most 16 KiB per direction and connection, in addition to the kernel's buffers.
@@ -59,7 +47,6 @@ struct Shared {
     control: FaultControl,
     tasks: Mutex<JoinSet<()>>,
     connections: AtomicU64,
-    bytes: [AtomicU64; 2],
 }
 
 impl Proxy {
@@ -74,7 +61,6 @@ impl Proxy {
             control: FaultControl::new(),
             tasks: Mutex::new(JoinSet::new()),
             connections: AtomicU64::new(0),
-            bytes: [AtomicU64::new(0), AtomicU64::new(0)],
         });
         let proxy = Self { port, shared, listener_task: tokio::sync::Mutex::new(None) };
         proxy.refuse(false).await?;
@@ -152,13 +138,10 @@ impl Proxy {
         *self.shared.target.lock() = target;
     }
 
-    /// Returns the traffic counters.
+    /// Returns the number of connections accepted, including those still open.
     #[must_use]
-    pub fn traffic(&self) -> Traffic {
-        let [to_server, to_client] = Direction::BOTH
-            .map(|direction| self.shared.bytes[direction as usize].load(Ordering::Relaxed));
-        let connections = self.shared.connections.load(Ordering::Relaxed);
-        Traffic { connections, to_server, to_client }
+    pub fn connections(&self) -> u64 {
+        self.shared.connections.load(Ordering::Relaxed)
     }
 }
 
@@ -176,7 +159,7 @@ impl fmt::Debug for Proxy {
         f.debug_struct("Proxy")
             .field("address", &self.address())
             .field("target", &*self.shared.target.lock())
-            .field("traffic", &self.traffic())
+            .field("connections", &self.connections())
             .finish_non_exhaustive()
     }
 }
@@ -218,6 +201,7 @@ async fn proxy_connection(
             Err(_) => return reset(&client),
         },
     };
+    let _ = (client.set_nodelay(true), server.set_nodelay(true));
     let closed_cleanly = {
         let (from_client, to_client) = client.split();
         let (from_server, to_server) = server.split();
@@ -243,6 +227,3 @@ fn reset(stream: &TcpStream) {
     // If this fails, the peer sees a normal close.
     let _ = stream.set_zero_linger();
 }
-
-#[cfg(test)]
-mod tests;

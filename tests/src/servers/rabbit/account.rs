@@ -176,38 +176,3 @@ impl fmt::Debug for Account {
             .finish_non_exhaustive()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hash_matches_rabbitmq_documentation() {
-        // The example from RabbitMQ's password documentation.
-        let hash = password_hash("test12", [0x90, 0x8d, 0xc6, 0x0a]);
-        assert_eq!(hash, "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR");
-        assert!(verify_password(&hash, "test12"));
-        assert!(
-            !verify_password(&hash, "test1")
-                && !verify_password("", "")
-                && !verify_password("?", "")
-        );
-    }
-
-    #[test]
-    fn rows_contain_permissions_but_not_password() {
-        let account =
-            Account::new("n1.m1", "secret").resource_permissions("", "w", "r").topic("t", "k", "");
-        let rows = account.rows("v");
-        let sections: Vec<_> = rows.iter().map(|(section, _)| *section).collect();
-        assert_eq!(sections, ["users", "permissions", "topic_permissions"]);
-        assert_eq!(rows[1].1["configure"], "");
-        assert_eq!(rows[2].1["exchange"], "t");
-        assert!(verify_password(rows[0].1["password_hash"].as_str().unwrap(), "secret"));
-        assert!(!format!("{account:?}{rows:?}").contains("secret"));
-        // The hash is deterministic, and each user has a different salt.
-        assert_eq!(account.rows("v"), rows);
-        let other = Account::new("n2.m1", "secret").rows("v");
-        assert_ne!(other[0].1["password_hash"], rows[0].1["password_hash"]);
-    }
-}

@@ -3,14 +3,11 @@ use std::net::SocketAddr;
 
 use super::Definitions;
 use super::paths::NodePaths;
-use crate::servers::Certificate;
 
-/// The configuration of a test node. The harness chooses the ports and directories and enables the
-/// management API. By default the node has a new certificate and no virtual hosts or users, not
-/// even `guest`.
+/// The configuration of a test node. The harness chooses the ports, directories and certificate and
+/// enables the management API. By default the node has no virtual hosts or users, not even `guest`.
 #[derive(Clone, Default)]
 pub struct RabbitConfig {
-    certificate: Option<Certificate>,
     definitions: Definitions,
     plain_listener: Option<SocketAddr>,
     lines: String,
@@ -21,13 +18,6 @@ impl RabbitConfig {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Sets the node's certificate.
-    #[must_use]
-    pub fn tls(mut self, certificate: Certificate) -> Self {
-        self.certificate = Some(certificate);
-        self
     }
 
     /// Also accepts connections without TLS on `address`.
@@ -51,10 +41,6 @@ impl RabbitConfig {
         self.lines.push_str(lines.as_ref());
         self.lines.push('\n');
         self
-    }
-
-    pub(super) fn certificate(&self) -> Option<&Certificate> {
-        self.certificate.as_ref()
     }
 
     pub(super) fn initial_definitions(&self) -> &Definitions {
@@ -101,7 +87,6 @@ impl RabbitConfig {
 impl fmt::Debug for RabbitConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RabbitConfig")
-            .field("certificate", &self.certificate)
             .field("definitions", &self.definitions)
             .finish_non_exhaustive()
     }

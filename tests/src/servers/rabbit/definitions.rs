@@ -1,6 +1,6 @@
-use std::fmt;
+use std::ops::Deref;
 
-use mesh_control::compose::rabbit::{self as composed, DefinitionsError};
+use mesh_control::compose::rabbit as composed;
 use serde_json::Value;
 
 use super::Account;
@@ -14,12 +14,20 @@ use crate::servers::ServerError;
 /// importing at the first invalid row but still reports success, and a missing topic permission
 /// allows everything. After every import, each row must therefore be checked against what the node
 /// actually holds.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Definitions(composed::Definitions);
 
 impl From<composed::Definitions> for Definitions {
     fn from(composed: composed::Definitions) -> Self {
         Self(composed)
+    }
+}
+
+impl Deref for Definitions {
+    type Target = composed::Definitions;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
     }
 }
 
@@ -36,7 +44,9 @@ impl Definitions {
     /// Returns [`ServerError::Rejected`] if the input is not a JSON object, a section is unknown or
     /// not an array, or a row lacks its identifying fields.
     pub fn parse(json: &str) -> Result<Self, ServerError> {
-        composed::Definitions::parse(json).map(Self).map_err(rejected)
+        composed::Definitions::parse(json)
+            .map(Self)
+            .map_err(|error| ServerError::Rejected(error.to_string()))
     }
 
     /// Adds a virtual host.
@@ -75,56 +85,8 @@ impl Definitions {
         Self(self.0.policy(vhost, name, pattern, definition))
     }
 
-    /// Adds an arbitrary row to a section.
-    ///
-    /// # Errors
-    /// Returns [`ServerError::Rejected`] if the section is unknown or the row lacks its identifying
-    /// fields.
-    pub fn row(self, section: &str, row: Value) -> Result<Self, ServerError> {
-        self.0.row(section, row).map(Self).map_err(rejected)
-    }
-
-    /// Returns the names of all sections.
-    pub(super) fn sections() -> Vec<&'static str> {
-        composed::Definitions::sections()
-    }
-
-    /// Returns the rows of a section.
-    pub(super) fn rows(&self, section: &str) -> &[Value] {
-        self.0.rows(section)
-    }
-
-    /// Returns a copy in which every row that names a virtual host names `vhost` instead. Users are
-    /// kept, and the rows that define virtual hosts are dropped.
-    pub(super) fn moved_to(&self, vhost: &str) -> Self {
-        Self(self.0.with_vhost_replaced(vhost))
-    }
-
     /// Returns the rows of `first` followed by these rows.
     pub(super) fn prepend(&self, first: Self) -> Self {
         Self(first.0.merge(self.0.clone()))
-    }
-
-    /// Returns the JSON for a broker to import. Passwords appear only as salted hashes.
-    #[must_use]
-    pub fn to_json(&self) -> Value {
-        self.0.to_json()
-    }
-
-    /// Describes the rows of `sections` that are missing from a node's export.
-    pub(super) fn missing_in(&self, exported: &Value, sections: &[&str]) -> Vec<String> {
-        self.0.missing_in(exported, sections)
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
-fn rejected(error: DefinitionsError) -> ServerError {
-    ServerError::Rejected(error.to_string())
-}
-
-/// Shows only row counts, because the rows contain password hashes.
-impl fmt::Debug for Definitions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
     }
 }

@@ -69,15 +69,6 @@ impl VirtualHost {
         Ok(())
     }
 
-    /// Deletes a user from the node, which immediately closes its connections to all virtual hosts.
-    ///
-    /// # Errors
-    /// Returns [`ServerError::Status`] with 404 if the user does not exist.
-    pub async fn remove_user(&self, name: &str) -> Result<(), ServerError> {
-        self.users.remove(name);
-        self.management.delete(&["users", name]).await
-    }
-
     /// Imports the definitions into this virtual host, even if they name a different one, and
     /// verifies the result. Definitions of virtual hosts and global parameters are skipped.
     ///
@@ -85,7 +76,7 @@ impl VirtualHost {
     /// Returns [`ServerError::Rejected`] if rows are missing after the import or a user exists with
     /// a different password, and [`ServerError::Status`] if the node rejects a row.
     pub async fn import(&self, definitions: &Definitions) -> Result<(), ServerError> {
-        let moved = definitions.moved_to(&self.name);
+        let moved = Definitions::from(definitions.with_vhost_replaced(&self.name));
         for section in ["users", "permissions", "topic_permissions"] {
             for row in moved.rows(section) {
                 self.put_row(section, row.clone(), None).await?;

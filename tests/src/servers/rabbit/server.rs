@@ -7,6 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use std::{env, fmt, fs};
 
+use mesh_control::compose::rabbit as composed;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::net::TcpStream;
@@ -47,7 +48,7 @@ const NOT_RUNNING: ServerError =
 /// Returns the node that tests share. Each test creates its own [`VirtualHost`] on it.
 ///
 /// Under `cargo xtask test`, all test binaries use the same node, one binary at a time. Otherwise
-/// the first caller launches a node that ends with the process. Do not stop or pause it.
+/// the first caller launches a node that ends with the process. Do not stop it.
 pub async fn shared() -> Result<&'static RabbitServer, ServerError> {
     static SHARED: OnceCell<RabbitServer> = OnceCell::const_new();
     let connect = async || match env::var_os(SHARED_NODE_VARIABLE) {
@@ -113,7 +114,7 @@ impl RabbitServer {
         config: RabbitConfig,
     ) -> Result<Self, ServerError> {
         let paths = NodePaths::reserve()?;
-        let certificate = config.certificate().cloned().map_or_else(Certificate::local, Ok)?;
+        let certificate = Certificate::local()?;
         let password = random_secret()?;
         let administrator = Account::new(ADMINISTRATOR, &password).tags("administrator");
         // The administrator comes first so that it exists even if a later row is rejected.
@@ -242,7 +243,7 @@ impl RabbitServer {
     /// first invalid entry without reporting an error.
     async fn verify_definitions(&self) -> Result<(), ServerError> {
         let exported = self.management.get(&["definitions"]).await?;
-        let missing = self.definitions.missing_in(&exported, &Definitions::sections());
+        let missing = self.definitions.missing_in(&exported, &composed::Definitions::sections());
         if missing.is_empty() {
             return Ok(());
         }
@@ -252,8 +253,6 @@ impl RabbitServer {
     /// Shuts the node down cleanly, or kills it after 120 s.
     pub async fn stop(&self) -> Result<(), ServerError> {
         self.signal(Signal::TERM)?;
-        // A paused process handles no signals.
-        self.signal(Signal::CONT)?;
         let deadline = Instant::now() + TIMEOUT;
         while self.exit_status()?.is_none() {
             if Instant::now() > deadline {
@@ -274,17 +273,6 @@ impl RabbitServer {
     pub async fn restart(&self) -> Result<(), ServerError> {
         self.stop().await?;
         self.start().await
-    }
-
-    /// Suspends the node with `SIGSTOP`. Connections stay open but receive no responses.
-    pub fn pause(&self) -> Result<(), ServerError> {
-        let state = self.state.lock();
-        state.node.as_ref().ok_or(NOT_RUNNING)?.pause().map_err(ServerError::io("pausing RabbitMQ"))
-    }
-
-    /// Resumes a paused node.
-    pub fn resume(&self) -> Result<(), ServerError> {
-        self.signal(Signal::CONT)
     }
 
     /// Runs `rabbitmqctl` and returns its output. This takes about a second, so prefer

@@ -50,8 +50,4 @@ impl Users {
         row["password_hash"] = existing.clone().into();
         Ok(row)
     }
-
-    pub(super) fn remove(&self, name: &str) {
-        self.hashes.lock().remove(name);
-    }
 }

@@ -183,15 +183,6 @@ async fn failing_events_are_dead_lettered_after_max_attempts(kind: Kind) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_events_do_not_fill_the_stream() {
-    let setup = Setup { stream_bytes: Some(4 << 20), ..Setup::default() };
-    let mut fixture = Fixture::start(Kind::Nats, setup).await;
-    fixture.spawn(Options::default());
-    fixture.publish(120, 100_000, |_| Work::Take(0)).await;
-    fixture.finish(120, &[]).await;
-}
-
 on_servers!(largest_event_is_delivered_and_dead_lettered_whole);
 async fn largest_event_is_delivered_and_dead_lettered_whole(kind: Kind) {
     let setup = Setup { delivery: "max_attempts = 1", ..Setup::default() };

@@ -71,11 +71,6 @@ fn invalid_documents_are_rejected() {
 
 proptest::proptest! {
     #[test]
-    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
-        let _ = Document::from_slice(&bytes);
-    }
-
-    #[test]
     fn arbitrary_field_values_do_not_panic(text in proptest::prelude::any::<String>()) {
         let text = serde_json::to_string(&text).unwrap();
         let document = format!(

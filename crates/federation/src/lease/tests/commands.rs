@@ -5,6 +5,13 @@ use parking_lot::Mutex;
 
 use super::*;
 
+/// Asserts that the mailbox has received only the notice that its lease ended, and returns it.
+async fn expect_ended(mailbox: &mut Mailbox, reason: EndReason) -> ReceivedEvent {
+    let mut received = mailbox.drain().await;
+    assert_eq!((received.len(), notices(&received)), (1, vec![NoticeKind::Ended(reason)]));
+    received.remove(0)
+}
+
 #[tokio::test]
 async fn subscribe_refresh_and_unsubscribe() {
     let fixture = Fixture::new();
@@ -49,22 +56,14 @@ async fn expired_lease_notifies_sink_and_stops_forwarding() {
     fixture.request(REFRESH, Some(mx("shop")), &by_id(&id)).await.unwrap();
     fixture.advance(30).await;
     // The legacy realm did not refresh, and is notified in its own profile.
-    let received = old.drain().await;
-    assert_eq!(
-        (received.len(), notices(&received)),
-        (1, vec![NoticeKind::Ended(EndReason::Expired)])
-    );
-    assert!(received[0].envelope.contains(r#""toPath":"window.emits.lease-notice""#));
+    let notice = expect_ended(&mut old, EndReason::Expired).await;
+    assert!(notice.envelope.contains(r#""toPath":"window.emits.lease-notice""#));
     fixture.emit(SOURCE, "1").await;
     assert_eq!(shop.bodies().await, ["1"]);
     assert_eq!(old.bodies().await, Vec::<String>::new());
     fixture.advance(30).await;
-    let received = shop.drain().await;
-    assert_eq!(
-        (received.len(), notices(&received)),
-        (1, vec![NoticeKind::Ended(EndReason::Expired)])
-    );
-    assert_eq!(Notice::parse(&json(&received[0].body)).unwrap().id.to_string(), id);
+    let notice = expect_ended(&mut shop, EndReason::Expired).await;
+    assert_eq!(Notice::parse(&json(&notice.body)).unwrap().id.to_string(), id);
     assert_eq!(fixture.bus.statistics().subscriptions, idle);
     fixture.emit(SOURCE, "2").await;
     assert!(shop.bodies().await.is_empty());
@@ -204,11 +203,7 @@ async fn evict_notifies_sink() {
     assert!(facade.lease(id).is_some());
     assert!(facade.evict(id).await);
     assert!(!facade.evict(id).await);
-    let received = shop.drain().await;
-    assert_eq!(
-        (received.len(), notices(&received)),
-        (1, vec![NoticeKind::Ended(EndReason::Evicted)])
-    );
+    expect_ended(&mut shop, EndReason::Evicted).await;
     assert_eq!(facade.status().leases, 0);
 }
 
@@ -220,11 +215,7 @@ async fn close_notifies_sinks_and_drop_releases_resources() {
     subscribe(&fixture, mx("shop"), STOCK).await;
     let report = first.close(Duration::from_secs(5)).await;
     assert_eq!(report.discarded, 0);
-    let received = shop.drain().await;
-    assert_eq!(
-        (received.len(), notices(&received)),
-        (1, vec![NoticeKind::Ended(EndReason::ShuttingDown)])
-    );
+    expect_ended(&mut shop, EndReason::ShuttingDown).await;
     assert_eq!(fixture.bus.statistics().subscriptions, 0);
 
     let second = facade(&fixture).await;
@@ -282,11 +273,7 @@ async fn reapply_policy_evicts_denied_leases() {
 
     *policy.0.lock() = Some(PrefixDeny::new(["stock"]));
     assert_eq!(facade.reapply_policy().await, 1);
-    let received = shop.drain().await;
-    assert_eq!(
-        (received.len(), notices(&received)),
-        (1, vec![NoticeKind::Ended(EndReason::Evicted)])
-    );
+    expect_ended(&mut shop, EndReason::Evicted).await;
     // The other lease is unaffected.
     fixture.emit(SOURCE, "1").await;
     fixture.emit("till.emits.opened", "2").await;

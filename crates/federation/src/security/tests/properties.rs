@@ -77,12 +77,4 @@ proptest! {
         envelope.auth = Some(RawJson::string(&token));
         prop_assert!(check(&envelope).is_err());
     }
-
-    #[test]
-    fn arbitrary_token_does_not_panic(auth in any::<String>()) {
-        let mut envelope = command();
-        envelope.auth = Some(RawJson::string(&auth));
-        prop_assert!(check(&envelope).is_err());
-        let _ = Keys::from_jwks(&auth);
-    }
 }

@@ -35,16 +35,6 @@ fn invalid_keys_and_key_ids_are_rejected() {
     assert_eq!(error(Signer::eddsa_pem(realm("shop"), long, ed.pem())), SignerError::KeyId);
 }
 
-/// `openssl genpkey -algorithm ed25519` writes only the private key, without the public key.
-#[test]
-fn openssl_key_is_accepted() {
-    let pem = "-----BEGIN PRIVATE KEY-----\n\
-               MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n\
-               -----END PRIVATE KEY-----\n";
-    let signer = Signer::eddsa_pem(realm("shop"), "k", pem).unwrap();
-    assert_eq!(signer.algorithm(), Algorithm::EdDsa);
-}
-
 /// Checks the thumbprint function against the example in RFC 8037 A.3.
 #[test]
 fn generated_key_id_is_thumbprint() {
@@ -94,7 +84,7 @@ fn token_lifetime_is_clamped() {
 /// protocol specification.
 #[test]
 fn token_encoding_is_stable() {
-    // The private key of RFC 8037, A.1.
+    // The private key of RFC 8037, A.1, without its public key, as `openssl genpkey` writes it.
     let pem = "-----BEGIN PRIVATE KEY-----\n\
                MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n\
                -----END PRIVATE KEY-----\n";

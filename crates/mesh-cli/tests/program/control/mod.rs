@@ -5,6 +5,7 @@ mod adoption;
 
 mod bus;
 mod client;
+mod cluster;
 mod credential;
 mod first_mesh;
 mod perm;

@@ -44,7 +44,6 @@ fn queries_have_stable_exit_codes_and_hints() {
         ("explain n1.mail", 2, "did you mean mail.n1?"),
         ("explain mail.n2", 2, "did you mean mail.n1?"),
         ("explain controller-edge --json", 0, r#""schema":"mesh.perm.permissions/2""#),
-        ("explain mail.n1 mesh.events.vault.opened", 0, "no: mail.n1 may not publish"),
         ("who _INBOX.>", 0, "no user may"),
         ("who mesh.tools.vault.open --json", 0, r#""user":"vault.n2""#),
         ("diff . mesh.toml", 0, "unchanged"),

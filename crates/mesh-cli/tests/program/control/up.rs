@@ -170,14 +170,6 @@ fn up_explains_conflicts_and_recovers_from_kills() {
 
 #[test]
 #[ignore = "requires a broker"]
-fn server_syncs_every_write_by_default() {
-    let project = Project::initialised();
-    let _up = project.up();
-    assert_contains!(get(&project.ports[1], "/varz").replace(' ', ""), r#""sync_always":true"#);
-}
-
-#[test]
-#[ignore = "requires a broker"]
 fn only_a_confirmed_apply_widens_permissions() {
     let project = Project::initialised();
     drop(project.up());

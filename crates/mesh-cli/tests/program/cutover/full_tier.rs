@@ -186,3 +186,31 @@ async fn twenty_modules_move_100_000_events_while_some_are_killed() {
     assert_nothing_lost(&mut rig, &killed).await;
     assert_eq!(rig.logs().failures().0, [""; 0]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn mesh_moves_to_a_cluster_whose_members_are_killed() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let mut rig = Rig::start_with_members(setup(4, 20), &["a", "b", "c"]).await;
+    let mut victims = ["a", "b", "c"].into_iter();
+    for (round, (line, backend)) in ROUND_TRIP.into_iter().enumerate() {
+        // The first switch is undisturbed. Each later move loses a member after its first step.
+        if round == 3 {
+            assert_eq!(rig.logs().totals(&[]).reordered, 0);
+        }
+        if round >= 3 && [ROLLBACK, SWITCH, FINISH].contains(&line) {
+            let mut command = run_until(&rig, line, |_| true).await.unwrap();
+            let victim = victims.next().unwrap();
+            rig.kill_server(victim);
+            rig.start_member(victim);
+            command.wait().await.unwrap();
+            let is_current = async || rig.run("mesh status").await.1.contains("all replicas are");
+            wait(async { while !is_current().await {} }).await;
+        }
+        rig.complete(line).await;
+        rig.expect_traffic(backend).await;
+    }
+    assert_eq!(rig.expect(0, "mesh dlq list").await.matches("shop.invalid").count(), 1);
+    assert_nothing_lost(&mut rig, &["shop", "stock", "audit", "mail"]).await;
+    assert_eq!(rig.logs().failures().0, [""; 0]);
+}

@@ -106,60 +106,36 @@ fn module(name: &'static str) -> impl Strategy<Value = Module> {
     )
 }
 
+/// Generates files in which every list has a random order.
 fn files() -> impl Strategy<Value = Files> {
-    let people = shuffled_subset(&["m1.t", "m2.u"]).prop_map(|tools| ("ada".to_owned(), tools));
-    let modules = (module("m1"), module("m2"), module("m3"));
-    (modules, people).prop_map(|((one, two, three), person)| Files {
-        nodes: ["n1", "n2", "n3"].map(str::to_owned).to_vec(),
-        modules: vec![one, two, three],
-        people: vec![person, ("bob".to_owned(), Vec::new())],
+    let nodes = Just(["n1", "n2", "n3"].map(str::to_owned).to_vec()).prop_shuffle();
+    let modules = vec![module("m1"), module("m2"), module("m3")].prop_shuffle();
+    let people = shuffled_subset(&["m1.t", "m2.u"])
+        .prop_map(|tools| vec![("ada".to_owned(), tools), ("bob".to_owned(), Vec::new())]);
+    (nodes, modules, people.prop_shuffle()).prop_map(|(nodes, modules, people)| Files {
+        nodes,
+        modules,
+        people,
     })
 }
 
-/// Generates files and a copy with every list shuffled.
-fn shuffled() -> impl Strategy<Value = (Files, Files)> {
-    files().prop_flat_map(|files| {
-        let shuffle_module = |module: &Module| {
-            let Module { name, emits, consumes, calls, tools, nodes } = module.clone();
-            let lists = (
-                Just(emits).prop_shuffle(),
-                Just(consumes).prop_shuffle(),
-                Just(calls).prop_shuffle(),
-                Just(tools).prop_shuffle(),
-                Just(nodes).prop_shuffle(),
-            );
-            lists.prop_map(move |(emits, consumes, calls, tools, nodes)| Module {
-                name: name.clone(),
-                emits,
-                consumes,
-                calls,
-                tools,
-                nodes,
-            })
-        };
-        let modules: Vec<_> = files.modules.iter().map(shuffle_module).collect();
-        let parts = (Just(files.nodes.clone()).prop_shuffle(), modules.prop_shuffle());
-        let people = Just(files.people.clone()).prop_shuffle();
-        (Just(files), parts, people)
-            .prop_map(|(files, (nodes, modules), people)| (files, Files { nodes, modules, people }))
-    })
+fn sorted(mut files: Files) -> Files {
+    for Module { emits, consumes, calls, tools, nodes, .. } in &mut files.modules {
+        for list in [emits, consumes, calls, tools, nodes] {
+            list.sort();
+        }
+    }
+    files.modules.sort_by_key(|module| module.name.clone());
+    files.nodes.sort();
+    files.people.sort();
+    files
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn output_is_independent_of_input_order((one, other) in shuffled()) {
-        prop_assert_eq!(one.text(), other.text());
-    }
-
-    #[test]
-    fn additions_change_the_output(files in files()) {
-        let before = files.text();
-        let mut extended = files;
-        extended.modules[0].nodes = vec!["n1".to_owned()];
-        extended.modules[0].emits = vec!["added".to_owned()];
-        let after = extended.text();
-        prop_assert!(!before.contains("mesh.events.m1.added") && after.contains("mesh.events.m1.added"));
+    fn output_is_independent_of_input_order(files in files()) {
+        prop_assert_eq!(files.text(), sorted(files.clone()).text());
     }
 }

@@ -190,3 +190,36 @@ fn storage_errors_give_allowed_values() {
         ]
     );
 }
+
+const CLUSTER: &str = "servers = [
+    { name = 'a', client = 'a.example:4222', route = '10.0.0.1:6222' },
+    { name = 'b', client = '10.0.0.2:4222', route = '10.0.0.2:6222' },
+    { name = 'c', client = '10.0.0.3:4222', route = '10.0.0.3:6222' },
+]";
+
+#[test]
+fn one_listed_server_is_a_single_server_and_three_are_a_cluster() {
+    assert_eq!(
+        parse_bus("servers = [{ name = 'a', client = 'a.example:5222' }]").unwrap(),
+        parse_bus("name = 'a'\nlisten = '0.0.0.0:5222'\nadvertise = 'a.example'").unwrap()
+    );
+    let bus = parse_bus(CLUSTER).unwrap();
+    assert_eq!(bus.servers[2].admin.to_string(), "10.0.0.3:6223");
+    assert_eq!(bus.sync_interval, SyncInterval::Every(Duration::from_secs(120)));
+}
+
+#[test]
+fn invalid_cluster_is_rejected() {
+    for (from, to, field, code) in [
+        ("{ name = 'c'", "#", "bus.servers", "bad-server-count"),
+        ("'c'", "'a'", "bus.servers[2].name", "duplicate"),
+        ("10.0.0.3:4222", "0.0.0.0:4222", "bus.servers[2].client", "bad-server-address"),
+        ("10.0.0.3:4222", "10.0.0.3:6223", "bus.servers[2].admin", "same-address"),
+        ("10.0.0.3:6222", "10.0.0.2:7222", "bus.servers[2].monitor", "same-address"),
+        (", route = '10.0.0.3:6222'", "", "bus.servers[2].route", "missing-key"),
+        ("servers", "advertise = 'a'\nservers", "bus.advertise", "set-by-servers"),
+    ] {
+        let errors = summarise(&CLUSTER.replace(from, to));
+        assert_eq!((errors.len(), errors[0].2.as_str(), errors[0].3), (1, field, code));
+    }
+}

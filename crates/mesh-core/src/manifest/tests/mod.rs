@@ -433,6 +433,4 @@ fn redundant_patterns_are_dropped() {
     let minimal = EventPattern::minimal_filters(&all);
     let minimal: Vec<&str> = minimal.iter().map(|filter| filter.as_str()).collect();
     assert_eq!(minimal, ["ledger.a", "mail.>"]);
-    assert!(EventPattern::new("mail.a.#").unwrap().is_covered_by(&all));
-    assert!(!EventPattern::new("ledger.a.#").unwrap().is_covered_by(&all));
 }

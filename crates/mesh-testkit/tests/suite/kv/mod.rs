@@ -69,24 +69,7 @@ async fn each_defect_fails_its_case() {
 #[test]
 fn cases_match_documented_guarantees() {
     let port = include_str!("../../../../mesh-core/src/store/key_value.rs");
-    let mut guarantees: BTreeMap<&str, String> = BTreeMap::new();
-    let mut last = None;
-    for doc in port.lines().map(|line| line.trim().strip_prefix("///")) {
-        let item = doc.and_then(|doc| doc.trim().strip_prefix("- `")?.split_once('`'));
-        if let Some((name, text)) = item {
-            assert!(
-                guarantees.insert(name, text.to_owned()).is_none(),
-                "{name} is documented twice"
-            );
-            last = Some(name);
-        } else if let (Some(name), Some(continuation)) =
-            (last, doc.and_then(|doc| doc.strip_prefix("   ")))
-        {
-            guarantees.entry(name).or_default().push_str(&format!(" {continuation}"));
-        } else {
-            last = None;
-        }
-    }
+    let guarantees = super::coverage::guarantees(&[port]);
     let hook = |text: &str| match text {
         text if text.contains("[if the harness can limit the size]") => {
             Some(StoreHook::SmallBucket)
@@ -99,7 +82,7 @@ fn cases_match_documented_guarantees() {
     };
     let normalise = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let documented: BTreeMap<_, _> =
-        guarantees.iter().map(|(name, text)| (*name, hook(&normalise(text)))).collect();
+        guarantees.iter().map(|(name, text)| (name.as_str(), hook(&normalise(text)))).collect();
     let cases: BTreeMap<_, _> = kv::cases().map(|case| (case.name(), case.hook())).collect();
     assert_eq!(documented, cases);
 }

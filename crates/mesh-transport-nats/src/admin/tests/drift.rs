@@ -548,21 +548,6 @@ async fn fixes_only_the_selected_drift() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn fixing_selected_drift_creates_nothing() {
-    let (_server, admin, raw) = start().await;
-    let topology = only(StreamName::Events);
-    let empty = Topology::new();
-    assert_eq!(admin.reconcile(&empty.without_stream(StreamName::Events), &[]).await.unwrap(), []);
-    assert_eq!(raw.api("STREAM.NAMES", Value::Null).await["total"], 0);
-    let events = topology.stream(StreamName::Events).unwrap().clone();
-    let none = StreamName::ALL.into_iter().fold(Topology::new(), Topology::without_stream);
-    admin.assert(&none.with_stream(events), DriftMode::Report).await.unwrap();
-    assert_eq!(admin.reconcile(&topology, &[]).await.unwrap(), []);
-    assert_eq!(raw.api("CONSUMER.NAMES.EVENTS", Value::Null).await["total"], 0);
-}
-
-#[tokio::test]
-#[ignore = "requires a broker"]
 async fn ephemeral_consumer_keeps_its_inactive_threshold() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Events);

@@ -21,7 +21,6 @@ use serde_json::{Value, json};
 
 use super::{Admin, Requester, settings};
 use crate::jetstream::parse_ack;
-use crate::options::StreamSettings;
 
 /// Returns the full topology of node `n1` with the module `mail`.
 fn topology() -> Topology {
@@ -72,7 +71,7 @@ fn pending(pending: u64) -> ConsumerState {
 
 async fn start() -> (NatsServer, Admin<Recorder>, Raw) {
     let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
-    let (admin, raw) = (connect(&server, 1).await, Raw(client(&server).await));
+    let (admin, raw) = (connect(&server).await, Raw(client(&server).await));
     (server, admin, raw)
 }
 
@@ -80,9 +79,9 @@ async fn client(server: &NatsServer) -> Client {
     async_nats::connect(server.address().to_string()).await.unwrap()
 }
 
-async fn connect(server: &NatsServer, replicas: u8) -> Admin<Recorder> {
+async fn connect(server: &NatsServer) -> Admin<Recorder> {
     let recorder = Recorder { client: client(server).await, requests: Mutex::default() };
-    Admin::new(recorder, &StreamSettings { replicas, ..StreamSettings::default() })
+    Admin::new(recorder)
 }
 
 /// Sends API requests and records their subjects.

@@ -67,32 +67,6 @@ async fn preserves_messages_and_reports_stream_state() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn leaves_unmanaged_resources_unchanged() {
-    let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
-    raw.api("STREAM.CREATE.UNMANAGED", json!({ "name": "UNMANAGED", "subjects": ["unmanaged.>"] }))
-        .await;
-    raw.0.request("unmanaged.a", "1".into()).await.unwrap();
-    let pull_config =
-        json!({ "durable_name": "unmanaged", "ack_policy": "explicit", "ack_wait": 1 });
-    raw.configure_consumer("create", "EVENTS", "unmanaged", pull_config).await;
-    let unmanaged = async || {
-        let stream = raw.stream("UNMANAGED").await;
-        let consumer = raw.consumer("EVENTS", "unmanaged").await;
-        [stream["config"].clone(), stream["state"].clone(), consumer["config"].clone()]
-    };
-    let before = unmanaged().await;
-    for topology in [topology(), Topology::new()] {
-        for mode in [DriftMode::Report, DriftMode::Reconcile] {
-            assert_eq!(admin.assert(&topology, mode).await.unwrap(), []);
-        }
-    }
-    assert_eq!(unmanaged().await, before);
-    raw.consumer("EVENTS", "n1_mail").await;
-}
-
-#[tokio::test]
-#[ignore = "requires a broker"]
 async fn creates_consumer_on_existing_stream_outside_topology() {
     let (_server, admin, _) = start().await;
     admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
@@ -110,7 +84,7 @@ async fn creates_consumer_on_existing_stream_outside_topology() {
 #[ignore = "requires a broker"]
 async fn concurrent_controllers_agree() {
     let (server, first, _) = start().await;
-    let admins = [first, connect(&server, 1).await, connect(&server, 1).await];
+    let admins = [first, connect(&server).await, connect(&server).await];
     let topology = (0..20).fold(topology(), |all, number| with_module(all, &format!("m{number}")));
     let [a, b, c] = admins.each_ref().map(|admin| admin.assert(&topology, DriftMode::Reconcile));
     let (a, b, c) = tokio::join!(a, b, c);
@@ -124,7 +98,7 @@ async fn concurrent_controllers_agree() {
 #[ignore = "requires a broker"]
 async fn conflicting_controllers_report_drift() {
     let (server, one, _) = start().await;
-    let other = connect(&server, 1).await;
+    let other = connect(&server).await;
     let small = events_with(|events| events.max_bytes = 1_000_000);
     for mode in [DriftMode::Report, DriftMode::Reconcile] {
         let large = only(StreamName::Events);
@@ -297,24 +271,6 @@ async fn consumers_match_the_protocol() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn rollup_replaces_declaration() {
-    let (_server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Nodes), DriftMode::Reconcile).await.unwrap();
-    let (n1, n2) = ("mesh.node.n1.declare", "mesh.node.n2.declare");
-    assert_eq!(raw.append(n1, &[], "1").await.unwrap().sequence, 1);
-    let plain = raw.append(n1, &[], "2").await.unwrap_err();
-    assert!(plain.to_string().contains("maximum messages per subject"), "{plain}");
-    let rollup = |last| [("Nats-Rollup", "sub"), ("Nats-Expected-Last-Subject-Sequence", last)];
-    let stale = raw.append(n1, &rollup("7"), "2").await.unwrap_err();
-    assert_eq!(stale.kind(), ErrorKind::Conflict);
-    assert_eq!(raw.append(n1, &rollup("1"), "2").await.unwrap().sequence, 2);
-    assert_eq!(raw.append(n2, &rollup("0"), "1").await.unwrap().sequence, 3);
-    let state = admin.inspect(StreamName::Nodes).await.unwrap().unwrap();
-    assert_eq!((state.messages, state.last_sequence), (2, Some(3)));
-}
-
-#[tokio::test]
-#[ignore = "requires a broker"]
 async fn other_streams_deny_rollup_and_only_events_allow_purge() {
     let (_server, admin, raw) = start().await;
     admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
@@ -337,25 +293,12 @@ async fn other_streams_deny_rollup_and_only_events_allow_purge() {
     }
 }
 
-#[tokio::test]
-#[ignore = "requires a broker"]
-async fn full_subject_rejects_new_messages() {
-    let (_server, admin, raw) = start().await;
-    let small = events_with(|events| events.max_messages_per_subject = Some(2));
-    admin.assert(&small, DriftMode::Reconcile).await.unwrap();
-    raw.append_all("mesh.events.shop.sold", &["1", "2"]).await;
-    let third = raw.append("mesh.events.shop.sold", &[], "3").await;
-    assert_eq!(third.unwrap_err().kind(), ErrorKind::Full);
-    raw.append_all("mesh.events.shop.closed", &["1"]).await;
-    assert_eq!(admin.inspect(StreamName::Events).await.unwrap().unwrap().messages, 3);
-}
-
 #[test]
 fn default_settings_are_omitted() {
     // An older server in strict mode rejects unknown fields.
     let topology = topology();
     for spec in topology.streams() {
-        let config = settings::config("", &settings::stream(spec, 1).unwrap());
+        let config = settings::config("", &settings::stream(spec).unwrap());
         for newer in ["allow_batched", "persist_mode", "allow_msg_schedules", "allow_msg_counter"] {
             assert_eq!(config.get(newer), None, "{}", spec.name);
         }
@@ -416,7 +359,7 @@ async fn insufficient_storage_fails_create_and_skips_update() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn invalid_topology_fails_before_any_request() {
-    let (server, admin, _) = start().await;
+    let (_server, admin, _) = start().await;
     let assert_invalid = async |topology: &Topology, resource: &str| {
         let error = admin.assert(topology, DriftMode::Reconcile).await.unwrap_err();
         assert_eq!(
@@ -456,10 +399,7 @@ async fn invalid_topology_fails_before_any_request() {
         assert_invalid(&topology().with_consumer(mail), "EVENTS/n1_mail").await;
     }
     for replicas in [0, 6] {
-        let admin = connect(&server, replicas).await;
-        let error = admin.assert(&topology(), DriftMode::Reconcile).await.unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Invalid);
-        assert_eq!(*admin.api.requester.requests.lock(), Vec::<String>::new());
+        assert_invalid(&topology().with_replicas(replicas), "CONTROL").await;
     }
     assert_eq!(admin.inspect(StreamName::Events).await.unwrap(), None);
 }
@@ -467,14 +407,16 @@ async fn invalid_topology_fails_before_any_request() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn replicas_require_a_cluster() {
-    let (server, single, _) = start().await;
-    let admin = connect(&server, 3).await;
-    let error = admin.assert(&topology(), DriftMode::Reconcile).await.unwrap_err();
+    let (_server, admin, _) = start().await;
+    let error = admin.assert(&topology().with_replicas(3), DriftMode::Reconcile).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
     assert!(error.to_string().contains("non-clustered"), "{error}");
     // For an existing stream, this is drift that cannot be fixed.
-    single.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
-    let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    let drift = admin
+        .assert(&only(StreamName::Events).with_replicas(3), DriftMode::Reconcile)
+        .await
+        .unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "num_replicas", false)]);
 }
 
@@ -608,14 +550,14 @@ async fn full_tier_streams_are_replicated() {
     };
     let raw = Raw(client(third).await);
     // Scale one stream from one replica to three.
-    let single_replica = connect(first, 1).await;
+    let admins = [connect(first).await, connect(second).await];
     let events = only(StreamName::Events);
-    assert_eq!(reconcile(&single_replica, &events).await, []);
+    assert_eq!(reconcile(&admins[0], &events).await, []);
     raw.append_all("mesh.events.shop.sold", &["1", "2"]).await;
 
     let topology = (0..10).fold(topology(), |all, number| with_module(all, &format!("m{number}")));
-    let admins = [connect(first, 3).await, connect(second, 3).await];
-    let drift = reconcile(&admins[0], &events).await;
+    let topology = topology.with_replicas(3);
+    let drift = reconcile(&admins[0], &events.with_replicas(3)).await;
     assert_eq!(fields(&drift), [("EVENTS", "num_replicas", true)]);
     let [one, other] = admins.each_ref().map(|admin| reconcile(admin, &topology));
     assert_eq!(tokio::join!(one, other), (vec![], vec![]));

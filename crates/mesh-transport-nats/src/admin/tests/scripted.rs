@@ -15,6 +15,7 @@ struct Script {
     /// The request bodies.
     requests: Mutex<Vec<Value>>,
     timeouts: Mutex<Vec<Duration>>,
+    is_clustered: bool,
 }
 
 impl Script {
@@ -24,8 +25,8 @@ impl Script {
 
     fn raw<const N: usize>(steps: [(&'static str, String); N]) -> Admin<Self> {
         let steps = Mutex::new(steps.into());
-        let script = Self { steps, requests: Mutex::default(), timeouts: Mutex::default() };
-        Admin::new(script, &StreamSettings::default())
+        let (requests, timeouts, is_clustered) = Default::default();
+        Admin::new(Self { steps, requests, timeouts, is_clustered })
     }
 
     fn is_done(&self) -> bool {
@@ -51,6 +52,10 @@ impl Requester for Script {
         }
         Ok(response.into())
     }
+
+    fn is_clustered(&self) -> bool {
+        self.is_clustered
+    }
 }
 
 fn error(code: u16, err_code: u32, description: &str) -> Value {
@@ -64,7 +69,7 @@ fn stream_info(config: &Value) -> Value {
 
 /// Returns the info of a `NODES` stream that matches the topology except for `changes`.
 fn stream_with(changes: &Value) -> Value {
-    let settings = settings::stream(nodes().stream(StreamName::Nodes).unwrap(), 1).unwrap();
+    let settings = settings::stream(nodes().stream(StreamName::Nodes).unwrap()).unwrap();
     let mut config = settings::config("NODES", &settings);
     config.extend(changes.as_object().unwrap().clone());
     stream_info(&config.into())
@@ -207,7 +212,7 @@ async fn unavailable_server_is_an_error_and_not_drift() {
         (UPDATE, error(503, 10008, "JetStream system temporarily unavailable")),
     ]);
     let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
-    assert_eq!((failure.kind(), failure.is_retryable()), (ErrorKind::Broker, true));
+    assert_eq!((failure.kind(), failure.is_retryable()), (ErrorKind::NoQuorum, true));
     assert!(admin.api.requester.is_done());
 }
 
@@ -274,7 +279,7 @@ async fn subject_counts_are_paged() {
     let spec = only(StreamName::Events).stream(StreamName::Events).unwrap().clone();
     let topology =
         only(StreamName::Events).without_stream(StreamName::Events).with_stream(spec.clone());
-    let mut config = settings::config("EVENTS", &settings::stream(&spec, 1).unwrap());
+    let mut config = settings::config("EVENTS", &settings::stream(&spec).unwrap());
     config["max_msgs_per_subject"] = 5_000_000.into();
     let info = |subjects: Value| {
         let mut info = stream_info(&json!(config));
@@ -327,7 +332,7 @@ async fn failed_deletion_is_an_error() {
     let unavailable = error(503, 10008, "JetStream system temporarily unavailable");
     let admin = Script::admin([("CONSUMER.DELETE.NODES.n1", unavailable)]);
     let error = admin.retire(&consumer(StreamName::Nodes, "n1")).await.unwrap_err();
-    assert_eq!((error.kind(), error.subject()), (ErrorKind::Broker, Some("NODES/n1")));
+    assert_eq!((error.kind(), error.subject()), (ErrorKind::NoQuorum, Some("NODES/n1")));
 
     let denied = self::error(500, 10057, "message delete not permitted");
     let admin = Script::admin([("STREAM.MSG.DELETE.NODES", denied)]);
@@ -372,4 +377,14 @@ async fn names_are_paged_and_deleted_streams_are_skipped() {
     let offsets: Vec<_> =
         admin.api.requester.requests.lock().iter().map(|body| body["offset"].as_u64()).collect();
     assert_eq!(offsets, [0, 2, 0, 2, 0].map(Some));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_info_counts_only_from_a_leader() {
+    let (starting, mut leader) = (consumer_with(&json!({})), consumer_with(&json!({})));
+    (leader["num_pending"], leader["cluster"]) = (7.into(), json!({ "leader": "b" }));
+    let mut admin = Script::admin([starting, leader].map(|info| ("CONSUMER.INFO.NODES.n1", info)));
+    admin.api.requester.is_clustered = true;
+    let state = admin.inspect_consumer(&nodes().consumers()[0].reference).await.unwrap();
+    assert_eq!(state.unwrap().pending, 7);
 }

@@ -125,18 +125,6 @@ impl FakeNats {
         }
     }
 
-    /// Skips to the next CONNECT and returns its fields.
-    ///
-    /// # Errors
-    /// See [`next_event`](Self::next_event).
-    pub async fn connect_fields(&self) -> Result<Value, ServerError> {
-        loop {
-            if let ClientActivity::Connect(fields) = self.next_event().await? {
-                return Ok(fields);
-            }
-        }
-    }
-
     /// Returns all events up to and including the next [`ClientActivity::Closed`].
     ///
     /// # Errors

@@ -160,14 +160,6 @@ impl Layout {
         self
     }
 
-    /// Sets the subscription limit of EDGE, which the server applies per connection. Default:
-    /// 1,000,000.
-    #[must_use]
-    pub fn with_edge_subscriptions(mut self, limit: u32) -> Self {
-        self.bus.limits.edge_subscriptions = limit;
-        self
-    }
-
     /// Returns the mesh's users sorted by name, followed by any added users.
     #[must_use]
     pub fn users(&self) -> &[User] {

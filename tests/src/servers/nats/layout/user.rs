@@ -1,10 +1,11 @@
 use mesh_control::compose::{Account, Verifier};
-use mesh_core::credential::Secret;
+use mesh_core::credential::{Credential, Fingerprint, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::servers::ServerError;
+use crate::servers::nats::{NatsServer, RawNats};
 
 /// A nats-server user. `Debug` hides the password.
 #[derive(Clone, Debug)]
@@ -64,8 +65,27 @@ impl User {
         &self.password
     }
 
+    /// Returns a credential for `server` that pins its certificate (protocol §5).
+    ///
+    /// # Errors
+    /// Returns [`ServerError::Layout`] if the server has no certificate.
+    pub fn credential(&self, server: &NatsServer) -> Result<Credential, ServerError> {
+        let url = server.url_for(&self.name, self.password.expose());
+        let url = url.parse().map_err(ServerError::layout)?;
+        let pin = server.fingerprint().ok_or_else(|| ServerError::layout("no certificate"))?;
+        let pin: Fingerprint = pin.parse().map_err(ServerError::layout)?;
+        Credential::new(self.principal.clone(), url, pin.into()).map_err(ServerError::layout)
+    }
+
+    /// Returns a raw client that is logged in to `server`.
+    pub async fn log_in(&self, server: &NatsServer) -> Result<RawNats, ServerError> {
+        let mut client = RawNats::connect(server).await?;
+        client.login(&self.name, self.password.expose()).await?;
+        Ok(client)
+    }
+
     /// Returns the password hash for the server configuration.
-    pub(super) fn verifier(&self) -> &Verifier {
+    pub(crate) fn verifier(&self) -> &Verifier {
         &self.verifier
     }
 }

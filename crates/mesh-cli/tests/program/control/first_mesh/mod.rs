@@ -111,7 +111,7 @@ fn install_programs(project: &Project) {
         project.write(&format!("bin/{name}"), format!("#!/bin/sh\n{body}\n"));
         project.chmod(&format!("bin/{name}"), 0o755);
     }
-    fs::create_dir(project.path("guide")).unwrap();
+    fs::create_dir_all(project.path("guide")).unwrap();
 }
 
 /// Returns a command that runs a script in the guide's directory, with its output in a file.

@@ -42,6 +42,44 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     assert_contains!(retired, "users: predecessor;");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn full_tier_mesh_on_amqp_can_choose_a_cluster_until_it_is_armed() {
+    let mut plane = Plane::on_rabbitmq(RabbitConfig::new()).await;
+    plane.assign("web", "1", NODES, WEB);
+    plane.start();
+    let ports = [[(); 4]; 3].map(|member| member.map(|()| Port::reserve().unwrap()));
+    let single = plane.project.read("mesh.toml");
+    let mut file = single.split_once("[bus]").unwrap().0.to_owned();
+    for (name, ports) in ["a", "b", "c"].into_iter().zip(&ports) {
+        let [client, route, admin, monitor] = ports.each_ref().map(Port::address);
+        let keys = format!("client = '{client}'\nroute = '{route}'\nadmin = '{admin}'");
+        file = format!("{file}[[bus.servers]]\nname = '{name}'\n{keys}\nmonitor = '{monitor}'\n");
+    }
+    plane.project.write("mesh.toml", file);
+    assert_contains!(plane.project.fails(&["apply --yes"]), "stop `mesh up`");
+    plane.stop("up", Signal::TERM);
+    assert_contains!(plane.apply(), "saved");
+
+    plane.spawn("up", plane.project.command(&["up --no-host"]));
+    plane.expect("up", "3 members must be running");
+    for name in ["a", "b", "c"] {
+        let mut member =
+            plane.project.command(&["bus run --dir", &format!(".mesh/bus/members/{name}")]);
+        member.env("MESH_NATS_SERVER", find_program().unwrap());
+        // The fixture stops processes in name order, and the members must be last.
+        plane.spawn(&format!("zone-{name}"), member);
+    }
+    plane.expect("up", "everything but the cluster's members");
+    for verb in ["arm", "switch"] {
+        plane.project.ok(&["cutover", verb]);
+    }
+    plane.expect_next("n1.web", "handled n2");
+    plane.project.ok(&["cutover rollback"]);
+    plane.project.write("mesh.toml", single);
+    assert_contains!(plane.project.fails(&["apply --yes"]), "of an existing bus");
+}
+
 fn call_with_a_sealed_credential(plane: &Plane) {
     let (project, (server, proxy)) = (&plane.project, plane.rabbit.as_ref().unwrap());
     let issue = "operator issue bob --rotate --store .mesh/rabbitmq/secrets --store-only";

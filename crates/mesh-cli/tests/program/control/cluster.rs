@@ -1,0 +1,66 @@
+//! Follows docs/cluster.md.
+
+use mesh_core::credential::EnrolmentToken;
+
+use super::first_mesh::follow;
+use super::*;
+
+const GUIDE: &str = include_str!("../../../../../docs/cluster.md");
+
+/// Returns the guide with free ports and faster reloads.
+fn guide_with(ports: &[Port; 12]) -> String {
+    let originals = [42, 62, 72, 82].into_iter().flat_map(|kind| (1..=3).map(move |n| (kind, n)));
+    let guide = GUIDE.replace("bus run --dir", "bus run --interval 50ms --dir");
+    originals.zip(ports).fold(guide, |guide, ((kind, member), port)| {
+        guide.replace(&format!("\"127.0.0.1:{kind}0{member}\""), &format!("\"{}\"", port.address()))
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn guide_works_as_written() {
+    let (project, ports) = (Project::empty(), [(); 12].map(|()| Port::reserve().unwrap()));
+    let guide = guide_with(&ports);
+    let [_, start, revoke, restart, replace, _] = guide.split("\n## ").collect::<Vec<_>>()[..]
+    else {
+        panic!("the guide has other sections");
+    };
+    let mut terminals = follow(&project, start);
+    // This copy of the credential can reach only member c.
+    let [a, b, c] = [0, 1, 2].map(|member| ports[member].address().to_string());
+    project.write("ada-on-c.json", project.read("guide/ada.json").replace(&a, &c).replace(&b, &c));
+    project.connect("ada-on-c.json").await.unwrap();
+
+    terminals.remove("c");
+    follow(&project, revoke);
+    project.assert_denied("guide/ada.json").await;
+    check_commands_without_member_c(&project);
+
+    terminals.extend(follow(&project, restart));
+    project.assert_denied("ada-on-c.json").await;
+    terminals.remove("b");
+    terminals.extend(follow(&project, replace));
+    terminals.remove("up");
+}
+
+fn check_commands_without_member_c(project: &Project) {
+    let run = |code, command| project.run(code, &[command, "--mesh guide"]);
+    assert_contains!(run(1, "credential rotate controller-edge"), "member c is unreachable");
+    let token = run(0, "node token n2");
+    assert_contains!(&token, "member c is unreachable");
+    assert_eq!(EnrolmentToken::parse(token.lines().next().unwrap()).unwrap().servers().len(), 3);
+    assert_contains!(run(1, "node remove n2"), "member c is unreachable");
+    let on_member = "credential revoke person.ada --store guide/.mesh/secrets --bus guide/c";
+    assert_contains!(project.fails(&[on_member]), "directory of member c");
+
+    project.edit("guide/mesh.toml", "people = [", "people = [{ name = 'bob', tools = [] }, ");
+    assert_contains!(run(0, "apply --yes"), "member c is unreachable");
+    project.edit("guide/mesh.toml", "{ name = 'bob', tools = [] }, ", "");
+    // Repeating the command must not report the removal as complete either.
+    for _ in 0..2 {
+        assert_contains!(run(1, "apply"), "partly applied");
+    }
+    let original = project.edit("guide/mesh.toml", "name = \"c\"", "name = \"d\"");
+    assert_contains!(run(2, "apply"), "cannot change the servers");
+    project.write("guide/mesh.toml", original);
+}

@@ -1,0 +1,67 @@
+//! The client for a member's admin endpoint.
+
+use std::time::Duration;
+
+use hyper::body::Bytes;
+use hyper::header::{HOST, IF_MATCH};
+use hyper::http::request::Builder;
+use hyper::{Request, StatusCode};
+use mesh_core::credential::ServerAddress;
+use mesh_transport_util::connect_tcp;
+use mesh_transport_util::tls::Tls;
+use tokio::time::timeout;
+
+use super::admin::{AdminStatus, CONNECTION_TIMEOUT};
+use super::files::MemberFile;
+use crate::digest::Digest;
+use crate::monitor::{BoxError, exchange};
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Debug)]
+pub(crate) struct AdminClient {
+    pub(crate) address: ServerAddress,
+    pub(super) tls: Tls,
+}
+
+impl AdminClient {
+    pub(super) async fn status(&self) -> Result<AdminStatus, BoxError> {
+        match timeout(STATUS_TIMEOUT, self.send(Request::get("/status"), Vec::new())).await?? {
+            (StatusCode::OK, body) => Ok(serde_json::from_slice(&body)?),
+            (status, body) => Err(unexpected(status, &body)),
+        }
+    }
+
+    /// Replaces a file if it has the digest `expected`. Another digest is not an error.
+    pub(super) async fn replace(
+        &self,
+        file: MemberFile,
+        expected: Option<Digest>,
+        bytes: Vec<u8>,
+    ) -> Result<(), BoxError> {
+        let mut request = Request::put(file.url_path());
+        if let Some(digest) = expected {
+            request = request.header(IF_MATCH, digest.to_string());
+        }
+        match timeout(CONNECTION_TIMEOUT, self.send(request, bytes)).await?? {
+            (StatusCode::OK | StatusCode::PRECONDITION_FAILED, _) => Ok(()),
+            (status, body) => Err(unexpected(status, &body)),
+        }
+    }
+
+    /// Sends one request on a new connection, without a time limit.
+    pub(crate) async fn send(
+        &self,
+        request: Builder,
+        body: Vec<u8>,
+    ) -> Result<(StatusCode, Bytes), BoxError> {
+        let stream = connect_tcp(&self.address).await?;
+        let stream = self.tls.handshake(&self.address.host, stream).await?;
+        exchange(stream, request.header(HOST, self.address.to_string()).body(body.into())?).await
+    }
+}
+
+fn unexpected(status: StatusCode, body: &[u8]) -> BoxError {
+    let text: String = String::from_utf8_lossy(body).chars().take(1024).collect();
+    format!("{status}: {text}").into()
+}

@@ -1,0 +1,83 @@
+//! Message traces that cross routes.
+//!
+//! A status line hides `Nats-Trace-Dest` from the permission check, and the stream then removes
+//! that line. A member that receives the delivery over a route acts on the header.
+
+use mesh_tests::servers::nats::RawNats;
+
+use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
+use crate::helpers::{Inspector, append_marker, poll_until};
+use crate::split::{FixtureResult, Mode};
+
+pub const ATTACKS: &[Attack] = &[
+    attack!(purge_with_hidden_trace, by "module",
+        "hides a trace to `STREAM.PURGE` behind a status line"),
+    attack!(store_hidden_trace, by "module",
+        "hides a trace to a declaration behind a status line",
+        |mode| trace_delivery(mode, "mesh.node.n2.declare")),
+    attack!(block_control_with_hidden_trace, by "enrolment",
+        "hides `Nats-Trace-Only` behind a status line to block reports"),
+    attack!(close_route_with_trace, by "module",
+        "requests a trace to a subject that is too long for a route"),
+];
+
+async fn publish_hidden(client: &mut RawNats, subject: &str, headers: &str) -> FixtureResult<()> {
+    let head = format!("NATS/1.0 503\r\nNats-Trace-Dest: {headers}\r\n\r\n");
+    client.send(format!("HPUB {subject} {0} {0}\r\n{head}\r\n", head.len())).await?;
+    Ok(client.flush().await.map(drop)?)
+}
+
+/// Has an event with a hidden trace delivered to `svc`, and checks whether NODES changes.
+async fn trace_delivery(mode: Mode, headers: &str) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut svc = fixture.raw("svc.n1").await?;
+    svc.subscribe("mesh.deliver.EVENTS.n1_svc", Some("n1_svc")).await?;
+    svc.flush().await?;
+    let mut inspector = Inspector::connect(&fixture).await?;
+    inspector.declare("n1", "declared").await?;
+    let mut client = fixture.raw("evil.n1").await?;
+    publish_hidden(&mut client, "mesh.events.evil.x", headers).await?;
+    client.publish("mesh.events.evil.x", None, &[], b"after").await?;
+    while svc.next().await?.body != b"after" {}
+    fixture.sync_routes().await?;
+    append_marker(&fixture, &mut inspector, "NODES").await?;
+    let is_intact = inspector.message_count("NODES").await? == Some(2);
+    Ok(if is_intact { Outcome::Undelivered } else { Outcome::Succeeds })
+}
+
+/// The server treats a request that is not JSON, such as a compressed trace, as an empty one.
+async fn purge_with_hidden_trace(mode: Mode) -> AttackResult {
+    trace_delivery(mode, "$JS.API.STREAM.PURGE.NODES\r\nAccept-Encoding: gzip").await
+}
+
+/// CONTROL delivers one message at a time, until that message is settled.
+async fn block_control_with_hidden_trace(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut controller = fixture.raw("controller").await?;
+    controller.subscribe("mesh.deliver.CONTROL.controller", Some("controller")).await?;
+    controller.flush().await?;
+    let mut client = fixture.raw("enrol.t1").await?;
+    publish_hidden(&mut client, "mesh.control.enrol", "x\r\nNats-Trace-Only: true").await?;
+    let mut inspector = Inspector::connect(&fixture).await?;
+    poll_until("a delivery or a redelivery", async || {
+        let info = inspector.consumer_info("CONTROL", "controller").await?.ok_or("no consumer")?;
+        let is_received = !controller.flush().await?.messages.is_empty();
+        let is_blocked = info["num_redelivered"] == 1;
+        Ok(is_received.then_some(Outcome::Ignored).or(is_blocked.then_some(Outcome::Succeeds)))
+    })
+    .await
+}
+
+async fn close_route_with_trace(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    // This connection subscribes to the attacker's inbox on another member.
+    let _remote = fixture.connect("evil.n1").await?;
+    let mut client = fixture.raw("evil.n1").await?;
+    client.subscribe("_INBOX.evil.n1.echo.>", None).await?;
+    let subject = format!("_INBOX.evil.n1.echo.{}", "x".repeat((1 << 20) - 64));
+    client.publish("_INBOX.evil.n1.echo.1", None, &[("Nats-Trace-Dest", &subject)], b"").await?;
+    while client.next().await?.subject != subject {}
+    fixture.sync_routes().await?;
+    let is_closed = fixture.server.log().contains("maximum control line exceeded");
+    Ok(if is_closed { Outcome::Succeeds } else { Outcome::Ignored })
+}
