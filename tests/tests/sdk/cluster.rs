@@ -231,7 +231,6 @@ async fn publish(brokers: &[Broker; 2], numbers: std::ops::Range<usize>) -> Dura
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[expect(clippy::print_stdout, reason = "reports the measured pauses")]
 async fn full_tier_partition_leader_kills_and_rolling_restart_lose_nothing() {
     let kills = (0..10).map(|kill| Fault::KillLeader(kill % 3));
     let faults = [Fault::Partition].into_iter().chain(kills).chain((0..3).map(Fault::Stop));

@@ -176,7 +176,7 @@ impl Realm {
                     tasks.spawn(async move { realm.request(&client, number, to).await });
                 }
                 FederationAction::RoutedMessage { to, .. } => {
-                    self.send_routed(router, number, &to).await?
+                    self.send_routed(router, number, &to).await?;
                 }
                 FederationAction::Emit { .. } => self.emit(&client, number).await,
                 FederationAction::Crash { .. } => edge_link.crash(),

@@ -79,33 +79,6 @@ impl Cluster {
         Err(self.timeout_error("three current servers"))
     }
 
-    /// Waits until the cluster has a running meta leader and a running server reports itself as the
-    /// leader of `stream`, in any account. Returns that server.
-    ///
-    /// The first requests to a new leader can still go unanswered, so clients must retry.
-    ///
-    /// # Errors
-    /// Returns [`ServerError::Failed`] if there is no leader within 30 s.
-    pub async fn leader_of(&self, stream: &str) -> Result<&NatsServer, ServerError> {
-        let deadline = Instant::now() + TIMEOUT;
-        while Instant::now() < deadline {
-            for member in &self.members {
-                let jsz = member.jsz().await.unwrap_or_default();
-                let leader = jsz["meta_cluster"]["leader"].as_str();
-                if self.is_running(leader) && is_stream_leader(&jsz, stream, member.name()) {
-                    return Ok(member);
-                }
-            }
-            poll_delay().await;
-        }
-        Err(self.timeout_error(&format!("a leader of {stream}")))
-    }
-
-    fn is_running(&self, name: Option<&str>) -> bool {
-        let named = |member: &&NatsServer| Some(member.name()) == name;
-        self.members.iter().find(named).is_some_and(|member| member.pid().is_some())
-    }
-
     fn timeout_error(&self, expected: &str) -> ServerError {
         let logs =
             self.members.iter().map(|member| format!("{}:\n{}", member.name(), member.log()));
@@ -123,12 +96,4 @@ fn is_synced(meta: &Value, members: usize) -> bool {
     meta["cluster_size"] == members
         && replicas.len() + 1 == members
         && replicas.iter().all(|replica| replica["current"] == true && replica["offline"] != true)
-}
-
-fn is_stream_leader(jsz: &Value, stream: &str, name: &str) -> bool {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    list(&jsz["account_details"])
-        .iter()
-        .flat_map(|account| list(&account["stream_detail"]))
-        .any(|detail| detail["name"] == stream && detail["cluster"]["leader"] == name)
 }

@@ -136,6 +136,7 @@ proptest! {
 
     #[test]
     fn output_is_independent_of_input_order(files in files()) {
-        prop_assert_eq!(files.text(), sorted(files.clone()).text());
+        let text = files.text();
+        prop_assert_eq!(text, sorted(files).text());
     }
 }
