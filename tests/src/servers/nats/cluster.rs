@@ -4,7 +4,7 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 
 use super::paths::Reservation;
-use super::server::{TIMEOUT, poll_delay};
+use super::server::TIMEOUT;
 use super::{NatsConfig, NatsServer};
 use crate::servers::ServerError;
 
