@@ -21,9 +21,8 @@ Tasks:
                              supported brokers, check each Cargo feature and run cargo-deny
   lint                       Check formatting, clippy, documentation and crate dependencies
   demo                       Move a running mesh from a private RabbitMQ to a private nats-server
+  bench [ARG]...             Compare the SDK with hand-written code; see `bench --help` for more
   bench cutover [PLOT.svg]   Measure the pauses of a cutover, and plot each broker's throughput
-  bench hosts [N]            Measure a rollout to N hosts (default: 1000) and the controller's memory
-  bench [ARG]...             Compare the adapters with hand-written code (ARGs go to cargo bench)
   fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
 fn main() -> ExitCode {
@@ -34,12 +33,9 @@ fn main() -> ExitCode {
         ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
         ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
         ["lint"] => lint::all(),
-        ["demo"] => run_with_mesh("cutover-demo", "debug", &[]),
-        ["bench", "cutover", plot @ ..] => {
-            run_with_mesh("cutover-demo", "release", &[&["--bench"], plot].concat())
-        }
-        ["bench", "hosts", count @ ..] => run_with_mesh("bench-hosts", "release", count),
-        ["bench", arguments @ ..] => bench(arguments),
+        ["demo"] => run_with_mesh("cutover-demo", "-p mesh-tests", &[]),
+        ["bench", "cutover", plot @ ..] => bench("cutover-demo", &[&["--bench"], plot].concat()),
+        ["bench", arguments @ ..] => bench("mesh-benches", arguments),
         ["fuzz", arguments @ ..] if arguments.iter().all(is_filter) => fuzz::fuzz(arguments),
         [] | ["-h" | "--help" | "help"] => {
             eprintln!("{USAGE}");
@@ -59,17 +55,17 @@ fn main() -> ExitCode {
     }
 }
 
-/// Builds and runs a program of `mesh-tests` that needs `mesh`. `profile` is `debug` or `release`.
-fn run_with_mesh(program: &str, profile: &str, arguments: &[&str]) -> Result {
+/// Builds `mesh` and `program` with the Cargo `options`, and runs `program`.
+fn run_with_mesh(program: &str, options: &str, arguments: &[&str]) -> Result {
     // One invocation builds both programs, so that their dependencies are compiled once.
-    let build = "build --locked -p mesh-cli -p mesh-tests --bin mesh --bin";
-    run(cargo(build).arg(program).args((profile == "release").then_some("--release")))?;
+    run(&mut cargo(&format!("build --locked -p mesh-cli --bin mesh --bin {program} {options}")))?;
+    let profile = if options.contains("--profile bench") { "release" } else { "debug" };
     let programs = std::env::current_exe()?.with_file_name("..").join(profile);
     run(command(programs.join(program), "").args(arguments))
 }
 
-fn bench(arguments: &[&str]) -> Result {
-    // The benchmarks start their own brokers, so this only installs them.
-    run(&mut cargo("run --locked --package mesh-tests --bin with-brokers -- true"))?;
-    run(cargo("bench --locked --package mesh-benches").args(arguments))
+fn bench(program: &str, arguments: &[&str]) -> Result {
+    let options =
+        "--profile bench -p mesh-tests -p mesh-benches --features mesh-benches/ruststream";
+    run_with_mesh(program, options, arguments)
 }

@@ -209,8 +209,7 @@ fn may_narrow(old: &LoadedMesh, new: &LoadedMesh) -> bool {
 }
 
 fn member_needs_restart(member: &MemberStatus) -> bool {
-    let report = member.report.as_ref().filter(|_| member.state == MemberState::Failed);
-    report.is_some_and(|report| report.outcome == Outcome::NeedsRestart)
+    member.state == MemberState::NeedsRestart
 }
 
 async fn genesis(

@@ -12,7 +12,7 @@ use crate::{dedup, kv};
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
 /// The current schema version. Older files are migrated when they are opened.
-const SCHEMA_VERSION: i64 = 3;
+const SCHEMA_VERSION: i64 = 4;
 /// The size of the largest file whose integrity is checked on every open. The check reads the whole
 /// file, and a store is opened whenever a process starts.
 const MAX_CHECKED_BYTES: i64 = 16 << 20;
@@ -110,12 +110,15 @@ fn is_empty(db: &Connection) -> rusqlite::Result<bool> {
 /// version 0.
 fn migrate(db: &Connection, version: i64) -> rusqlite::Result<()> {
     db.execute_batch("BEGIN IMMEDIATE")?;
-    db.execute_batch(dedup::SCHEMA)?;
-    db.execute_batch(kv::SCHEMA)?;
-    if version >= 1 {
+    // Version 4 has the tables of version 3, but adds keys that version 3 would not find.
+    if version < 3 {
+        db.execute_batch(dedup::SCHEMA)?;
+        db.execute_batch(kv::SCHEMA)?;
+    }
+    if matches!(version, 1 | 2) {
         db.execute_batch(MIGRATE_DEDUP)?;
     }
-    if version >= 2 {
+    if version == 2 {
         db.execute_batch(MIGRATE_BUCKETS)?;
     }
     db.pragma_update(None, "user_version", SCHEMA_VERSION)?;

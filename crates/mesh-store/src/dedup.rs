@@ -99,6 +99,10 @@ impl<'a> DedupTables<'a> {
         self.now
     }
 
+    pub(crate) fn set_now(&mut self, now: i64) {
+        self.now = now;
+    }
+
     pub(crate) fn stats(&self) -> DedupStats {
         DedupStats {
             entries: self.processed.rows.unsigned_abs(),
@@ -113,8 +117,10 @@ impl<'a> DedupTables<'a> {
         key: &RunDigest,
         expected: &RunHistory,
     ) -> Result<DedupStatus> {
-        let sql = "SELECT 1 FROM processed WHERE key = ?1 AND written_at > ?2";
-        if self.db.prepare_cached(sql)?.exists((key.event, self.expiry_cutoff()))? {
+        // Successes recorded before schema version 4 have no timestamp in their key.
+        let sql = "SELECT 1 FROM processed WHERE key = ?1 AND written_at > ?3
+            UNION ALL SELECT 1 FROM processed WHERE key = ?2 AND written_at > ?3";
+        if self.db.prepare_cached(sql)?.exists((&key.success, key.event, self.expiry_cutoff()))? {
             return Ok(DedupStatus::Processed);
         }
         let Run { owner, mut history } = self.read_run(&key.run)?;
@@ -148,9 +154,9 @@ impl<'a> DedupTables<'a> {
             return self.write_run(&key.run, other, &history);
         }
         self.runs.delete(self.db, &key.run)?;
-        self.processed.delete(self.db, &key.event)?;
+        self.processed.delete(self.db, &key.success)?;
         let sql = "INSERT INTO processed (key, written_at) VALUES (?1, ?2)";
-        self.db.prepare_cached(sql)?.execute((key.event, self.now))?;
+        self.db.prepare_cached(sql)?.execute((&key.success, self.now))?;
         self.processed.rows += 1;
         Ok(())
     }
@@ -224,7 +230,7 @@ impl<'a> DedupTables<'a> {
 }
 
 impl Table {
-    fn delete(&mut self, db: &Connection, key: &Digest) -> Result<()> {
+    fn delete(&mut self, db: &Connection, key: &[u8]) -> Result<()> {
         let sql = format!("DELETE FROM {} WHERE key = ?1", self.name);
         self.rows -= i64::from(db.prepare_cached(&sql)?.execute([key])? > 0);
         Ok(())

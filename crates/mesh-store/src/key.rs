@@ -6,10 +6,12 @@ use sha2::{Digest as _, Sha256};
 pub(crate) type Digest = [u8; 16];
 
 /// The stored form of a [`RunKey`].
-#[derive(Clone, Copy)]
 pub(crate) struct RunDigest {
-    /// The key of the success.
+    /// The hash of the handler and the event.
     pub(crate) event: Digest,
+    /// The key of the success: `event`, preceded by the timestamp if the event ID is a UUIDv7.
+    /// Consecutive events then share an index page, so a commit writes fewer pages.
+    pub(crate) success: Vec<u8>,
     /// The key of the history. It equals `event`, except for a replay.
     pub(crate) run: Digest,
 }
@@ -18,10 +20,20 @@ impl RunDigest {
     pub(crate) fn new(run: &RunKey) -> Self {
         let DedupKey { consumer, handler, module, event } = &run.key;
         let parts = [consumer.as_str(), handler.as_str(), module.as_str(), event.as_str()];
+        let timestamp = uuid_v7_timestamp(event.as_str());
         let event = digest_parts(parts);
+        let success = timestamp.into_iter().flatten().chain(event).collect();
         let replay = |id: u64| digest_parts(parts.into_iter().chain([id.to_string().as_str()]));
-        Self { event, run: run.replay.map_or(event, replay) }
+        Self { event, success, run: run.replay.map_or(event, replay) }
     }
+}
+
+/// Returns the big-endian timestamp of an ID that starts like a hyphenated UUIDv7.
+fn uuid_v7_timestamp(id: &str) -> Option<[u8; 6]> {
+    let (high, low) = id.get(..15)?.strip_suffix("-7")?.split_once('-')?;
+    let [a, b, c, d] = u32::from_str_radix(high, 16).ok()?.to_be_bytes();
+    let [e, f] = u16::from_str_radix(low, 16).ok()?.to_be_bytes();
+    Some([a, b, c, d, e, f])
 }
 
 /// Hashes a sequence of strings, which must not contain newlines.

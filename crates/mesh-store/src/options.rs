@@ -22,7 +22,7 @@ pub struct DedupLimits {
     /// redelivery is recognised for as long as any event stream retains the event.
     pub window: Duration,
     /// The maximum number of successes, with one entry per handler and event. Default: 1,000,000,
-    /// which takes about 70 MB. Unfinished and unsuccessful runs are limited separately, to the same
+    /// which takes about 80 MB. Unfinished and unsuccessful runs are limited separately, to the same
     /// number or 100,000, whichever is lower.
     ///
     /// Above it, the oldest entry is evicted, and its event is handled again if it is redelivered.

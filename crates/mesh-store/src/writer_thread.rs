@@ -1,5 +1,5 @@
-//! The thread that owns the database. It batches queued jobs into one transaction, so that they
-//! share one `fsync`.
+//! The thread that owns the database. It batches queued jobs, and those that arrive while they run,
+//! into one transaction, so that they share one `fsync`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use crate::writer::{Command, Durability, Job, Tables};
 const MAX_BATCH_SIZE: usize = 256;
 /// The number of old rows that each transaction may delete, in addition to two per job.
 const CLEANUP_ROWS: usize = 64;
+
+type Jobs = Vec<Box<dyn Job>>;
 
 pub(crate) struct WriterThread {
     /// Only used in log messages.
@@ -62,40 +64,49 @@ impl WriterThread {
             evicting: false,
         };
         // An empty transaction checks the schema and sets the clock.
-        let checked = thread.transaction(Durability::ProcessCrash, &mut []);
+        let checked = thread.transaction(Durability::ProcessCrash, &mut Vec::new(), || None);
         checked.map_err(|error| OpenError::from_sqlite(path, error))?;
         Ok(thread)
     }
 
     /// Processes commands until the store is closed or every sender is dropped.
     pub(crate) fn run(mut self, mut receiver: mpsc::Receiver<Command>) {
-        let mut commands = Vec::with_capacity(MAX_BATCH_SIZE);
         let mut close_reply = None;
         while close_reply.is_none()
-            && receiver.blocking_recv_many(&mut commands, MAX_BATCH_SIZE) > 0
+            && let Some(first) = receiver.blocking_recv()
         {
-            // Jobs that only need to survive a process crash are committed first, without `fsync`.
-            let (mut unsynced, mut synced) = (Vec::new(), Vec::<Box<dyn Job>>::new());
-            for command in commands.drain(..) {
-                match command {
-                    // A job must not overtake a synced job with the same key, or it would miss that
-                    // write.
-                    Command::Run(job)
-                        if job.durability() == Durability::ProcessCrash
-                            && synced.iter().all(|earlier| earlier.key() != job.key()) =>
-                    {
-                        unsynced.push(job);
+            let (mut first, mut received) = (Some(first), 0);
+            // Returns the next job of this batch without waiting. More may arrive after a `None`.
+            let mut next_job = || {
+                while received < MAX_BATCH_SIZE {
+                    let command = first.take().or_else(|| receiver.try_recv().ok())?;
+                    received += 1;
+                    match command {
+                        Command::Run(job) => return Some(job),
+                        Command::Close(reply) => close_reply = Some(reply),
                     }
-                    Command::Run(job) => synced.push(job),
-                    Command::Close(reply) => close_reply = Some(reply),
                 }
+                None
+            };
+            // Jobs that only need to survive a process crash are committed first, without `fsync`.
+            let mut synced = Jobs::new();
+            let mut next_unsynced = || loop {
+                let job = next_job()?;
+                // A job must not overtake a synced job with the same key, or it would miss that
+                // write.
+                if job.durability() == Durability::ProcessCrash
+                    && synced.iter().all(|earlier| earlier.key() != job.key())
+                {
+                    return Some(job);
+                }
+                synced.push(job);
+            };
+            if let Some(job) = next_unsynced() {
+                self.commit(Durability::ProcessCrash, vec![job], next_unsynced);
             }
-            for (durability, jobs) in
-                [(Durability::ProcessCrash, unsynced), (Durability::PowerLoss, synced)]
-            {
-                if !jobs.is_empty() {
-                    self.commit(durability, jobs);
-                }
+            // Any job may join this transaction, because it would wait for the `fsync` anyway.
+            if !synced.is_empty() {
+                self.commit(Durability::PowerLoss, synced, next_job);
             }
         }
         let cancelled = DedupTables::cancel_runs(&self.db, self.locks.owner());
@@ -115,9 +126,14 @@ impl WriterThread {
         }
     }
 
-    fn commit(&mut self, durability: Durability, mut jobs: Vec<Box<dyn Job>>) {
+    fn commit(
+        &mut self,
+        durability: Durability,
+        mut jobs: Jobs,
+        more: impl FnMut() -> Option<Box<dyn Job>>,
+    ) {
         let kv_checkpoint = self.kv.checkpoint();
-        let committed = self.transaction(durability, &mut jobs).map_err(|error| {
+        let committed = self.transaction(durability, &mut jobs, more).map_err(|error| {
             // Release the write lock for other processes. SQLite may already have rolled back.
             let _ = self.db.execute_batch("ROLLBACK");
             self.kv.rollback(kv_checkpoint);
@@ -140,7 +156,13 @@ impl WriterThread {
         }
     }
 
-    fn transaction(&mut self, durability: Durability, jobs: &mut [Box<dyn Job>]) -> Result<()> {
+    /// Runs `jobs` in one transaction. Jobs from `more` are appended and run until it returns none.
+    fn transaction(
+        &mut self,
+        durability: Durability,
+        jobs: &mut Jobs,
+        mut more: impl FnMut() -> Option<Box<dyn Job>>,
+    ) -> Result<()> {
         if self.durability != durability {
             self.db.pragma_update(None, "synchronous", synchronous(durability))?;
             self.durability = durability;
@@ -150,8 +172,14 @@ impl WriterThread {
         let dedup = DedupTables::load(db, self.limits, |last_write| self.time.now(last_write))?;
         let now = dedup.now();
         let mut tables = Tables { db, dedup, kv: &mut self.kv, locks: &mut self.locks, now };
-        for job in jobs.iter_mut() {
-            job.run(&mut tables)?;
+        let mut done = 0;
+        while done < jobs.len() {
+            // A job must not see a time earlier than its call.
+            tables.now = self.time.now(tables.now);
+            tables.dedup.set_now(tables.now);
+            jobs.iter_mut().skip(done).try_for_each(|job| job.run(&mut tables))?;
+            done = jobs.len();
+            jobs.extend(std::iter::from_fn(&mut more));
         }
         let over_size_limit = database::used_bytes(db)? > self.max_bytes;
         let max_rows = i64::try_from(CLEANUP_ROWS + 2 * jobs.len()).unwrap_or(i64::MAX);
@@ -163,7 +191,7 @@ impl WriterThread {
             );
         }
         if tables.kv.has_open_buckets() {
-            tables.kv.expire(db, now, max_rows)?;
+            tables.kv.expire(db, tables.now, max_rows)?;
             tables.kv.save_sequence(db)?;
         }
         if db.total_changes() != changes_before {

@@ -48,6 +48,7 @@ const CONSUME: Operation = Operation::Consume;
 const ACK: Bytes = Bytes::from_static(b"+ACK");
 const NAK: Bytes = Bytes::from_static(b"-NAK");
 const IN_PROGRESS: Bytes = Bytes::from_static(b"+WPI");
+const TERM_INVALID_SUBJECT: Bytes = Bytes::from_static(b"+TERM undecodable: invalid subject");
 /// The server stores the end of a delay as 63 bits of nanoseconds. An overflow redelivers immediately.
 const MAX_NAK_DELAY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Maximum time that an acknowledgement waits for a session or for buffer space.
@@ -364,7 +365,12 @@ impl Consumer {
         else {
             return Err(refused(&message.subject, RefusalReason::ForeignAck));
         };
-        let message = state.decoder.decode(message)?;
+        // Only an invalid subject fails here. Every redelivery would too, and block a work queue.
+        let message = state.decoder.decode(message).inspect_err(|_| {
+            tracing::warn!(consumer = %self.reference, sequence = metadata.stream_sequence, "terminated a message with an invalid subject");
+            state.acks_sent += 1;
+            self.send_detached(ack_message(ack_subject.clone(), TERM_INVALID_SUBJECT));
+        })?;
         if !self.patterns.is_empty() && !self.patterns.iter().any(|p| p.matches(message.subject()))
         {
             let (subject, reason) = (message.subject().clone(), RefusalReason::UnexpectedSubject);
@@ -419,18 +425,18 @@ impl Consumer {
         self.shared.slot.session(operation, deadline).await?.send(operation, ack, deadline).await
     }
 
-    /// Sends a nak without blocking. Can be called outside a runtime.
-    fn send_detached(self: &Arc<Self>, nak: OutboundMessage) {
+    /// Sends a nak or termination without blocking. Can be called outside a runtime.
+    fn send_detached(self: &Arc<Self>, ack: OutboundMessage) {
         if let Some(session) = self.shared.slot.current_session() {
-            let sending = session.client.publish(nak.subject.clone(), nak.payload.clone());
+            let sending = session.client.publish(ack.subject.clone(), ack.payload.clone());
             if let Some(Ok(())) = unconstrained(sending).now_or_never() {
                 return;
             }
         }
         let consumer = Arc::clone(self);
         self.shared.slot.runtime().spawn(async move {
-            if let Err(error) = consumer.send(Operation::Settle, nak).await {
-                tracing::debug!(%error, "nak not sent; redelivery waits for the ack wait");
+            if let Err(error) = consumer.send(Operation::Settle, ack).await {
+                tracing::debug!(%error, "not settled; redelivery waits for the ack wait");
             }
         });
     }

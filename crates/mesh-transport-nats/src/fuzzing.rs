@@ -15,7 +15,11 @@ pub fn header_block(block: &[u8]) {
             assert_eq!(parse(encoded.as_bytes()), Ok(headers));
         }
         Err(HeaderBlockError::Version) => assert!(!block.starts_with(b"NATS/1.0\r\n")),
-        Err(HeaderBlockError::Colon { offset } | HeaderBlockError::Trailing { offset }) => {
+        Err(
+            HeaderBlockError::Colon { offset }
+            | HeaderBlockError::Trailing { offset }
+            | HeaderBlockError::TraceOnly { offset },
+        ) => {
             assert!(offset <= block.len());
         }
     }

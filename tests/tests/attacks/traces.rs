@@ -3,11 +3,14 @@
 //! A status line hides `Nats-Trace-Dest` from the permission check, and the stream then removes
 //! that line. A member that receives the delivery over a route acts on the header.
 
+use mesh_core::port::ConsumeOptions;
+use mesh_core::topology::StreamName;
+use mesh_testkit::fixtures::consumer;
 use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
-use crate::helpers::{Inspector, append_marker, poll_until};
-use crate::split::{FixtureResult, Mode};
+use crate::helpers::{Inspector, append, append_marker, poll_until, wait_for};
+use crate::split::{FixtureResult, MeshFixture, Mode};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(purge_with_hidden_trace, by "module",
@@ -15,6 +18,8 @@ pub const ATTACKS: &[Attack] = &[
     attack!(store_hidden_trace, by "module",
         "hides a trace to a declaration behind a status line",
         |mode| trace_delivery(mode, "mesh.node.n2.declare")),
+    attack!(fill_nodes_with_hidden_trace, by "module",
+        "hides traces to invented and invalid nodes, to keep them in NODES"),
     attack!(block_control_with_hidden_trace, by "enrolment",
         "hides `Nats-Trace-Only` behind a status line to block reports"),
     attack!(close_route_with_trace, by "module",
@@ -27,20 +32,31 @@ async fn publish_hidden(client: &mut RawNats, subject: &str, headers: &str) -> F
     Ok(client.flush().await.map(drop)?)
 }
 
-/// Has an event with a hidden trace delivered to `svc`, and checks whether NODES changes.
-async fn trace_delivery(mode: Mode, headers: &str) -> AttackResult {
+/// Stores a declaration, has events with hidden traces delivered to `svc`, and marks NODES.
+async fn trace_deliveries(mode: Mode, traces: &[&str]) -> FixtureResult<(MeshFixture, Inspector)> {
     let fixture = start_fixture(mode).await?;
     let mut svc = fixture.raw("svc.n1").await?;
     svc.subscribe("mesh.deliver.EVENTS.n1_svc", Some("n1_svc")).await?;
     svc.flush().await?;
     let mut inspector = Inspector::connect(&fixture).await?;
-    inspector.declare("n1", "declared").await?;
+    // The topology of maintenance lacks this node.
+    let mut controller = fixture.raw("controller").await?;
+    let (subject, headers) = ("mesh.node.new.declare", [("x-signature", "any")]);
+    append(&fixture, &mut controller, "controller", subject, &headers, b"declared").await?;
     let mut client = fixture.raw("evil.n1").await?;
-    publish_hidden(&mut client, "mesh.events.evil.x", headers).await?;
+    for headers in traces {
+        publish_hidden(&mut client, "mesh.events.evil.x", headers).await?;
+    }
     client.publish("mesh.events.evil.x", None, &[], b"after").await?;
     while svc.next().await?.body != b"after" {}
     fixture.sync_routes().await?;
     append_marker(&fixture, &mut inspector, "NODES").await?;
+    Ok((fixture, inspector))
+}
+
+/// Checks whether a hidden trace changes NODES while maintenance is not running.
+async fn trace_delivery(mode: Mode, headers: &str) -> AttackResult {
+    let (_fixture, mut inspector) = trace_deliveries(mode, &[headers]).await?;
     let is_intact = inspector.message_count("NODES").await? == Some(2);
     Ok(if is_intact { Outcome::Undelivered } else { Outcome::Succeeds })
 }
@@ -50,22 +66,36 @@ async fn purge_with_hidden_trace(mode: Mode) -> AttackResult {
     trace_delivery(mode, "$JS.API.STREAM.PURGE.NODES\r\nAccept-Encoding: gzip").await
 }
 
-/// CONTROL delivers one message at a time, until that message is settled.
-async fn block_control_with_hidden_trace(mode: Mode) -> AttackResult {
-    let fixture = start_fixture(mode).await?;
-    let mut controller = fixture.raw("controller").await?;
-    controller.subscribe("mesh.deliver.CONTROL.controller", Some("controller")).await?;
-    controller.flush().await?;
-    let mut client = fixture.raw("enrol.t1").await?;
-    publish_hidden(&mut client, "mesh.control.enrol", "x\r\nNats-Trace-Only: true").await?;
-    let mut inspector = Inspector::connect(&fixture).await?;
-    poll_until("a delivery or a redelivery", async || {
-        let info = inspector.consumer_info("CONTROL", "controller").await?.ok_or("no consumer")?;
-        let is_received = !controller.flush().await?.messages.is_empty();
-        let is_blocked = info["num_redelivered"] == 1;
-        Ok(is_received.then_some(Outcome::Ignored).or(is_blocked.then_some(Outcome::Succeeds)))
+/// The traces are stored only on a cluster, where maintenance must delete them and nothing else.
+async fn fill_nodes_with_hidden_trace(mode: Mode) -> AttackResult {
+    let targets = ["mesh.node.invented.declare", "mesh.node.\u{1}.declare"];
+    let (fixture, mut inspector) = trace_deliveries(mode, &targets).await?;
+    let _maintenance = fixture.forward_dead_letters()?;
+    poll_until("the traces to be deleted", async || {
+        // Maintenance checks messages in order, and also deletes the unsigned marker.
+        let state = inspector.stream_info("NODES").await?["state"].take();
+        let is_clean = mode.member.is_none() || state["messages"] == 1;
+        Ok((is_clean && state["first_seq"] == 1).then_some(Outcome::Ignored))
     })
     .await
+}
+
+/// CONTROL delivers one message at a time, until that message is settled or deleted.
+async fn block_control_with_hidden_trace(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut client = fixture.raw("enrol.t1").await?;
+    publish_hidden(&mut client, "mesh.control.enrol", "x\r\nNats-Trace-Only: true").await?;
+    append(&fixture, &mut client, "enrol.t1", "mesh.control.enrol", &[], b"valid").await?;
+    let queue = consumer(StreamName::Control, "controller");
+    let mut queue = fixture.controller.streams()?.consume(queue, ConsumeOptions::default()).await?;
+    let _maintenance = fixture.forward_dead_letters()?;
+    loop {
+        let delivery = wait_for("an enrolment", queue.next()).await?.ok_or("the queue ended")??;
+        if delivery.message().payload() == "valid" {
+            return Ok(Outcome::Ignored);
+        }
+        delivery.ack().await?;
+    }
 }
 
 async fn close_route_with_trace(mode: Mode) -> AttackResult {

@@ -1,9 +1,10 @@
 //! Failure records and the server's advisories.
 
-use mesh_core::dead_letter::FailureRecord;
+use mesh_core::dead_letter::{DeadLetter, DeadLetterReason, FailureRecord};
 use mesh_core::port::{ConsumeOptions, DriftMode, Position, Reason};
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::{self, consumer_spec, with_stream};
+use mesh_tests::harness::nats::forward_dead_letters;
 
 use crate::fixture::*;
 
@@ -55,6 +56,25 @@ async fn refused_record_can_be_repeated_and_replaces_the_advisory() {
     next(&mut events).await.terminate(Reason::new("unrecorded")).await.unwrap();
     assert_eq!(record(&controller, 3).await.sequence, 3);
     assert_eq!(fixture.backlog(&client).await, 0);
+}
+
+#[tokio::test]
+async fn event_with_an_invalid_subject_is_terminated_and_dead_lettered() {
+    let (fixture, controller) = start().await;
+    let _maintenance = forward_dead_letters((*controller).clone(), Topology::new()).unwrap();
+    let client = fixture.connect("mail").await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
+    let mut raw = fixture.raw(USER).await;
+    raw.publish("mesh.events.mail.\u{1}", None, &[], b"invalid").await.unwrap();
+    assert!(matches!(next_error(&mut events).await, ReceiveError::Lagged { lost: 1 }));
+    assert_eq!(fixture.backlog(&client).await, 0);
+
+    let administration = controller.administration().unwrap();
+    let read = || administration.read(StreamName::EventsDead, Position::Sequence(1));
+    eventually("a dead letter", async || read().await.unwrap().is_some()).await;
+    let stored = read().await.unwrap().unwrap().message;
+    assert_eq!(payload_text(&stored), "invalid");
+    assert_eq!(DeadLetter::parse(&stored).unwrap().reason, DeadLetterReason::Undecodable);
 }
 
 #[tokio::test]

@@ -1,11 +1,11 @@
 //! The parts that commands share on a three-server bus.
 
 use std::convert::Infallible;
-use std::future;
 use std::path::Path;
 use std::time::Duration;
+use std::{future, io};
 
-use mesh_control::cluster::{Cluster, MemberStatus, read_member};
+use mesh_control::cluster::{Cluster, MemberState, MemberStatus, read_member};
 use mesh_control::supervisor::BusDir;
 use mesh_core::manifest::Bus;
 use tokio::task::block_in_place;
@@ -19,17 +19,33 @@ use crate::shell::Failure;
 pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long such a synchronisation waits for the members' reloads.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// The next step for members in the state [`MemberState::NeedsRestart`].
+pub(crate) const RESTART_HINT: &str = "restart `mesh bus run` on each member that needs it, one at \
+                                       a time, when `mesh status` reports that all replicas are current";
 
 /// Opens the cluster of a bus directory that is about to change. `None` for a single server.
 ///
 /// A member's directory is refused, because the other members would not receive the change.
 pub(crate) fn open(dir: &BusDir) -> Result<Option<Cluster>, Failure> {
+    refuse_member(dir)?;
+    Ok(Cluster::open(dir)?)
+}
+
+/// Opens the cluster, but returns `None` if its list of members is lost.
+pub(crate) fn open_if_listed(dir: &BusDir) -> Result<Option<Cluster>, Failure> {
+    match Cluster::open(dir) {
+        Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(None),
+        cluster => Ok(cluster?),
+    }
+}
+
+fn refuse_member(dir: &BusDir) -> Result<(), Failure> {
     if let Some(member) = read_member(dir)? {
         let message = format!("is the directory of member {}, not of the cluster", member.name);
         let hint = "use the bus directory on the controller's machine, usually .mesh/bus";
         return Err(Failure::new(message, hint).with_location(dir.path().display()));
     }
-    Ok(Cluster::open(dir)?)
+    Ok(())
 }
 
 /// The error for a mesh file with members whose bus directory has none.
@@ -41,7 +57,9 @@ pub(crate) fn not_set_up(dir: &Path) -> Failure {
 /// Returns whether `bus` has other members than the directory was set up for. Fails if that change
 /// could strand stored events.
 pub(crate) fn check_members(project: &Project, dir: &BusDir, bus: &Bus) -> Result<bool, Failure> {
-    let cluster = open(dir)?;
+    refuse_member(dir)?;
+    // Composing recreates a lost list.
+    let cluster = open_if_listed(dir)?;
     let is_unchanged = match &cluster {
         Some(cluster) => cluster.members() == bus.servers,
         None => bus.servers.is_empty() || !dir.running_file().exists(),
@@ -74,7 +92,9 @@ pub(crate) fn require(unconfirmed: &[MemberStatus], tolerated: usize) -> Result<
     }
     let members: Vec<_> = unconfirmed.iter().map(ToString::to_string).collect();
     let message = format!("too few members have confirmed the change: {}", members.join("; "));
-    Err(Failure::new(message, "check `mesh bus run` on these members, then run the command again"))
+    let needs_restart = unconfirmed.iter().any(|it| it.state == MemberState::NeedsRestart);
+    let step = if needs_restart { RESTART_HINT } else { "check `mesh bus run` on these members" };
+    Err(Failure::new(message, format!("{step}, then run the command again")))
 }
 
 /// Synchronises the members once, and logs those that differ from the `previous` result.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use mesh_control::cluster::{Cluster, MemberStatus};
+use mesh_control::cluster::{Cluster, MemberState, MemberStatus};
 use mesh_control::compose::{ComposeError, ComposeOptions, ServerOverrides, Verifiers};
 use mesh_control::secrets::{Overwrite, SecretStore, StoreError};
 use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadStatus};
@@ -16,6 +16,7 @@ use mesh_core::time::{Timestamp, parse_duration};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use super::local::wait_for_store;
 use crate::bus::cluster;
 use crate::mesh_files::{MeshArgs, MeshFiles};
 use crate::project::Project;
@@ -140,7 +141,11 @@ impl fmt::Display for ApplyStatus {
                 let risk = "old secrets and permissions may still work on these members";
                 writeln!(f, "{WARNING}warning{WARNING:#}: the change is incomplete; {risk}:")?;
                 members.iter().try_for_each(|member| writeln!(f, "  {member}"))?;
-                "a running controller retries; `mesh status` warns until each member has confirmed"
+                if members.iter().any(|member| member.state == MemberState::NeedsRestart) {
+                    cluster::RESTART_HINT
+                } else {
+                    "a running controller retries; `mesh status` warns until each member has confirmed"
+                }
             }
         };
         f.write_str(text)
@@ -165,7 +170,7 @@ impl<'a> Deployment<'a> {
         shell: &mut Shell,
     ) -> Result<Self, Failure> {
         let (store, dir) = args.store.paths(|| args.mesh.project(), rabbitmq_hint)?;
-        let store = SecretStore::open(store, purpose)?;
+        let store = wait_for_store(&store, purpose, shell)?;
         let project = args.mesh.project()?;
         let files = project.read_for(store.path(), shell)?;
         if let Some(dir) = &dir {
@@ -383,6 +388,9 @@ impl From<FileError> for Failure {
         let hint = match error.source.kind() {
             _ if error.path.ends_with("running.conf") => {
                 "run as the supervisor's user, or remove the file while no server is running"
+            }
+            std::io::ErrorKind::NotFound if error.path.ends_with("cluster.json") => {
+                "run `mesh perm compose` to recreate the list, then run this command again"
             }
             std::io::ErrorKind::InvalidData => {
                 "run `mesh perm compose` to rewrite nats-server.conf"

@@ -8,6 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mesh_control::cluster::MemberStatus;
 use mesh_control::controller::{GrantDisposal, NewToken, Rollout};
 use mesh_control::messages::{Digest, NodeKeys, NodeKeysError};
 use mesh_control::secrets::Endpoint;
@@ -116,7 +117,19 @@ fn token(
     let token = EnrolmentToken::new(id, secret, node, url, fingerprints, key.into())
         .and_then(|token| token.with_servers(servers).to_text())
         .map_err(|error| Failure::new(error.to_string(), "check `[bus]` in the mesh file"))?;
-    shell.print(&Value { value: token.expose() }).map(|()| lockout.removal_exit())
+    shell.print(&Value { value: token.expose() })?;
+    Ok(lockout_exit(&lockout, "token", shell))
+}
+
+/// Returns the exit code after `output` has been printed, and explains a failure on stderr.
+fn lockout_exit(lockout: &ApplyStatus, output: &str, shell: &mut Shell) -> Exit {
+    for MemberStatus { name, .. } in lockout.unconfirmed() {
+        shell.print_note(&format!(
+            "the {output} is valid, but the node's old secrets may work on member {name} until it \
+             confirms the change; see `mesh status`"
+        ));
+    }
+    lockout.removal_exit()
 }
 
 fn add(
@@ -136,7 +149,7 @@ fn add(
         Err(AdminError::Refused(reason)) => Err(Failure::new(reason, REPLACE_HINT)),
         membership => shell.print(&Value { value: &serde_json::json!(membership?).to_string() }),
     }
-    .map(|()| lockout.removal_exit())
+    .map(|()| lockout_exit(&lockout, "file", shell))
 }
 
 /// Makes sure that a node has active secrets, and that no machine it replaces knows them.

@@ -10,6 +10,7 @@ use mesh_core::text::Printable;
 use serde::Serialize;
 
 use super::{WATCH_INTERVAL, cell, health_alarm};
+use crate::bus::cluster::RESTART_HINT;
 use crate::shell::table;
 
 #[derive(Debug, Serialize)]
@@ -59,6 +60,7 @@ impl Member {
         let hint = match self.status.state {
             MemberState::Confirmed => return None,
             MemberState::Pending => "check that `mesh up` or `mesh controller run` is running",
+            MemberState::NeedsRestart => RESTART_HINT,
             MemberState::Failed => "fix the mesh files and run `mesh apply`, or restart the member",
             MemberState::Unreachable => "check that `mesh bus run` is running on its machine",
         };
@@ -70,6 +72,7 @@ impl Member {
         let configuration = match self.status.state {
             MemberState::Confirmed => "loaded",
             MemberState::Pending => "pending",
+            MemberState::NeedsRestart => "needs restart",
             MemberState::Failed => "failed",
             MemberState::Unreachable => "unreachable",
         };

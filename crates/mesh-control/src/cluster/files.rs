@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use mesh_core::manifest::ClusterMember;
 
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
-use super::{Cluster, read_member};
+use super::{Cluster, ROUTE_DENY, read_member};
 use crate::digest::Digest;
 use crate::supervisor::dir::{read_required, try_lock, write_private};
 use crate::supervisor::{BusDir, FileError, read_file};
@@ -99,7 +99,7 @@ cluster {{
   listen: "{route}"
   routes: [{routes}]
   no_advertise: true
-  permissions {{ import {{ deny: ["$JS.API.STREAM.>", "$JS.API.CONSUMER.>"] }} }}
+  permissions {{ import {{ deny: {ROUTE_DENY:?} }} }}
   tls {{ cert_file: "{MEMBER}", key_file: "{MEMBER_KEY}", ca_file: "{ROOT}", verify: true, timeout: 5 }}
 }}
 "#

@@ -34,6 +34,8 @@ use crate::supervisor::{BusDir, FileError, certificate, read_json};
 const MEMBERS_FILE: &str = "cluster.json";
 /// A member's own entry, in its directory.
 const MEMBER_FILE: &str = "member.json";
+/// The subjects that a member does not import from routes.
+pub(crate) const ROUTE_DENY: [&str; 2] = ["$JS.API.STREAM.>", "$JS.API.CONSUMER.>"];
 
 /// The operator's view of a cluster.
 #[derive(Clone, Debug)]
@@ -80,9 +82,19 @@ impl Cluster {
     /// Opens the cluster that is recorded in `dir`. Returns `None` for a single server.
     ///
     /// # Errors
-    /// Fails if the list of members cannot be read.
+    /// Fails if the list of members cannot be read. If it is missing although the composed file is
+    /// a cluster's, the kind is [`io::ErrorKind::NotFound`], and [`create`](Self::create) restores it.
     pub fn open(dir: &BusDir) -> Result<Option<Self>, FileError> {
-        let members = read_json(&dir.path().join(MEMBERS_FILE))?;
+        let list = dir.path().join(MEMBERS_FILE);
+        let members = read_json(&list)?;
+        // A supervisor here means a single server, whose invalid file must not block a revocation.
+        if members.is_none() && has_shared_settings(dir) && !dir.is_supervised()? {
+            let reason = "the list of the cluster's members is missing, so they cannot be updated";
+            return Err(FileError::with_path(&list)(io::Error::new(
+                io::ErrorKind::NotFound,
+                reason,
+            )));
+        }
         Ok(members.map(|members| Self { dir: dir.clone(), members }))
     }
 
@@ -115,6 +127,14 @@ impl Cluster {
 /// Fails if `member.json` is unreadable or invalid.
 pub fn read_member(dir: &BusDir) -> Result<Option<ClusterMember>, FileError> {
     read_json(&dir.path().join(MEMBER_FILE))
+}
+
+/// Returns whether the composed file is a cluster's, which leaves `listen` to each member's header.
+fn has_shared_settings(dir: &BusDir) -> bool {
+    let Ok(Some(bytes)) = dir.read() else { return false };
+    Conf::parse(&String::from_utf8_lossy(&bytes)).is_ok_and(|conf| {
+        conf.root().get("accounts").is_some() && conf.root().get("listen").is_none()
+    })
 }
 
 /// Creates `active.pem`, which a single server's supervisor does at its first start.

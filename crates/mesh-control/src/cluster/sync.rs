@@ -30,7 +30,9 @@ pub enum MemberState {
     Confirmed,
     /// The member has not received or not loaded them yet.
     Pending,
-    /// The member rejected them or needs a restart, or the operator's files cannot be read.
+    /// The member has received them, but loads neither them nor later changes until it restarts.
+    NeedsRestart,
+    /// The member rejected them, or the operator's files cannot be read.
     Failed,
     /// The admin endpoint did not respond. The server may still be running.
     Unreachable,
@@ -44,7 +46,8 @@ pub struct MemberStatus {
     pub name: InstanceName,
     /// Unless this is `Confirmed`, the member may still admit revoked users.
     pub state: MemberState,
-    /// Why the member has failed or is unreachable. It may contain unescaped remote text.
+    /// Why the member needs a restart, has failed or is unreachable. It may contain unescaped
+    /// remote text.
     pub error: Option<String>,
     /// Why the local directory `members/<name>` could not be updated.
     pub warning: Option<String>,
@@ -73,6 +76,7 @@ impl fmt::Display for MemberStatus {
         let state = match self.state {
             MemberState::Confirmed => "has loaded the configuration",
             MemberState::Pending => "has not loaded the configuration yet",
+            MemberState::NeedsRestart => "needs a restart",
             MemberState::Failed => "cannot load the configuration",
             MemberState::Unreachable => "is unreachable",
         };
@@ -168,6 +172,7 @@ impl Cluster {
         let (state, error) = match current.map(|report| (report.outcome, &report.error)) {
             Some((Outcome::Live, _)) => (MemberState::Confirmed, None),
             Some((Outcome::Unconfirmed, _)) | None => (MemberState::Pending, None),
+            Some((Outcome::NeedsRestart, error)) => (MemberState::NeedsRestart, error.clone()),
             Some((_, error)) => (MemberState::Failed, error.clone()),
         };
         (MemberStatus { report: remote.report, ..MemberStatus::new(member, state, error) }, updates)

@@ -2,7 +2,7 @@ use mesh_core::manifest::MeshFile;
 use mesh_core::time::Timestamp;
 use tokio::time::Duration;
 
-use super::MemberState::{Confirmed, Failed, Pending, Unreachable};
+use super::MemberState::{Confirmed, Failed, NeedsRestart, Pending, Unreachable};
 use super::files::MemberFile::{Certificate, Config};
 use super::*;
 use crate::supervisor::{Outcome, ReloadReport};
@@ -48,6 +48,8 @@ async fn member_is_confirmed_once_it_reports_both_current_files() {
         assert_eq!(fs::read(dir.certificate_file()).unwrap(), b"second");
     }
     report(Outcome::NeedsRestart);
+    assert_eq!(sync().await[0], NeedsRestart);
+    report(Outcome::Refused);
     assert_eq!(sync().await[0], Failed);
 }
 

@@ -195,7 +195,7 @@ impl Forwarder {
             None => letter.reason = DeadLetterReason::AgedOut,
             Some(event) if event.malformed => {
                 letter.reason = DeadLetterReason::Undecodable;
-                letter.error = Some(Reason::undecodable("the stored headers are invalid"));
+                letter.error = Some(Reason::undecodable("invalid stored subject or headers"));
             }
             Some(_) => {}
         }

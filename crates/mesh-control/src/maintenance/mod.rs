@@ -5,6 +5,7 @@
 
 mod forward;
 mod survey;
+mod sweep;
 mod trim;
 
 use std::pin::pin;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 
 use self::forward::Forwarder;
 use self::survey::Survey;
+use self::sweep::Sweeper;
 use self::trim::Trimmer;
 use crate::genesis::FloorFile;
 use crate::genesis::floors::{Floors, Log};
@@ -38,7 +40,8 @@ const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Turns the failure records in ADVISORIES into dead letters, and removes settled events from
-/// EVENTS once the stream or a subject has reached half of its limit.
+/// EVENTS once the stream or a subject has reached half of its limit. On a cluster, it also deletes
+/// malformed messages from CONTROL and unsigned messages from NODES.
 ///
 /// ```no_run
 /// use mesh_control::genesis::FloorFile;
@@ -133,6 +136,7 @@ impl Maintenance {
         let mut forwarder = Forwarder::default();
         let mut survey = Survey::default();
         let mut trimmer = Trimmer::default();
+        let mut sweeper = Sweeper::default();
         let mut next_log = Duration::ZERO;
         tracing::info!("maintenance started");
         loop {
@@ -141,6 +145,7 @@ impl Maintenance {
                 ("forwarding dead letters", forwarder.run(self).await),
                 ("recording ack floors", survey.run(self, &mut forwarder).await.map(|()| false)),
                 ("trimming EVENTS", trimmer.run(self, &mut forwarder).await),
+                ("deleting invalid messages", sweeper.run(self).await),
             ];
             let (mut is_busy, mut errors) = (false, Vec::new());
             for (step, result) in results {

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 
 use mesh_core::manifest::Bus;
 
+use crate::cluster::ROUTE_DENY;
 use crate::conf::{Map, Node, Value};
 
 /// The findings for one configuration.
@@ -112,6 +113,12 @@ impl Lint {
                 "cluster must set exactly name, listen, routes, `no_advertise: true`, permissions \
                  and tls, and tls exactly cert_file, key_file, ca_file, `verify: true` and timeout",
             );
+        }
+        if let Some(node) = node.value.as_map().and_then(|cluster| cluster.get("permissions"))
+            && !is_route_permissions(node)
+        {
+            let expected = format!("{{ import {{ deny: {ROUTE_DENY:?} }} }}");
+            self.error(node, format!("the cluster's permissions must be exactly {expected}"));
         }
     }
 
@@ -246,6 +253,14 @@ fn is_private_cluster(cluster: &Map) -> bool {
     has_exactly(cluster, &["name", "listen", "routes", "no_advertise", "permissions", "tls"])
         && is_true(cluster, "no_advertise")
         && block(cluster, "tls").is_some_and(is_mutual)
+}
+
+fn is_route_permissions(permissions: &Node) -> bool {
+    let deny = ["import", "deny"].into_iter().try_fold(permissions, |node, key| {
+        node.value.as_map().filter(|map| map.len() == 1)?.get(key)
+    });
+    let subjects = deny.and_then(|node| node.value.as_list()).unwrap_or_default();
+    subjects.iter().map(|node| node.value.as_str()).eq(ROUTE_DENY.map(Some))
 }
 
 /// Returns whether the publish or subscribe rules restrict anything. Empty lists do not.
@@ -401,8 +416,9 @@ accounts {
     }
 
     #[test]
-    fn cluster_block_must_require_mutual_tls() {
-        let cluster = "cluster { name: m, listen: a, routes: [b], no_advertise: true, permissions {}, \
+    fn cluster_block_must_require_mutual_tls_and_protect_the_jetstream_api() {
+        let cluster = "cluster { name: m, listen: a, routes: [b], no_advertise: true, \
+                       permissions { import { deny: ['$JS.API.STREAM.>', '$JS.API.CONSUMER.>'] } }, \
                        tls { cert_file: c, key_file: k, ca_file: r, verify: true, timeout: 5 } }";
         let errors = |cluster| Lint::check(edited("", &format!("{cluster}\n")).root()).errors;
         assert_eq!(errors(cluster.to_owned()), [""; 0]);
@@ -412,6 +428,10 @@ accounts {
             ("timeout: 5", "timeout: 5, insecure: true"),
             ("no_advertise: true", "no_advertise: false"),
             ("routes", "advertise"),
+            ("import", "export"),
+            ("deny", "allow"),
+            ("'$JS.API.STREAM.>', ", ""),
+            ("import {", "publish: '>', import {"),
         ] {
             assert_eq!(errors(cluster.replace(from, to)).len(), 1, "{to}");
         }

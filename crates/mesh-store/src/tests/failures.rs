@@ -1,6 +1,7 @@
 //! Disk failures, cancellation and closing.
 
 use futures_util::FutureExt as _;
+use mesh_core::port::Clock as _;
 use mesh_core::store::StoreErrorKind;
 use mesh_testkit::expect::expect_soon;
 use tokio::sync::oneshot;
@@ -65,7 +66,7 @@ async fn failed_batch_rolls_back_entries_and_counters() {
         tokio::task::yield_now().await;
     }
     resume.send(()).unwrap();
-    stalled.await.unwrap();
+    assert!(!stalled.await.unwrap(), "the calls join the stalled transaction, which fails");
     for call in tasks {
         assert_eq!(call.await.unwrap().unwrap_err().kind(), StoreErrorKind::Full);
     }
@@ -152,10 +153,29 @@ async fn abandoned_calls_run_in_order() {
     assert_eq!(status(&store, 2).await, DedupStatus::Changed(failed_once()));
 }
 
-/// Blocks the writer thread until a message is sent on the returned channel.
+#[tokio::test]
+async fn call_during_transaction_keeps_its_durability_and_sees_current_time() {
+    let fixture = Fixture::new();
+    let store = fixture.open().await;
+    // 1 is `normal` and 2 is `full`.
+    for (durability, synchronous) in [(Durability::ProcessCrash, 1), (Durability::PowerLoss, 2)] {
+        let (_stalled, resume) = stall_writer(&store).await;
+        fixture.clock.advance(SECOND).await;
+        let call = store.writer().execute(durability, Digest::default(), |tables| {
+            let mode = tables.db.pragma_query_value(None, "synchronous", |row| row.get(0))?;
+            Ok((mode, tables.now, tables.dedup.now()))
+        });
+        let (seen, ()) = tokio::join!(biased; call, async { resume.send(()).unwrap() });
+        let now = fixture.clock.now().as_millis();
+        assert_eq!(seen.unwrap(), (synchronous, now, now));
+    }
+}
+
+/// Blocks the writer thread until a message is sent on the returned channel. The task returns
+/// whether the blocked transaction was committed.
 pub(super) async fn stall_writer(
     store: &Store,
-) -> (tokio::task::JoinHandle<()>, std::sync::mpsc::Sender<()>) {
+) -> (tokio::task::JoinHandle<bool>, std::sync::mpsc::Sender<()>) {
     let ((resume, resumed), (started_tx, started_rx)) =
         (std::sync::mpsc::channel(), oneshot::channel());
     let (store, mut started_tx) = (store.clone(), Some(started_tx));
@@ -165,7 +185,7 @@ pub(super) async fn stall_writer(
             resumed.recv().unwrap();
             Ok(())
         };
-        store.writer().execute(Durability::ProcessCrash, Digest::default(), block).await.unwrap();
+        store.writer().execute(Durability::ProcessCrash, Digest::default(), block).await.is_ok()
     });
     started_rx.await.unwrap();
     (stalled, resume)

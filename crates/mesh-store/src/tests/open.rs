@@ -98,6 +98,21 @@ async fn concurrent_opens_migrate_old_file_once() {
 }
 
 #[tokio::test]
+async fn version_3_successes_are_found_beside_timestamped_keys() {
+    let (old, new) =
+        ("019b76da-a800-7000-8000-000000000001", "019b76da-a801-7000-8000-000000000002");
+    let fixture = Fixture::new();
+    handle(&fixture.open().await, old).await;
+    fixture.execute_sql("UPDATE processed SET key = substr(key, -16); PRAGMA user_version = 3");
+    let store = fixture.open().await;
+    handle(&store, new).await;
+    for event in [old, new] {
+        assert_eq!(status(&store, event).await, DedupStatus::Processed, "{event}");
+    }
+    assert!(RunDigest::new(&key(new)).success.starts_with(&[0x01, 0x9b, 0x76, 0xda, 0xa8, 0x01]));
+}
+
+#[tokio::test]
 async fn non_database_file_is_rejected() {
     let fixture = Fixture::new();
     for text in ["# settings\n".to_owned(), "x".repeat(10_000)] {
@@ -122,10 +137,10 @@ async fn foreign_database_is_rejected() {
 async fn newer_schema_version_is_rejected() {
     let fixture = Fixture::new();
     fixture.populate(1).await;
-    fixture.execute_sql("PRAGMA user_version = 4");
+    fixture.execute_sql("PRAGMA user_version = 5");
     let error = fixture.open_error().await;
     assert!(
-        matches!(error, OpenError::UnsupportedVersion { found: 4, supported: 3, .. }),
+        matches!(error, OpenError::UnsupportedVersion { found: 5, supported: 4, .. }),
         "{error}"
     );
 }

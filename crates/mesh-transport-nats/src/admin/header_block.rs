@@ -12,6 +12,9 @@ pub(crate) enum HeaderBlockError {
     Colon { offset: usize },
     #[error("unexpected data after the headers at offset {offset}")]
     Trailing { offset: usize },
+    /// A cluster member discards such a message when it arrives over a route.
+    #[error("Nats-Trace-Only header at offset {offset}")]
+    TraceOnly { offset: usize },
 }
 
 /// Parses a header block, preserving order. Skips headers that are reserved for the broker or invalid.
@@ -31,6 +34,9 @@ pub(crate) fn parse(block: &[u8]) -> Result<Headers, HeaderBlockError> {
         }
         if !line.contains(&b':') {
             return Err(HeaderBlockError::Colon { offset });
+        }
+        if line.starts_with(b"Nats-Trace-Only:") {
+            return Err(HeaderBlockError::TraceOnly { offset });
         }
         match std::str::from_utf8(line).ok().and_then(|line| line.split_once(':')) {
             Some((name, value)) => {
@@ -79,6 +85,7 @@ mod tests {
             ("NATS/1.0 503\r\n\r\n", HeaderBlockError::Version),
             ("NATS/1.0\r\na: b\r\nc\r\n\r\n", HeaderBlockError::Colon { offset: 16 }),
             ("NATS/1.0\r\na: b\r\n\r\nc: d\r\n", HeaderBlockError::Trailing { offset: 18 }),
+            ("NATS/1.0\r\nNats-Trace-Only:1\r\n\r\n", HeaderBlockError::TraceOnly { offset: 10 }),
         ] {
             assert_eq!(parse(block.as_bytes()), Err(error), "{block:?}");
         }

@@ -20,7 +20,7 @@ use mesh_core::port::{
     AckFloor, Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position,
     ReplicaGroup, Resource, StoredMessage, StreamState, TransportError,
 };
-use mesh_core::subject::{Filter, Subject};
+use mesh_core::subject::{Filter, Subject, SubjectError};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use serde::Deserialize;
@@ -89,7 +89,8 @@ impl<R: Requester> Administration for Admin<R> {
         Ok(resources)
     }
 
-    /// Uses `STREAM.MSG.GET`, never direct get (protocol §2).
+    /// Uses `STREAM.MSG.GET`, never direct get (protocol §2). A message with an invalid subject
+    /// is returned as malformed, under a [`placeholder`].
     async fn read(
         &self,
         stream: StreamName,
@@ -121,20 +122,23 @@ impl<R: Requester> Administration for Admin<R> {
         let invalid = |cause: &dyn fmt::Display| {
             invalid_response(operation, name, format!("message {sequence}: {cause}"))
         };
-        let subject = Subject::new(raw.subject).map_err(|error| invalid(&error))?;
+        let subject = Subject::new(raw.subject.as_str());
+        let mut malformed = subject.is_err();
+        let subject = subject.or_else(|_| placeholder(&raw.subject)).map_err(|e| invalid(&e))?;
         let is_requested = match &position {
             Position::Sequence(requested) => sequence == *requested,
             Position::LastBySubject(requested) => subject == *requested,
             Position::Next { from, filter } => {
-                sequence >= *from && filter.as_ref().is_none_or(|filter| filter.matches(&subject))
+                let matches = filter.as_ref().is_none_or(|filter| filter.matches(&subject));
+                sequence >= *from && (matches || malformed)
             }
         };
         if !is_requested {
             return Err(invalid(&"not the requested message"));
         }
         let time = raw.time.parse().map_err(|error| invalid(&error))?;
-        let (mut message, mut malformed) = (Message::new(subject, raw.payload), false);
-        if !raw.headers.is_empty() {
+        let mut message = Message::new(subject, raw.payload);
+        if !malformed && !raw.headers.is_empty() {
             match header_block::parse(&raw.headers) {
                 Ok(headers) => message = message.with_headers(headers),
                 Err(error) => {
@@ -254,7 +258,8 @@ impl<R: Requester> Administration for Admin<R> {
         Ok(response.purged)
     }
 
-    /// Omits subjects that are not valid in a mesh, which no composed user can publish to.
+    /// Omits subjects that are not valid in a mesh. Only a trace on a cluster can store one, and a
+    /// purge request cannot name them all, because they need not be UTF-8.
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
         let counts = self.api.subjects(Operation::Inspect, stream).await?.into_iter();
         Ok(counts
@@ -280,6 +285,13 @@ impl<R: Requester> Administration for Admin<R> {
         });
         Ok([cluster.into_group(Resource::Stream(stream))].into_iter().chain(consumers).collect())
     }
+}
+
+/// Replaces each invalid token of a subject with `?`, so that the same filters still match it. If
+/// the subject remains too long, the result is a single `?`.
+fn placeholder(subject: &str) -> Result<Subject, SubjectError> {
+    let tokens = subject.split('.').map(|token| Subject::new(token).map_or("?", |_| token));
+    Subject::new(tokens.collect::<Vec<_>>().join(".")).or_else(|_| Subject::new("?"))
 }
 
 fn consumer_resource(stream: StreamName, name: &str) -> Resource {

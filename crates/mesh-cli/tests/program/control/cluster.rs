@@ -40,7 +40,27 @@ async fn guide_works_as_written() {
     project.assert_denied("ada-on-c.json").await;
     terminals.remove("b");
     terminals.extend(follow(&project, replace));
+
+    project.edit("guide/mesh.toml", "[] }]\n", "[] }]\n[bus]\nsync_interval = 'always'\n");
+    assert_contains!(project.run(1, &["apply --mesh guide"]), "restart");
+    let revoke = "credential revoke person.ada --store guide/.mesh/secrets --bus guide/.mesh/bus";
+    assert_contains!(project.run(1, &[revoke]), "member a needs a restart", "one at a time");
+    assert_contains!(project.run(1, &["status --mesh guide"]), "needs restart");
     terminals.remove("up");
+}
+
+#[test]
+fn revocation_fails_until_a_lost_member_list_is_recreated() {
+    let (project, ports) = (Project::new(""), [(); 12].map(|()| Port::reserve().unwrap()));
+    let guide = guide_with(&ports);
+    let mesh = guide.split("```").find_map(|block| block.strip_prefix("toml mesh.toml"));
+    project.write("mesh.toml", mesh.unwrap());
+    project.ok(&[COMPOSE, "--credentials creds"]);
+    fs::remove_file(project.path("bus/cluster.json")).unwrap();
+    assert_contains!(project.fails(&[REVOKE, "host.n1"]), "cluster.json", "mesh perm compose");
+    // No member is running.
+    project.run(1, &[COMPOSE]);
+    assert_contains!(project.run(1, &[REVOKE, "host.n1"]), "member a is unreachable");
 }
 
 fn check_commands_without_member_c(project: &Project) {
@@ -49,6 +69,7 @@ fn check_commands_without_member_c(project: &Project) {
     let token = run(0, "node token n2");
     assert_contains!(&token, "member c is unreachable");
     assert_eq!(EnrolmentToken::parse(token.lines().next().unwrap()).unwrap().servers().len(), 3);
+    assert_contains!(run(1, "node token n2 --replace"), "the token is valid", "on member c");
     assert_contains!(run(1, "node remove n2"), "member c is unreachable");
     let on_member = "credential revoke person.ada --store guide/.mesh/secrets --bus guide/c";
     assert_contains!(project.fails(&[on_member]), "directory of member c");

@@ -373,20 +373,20 @@ fn revocation_is_recorded_if_the_configuration_was_edited() {
 }
 
 #[test]
-fn revocation_waits_for_a_locked_store() {
+fn changes_wait_for_a_locked_store() {
     let project = Project::composed("");
-    let store = project.store();
-    assert_contains!(project.fails(&[LIST]), "locked by process");
-    let mut child = project
-        .command(&[REVOKE, "mail.n1"])
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let note = BufReader::new(child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
-    assert_contains!(note, "waiting up to 60s", "(test)");
-    drop(store);
-    assert!(child.wait().unwrap().success() && !project.accepts(MAIL_FILE));
+    let mail = "mail.n1";
+    for command in [[ISSUE, ADA_PLAIN], [ROTATE, mail], [RESTORE, mail], [REVOKE, mail]] {
+        let store = project.store();
+        assert_contains!(project.fails(&[LIST]), "locked by process");
+        let mut child =
+            project.command(&command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let note = BufReader::new(child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
+        assert_contains!(note, "waiting up to 60s", "(test)");
+        drop(store);
+        assert!(child.wait().unwrap().success(), "{command:?}");
+    }
+    assert!(!project.accepts(MAIL_FILE));
 }
 
 #[test]

@@ -72,6 +72,8 @@ fn startup_errors_have_hints() {
     assert_contains!(project.run(1, &[&server]), "line 1: account M has an empty list of users");
     fs::remove_file(project.bus().composed_file()).unwrap();
     assert_contains!(project.fails(&[&server]), "no composed file", "mesh perm compose");
+    fs::remove_dir_all(project.path("bus")).unwrap();
+    assert_contains!(project.fails(&[&server]), "copy its directory from .mesh/bus/members");
 }
 
 #[test]

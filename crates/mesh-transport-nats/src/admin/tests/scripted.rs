@@ -162,11 +162,21 @@ async fn wrong_or_malformed_message_is_a_broker_error() {
         (json!({ "data": 7 }), third.clone()),
         (json!({ "hdrs": "e30" }), third.clone()),
         (json!({ "time": "yesterday" }), third.clone()),
-        (json!({ "subject": "mesh..declare" }), third.clone()),
         (json!({ "seq": "3" }), third.clone()),
     ] {
         let error = read(changes.clone(), position).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Broker, "{changes}: {error}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_stored_subject_is_replaced() {
+    for (stored, expected) in [("a.\u{1}.b".to_owned(), "a.?.b"), ("a.".repeat(200) + "b", "?")] {
+        let message = json!({ "subject": stored, "seq": 3, "time": "2026-03-01T10:00:00Z" });
+        let admin = Script::admin([("STREAM.MSG.GET.NODES", json!({ "message": message }))]);
+        let next = Position::Next { from: 1, filter: Filter::new("a.>").ok() };
+        let read = admin.read(StreamName::Nodes, next).await.unwrap().unwrap();
+        assert_eq!((read.message.subject().as_str(), read.malformed), (expected, true));
     }
 }
 

@@ -1,0 +1,153 @@
+//! Hand-written code on lapin, which uses the same exchange and quorum queue as the SDK.
+//!
+//! Like the SDK, it has requests and replies confirmed, and checks before each request that the
+//! tool has a consumer, so that a call without a responder fails immediately.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::{env, fs};
+
+use async_trait::async_trait;
+use futures_util::TryStreamExt as _;
+use lapin::message::Delivery;
+use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions};
+use lapin::tcp::OwnedTLSConfig;
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{BasicProperties, Channel, Connection, Consumer};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::{EVENT_ID, EventHandler, HEADERS, echo, random_id, spawn};
+use crate::Result;
+use crate::load::{Client, Order};
+
+/// An account without restrictions.
+pub(crate) const USER: &str = "baseline";
+pub(crate) const TOOL_QUEUE: &str = "baseline.echo";
+pub(super) const EVENT_QUEUE: &str = "n1.m1.events";
+pub(super) const EXCHANGE: &str = "mesh.events";
+pub(super) const EVENT_KEY: &str = "m0.placed";
+/// The SDK's prefetch count with default settings.
+pub(super) const PREFETCH: u16 = 80;
+
+pub(crate) struct Amqp {
+    sender: Channels,
+    reply_queue: ShortString,
+    pending: Arc<Mutex<HashMap<ShortString, oneshot::Sender<Vec<u8>>>>>,
+}
+
+/// Publishing and consuming use separate connections, because RabbitMQ blocks publishing
+/// connections when it is low on memory.
+struct Channels {
+    publishing: Channel,
+    consuming: Channel,
+    _connections: [Connection; 2],
+}
+
+impl Channels {
+    async fn open(url: &str) -> Result<Self> {
+        let certificate = fs::read_to_string(env::var("SSL_CERT_FILE")?)?;
+        let connect = async || {
+            let tls = OwnedTLSConfig { cert_chain: Some(certificate.clone()), identity: None };
+            let runtime = lapin::runtime::default_runtime()?;
+            Connection::connect_with_config(url, Default::default(), tls, runtime).await
+        };
+        let connections = [connect().await?, connect().await?];
+        let publishing = connections[0].create_channel().await?;
+        publishing.confirm_select(Default::default()).await?;
+        let consuming = connections[1].create_channel().await?;
+        consuming.basic_qos(PREFETCH, Default::default()).await?;
+        Ok(Self { publishing, consuming, _connections: connections })
+    }
+
+    async fn consume(&self, queue: &str, no_ack: bool) -> Result<Consumer> {
+        let (options, arguments) =
+            (BasicConsumeOptions { no_ack, ..Default::default() }, FieldTable::default());
+        Ok(self.consuming.basic_consume(queue.into(), "".into(), options, arguments).await?)
+    }
+
+    async fn send(&self, exchange: &str, key: &str, body: &[u8], with: BasicProperties) -> Result {
+        let options = BasicPublishOptions { mandatory: true, ..Default::default() };
+        let with = with.with_user_id(USER.into());
+        let sent = self.publishing.basic_publish(exchange.into(), key.into(), options, body, with);
+        if sent.await?.await?.is_ack() { Ok(()) } else { Err("RabbitMQ refused a message".into()) }
+    }
+
+    async fn reply(&self, call: Delivery) -> Result {
+        let queue = call.properties.reply_to().as_ref().ok_or("a request has no reply queue")?;
+        let properties = BasicProperties::default().with_correlation_id(correlation_id(&call)?);
+        self.send("", queue.as_str(), &echo(&call.data)?, properties).await
+    }
+}
+
+impl Amqp {
+    pub(crate) async fn start(url: &str) -> Result<Self> {
+        let receiver = Channels::open(url).await?;
+        let mut events = receiver.consume(EVENT_QUEUE, false).await?;
+        let calls = receiver.consume(TOOL_QUEUE, true).await?;
+        spawn(async move {
+            let mut handler = EventHandler::new();
+            while let Some(event) = events.try_next().await? {
+                let headers = event.properties.headers().as_ref();
+                let id = headers.and_then(|table| table.inner().get(EVENT_ID)?.as_long_string());
+                handler.handle(id.map(|id| id.as_bytes()), &event.data)?;
+                event.ack(Default::default()).await?;
+            }
+            Ok(())
+        });
+        spawn(async move {
+            calls.err_into().try_for_each_concurrent(None, |call| receiver.reply(call)).await
+        });
+
+        let sender = Channels::open(url).await?;
+        let exclusive = QueueDeclareOptions { exclusive: true, ..Default::default() };
+        let queue =
+            sender.consuming.queue_declare("".into(), exclusive, Default::default()).await?;
+        let mut replies = sender.consume(queue.name().as_str(), true).await?;
+        let client = Self { sender, reply_queue: queue.name().clone(), pending: Arc::default() };
+        let pending = Arc::clone(&client.pending);
+        spawn(async move {
+            while let Some(reply) = replies.try_next().await? {
+                let caller = pending.lock().remove(&correlation_id(&reply)?);
+                let _ = caller.ok_or("a reply has no request")?.send(reply.data);
+            }
+            Ok(())
+        });
+        Ok(client)
+    }
+}
+
+fn correlation_id(delivery: &Delivery) -> Result<ShortString> {
+    Ok(delivery.properties.correlation_id().clone().ok_or("a message has no correlation ID")?)
+}
+
+fn properties(id: &str) -> BasicProperties {
+    let mut headers = FieldTable::default();
+    for (name, value) in [(EVENT_ID, id)].into_iter().chain(HEADERS) {
+        headers.insert(name.into(), AMQPValue::LongString(value.into()));
+    }
+    BasicProperties::default().with_headers(headers)
+}
+
+#[async_trait]
+impl Client for Amqp {
+    async fn publish(&self, order: &Order) -> Result {
+        let persistent = properties(&random_id()).with_delivery_mode(2);
+        self.sender.send(EXCHANGE, EVENT_KEY, &serde_json::to_vec(order)?, persistent).await
+    }
+
+    async fn call(&self, order: &Order) -> Result<Order> {
+        let passive = QueueDeclareOptions { passive: true, ..Default::default() };
+        let queue =
+            self.sender.consuming.queue_declare(TOOL_QUEUE.into(), passive, Default::default());
+        if queue.await?.consumer_count() == 0 {
+            return Err("no responders".into());
+        }
+        let (id, (sender, reply)) = (random_id(), oneshot::channel());
+        self.pending.lock().insert(id.as_str().into(), sender);
+        let properties =
+            properties(&id).with_reply_to(self.reply_queue.clone()).with_correlation_id(id.into());
+        self.sender.send("", TOOL_QUEUE, &serde_json::to_vec(order)?, properties).await?;
+        Ok(serde_json::from_slice(&reply.await?)?)
+    }
+}

@@ -1,0 +1,56 @@
+//! The clients that are compared.
+//!
+//! All of them send and receive on separate connections, encode and decode JSON, send an event's
+//! five headers, wait for the broker's confirmation, skip duplicates and acknowledge each event.
+
+pub(crate) mod amqp;
+pub(crate) mod nats;
+#[cfg(feature = "ruststream")]
+pub(crate) mod ruststream;
+pub(crate) mod sdk;
+
+use std::num::NonZeroUsize;
+
+use lru::LruCache;
+
+use crate::Result;
+use crate::load::Order;
+
+const EVENT_ID: &str = "x-event-id";
+/// The event headers other than the ID.
+const HEADERS: [(&str, &str); 4] = [
+    ("x-source", "m0"),
+    ("x-node", "n1"),
+    ("x-time", "2026-11-30T12:00:00Z"),
+    ("content-type", "application/json"),
+];
+
+fn random_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
+/// The event handler of the clients other than the SDK. It remembers recent event IDs in memory.
+struct EventHandler(LruCache<Vec<u8>, ()>);
+
+impl EventHandler {
+    fn new() -> Self {
+        Self(LruCache::new(const { NonZeroUsize::new(100_000).unwrap() }))
+    }
+
+    fn handle(&mut self, id: Option<&[u8]>, payload: &[u8]) -> Result {
+        if self.0.put(id.ok_or("an event has no ID")?.to_vec(), ()).is_none() {
+            serde_json::from_slice::<Order>(payload)?.handled();
+        }
+        Ok(())
+    }
+}
+
+/// The tool of the clients other than the SDK.
+fn echo(payload: &[u8]) -> Result<Vec<u8>> {
+    Ok(serde_json::to_vec(&serde_json::from_slice::<Order>(payload)?)?)
+}
+
+/// Runs a receiver in the background. If it fails, the sender reports a timeout.
+fn spawn(receiver: impl Future<Output = Result> + Send + 'static) {
+    tokio::spawn(async { receiver.await.inspect_err(|error| eprintln!("error: {error}")) });
+}

@@ -1,0 +1,72 @@
+//! Hand-written code on async-nats, which uses the same stream and push consumer as the SDK.
+
+use async_nats::jetstream::{self, consumer::PushConsumer};
+use async_nats::{HeaderMap, HeaderName, Subject};
+use async_trait::async_trait;
+use futures_util::StreamExt as _;
+
+use super::{EVENT_ID, EventHandler, HEADERS, echo, random_id, spawn};
+use crate::Result;
+use crate::load::{Client, Order};
+
+const EVENT: Subject = Subject::from_static("mesh.events.m0.placed");
+pub(super) const TOOL: &str = "mesh.tools.m1.echo";
+
+pub(crate) struct Nats {
+    client: async_nats::Client,
+    jetstream: jetstream::Context,
+}
+
+impl Nats {
+    pub(crate) async fn start(url: &str) -> Result<Self> {
+        let receiver = async_nats::connect(url).await?;
+        let jetstream = jetstream::new(receiver.clone());
+        let consumer: PushConsumer = jetstream.get_consumer_from_stream("n1_m1", "EVENTS").await?;
+        let mut events = consumer.messages().await?;
+        let mut calls = receiver.queue_subscribe(TOOL, "serve".to_owned()).await?;
+        receiver.flush().await?;
+        spawn(async move {
+            let mut handler = EventHandler::new();
+            while let Some(event) = events.next().await.transpose()? {
+                let id = event.headers.as_ref().and_then(|headers| headers.get(EVENT_ID));
+                handler.handle(id.map(|id| id.as_str().as_bytes()), &event.payload)?;
+                event.ack().await?;
+            }
+            Ok(())
+        });
+        spawn(async move {
+            while let Some(call) = calls.next().await {
+                let reply = call.reply.ok_or("a request has no reply subject")?;
+                receiver.publish(reply, echo(&call.payload)?.into()).await?;
+            }
+            Ok(())
+        });
+        let client = async_nats::connect(url).await?;
+        Ok(Self { jetstream: jetstream::new(client.clone()), client })
+    }
+}
+
+fn headers(id: &str) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in [(EVENT_ID, id)].into_iter().chain(HEADERS) {
+        headers.insert(HeaderName::from_static(name), value);
+    }
+    headers
+}
+
+#[async_trait]
+impl Client for Nats {
+    async fn publish(&self, order: &Order) -> Result {
+        let (id, payload) = (random_id(), serde_json::to_vec(order)?);
+        let mut headers = headers(&id);
+        headers.insert(async_nats::header::NATS_MESSAGE_ID, id);
+        self.jetstream.publish_with_headers(EVENT, headers, payload.into()).await?.await?;
+        Ok(())
+    }
+
+    async fn call(&self, order: &Order) -> Result<Order> {
+        let (headers, payload) = (headers(&random_id()), serde_json::to_vec(order)?);
+        let reply = self.client.request_with_headers(TOOL, headers, payload.into()).await?;
+        Ok(serde_json::from_slice(&reply.payload)?)
+    }
+}

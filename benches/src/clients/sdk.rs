@@ -1,0 +1,104 @@
+//! Modules that use the SDK.
+
+use std::future::ready;
+use std::path::Path;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::port::Connection;
+use mesh_core::tool::ToolFailure;
+use mesh_sdk::memory::InMemoryMesh;
+use mesh_sdk::store::{Store, StoreOptions};
+use mesh_sdk::{Broker, ToolCall};
+
+use crate::Result;
+use crate::load::{Client, Order, TIMEOUT};
+use crate::project::manifest;
+
+/// Returns the mesh of a ring of two modules.
+pub(crate) fn pair() -> Result<Mesh> {
+    let parse = |index| ModuleManifest::parse("module.toml", &manifest(index, 2));
+    Ok(Mesh::on_one_node(&"n1".parse()?, [parse(0)?, parse(1)?])?)
+}
+
+/// How modules reach their broker.
+pub(crate) enum Connector<'a> {
+    Memory(&'a InMemoryMesh),
+    /// The directory of the credential files.
+    Credentials(&'a Path),
+}
+
+/// A ring of modules, each with its own connection.
+pub(crate) struct Ring {
+    modules: Vec<Broker>,
+    /// Operations start at one of this many modules, chosen at random.
+    senders: usize,
+}
+
+impl Ring {
+    /// Starts `count` modules. Each opens a SQLite store in `stores`, as `mesh_sdk::connect` does in
+    /// the state directory, or deduplicates in memory if `stores` is `None`.
+    pub(crate) async fn start(
+        connector: &Connector<'_>,
+        stores: Option<&Path>,
+        count: usize,
+    ) -> Result<Self> {
+        let starts = stream::iter(0..count).map(|index| async move {
+            let name = format!("m{index}");
+            let mut connection = match connector {
+                Connector::Memory(mesh) => mesh.module(&"n1".parse()?, &name.parse()?)?,
+                Connector::Credentials(dir) => {
+                    mesh_sdk::connect_without_store(dir.join(format!("n1.{name}.json"))).await?
+                }
+            };
+            if let Some(dir) = stores {
+                let (file, clock) = (dir.join(name + ".db"), Arc::clone(connection.clock()));
+                let store = Store::open(file, clock, StoreOptions::default()).await?;
+                connection = connection.with_dedup_store(Arc::new(store));
+            }
+            start_module(connection, index, count).await
+        });
+        Ok(Self { modules: starts.buffered(16).try_collect().await?, senders: count })
+    }
+
+    /// Makes the first module the only sender.
+    pub(crate) fn with_one_sender(self) -> Self {
+        Self { senders: 1, ..self }
+    }
+
+    pub(crate) async fn close(&self) {
+        stream::iter(&self.modules)
+            .for_each_concurrent(16, async |module| _ = module.close(TIMEOUT).await)
+            .await;
+    }
+}
+
+async fn start_module(connection: Connection, index: usize, count: usize) -> Result<Broker> {
+    let manifest = ModuleManifest::parse("module.toml", &manifest(index, count))?;
+    let broker = Broker::builder(connection).manifest(&manifest).build()?;
+    let echo = |call: ToolCall| async move { Ok::<_, ToolFailure>(call.decode::<Order>()?) };
+    broker.handle("echo", echo).await?;
+    let pattern = format!("m{}.placed", (index + count - 1) % count);
+    let handler = |event: mesh_sdk::ReceivedEvent| {
+        ready(event.decode::<Order>().map(|order| order.handled()).map_err(Into::into))
+    };
+    broker.subscribe(pattern.as_str(), handler).await?;
+    Ok(broker)
+}
+
+#[async_trait]
+impl Client for Ring {
+    async fn publish(&self, order: &Order) -> Result {
+        let sender = rand::random_range(0..self.senders);
+        self.modules[sender].publish("placed", order).await?;
+        Ok(())
+    }
+
+    async fn call(&self, order: &Order) -> Result<Order> {
+        let sender = rand::random_range(0..self.senders);
+        let callee = format!("m{}", (sender + 1) % self.modules.len());
+        Ok(self.modules[sender].request((callee.as_str(), "echo"), order).await?)
+    }
+}

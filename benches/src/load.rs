@@ -1,0 +1,154 @@
+//! The message that every client sends, and the loop that measures a client.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::Result;
+use crate::usage::Process;
+
+/// The number of operations in flight while throughput is measured.
+const IN_FLIGHT: usize = 64;
+const WARM_UP: Duration = Duration::from_millis(500);
+/// How long an operation may take before it fails the benchmark.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The publishers that wait for a handler to receive their event, by order number.
+static UNHANDLED: Mutex<BTreeMap<u64, oneshot::Sender<()>>> = Mutex::new(BTreeMap::new());
+
+/// The data of every event, request and reply: about 1 KiB of JSON.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Order {
+    number: u64,
+    note: String,
+}
+
+impl Order {
+    /// Completes the operation that published this order. Event handlers call this.
+    pub(crate) fn handled(&self) {
+        if let Some(publisher) = UNHANDLED.lock().remove(&self.number) {
+            let _ = publisher.send(());
+        }
+    }
+}
+
+/// A sender whose event handler and tool are running in this process.
+#[async_trait]
+pub(crate) trait Client: Send + Sync {
+    /// Publishes an event and waits until the broker has stored it.
+    async fn publish(&self, order: &Order) -> Result;
+
+    /// Calls a tool that returns its argument.
+    async fn call(&self, order: &Order) -> Result<Order>;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Workload {
+    Events,
+    Calls,
+}
+
+impl Workload {
+    /// Publishes one event and waits for its handler, or makes one call.
+    pub(crate) async fn run_once(self, client: &dyn Client) -> Result {
+        let order = Order { number: rand::random(), note: "x".repeat(980) };
+        match self {
+            Self::Events => {
+                let (sender, handled) = oneshot::channel();
+                UNHANDLED.lock().insert(order.number, sender);
+                client.publish(&order).await?;
+                Ok(handled.await?)
+            }
+            Self::Calls if client.call(&order).await?.number == order.number => Ok(()),
+            Self::Calls => Err("the reply belongs to another request".into()),
+        }
+    }
+
+    /// Keeps `in_flight` operations running for `duration`, and returns their sorted latencies.
+    async fn run_for(
+        self,
+        client: &Arc<dyn Client>,
+        in_flight: usize,
+        duration: Duration,
+    ) -> Result<Vec<Duration>> {
+        let (end, mut senders) = (Instant::now() + duration, JoinSet::<Result<_>>::new());
+        for _ in 0..in_flight {
+            let client = Arc::clone(client);
+            senders.spawn(async move {
+                let mut latencies = Vec::new();
+                loop {
+                    let start = Instant::now();
+                    self.run_once(&*client).await?;
+                    latencies.push(start.elapsed());
+                    if Instant::now() >= end {
+                        return Ok(latencies);
+                    }
+                }
+            });
+        }
+        let results = timeout(duration + TIMEOUT, senders.join_all()).await;
+        let results = results.map_err(|_| format!("an operation took more than {TIMEOUT:?}"))?;
+        let mut latencies = results.into_iter().collect::<Result<Vec<_>>>()?.concat();
+        latencies.sort_unstable();
+        Ok(latencies)
+    }
+
+    /// Measures sequential operations, and then concurrent ones for `duration`.
+    pub(crate) async fn measure(
+        self,
+        client: &Arc<dyn Client>,
+        broker: Option<Process>,
+        duration: Duration,
+    ) -> Result<Sample> {
+        let cpu_times = || -> Result<_> {
+            let broker = broker.map(Process::cpu_time).transpose()?;
+            Ok((Process::current().cpu_time()?, broker.unwrap_or_default()))
+        };
+        self.run_for(client, IN_FLIGHT, WARM_UP).await?;
+        let sequential = self.run_for(client, 1, WARM_UP).await?;
+        let (before, start) = (cpu_times()?, Instant::now());
+        let latencies = self.run_for(client, IN_FLIGHT, duration).await?;
+        let (elapsed, after, count) = (start.elapsed(), cpu_times()?, latencies.len() as f64);
+        // Lets the last acknowledgements reach the broker.
+        sleep(Duration::from_millis(100)).await;
+        Ok(Sample {
+            rate: count / elapsed.as_secs_f64(),
+            p50: percentile(&latencies, 50),
+            p99: percentile(&latencies, 99),
+            sequential: percentile(&sequential, 50),
+            client_cpu: (after.0 - before.0).as_secs_f64() * 1e6 / count,
+            broker_cpu: (after.1 - before.1).as_secs_f64() * 1e6 / count,
+            memory: Process::current().peak_memory()?,
+        })
+    }
+}
+
+/// Returns a percentile of sorted latencies, in milliseconds.
+fn percentile(latencies: &[Duration], percent: usize) -> f64 {
+    latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Sample {
+    /// Operations per second.
+    pub(crate) rate: f64,
+    /// The median latency, in milliseconds.
+    pub(crate) p50: f64,
+    /// The 99th percentile of the latency, in milliseconds.
+    pub(crate) p99: f64,
+    /// The median latency with one operation in flight, in milliseconds.
+    pub(crate) sequential: f64,
+    /// The CPU time of sender and receiver for each operation, in microseconds.
+    pub(crate) client_cpu: f64,
+    /// The CPU time of the broker for each operation, in microseconds.
+    pub(crate) broker_cpu: f64,
+    /// The peak resident memory of sender and receiver, in MB.
+    pub(crate) memory: f64,
+}

@@ -1,0 +1,81 @@
+//! The benchmarks that `cargo xtask bench` runs. docs/benchmarks.md describes the results.
+//!
+//! The `mesh` binary must be in the same directory. Measurements come from `/proc`, so the program
+//! runs only on Linux.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
+
+mod capacity;
+mod clients;
+mod hosts;
+mod load;
+mod plot;
+mod project;
+mod table;
+mod usage;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// Compares the SDK with hand-written clients and RustStream.
+#[derive(Debug, Parser)]
+#[command(bin_name = "cargo xtask bench", args_conflicts_with_subcommands = true)]
+struct Arguments {
+    /// Measure only the rows that contain all of these words, such as `NATS calls`.
+    filters: Vec<String>,
+    /// The number of samples for each row.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: u8,
+    /// Plot the throughput in this SVG file.
+    #[arg(long)]
+    plot: Option<PathBuf>,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Measure meshes with these numbers of modules.
+    Capacity {
+        #[arg(default_values_t = [10, 100, 1000], value_parser = clap::value_parser!(u16).range(1..))]
+        modules: Vec<u16>,
+    },
+    /// Measure memory while idle, and then under constant load.
+    Soak {
+        #[arg(default_value_t = 20)]
+        minutes: u32,
+    },
+    /// Measure a rollout and the controller's memory.
+    Hosts {
+        #[arg(default_value_t = 1000)]
+        count: usize,
+    },
+    /// Take one sample for the table, in a process of its own.
+    #[command(hide = true)]
+    Sample { job: String },
+}
+
+fn main() -> ExitCode {
+    let Err(error) = run(Arguments::parse()) else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+fn run(Arguments { filters, rounds, plot, command }: Arguments) -> Result {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    match command {
+        None => runtime.block_on(table::run(&filters, rounds, plot.as_deref())),
+        Some(Command::Capacity { modules }) => runtime.block_on(capacity::run(&modules)),
+        Some(Command::Soak { minutes }) => runtime.block_on(capacity::soak(minutes)),
+        Some(Command::Hosts { count }) => hosts::run(&runtime, count),
+        Some(Command::Sample { job }) => {
+            runtime.block_on(table::sample(serde_json::from_str(&job)?))
+        }
+    }
+}

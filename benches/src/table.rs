@@ -1,0 +1,274 @@
+//! Compares the clients on each broker.
+//!
+//! Every sample runs in a new process. The clients of a group take turns, and a ratio is the median
+//! of the ratios within each round, so that a change in the machine's speed affects them equally.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, fs};
+
+use mesh_core::port::DriftMode;
+use mesh_sdk::memory::InMemoryMesh;
+use mesh_tests::amqp::{account, credential, definitions_for, password};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
+use mesh_tests::servers::{Certificate, install};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::process::Command;
+use tokio::sync::OnceCell;
+
+use crate::clients::sdk::{Connector, Ring, pair};
+use crate::clients::{amqp, nats};
+use crate::load::{Client, Sample, Workload};
+use crate::project::Project;
+use crate::usage::Process;
+use crate::{Result, plot};
+
+const SAMPLE_DURATION: Duration = Duration::from_secs(2);
+
+/// The rows of the table. The first client of each group is the reference for its ratios.
+const GROUPS: [(Backend, Workload, &[Variant]); 8] = {
+    use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite};
+    const EVENTS: &[Variant] = &[HandWritten, RustStream, SdkMemory, SdkSqlite];
+    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite];
+    [
+        (Backend::MeshUp, Workload::Events, &[SdkSqlite]),
+        (Backend::MeshUp, Workload::Calls, &[SdkSqlite]),
+        (Backend::Nats { fsync: true }, Workload::Events, EVENTS),
+        (Backend::Nats { fsync: false }, Workload::Events, EVENTS),
+        (Backend::Nats { fsync: true }, Workload::Calls, CALLS),
+        (Backend::RabbitMq, Workload::Events, EVENTS),
+        (Backend::RabbitMq, Workload::Calls, CALLS),
+        (Backend::Memory, Workload::Events, &[SdkMemory, SdkSqlite]),
+    ]
+};
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+enum Backend {
+    /// `mesh up` with default settings: two accounts, permissions, fsync and a controller.
+    MeshUp,
+    /// nats-server with one account and no permissions, which every client can use.
+    Nats {
+        fsync: bool,
+    },
+    RabbitMq,
+    Memory,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Variant {
+    HandWritten,
+    RustStream,
+    SdkMemory,
+    SdkSqlite,
+}
+
+fn group_name(backend: Backend, workload: Workload) -> String {
+    let broker = match backend {
+        Backend::MeshUp => "mesh up (NATS, fsync)",
+        Backend::Nats { fsync: true } => "NATS, fsync",
+        Backend::Nats { fsync: false } => "NATS, sync every 2 min",
+        Backend::RabbitMq => "RabbitMQ",
+        Backend::Memory => "In memory",
+    };
+    format!("{broker}: {}", if workload == Workload::Events { "events" } else { "calls" })
+}
+
+fn client_name(variant: Variant, workload: Workload) -> &'static str {
+    match variant {
+        Variant::HandWritten => "hand-written",
+        Variant::RustStream => "RustStream",
+        _ if workload == Workload::Calls => "SDK",
+        Variant::SdkMemory => "SDK, memory store",
+        Variant::SdkSqlite => "SDK, SQLite store (default)",
+    }
+}
+
+/// What a child process measures.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Job {
+    backend: Backend,
+    workload: Workload,
+    variant: Variant,
+    /// The directory for credentials and stores.
+    dir: PathBuf,
+    /// The broker's URL, for clients other than the SDK.
+    url: String,
+    broker: Option<Process>,
+}
+
+/// Prints the table, and plots it if `plot_file` is set.
+pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>) -> Result {
+    install::ensure_nats_server()?;
+    let (rabbitmq, mut bars) = (OnceCell::new(), Vec::new());
+    println!(
+        "| Broker and workload | Client | Per second | Ratio (range) | p50 ms | p99 ms | Sequential ms \
+         | Client CPU µs | Broker CPU µs | Client MB |\n|---|---|{}",
+        "--:|".repeat(8)
+    );
+    for (backend, workload, variants) in GROUPS {
+        let group = group_name(backend, workload);
+        let selected = variants.iter().copied().filter(|variant| {
+            let row = format!("{group} {}", client_name(*variant, workload));
+            (cfg!(feature = "ruststream") || *variant != Variant::RustStream)
+                && filters.iter().all(|filter| row.contains(filter))
+        });
+        let mut rows: Vec<_> = selected.map(|variant| (variant, Vec::new())).collect();
+        for _ in 0..rounds {
+            for (variant, samples) in &mut rows {
+                samples.push(sample_in_child(backend, workload, *variant, &rabbitmq).await?);
+            }
+        }
+        for (index, (variant, samples)) in rows.iter().enumerate() {
+            let client = client_name(*variant, workload);
+            let reference = (index > 0).then(|| rows[0].1.as_slice());
+            print_row(if index == 0 { &group } else { "" }, client, samples, reference);
+            let rate = median(&sorted(samples.iter().map(|sample| sample.rate)));
+            bars.push(plot::Bar { group: group.clone(), client, rate });
+        }
+    }
+    if let Some(file) = plot_file {
+        fs::write(file, plot::throughput(&bars)?)?;
+    }
+    Ok(())
+}
+
+fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {
+    let mut values: Vec<_> = values.collect();
+    values.sort_by(f64::total_cmp);
+    values
+}
+
+fn median(sorted: &[f64]) -> f64 {
+    sorted[sorted.len() / 2]
+}
+
+fn print_row(group: &str, client: &str, samples: &[Sample], reference: Option<&[Sample]>) {
+    let column = |field: fn(&Sample) -> f64| median(&sorted(samples.iter().map(field)));
+    let ratio = reference.map(|reference| {
+        let ratios =
+            sorted(samples.iter().zip(reference).map(|(own, other)| own.rate / other.rate));
+        format!("{:.2} ({:.2}–{:.2})", median(&ratios), ratios[0], ratios[ratios.len() - 1])
+    });
+    println!(
+        "| {group} | {client} | {:.0} | {} | {:.1} | {:.1} | {:.2} | {:.0} | {:.0} | {:.0} |",
+        column(|sample| sample.rate),
+        ratio.unwrap_or_default(),
+        column(|sample| sample.p50),
+        column(|sample| sample.p99),
+        column(|sample| sample.sequential),
+        column(|sample| sample.client_cpu),
+        column(|sample| sample.broker_cpu),
+        column(|sample| sample.memory),
+    );
+}
+
+/// Prepares a broker and takes a sample. RabbitMQ starts slowly, so its node is reused.
+async fn sample_in_child(
+    backend: Backend,
+    workload: Workload,
+    variant: Variant,
+    rabbitmq: &OnceCell<RabbitServer>,
+) -> Result<Sample> {
+    let dir = tempfile::tempdir()?;
+    let (path, url) = (dir.path().to_owned(), String::new());
+    let mut job = Job { backend, workload, variant, dir: path, url, broker: None };
+    match backend {
+        Backend::MeshUp => {
+            let project = Project::ring(2)?;
+            (job.dir, job.broker) = (project.credentials(), Some(project.server()?));
+            job.spawn().await
+        }
+        Backend::Nats { fsync } => {
+            let server = start_nats(&job, fsync).await?;
+            job.url = format!("tls://{}", server.address());
+            job.broker = server.pid().map(Process);
+            job.spawn().await
+        }
+        Backend::RabbitMq => {
+            let server = rabbitmq.get_or_try_init(start_rabbitmq).await?;
+            let url = |user: &str| server.url_for(user, &password(user), "mesh");
+            job.write_credentials(server.certificate(), url)?;
+            (job.url, job.broker) = (url(amqp::USER), server.pid().map(Process));
+            job.spawn().await
+        }
+        Backend::Memory => job.spawn().await,
+    }
+}
+
+async fn start_nats(job: &Job, fsync: bool) -> Result<NatsServer> {
+    let (certificate, interval) = (Certificate::local()?, if fsync { "always" } else { "2m" });
+    let config = NatsConfig::new().tls(certificate.clone()).with(format!(
+        "jetstream {{ store_dir: {:?}, sync_interval: {interval:?} }}
+        accounts {{ MESH {{ jetstream: enabled, users: [{{ user: open, password: open }}] }} }}
+        no_auth_user: open",
+        job.dir
+    ));
+    let server = NatsServer::launch(config).await?;
+    job.write_credentials(&certificate, |_| server.url_for("open", "open"))?;
+    let controller = mesh_sdk::connect(job.dir.join("controller.json")).await?;
+    controller.administration()?.assert(&pair()?.topology()?, DriftMode::Reconcile).await?;
+    Ok(server)
+}
+
+async fn start_rabbitmq() -> Result<RabbitServer> {
+    install::ensure_rabbitmq()?;
+    let definitions = definitions_for(&pair()?)
+        .account("mesh", &account(amqp::USER).all_permissions())
+        .queue("mesh", amqp::TOOL_QUEUE, &json!({}));
+    Ok(RabbitServer::launch(RabbitConfig::new().definitions(definitions)).await?)
+}
+
+impl Job {
+    fn write_credentials(&self, certificate: &Certificate, url: impl Fn(&str) -> String) -> Result {
+        for user in ["controller", "n1.m0", "n1.m1"] {
+            let document =
+                credential(&url(user), &certificate.fingerprint(), user).to_document()?;
+            fs::write(self.dir.join(format!("{user}.json")), document.expose())?;
+        }
+        Ok(fs::write(self.dir.join("server.pem"), certificate.cert_pem())?)
+    }
+
+    async fn spawn(&self) -> Result<Sample> {
+        let mut command = Command::new(env::current_exe()?);
+        command.arg("sample").arg(serde_json::to_string(self)?);
+        command.env("SSL_CERT_FILE", self.dir.join("server.pem")).env_remove("SSL_CERT_DIR");
+        let output = command.stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
+        if !output.status.success() {
+            return Err(format!("{:?} failed on {:?}", self.variant, self.backend).into());
+        }
+        Ok(serde_json::from_slice(&output.stdout)?)
+    }
+}
+
+/// Takes a sample in this process and prints it as JSON.
+pub(crate) async fn sample(job: Job) -> Result {
+    #[cfg(feature = "ruststream")]
+    use crate::clients::ruststream::{OnAmqp, OnNats};
+
+    let memory_mesh;
+    let client: Arc<dyn Client> = match (job.variant, job.backend) {
+        (Variant::HandWritten, Backend::RabbitMq) => Arc::new(amqp::Amqp::start(&job.url).await?),
+        (Variant::HandWritten, _) => Arc::new(nats::Nats::start(&job.url).await?),
+        #[cfg(feature = "ruststream")]
+        (Variant::RustStream, Backend::RabbitMq) => Arc::new(OnAmqp::start(&job.url).await?),
+        #[cfg(feature = "ruststream")]
+        (Variant::RustStream, _) => Arc::new(OnNats::start(&job.url).await?),
+        (variant, backend) => {
+            let connector = if matches!(backend, Backend::Memory) {
+                memory_mesh = InMemoryMesh::start(pair()?).await?;
+                Connector::Memory(&memory_mesh)
+            } else {
+                Connector::Credentials(&job.dir)
+            };
+            let stores = (variant == Variant::SdkSqlite).then_some(job.dir.as_path());
+            Arc::new(Ring::start(&connector, stores, 2).await?.with_one_sender())
+        }
+    };
+    let sample = job.workload.measure(&client, job.broker, SAMPLE_DURATION).await?;
+    println!("{}", serde_json::to_string(&sample)?);
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! The CPU time and memory of a process.
+
+use std::fs;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Result;
+
+/// A process ID.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Process(pub(crate) u32);
+
+impl Process {
+    pub(crate) fn current() -> Self {
+        Self(std::process::id())
+    }
+
+    /// Returns the user and system time of all threads.
+    pub(crate) fn cpu_time(self) -> Result<Duration> {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.0))?;
+        // `utime` and `stime` are the 12th and 13th fields after the command name, in units of 10 ms.
+        let (_, fields) = stat.rsplit_once(')').ok_or("invalid process status")?;
+        let times = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
+        let ticks: u64 = times.sum::<std::result::Result<_, _>>()?;
+        Ok(Duration::from_millis(ticks * 10))
+    }
+
+    /// Returns the resident memory in MB.
+    pub(crate) fn memory(self) -> Result<f64> {
+        self.megabytes("VmRSS:")
+    }
+
+    /// Returns the peak resident memory in MB.
+    pub(crate) fn peak_memory(self) -> Result<f64> {
+        self.megabytes("VmHWM:")
+    }
+
+    fn megabytes(self, field: &str) -> Result<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.0))?;
+        let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
+        Ok(value.ok_or("invalid process status")?.trim().parse::<f64>()? * 1024.0 / 1e6)
+    }
+}
