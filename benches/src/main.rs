@@ -28,7 +28,7 @@ struct Arguments {
     /// Measure only the rows that contain all of these words, such as `NATS calls`.
     filters: Vec<String>,
     /// The number of samples for each row.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
     /// Plot the throughput in this SVG file.
     #[arg(long)]

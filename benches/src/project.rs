@@ -41,7 +41,7 @@ impl Project {
         fs::write(dir.path().join("mesh.toml"), format!("{mesh_file}\n{bus}\n"))?;
         let mut command = Command::new("sh");
         command.args(["-c", UP]).arg(mesh_binary()?).current_dir(&dir).env("NO_COLOR", "1");
-        command.env("MESH_NATS_SERVER", install::ensure_nats_server()?);
+        command.env("MESH_NATS_SERVER", install::ensure_nats_server()?).env("MESH_LOG", "warn");
         let up = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut project = Self { up, dir, _ports: ports };
         let mut stdout = BufReader::new(project.up.stdout.take().ok_or("no pipe from `mesh up`")?);

@@ -218,7 +218,8 @@ async fn start_rabbitmq() -> Result<RabbitServer> {
     install::ensure_rabbitmq()?;
     let definitions = definitions_for(&pair()?)
         .account("mesh", &account(amqp::USER).all_permissions())
-        .queue("mesh", amqp::TOOL_QUEUE, &json!({}));
+        .queue("mesh", amqp::TOOL_QUEUE, &json!({}))
+        .binding("mesh", amqp::RPC_EXCHANGE, amqp::TOOL_QUEUE, amqp::TOOL_QUEUE);
     Ok(RabbitServer::launch(RabbitConfig::new().definitions(definitions)).await?)
 }
 

@@ -1,4 +1,4 @@
-//! Hand-written code on lapin, which uses the same exchange and quorum queue as the SDK.
+//! Hand-written code on lapin, which uses the same exchanges and quorum queue as the SDK.
 //!
 //! Like the SDK, it has requests and replies confirmed, and checks before each request that the
 //! tool has a consumer, so that a call without a responder fails immediately.
@@ -17,7 +17,9 @@ use lapin::{BasicProperties, Channel, Connection, Consumer};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{EVENT_ID, EventHandler, HEADERS, echo, random_id, spawn};
+use super::{
+    EVENT_ID, EventHandler, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn,
+};
 use crate::Result;
 use crate::load::{Client, Order};
 
@@ -25,7 +27,8 @@ use crate::load::{Client, Order};
 pub(crate) const USER: &str = "baseline";
 pub(crate) const TOOL_QUEUE: &str = "baseline.echo";
 pub(super) const EVENT_QUEUE: &str = "n1.m1.events";
-pub(super) const EXCHANGE: &str = "mesh.events";
+pub(crate) const RPC_EXCHANGE: &str = "mesh.rpc";
+pub(super) const EVENT_EXCHANGE: &str = "mesh.events";
 pub(super) const EVENT_KEY: &str = "m0.placed";
 /// The SDK's prefetch count with default settings.
 pub(super) const PREFETCH: u16 = 80;
@@ -76,7 +79,7 @@ impl Channels {
     async fn reply(&self, call: Delivery) -> Result {
         let queue = call.properties.reply_to().as_ref().ok_or("a request has no reply queue")?;
         let properties = BasicProperties::default().with_correlation_id(correlation_id(&call)?);
-        self.send("", queue.as_str(), &echo(&call.data)?, properties).await
+        self.send(RPC_EXCHANGE, queue.as_str(), &echo(&call.data)?, properties).await
     }
 }
 
@@ -101,10 +104,20 @@ impl Amqp {
 
         let sender = Channels::open(url).await?;
         let exclusive = QueueDeclareOptions { exclusive: true, ..Default::default() };
-        let queue =
-            sender.consuming.queue_declare("".into(), exclusive, Default::default()).await?;
-        let mut replies = sender.consume(queue.name().as_str(), true).await?;
-        let client = Self { sender, reply_queue: queue.name().clone(), pending: Arc::default() };
+        let name = ShortString::from(format!("reply.{}", random_id()));
+        let (channel, exchange) = (&sender.consuming, RPC_EXCHANGE.into());
+        channel.queue_declare(name.clone(), exclusive, Default::default()).await?;
+        channel
+            .queue_bind(
+                name.clone(),
+                exchange,
+                name.clone(),
+                Default::default(),
+                Default::default(),
+            )
+            .await?;
+        let mut replies = sender.consume(name.as_str(), true).await?;
+        let client = Self { sender, reply_queue: name, pending: Arc::default() };
         let pending = Arc::clone(&client.pending);
         spawn(async move {
             while let Some(reply) = replies.try_next().await? {
@@ -121,9 +134,9 @@ fn correlation_id(delivery: &Delivery) -> Result<ShortString> {
     Ok(delivery.properties.correlation_id().clone().ok_or("a message has no correlation ID")?)
 }
 
-fn properties(id: &str) -> BasicProperties {
+fn properties(list: &[Header<'_>]) -> BasicProperties {
     let mut headers = FieldTable::default();
-    for (name, value) in [(EVENT_ID, id)].into_iter().chain(HEADERS) {
+    for &(name, value) in list {
         headers.insert(name.into(), AMQPValue::LongString(value.into()));
     }
     BasicProperties::default().with_headers(headers)
@@ -132,8 +145,8 @@ fn properties(id: &str) -> BasicProperties {
 #[async_trait]
 impl Client for Amqp {
     async fn publish(&self, order: &Order) -> Result {
-        let persistent = properties(&random_id()).with_delivery_mode(2);
-        self.sender.send(EXCHANGE, EVENT_KEY, &serde_json::to_vec(order)?, persistent).await
+        let persistent = properties(&event_headers(&random_id())).with_delivery_mode(2);
+        self.sender.send(EVENT_EXCHANGE, EVENT_KEY, &serde_json::to_vec(order)?, persistent).await
     }
 
     async fn call(&self, order: &Order) -> Result<Order> {
@@ -145,9 +158,11 @@ impl Client for Amqp {
         }
         let (id, (sender, reply)) = (random_id(), oneshot::channel());
         self.pending.lock().insert(id.as_str().into(), sender);
-        let properties =
-            properties(&id).with_reply_to(self.reply_queue.clone()).with_correlation_id(id.into());
-        self.sender.send("", TOOL_QUEUE, &serde_json::to_vec(order)?, properties).await?;
+        let properties = properties(&REQUEST_HEADERS)
+            .with_expiration("30000".into())
+            .with_reply_to(self.reply_queue.clone())
+            .with_correlation_id(id.into());
+        self.sender.send(RPC_EXCHANGE, TOOL_QUEUE, &serde_json::to_vec(order)?, properties).await?;
         Ok(serde_json::from_slice(&reply.await?)?)
     }
 }

@@ -1,7 +1,7 @@
 //! The clients that are compared.
 //!
-//! All of them send and receive on separate connections, encode and decode JSON, send an event's
-//! five headers, wait for the broker's confirmation, skip duplicates and acknowledge each event.
+//! All of them send and receive on separate connections, encode and decode JSON, send the SDK's
+//! headers, wait for the broker's confirmation, skip duplicates and acknowledge each event.
 
 pub(crate) mod amqp;
 pub(crate) mod nats;
@@ -17,13 +17,15 @@ use crate::Result;
 use crate::load::Order;
 
 const EVENT_ID: &str = "x-event-id";
-/// The event headers other than the ID.
-const HEADERS: [(&str, &str); 4] = [
-    ("x-source", "m0"),
-    ("x-node", "n1"),
-    ("x-time", "2026-11-30T12:00:00Z"),
-    ("content-type", "application/json"),
-];
+const CONTENT_TYPE: Header<'_> = ("content-type", "application/json");
+const REQUEST_HEADERS: [Header<'_>; 2] = [CONTENT_TYPE, ("x-timeout-ms", "30000")];
+
+type Header<'a> = (&'static str, &'a str);
+
+fn event_headers(id: &str) -> [Header<'_>; 5] {
+    let time = ("x-time", "2026-11-30T12:00:00Z");
+    [(EVENT_ID, id), ("x-source", "m0"), ("x-node", "n1"), time, CONTENT_TYPE]
+}
 
 fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())

@@ -5,7 +5,9 @@ use async_nats::{HeaderMap, HeaderName, Subject};
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 
-use super::{EVENT_ID, EventHandler, HEADERS, echo, random_id, spawn};
+use super::{
+    EVENT_ID, EventHandler, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn,
+};
 use crate::Result;
 use crate::load::{Client, Order};
 
@@ -46,9 +48,9 @@ impl Nats {
     }
 }
 
-fn headers(id: &str) -> HeaderMap {
+fn headers(list: &[Header<'_>]) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    for (name, value) in [(EVENT_ID, id)].into_iter().chain(HEADERS) {
+    for &(name, value) in list {
         headers.insert(HeaderName::from_static(name), value);
     }
     headers
@@ -58,14 +60,14 @@ fn headers(id: &str) -> HeaderMap {
 impl Client for Nats {
     async fn publish(&self, order: &Order) -> Result {
         let (id, payload) = (random_id(), serde_json::to_vec(order)?);
-        let mut headers = headers(&id);
+        let mut headers = headers(&event_headers(&id));
         headers.insert(async_nats::header::NATS_MESSAGE_ID, id);
         self.jetstream.publish_with_headers(EVENT, headers, payload.into()).await?.await?;
         Ok(())
     }
 
     async fn call(&self, order: &Order) -> Result<Order> {
-        let (headers, payload) = (headers(&random_id()), serde_json::to_vec(order)?);
+        let (headers, payload) = (headers(&REQUEST_HEADERS), serde_json::to_vec(order)?);
         let reply = self.client.request_with_headers(TOOL, headers, payload.into()).await?;
         Ok(serde_json::from_slice(&reply.payload)?)
     }

@@ -22,20 +22,21 @@ use ruststream_nats::{
     NatsBroker, NatsPublish, NatsPublisher,
 };
 
-use super::amqp::{EVENT_KEY, EVENT_QUEUE, EXCHANGE, PREFETCH, TOOL_QUEUE};
+use super::amqp::{EVENT_EXCHANGE, EVENT_KEY, EVENT_QUEUE, PREFETCH, TOOL_QUEUE};
 use super::nats::TOOL;
-use super::{EVENT_ID, EventHandler, HEADERS, echo, random_id, spawn};
+use super::{
+    EVENT_ID, EventHandler, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn,
+};
 use crate::Result;
 use crate::load::{Client, Order, TIMEOUT};
 
 /// A subject that the mesh's own consumers ignore.
 const EVENT: &str = "mesh.events.ruststream.placed";
 
-fn headers(id: String) -> HeaderMap {
-    let mut headers = HeaderMap::with_capacity(5);
-    headers.insert(Str::from_static(EVENT_ID), id);
-    for (name, value) in HEADERS {
-        headers.insert(Str::from_static(name), value);
+fn headers(list: &[Header<'_>]) -> HeaderMap {
+    let mut headers = HeaderMap::with_capacity(list.len());
+    for &(name, value) in list {
+        headers.insert(Str::from_static(name), value.to_owned());
     }
     headers
 }
@@ -81,14 +82,15 @@ impl OnNats {
 impl Client for OnNats {
     async fn publish(&self, order: &Order) -> Result {
         let (id, body) = (random_id(), BytesMut::from(&serde_json::to_vec(order)?[..]));
-        let message = OutgoingMessage::produced(EVENT, body).with_headers(headers(id.clone()));
+        let message =
+            OutgoingMessage::produced(EVENT, body).with_headers(headers(&event_headers(&id)));
         let options = JetStreamOptions { message_id: Some(id), ..Default::default() };
         Ok(self.events.publish(message, Some(&options)).await?)
     }
 
     async fn call(&self, order: &Order) -> Result<Order> {
         let body = BytesMut::from(&serde_json::to_vec(order)?[..]);
-        let message = OutgoingMessage::produced(TOOL, body).with_headers(headers(random_id()));
+        let message = OutgoingMessage::produced(TOOL, body).with_headers(headers(&REQUEST_HEADERS));
         Ok(serde_json::from_slice(self.calls.request(message, TIMEOUT).await?.payload())?)
     }
 }
@@ -120,7 +122,7 @@ impl OnAmqp {
             Ok(())
         });
         let sender = LapinBroker::new(url).connect().await?;
-        let events = sender.publisher(LapinPublish::default().exchange(EXCHANGE).confirms());
+        let events = sender.publisher(LapinPublish::default().exchange(EVENT_EXCHANGE).confirms());
         let calls = sender.requester(LapinRequest::default().persistent(false));
         Ok(Self { events, calls, _sender: sender })
     }
@@ -130,13 +132,15 @@ impl OnAmqp {
 impl Client for OnAmqp {
     async fn publish(&self, order: &Order) -> Result {
         let body = serde_json::to_vec(order)?;
-        let message = OutgoingMessage::new(EVENT_KEY, &body).with_headers(headers(random_id()));
+        let message = OutgoingMessage::new(EVENT_KEY, &body)
+            .with_headers(headers(&event_headers(&random_id())));
         Ok(self.events.publish(message, None).await?)
     }
 
     async fn call(&self, order: &Order) -> Result<Order> {
         let body = serde_json::to_vec(order)?;
-        let message = OutgoingMessage::new(TOOL_QUEUE, &body).with_headers(headers(random_id()));
+        let message =
+            OutgoingMessage::new(TOOL_QUEUE, &body).with_headers(headers(&REQUEST_HEADERS));
         Ok(serde_json::from_slice(self.calls.request(message, TIMEOUT).await?.payload())?)
     }
 }

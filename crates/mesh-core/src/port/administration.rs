@@ -276,7 +276,8 @@ pub struct StoredMessage {
     pub time: Timestamp,
     /// The message.
     pub message: Message,
-    /// Whether the stored headers are invalid, in which case `message` has none.
+    /// Whether the stored subject or headers are invalid. `message` then has no headers, and `?` in
+    /// place of the invalid parts of its subject.
     pub malformed: bool,
 }
 
