@@ -60,14 +60,14 @@ pub(crate) async fn run(counts: &[u16]) -> Result {
     Ok(())
 }
 
-/// Prints the memory of an idle module. The module then handles up to 1,000 events and 1,000 calls
+/// Prints the memory of two idle modules. They then handle up to 1,000 events and 1,000 calls
 /// a second, and a row is printed every minute.
 pub(crate) async fn soak(minutes: u32) -> Result {
-    let project = Project::ring(1)?;
-    let module = start_modules(&project, 1).await?;
+    let project = Project::ring(2)?;
+    let modules = start_modules(&project, 2).await?;
     let (server, controller) = (project.server()?, project.controller()?);
     sleep(Duration::from_secs(5)).await;
-    println!("| Minute | Events | Module MB | Controller MB | Server MB |\n|{}", "--:|".repeat(5));
+    println!("| Minute | Events | Modules MB | Controller MB | Server MB |\n|{}", "--:|".repeat(5));
     let (start, mut events) = (Instant::now(), 0);
     let mut ticks = interval(Duration::from_millis(20));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -75,12 +75,12 @@ pub(crate) async fn soak(minutes: u32) -> Result {
         while start.elapsed() < Duration::from_secs(60) * minute {
             ticks.tick().await;
             let batch = [[Workload::Events, Workload::Calls]; 20].into_iter().flatten();
-            let batch = try_join_all(batch.map(|workload| workload.run_once(&module)));
+            let batch = try_join_all(batch.map(|workload| workload.run_once(&modules)));
             events += timeout(TIMEOUT, batch).await??.len() / 2;
         }
         let (own, controller) = (Process::current().memory()?, controller.memory()?);
         println!("| {minute} | {events} | {own:.1} | {controller:.1} | {:.0} |", server.memory()?);
     }
-    module.close().await;
+    modules.close().await;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Hand-written code on lapin, which uses the same exchanges and quorum queue as the SDK.
 //!
-//! Like the SDK, it has requests and replies confirmed, and checks before each request that the
-//! tool has a consumer, so that a call without a responder fails immediately.
+//! Like the SDK, it acknowledges up to 16 events together, has requests and replies confirmed, and
+//! checks before each request that the tool has a consumer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,9 @@ use std::{env, fs};
 use async_trait::async_trait;
 use futures_util::TryStreamExt as _;
 use lapin::message::Delivery;
-use lapin::options::{BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions};
+use lapin::options::{
+    BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, QueueDeclareOptions,
+};
 use lapin::tcp::OwnedTLSConfig;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{BasicProperties, Channel, Connection, Consumer};
@@ -44,6 +46,7 @@ pub(crate) struct Amqp {
 struct Channels {
     publishing: Channel,
     consuming: Channel,
+    lookups: Channel,
     _connections: [Connection; 2],
 }
 
@@ -60,7 +63,8 @@ impl Channels {
         publishing.confirm_select(Default::default()).await?;
         let consuming = connections[1].create_channel().await?;
         consuming.basic_qos(PREFETCH, Default::default()).await?;
-        Ok(Self { publishing, consuming, _connections: connections })
+        let lookups = connections[1].create_channel().await?;
+        Ok(Self { publishing, consuming, lookups, _connections: connections })
     }
 
     async fn consume(&self, queue: &str, no_ack: bool) -> Result<Consumer> {
@@ -86,15 +90,20 @@ impl Channels {
 impl Amqp {
     pub(crate) async fn start(url: &str) -> Result<Self> {
         let receiver = Channels::open(url).await?;
-        let mut events = receiver.consume(EVENT_QUEUE, false).await?;
+        let mut batches = receiver.consume(EVENT_QUEUE, false).await?.try_ready_chunks(16);
         let calls = receiver.consume(TOOL_QUEUE, true).await?;
         spawn(async move {
             let mut handler = EventHandler::new();
-            while let Some(event) = events.try_next().await? {
-                let headers = event.properties.headers().as_ref();
-                let id = headers.and_then(|table| table.inner().get(EVENT_ID)?.as_long_string());
-                handler.handle(id.map(|id| id.as_bytes()), &event.data)?;
-                event.ack(Default::default()).await?;
+            while let Some(events) = batches.try_next().await? {
+                for event in &events {
+                    let headers = event.properties.headers().as_ref();
+                    let id =
+                        headers.and_then(|table| table.inner().get(EVENT_ID)?.as_long_string());
+                    handler.handle(id.map(|id| id.as_bytes()), &event.data)?;
+                }
+                if let Some(last) = events.last() {
+                    last.ack(BasicAckOptions { multiple: true }).await?;
+                }
             }
             Ok(())
         });
@@ -152,7 +161,7 @@ impl Client for Amqp {
     async fn call(&self, order: &Order) -> Result<Order> {
         let passive = QueueDeclareOptions { passive: true, ..Default::default() };
         let queue =
-            self.sender.consuming.queue_declare(TOOL_QUEUE.into(), passive, Default::default());
+            self.sender.lookups.queue_declare(TOOL_QUEUE.into(), passive, Default::default());
         if queue.await?.consumer_count() == 0 {
             return Err("no responders".into());
         }

@@ -1,7 +1,7 @@
 //! RustStream's publishers and subscribers, without its application runtime.
 //!
-//! On NATS, it creates a pull consumer. On RabbitMQ, it uses direct reply-to, and neither confirms
-//! requests and replies nor checks for a responder.
+//! On NATS, it creates a pull consumer. On RabbitMQ, it acknowledges each event and request
+//! separately, uses direct reply-to, and neither confirms calls nor checks for a responder.
 
 use std::num::NonZeroU16;
 use std::pin::pin;
@@ -14,8 +14,8 @@ use ruststream::{
     RequestReply as _, Str, Subscriber,
 };
 use ruststream_lapin::{
-    ConfirmsPublisher, ConnectedLapinBroker, LapinBroker, LapinPublish, LapinRequest,
-    LapinRequester, RabbitQueue, RabbitQuorumQueue,
+    ConfirmsPublisher, ConnectedLapinBroker, LapinBroker, LapinMessage, LapinPublish,
+    LapinPublisher, LapinRequest, LapinRequester, RabbitQueue, RabbitQuorumQueue,
 };
 use ruststream_nats::{
     CoreSubject, JetStreamOptions, JetStreamPublish, JetStreamPublisher, JetStreamSubject,
@@ -109,23 +109,25 @@ impl OnAmqp {
         let mut calls = receiver.subscribe(RabbitQueue::new(TOOL_QUEUE)).await?;
         spawn(async move {
             let replies = receiver.publisher(LapinPublish::default().persistent(false));
-            let mut calls = pin!(calls.stream());
-            while let Some(call) = calls.try_next().await? {
-                let queue = call.headers().reply_to().ok_or("a request has no reply queue")?;
-                let id = call.headers().correlation_id().ok_or("a request has no ID")?;
-                let (mut headers, body) = (HeaderMap::new(), echo(call.payload())?);
-                headers.insert("correlation-id", id.to_owned());
-                let reply = OutgoingMessage::new(queue, &body).with_headers(headers);
-                replies.publish(reply, None).await?;
-                call.ack().await?;
-            }
-            Ok(())
+            calls
+                .stream()
+                .err_into()
+                .try_for_each_concurrent(None, |call| reply(&replies, call))
+                .await
         });
         let sender = LapinBroker::new(url).connect().await?;
         let events = sender.publisher(LapinPublish::default().exchange(EVENT_EXCHANGE).confirms());
         let calls = sender.requester(LapinRequest::default().persistent(false));
         Ok(Self { events, calls, _sender: sender })
     }
+}
+
+async fn reply(replies: &LapinPublisher, call: LapinMessage) -> Result {
+    let queue = call.headers().reply_to().ok_or("a request has no reply queue")?;
+    let id = call.headers().correlation_id().ok_or("a request has no ID")?;
+    let (headers, body) = (headers(&[("correlation-id", id)]), echo(call.payload())?);
+    replies.publish(OutgoingMessage::new(queue, &body).with_headers(headers), None).await?;
+    Ok(call.ack().await?)
 }
 
 #[async_trait]

@@ -8,7 +8,6 @@ use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::Connection;
-use mesh_core::tool::ToolFailure;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_sdk::store::{Store, StoreOptions};
 use mesh_sdk::{Broker, ToolCall};
@@ -78,11 +77,11 @@ impl Ring {
 async fn start_module(connection: Connection, index: usize, count: usize) -> Result<Broker> {
     let manifest = ModuleManifest::parse("module.toml", &manifest(index, count))?;
     let broker = Broker::builder(connection).manifest(&manifest).build()?;
-    let echo = |call: ToolCall| async move { Ok::<_, ToolFailure>(call.decode::<Order>()?) };
+    let echo = |call: ToolCall| ready(call.decode::<Order>());
     broker.handle("echo", echo).await?;
     let pattern = format!("m{}.placed", (index + count - 1) % count);
     let handler = |event: mesh_sdk::ReceivedEvent| {
-        ready(event.decode::<Order>().map(|order| order.handled()).map_err(Into::into))
+        ready(event.decode::<Order>().map(|order| order.handled()))
     };
     broker.subscribe(pattern.as_str(), handler).await?;
     Ok(broker)

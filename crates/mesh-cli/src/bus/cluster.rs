@@ -31,14 +31,6 @@ pub(crate) fn open(dir: &BusDir) -> Result<Option<Cluster>, Failure> {
     Ok(Cluster::open(dir)?)
 }
 
-/// Opens the cluster, but returns `None` if its list of members is lost.
-pub(crate) fn open_if_listed(dir: &BusDir) -> Result<Option<Cluster>, Failure> {
-    match Cluster::open(dir) {
-        Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(None),
-        cluster => Ok(cluster?),
-    }
-}
-
 fn refuse_member(dir: &BusDir) -> Result<(), Failure> {
     if let Some(member) = read_member(dir)? {
         let message = format!("is the directory of member {}, not of the cluster", member.name);
@@ -58,15 +50,18 @@ pub(crate) fn not_set_up(dir: &Path) -> Failure {
 /// could strand stored events.
 pub(crate) fn check_members(project: &Project, dir: &BusDir, bus: &Bus) -> Result<bool, Failure> {
     refuse_member(dir)?;
-    // Composing recreates a lost list.
-    let cluster = open_if_listed(dir)?;
-    let is_unchanged = match &cluster {
-        Some(cluster) => cluster.members() == bus.servers,
-        None => bus.servers.is_empty() || !dir.running_file().exists(),
+    let (is_cluster, is_unchanged) = match Cluster::open(dir) {
+        Ok(Some(cluster)) => (true, cluster.members() == bus.servers),
+        Ok(None) => (false, bus.servers.is_empty() || !dir.running_file().exists()),
+        // Composing recreates a lost list.
+        Err(error) if error.source.kind() == io::ErrorKind::NotFound => {
+            (true, Cluster::has_member_dirs(bus, dir))
+        }
+        Err(error) => return Err(error.into()),
     };
     let has_streams = project.applied_file().exists() || project.floors_file().exists();
     let was_armed = project.cutover_dir().join("journal.json").exists();
-    if is_unchanged || cluster.is_some() && !has_streams || project.is_on_rabbitmq() && !was_armed {
+    if is_unchanged || is_cluster && !has_streams || project.is_on_rabbitmq() && !was_armed {
         return Ok(!is_unchanged);
     }
     let message = "cannot change the servers of an existing bus, because its stored events would \

@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fmt, future};
 
 use clap::Args;
+use mesh_control::cluster::Cluster;
 use mesh_control::supervisor::{
     BusDir, Command, Event, Outcome, Program, ReloadReport, Settings, Shutdown, StartError,
     Supervisor,
@@ -19,7 +20,6 @@ use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
-use super::cluster;
 use crate::credential::certificate::check_first_start;
 use crate::runtime;
 use crate::shell::signals::{self, SignalEvent, Signals};
@@ -73,7 +73,7 @@ pub(super) fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
         ));
     }
     let mut settings = Settings::new(BusDir::new(&args.dir), find_server(args.server.as_deref())?);
-    if cluster::open_if_listed(&settings.dir)?.is_some() {
+    if Cluster::open(&settings.dir)?.is_some() {
         let hint = "pass one of the directories in its `members` to --dir, or a copy of one";
         let failure = Failure::new("is the directory of a cluster, not of a member", hint);
         return Err(failure.with_location(args.dir.display()));

@@ -25,13 +25,14 @@ use serde::Serialize;
 pub(crate) use self::admin::AdminListener;
 pub(crate) use self::client::AdminClient;
 pub use self::sync::{MemberState, MemberStatus};
-use crate::conf::Conf;
 use crate::monitor::Monitor;
 use crate::supervisor::dir::{create_dir, read_required, write_private};
 use crate::supervisor::{BusDir, FileError, certificate, read_json};
 
 /// The list of members, in the bus directory.
 const MEMBERS_FILE: &str = "cluster.json";
+/// The parent of the members' directories, in the bus directory.
+const MEMBERS_DIR: &str = "members";
 /// A member's own entry, in its directory.
 const MEMBER_FILE: &str = "member.json";
 /// The subjects that a member does not import from routes.
@@ -56,12 +57,11 @@ impl Cluster {
     pub fn create(bus: &Bus, dir: &BusDir) -> Result<Option<Self>, FileError> {
         let list = dir.path().join(MEMBERS_FILE);
         if bus.servers.is_empty() {
-            return match fs::remove_file(&list) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    Err(FileError::with_path(&list)(error))
-                }
-                _ => Ok(None),
-            };
+            // An empty list marks the directories of former members as unused.
+            if dir.path().join(MEMBERS_DIR).exists() {
+                write_json(&list, &bus.servers)?;
+            }
+            return Ok(None);
         }
         activate_first_certificate(dir)?;
         let is_new = certificates::create_authorities(dir)?;
@@ -82,20 +82,31 @@ impl Cluster {
     /// Opens the cluster that is recorded in `dir`. Returns `None` for a single server.
     ///
     /// # Errors
-    /// Fails if the list of members cannot be read. If it is missing although the composed file is
-    /// a cluster's, the kind is [`io::ErrorKind::NotFound`], and [`create`](Self::create) restores it.
+    /// Fails if the list of members cannot be read. If it is missing although `dir` has member
+    /// directories, the kind is [`io::ErrorKind::NotFound`], and [`create`](Self::create) restores it.
     pub fn open(dir: &BusDir) -> Result<Option<Self>, FileError> {
         let list = dir.path().join(MEMBERS_FILE);
-        let members = read_json(&list)?;
-        // A supervisor here means a single server, whose invalid file must not block a revocation.
-        if members.is_none() && has_shared_settings(dir) && !dir.is_supervised()? {
+        let members: Option<Vec<_>> = read_json(&list)?;
+        if members.is_none() && dir.path().join(MEMBERS_DIR).exists() {
             let reason = "the list of the cluster's members is missing, so they cannot be updated";
             return Err(FileError::with_path(&list)(io::Error::new(
                 io::ErrorKind::NotFound,
                 reason,
             )));
         }
+        let members = members.filter(|members| !members.is_empty());
         Ok(members.map(|members| Self { dir: dir.clone(), members }))
+    }
+
+    /// Returns whether `bus` is a cluster whose members all have a matching directory in `dir`.
+    #[must_use]
+    pub fn has_member_dirs(bus: &Bus, dir: &BusDir) -> bool {
+        let cluster = Self { dir: dir.clone(), members: bus.servers.clone() };
+        let matches = |member| {
+            read_member(&cluster.member_dir(member))
+                .is_ok_and(|found| found.as_ref() == Some(member))
+        };
+        !bus.servers.is_empty() && bus.servers.iter().all(matches)
     }
 
     /// Returns the members, in the order of the mesh file.
@@ -107,7 +118,7 @@ impl Cluster {
     /// Returns the directory to copy to a member's machine.
     #[must_use]
     pub fn member_dir(&self, member: &ClusterMember) -> BusDir {
-        BusDir::new(self.dir.path().join("members").join(member.name.as_str()))
+        BusDir::new(self.dir.path().join(MEMBERS_DIR).join(member.name.as_str()))
     }
 
     /// Returns each member's monitoring port, which is reached through its admin endpoint.
@@ -127,14 +138,6 @@ impl Cluster {
 /// Fails if `member.json` is unreadable or invalid.
 pub fn read_member(dir: &BusDir) -> Result<Option<ClusterMember>, FileError> {
     read_json(&dir.path().join(MEMBER_FILE))
-}
-
-/// Returns whether the composed file is a cluster's, which leaves `listen` to each member's header.
-fn has_shared_settings(dir: &BusDir) -> bool {
-    let Ok(Some(bytes)) = dir.read() else { return false };
-    Conf::parse(&String::from_utf8_lossy(&bytes)).is_ok_and(|conf| {
-        conf.root().get("accounts").is_some() && conf.root().get("listen").is_none()
-    })
 }
 
 /// Creates `active.pem`, which a single server's supervisor does at its first start.

@@ -52,6 +52,10 @@ impl Sweeper {
             let next = Position::Next { from: *checked + 1, filter: None };
             let stored = task.admin.read(stream, next).await?;
             if let Some(stored) = stored.as_ref().filter(|stored| is_invalid(stored)) {
+                // In a recreated stream, the same sequence number belongs to another message.
+                if Log::inspect(&*task.admin, stream).await?.created != log.created {
+                    break;
+                }
                 count += u64::from(task.admin.delete(stream, stored.sequence).await?);
             }
             *checked = stored.map_or(log.last, |stored| stored.sequence);

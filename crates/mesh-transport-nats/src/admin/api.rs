@@ -81,6 +81,9 @@ pub(super) struct StreamInfo {
     /// The number of subjects, if they were requested.
     #[serde(default)]
     total: usize,
+    /// The number of subjects in a full page.
+    #[serde(default)]
+    limit: usize,
 }
 
 #[derive(Deserialize)]
@@ -284,7 +287,8 @@ impl<R: Requester> Api<R> {
             let body = Some(json!({ "subjects_filter": ">", "offset": offset }));
             let page: StreamInfo = self.query(operation, stream.as_str(), &endpoint, body).await?;
             let counts = page.state.subjects.unwrap_or_default();
-            offset += counts.len();
+            // Subjects that are not UTF-8 can share a key, so a full page may have few entries.
+            offset += counts.len().max(page.limit);
             let is_last = counts.is_empty() || offset >= page.total;
             subjects.extend(counts);
             if is_last {

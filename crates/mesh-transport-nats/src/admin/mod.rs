@@ -258,8 +258,8 @@ impl<R: Requester> Administration for Admin<R> {
         Ok(response.purged)
     }
 
-    /// Omits subjects that are not valid in a mesh. Only a trace on a cluster can store one, and a
-    /// purge request cannot name them all, because they need not be UTF-8.
+    /// Omits subjects that are not valid in a mesh. Only a trace on a cluster can store one. The
+    /// server replaces bytes that are not UTF-8, so a purge request cannot name such a subject.
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
         let counts = self.api.subjects(Operation::Inspect, stream).await?.into_iter();
         Ok(counts

@@ -57,7 +57,13 @@ fn revocation_fails_until_a_lost_member_list_is_recreated() {
     project.write("mesh.toml", mesh.unwrap());
     project.ok(&[COMPOSE, "--credentials creds"]);
     fs::remove_file(project.path("bus/cluster.json")).unwrap();
+    fs::remove_file(project.path("bus/nats-server.conf")).unwrap();
     assert_contains!(project.fails(&[REVOKE, "host.n1"]), "cluster.json", "mesh perm compose");
+    // This file shows that the bus has streams.
+    project.write(".mesh/floors.json", "");
+    project.write("mesh.toml", "nodes = [{ name = 'n1' }, { name = 'n2' }]");
+    assert_contains!(project.fails(&[COMPOSE]), "cannot change the servers");
+    project.write("mesh.toml", mesh.unwrap());
     // No member is running.
     project.run(1, &[COMPOSE]);
     assert_contains!(project.run(1, &[REVOKE, "host.n1"]), "member a is unreachable");

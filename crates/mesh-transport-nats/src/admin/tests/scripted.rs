@@ -322,6 +322,15 @@ async fn subject_counts_are_paged() {
 }
 
 #[tokio::test]
+async fn subjects_that_share_a_key_need_no_further_pages() {
+    let mut info = stream_with(&json!({}));
+    info["state"]["subjects"] = json!({ "a.\u{fffd}": 1 });
+    (info["total"], info["limit"]) = (6000.into(), 100_000.into());
+    let admin = Script::admin([("STREAM.INFO.NODES", info)]);
+    admin.subjects(StreamName::Nodes).await.unwrap();
+}
+
+#[tokio::test]
 async fn ack_floors_include_consumers_that_the_pages_omit() {
     let info = |name| json!({ "name": name, "config": {}, "num_pending": 0, "num_ack_pending": 0 });
     let admin = Script::admin([
