@@ -16,8 +16,8 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use mesh_core::manifest::{Bus, ClusterMember};
 use serde::Serialize;
@@ -25,6 +25,7 @@ use serde::Serialize;
 pub(crate) use self::admin::AdminListener;
 pub(crate) use self::client::AdminClient;
 pub use self::sync::{MemberState, MemberStatus};
+use crate::conf::Conf;
 use crate::monitor::Monitor;
 use crate::supervisor::dir::{create_dir, read_required, write_private};
 use crate::supervisor::{BusDir, FileError, certificate, read_json};

@@ -1,3 +1,5 @@
+use std::fs;
+
 use mesh_core::manifest::MeshFile;
 use mesh_core::time::Timestamp;
 use tokio::time::Duration;
