@@ -220,8 +220,10 @@ impl Printer<'_> {
             // RabbitMQ names the node first, so the order is easy to confuse.
             if let Some((node, module)) = selection.consumer.as_ref().and_then(|name| name.module())
             {
-                self.shell
-                    .print_note(&format!("--consumer selects module {module} on node {node}"));
+                self.shell.print_note(&format!(
+                    "--consumer selects module {module} on node {node}; its forms are NODE_MODULE \
+                     and MODULE.NODE"
+                ));
             }
         }
         Ok(())

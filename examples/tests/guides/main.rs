@@ -3,5 +3,6 @@
 
 mod embedding;
 mod output;
+mod routing;
 mod snippets;
 mod testing;

@@ -60,7 +60,11 @@ fn embedding() {
 
 #[test]
 fn testing_your_mesh() {
-    let sources = ["examples/property_test_routing/main.rs", "tests/guides/testing.rs"];
+    let sources = [
+        "examples/property_test_routing/main.rs",
+        "tests/guides/routing.rs",
+        "tests/guides/testing.rs",
+    ];
     assert_snippets("testing-your-mesh.md", &sources);
     assert_shows_output("testing-your-mesh.md", "property_test_routing", "order.placed\n");
 }

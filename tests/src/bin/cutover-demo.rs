@@ -83,7 +83,7 @@ async fn run() -> Result<ExitCode> {
     println!("failed tool calls {} of {}", calls.len(), called + calls.len());
     publishes.iter().chain(&calls).take(10).for_each(|error| println!("  {error}"));
     println!(
-        "RabbitMQ's other client {} its connection",
+        "an unrelated RabbitMQ client {} its connection",
         if undisturbed { "kept" } else { "lost" }
     );
     if bench {
