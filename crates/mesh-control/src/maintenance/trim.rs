@@ -16,6 +16,8 @@ use crate::genesis::floors::Log;
 
 /// The time per consumer before the consumers are listed again, if nothing could be trimmed.
 const LISTING_COST: Duration = Duration::from_millis(2);
+/// The approximate number of events that one request purges. Publishers wait while it runs.
+const PURGE_SIZE: u64 = 10_000;
 
 #[derive(Default)]
 pub(super) struct Trimmer {
@@ -23,6 +25,8 @@ pub(super) struct Trimmer {
     created: Option<Timestamp>,
     /// The sequence number through which each subject has been purged.
     purged: BTreeMap<Subject, u64>,
+    /// The number of events on each subject when it was last listed.
+    counts: BTreeMap<Subject, u64>,
     retry_at: Duration,
 }
 
@@ -99,14 +103,15 @@ impl Trimmer {
             self.purged.clear();
             return Ok(BTreeMap::new());
         }
-        let subjects = task.admin.subjects(StreamName::Events).await?;
+        self.counts = task.admin.subjects(StreamName::Events).await?;
         let is_same_stream = self.created.replace(events.created) == Some(events.created);
-        self.purged.retain(|subject, _| is_same_stream && subjects.contains_key(subject));
-        let full = subjects
-            .into_iter()
-            .filter(|(_, count)| is_stream_full || is_half_full(*count, events.max_per_subject));
+        self.purged.retain(|subject, _| is_same_stream && self.counts.contains_key(subject));
+        let is_full = |count| is_stream_full || is_half_full(count, events.max_per_subject);
+        let full = self.counts.iter().filter(|(_, count)| is_full(**count));
         let history = if is_stream_full { 0 } else { events.max_per_subject / 4 };
-        Ok(full.map(|(subject, _)| (subject, events.last.saturating_sub(history))).collect())
+        Ok(full
+            .map(|(subject, _)| (subject.clone(), events.last.saturating_sub(history)))
+            .collect())
     }
 
     /// Lowers each limit to the lowest matching floor, and drops subjects with nothing to purge.
@@ -143,26 +148,50 @@ impl Trimmer {
     ) -> Result<u64, TransportError> {
         let mut removed = 0;
         for (subject, limit) in limits {
-            let through = events.last.saturating_sub(history).min(*limit);
-            if !self.has_unpurged(subject, through, events) {
-                continue;
+            let last = events.last.saturating_sub(history).min(*limit);
+            let count = self.counts.get(subject).copied().unwrap_or(0);
+            for through in purge_steps(events.first, last, count) {
+                if !self.has_unpurged(subject, through, events) {
+                    continue;
+                }
+                // In a recreated stream, the same sequence numbers belong to other events.
+                let current = task.inspect(StreamName::Events).await?;
+                if current.created != events.created || current.last < events.last {
+                    return Ok(removed);
+                }
+                let count = task.admin.purge(StreamName::Events, subject, through).await?;
+                counter!(TRIMMED).increment(count);
+                self.purged.insert(subject.clone(), through);
+                removed += count;
             }
-            // In a recreated stream, the same sequence numbers belong to other events.
-            let current = task.inspect(StreamName::Events).await?;
-            if current.created != events.created || current.last < events.last {
-                break;
-            }
-            let count = task.admin.purge(StreamName::Events, subject, through).await?;
-            counter!(TRIMMED).increment(count);
-            self.purged.insert(subject.clone(), through);
-            removed += count;
         }
         Ok(removed)
     }
+}
+
+/// Divides the sequence numbers from `first` to `last` evenly among the requests that purge up to
+/// `count` events, and returns the end of each part.
+fn purge_steps(first: u64, last: u64, count: u64) -> impl Iterator<Item = u64> {
+    let steps = count.div_ceil(PURGE_SIZE).max(1);
+    let length = last.saturating_sub(first) / steps;
+    (0..steps).rev().map(move |remaining| last - remaining * length)
 }
 
 fn floors_by_filter(consumers: &[AckFloor]) -> impl Iterator<Item = (Filter, u64)> {
     consumers
         .iter()
         .flat_map(|floor| floor.filters.iter().map(|filter| (filter.clone(), floor.sequence)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::purge_steps;
+
+    #[test]
+    fn large_purge_is_split_and_never_passes_its_limit() {
+        let steps = |first, last, count| Vec::from_iter(purge_steps(first, last, count));
+        assert_eq!(steps(1, 90_001, 25_000), [30_001, 60_001, 90_001]);
+        assert_eq!(steps(1, 90_001, 10_000), [90_001]);
+        assert_eq!(steps(50, 7, 20_000), [7, 7]);
+    }
 }
