@@ -122,8 +122,8 @@ pub(crate) fn run(args: &Compose, shell: &mut Shell) -> Result<Exit, Failure> {
     if args.format == Format::Nats && !composer.is_preview() {
         cluster::check_members(&project, &BusDir::new(&composer.out), &files.file.bus)?;
     }
-    // No member can be running before the first file exists.
-    let is_first = !composer.file().exists();
+    // No member can be running before its directory exists.
+    let is_first = !composer.out.join("members").exists();
     let report = composer.write(&files, &mut store)?;
     shell.print(&report)?;
     let is_confirmed = is_first || report.applied.iter().all(|it| it.unconfirmed().is_empty());

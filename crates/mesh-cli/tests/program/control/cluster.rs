@@ -21,7 +21,7 @@ fn guide_with(ports: &[Port; 12]) -> String {
 async fn guide_works_as_written() {
     let (project, ports) = (Project::empty(), [(); 12].map(|()| Port::reserve().unwrap()));
     let guide = guide_with(&ports);
-    let [_, start, revoke, restart, replace, _] = guide.split("\n## ").collect::<Vec<_>>()[..]
+    let [_, start, revoke, restart, replace, _, _] = guide.split("\n## ").collect::<Vec<_>>()[..]
     else {
         panic!("the guide has other sections");
     };

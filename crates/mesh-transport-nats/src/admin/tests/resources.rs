@@ -518,14 +518,12 @@ async fn read_of_missing_message_returns_none() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn read_of_invalid_subject_names_the_message() {
+async fn message_with_an_overlong_subject_is_read_as_malformed() {
     let (_server, admin, raw) = start().await;
     admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
     raw.append(&format!("mesh.events.shop.{}", "x".repeat(300)), &[], "1").await.unwrap();
-    let error = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap_err();
-    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Broker, false));
-    let text = error.to_string();
-    assert!(text.contains("message 1") && text.contains("255"), "{text}");
+    let read = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap().unwrap();
+    assert_eq!((read.message.subject().as_str(), read.malformed), ("mesh.events.shop.?", true));
 }
 
 /// Reconciles with retries: a busy cluster can temporarily fail to place replicas.
