@@ -146,24 +146,28 @@ impl Trimmer {
         events: &Log,
         history: u64,
     ) -> Result<u64, TransportError> {
-        let mut removed = 0;
+        let mut steps = Vec::new();
         for (subject, limit) in limits {
             let last = events.last.saturating_sub(history).min(*limit);
             let count = self.counts.get(subject).copied().unwrap_or(0);
-            for through in purge_steps(events.first, last, count) {
-                if !self.has_unpurged(subject, through, events) {
-                    continue;
-                }
-                // In a recreated stream, the same sequence numbers belong to other events.
-                let current = task.inspect(StreamName::Events).await?;
-                if current.created != events.created || current.last < events.last {
-                    return Ok(removed);
-                }
-                let count = task.admin.purge(StreamName::Events, subject, through).await?;
-                counter!(TRIMMED).increment(count);
-                self.purged.insert(subject.clone(), through);
-                removed += count;
+            steps.extend(purge_steps(events.first, last, count).map(|through| (through, subject)));
+        }
+        // In stream order, the server can free each storage block before it loads many others.
+        steps.sort_unstable();
+        let mut removed = 0;
+        for (through, subject) in steps {
+            if !self.has_unpurged(subject, through, events) {
+                continue;
             }
+            // In a recreated stream, the same sequence numbers belong to other events.
+            let current = task.inspect(StreamName::Events).await?;
+            if current.created != events.created || current.last < events.last {
+                break;
+            }
+            let count = task.admin.purge(StreamName::Events, subject, through).await?;
+            counter!(TRIMMED).increment(count);
+            self.purged.insert(subject.clone(), through);
+            removed += count;
         }
         Ok(removed)
     }
