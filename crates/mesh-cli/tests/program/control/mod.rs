@@ -213,7 +213,14 @@ impl Project {
     }
 
     async fn assert_denied(&self, file: &str) {
-        assert_eq!(self.connect(file).await.unwrap_err().kind(), ErrorKind::Denied, "{file}");
+        // During a reload, the server can close a refused connection before the error arrives.
+        for _ in 0..3 {
+            let kind = self.connect(file).await.unwrap_err().kind();
+            if kind != ErrorKind::Disconnected {
+                return assert_eq!(kind, ErrorKind::Denied, "{file}");
+            }
+        }
+        panic!("{file}: disconnected three times without a reason");
     }
 
     /// Locks the bus directory, imitating a supervisor that never reports a reload.
