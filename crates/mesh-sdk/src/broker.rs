@@ -7,7 +7,7 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{
     DeliverySettings, EventPattern, ModuleManifest, Provision, RetryPolicy, ToolRef,
 };
-use mesh_core::name::{EventName, ProvisionName};
+use mesh_core::name::{EventName, ModuleName, ProvisionName};
 use mesh_core::port::{self, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::store::DedupStore;
 use mesh_core::subject::Filter;
@@ -108,6 +108,7 @@ pub struct BrokerBuilder {
     handler_timeout: Option<Duration>,
     dedup_store: Option<Arc<dyn DedupStore>>,
     propagator: Option<Arc<dyn Propagator>>,
+    manifest_name: Option<ModuleName>,
     emits: Vec<EventName>,
     calls: Vec<ToolRef>,
     seed: Option<u64>,
@@ -137,6 +138,7 @@ impl Broker {
             handler_timeout: None,
             dedup_store: None,
             propagator: None,
+            manifest_name: None,
             emits: Vec::new(),
             calls: Vec::new(),
             seed: None,
@@ -246,6 +248,7 @@ impl BrokerBuilder {
     /// entries are ignored.
     #[must_use]
     pub fn manifest(mut self, manifest: &ModuleManifest) -> Self {
+        self.manifest_name = Some(manifest.name.clone());
         self.emits.clone_from(&manifest.emits);
         self.calls.clone_from(&manifest.calls);
         self.settings.delivery = manifest.delivery;
@@ -327,8 +330,9 @@ impl BrokerBuilder {
     /// Builds a module's broker with the [`Full`] scope. This causes no network traffic.
     ///
     /// # Errors
-    /// Returns a [`BuildError`] if the principal is not a module, the transport lacks a required
-    /// capability, the retry policy is out of range, or the deduplication window is too short.
+    /// Returns a [`BuildError`] if the principal is not a module, the manifest is another module's,
+    /// the transport lacks a required capability, the retry policy is out of range, or the
+    /// deduplication window is too short.
     pub fn build(self) -> Result<Broker, BuildError> {
         self.build_scoped()
     }
@@ -358,6 +362,11 @@ impl BrokerBuilder {
     /// Fails like [`build`](Self::build), but only checks the requirements of `S`.
     pub fn build_scoped<S: Scope>(mut self) -> Result<Broker<S>, BuildError> {
         let scope = S::from_connection(&self.connection)?;
+        if let Principal::Module { module, .. } = self.connection.principal()
+            && let Some(manifest) = self.manifest_name.filter(|name| name != module)
+        {
+            return Err(BuildError::WrongManifest { manifest, module: module.clone() });
+        }
         let clock = Arc::clone(self.connection.clock());
         let delivery = &mut self.settings.delivery;
         delivery.retry = self.retry.unwrap_or(delivery.retry);

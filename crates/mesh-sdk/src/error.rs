@@ -4,7 +4,7 @@ use std::time::Duration;
 use mesh_core::identity::Principal;
 use mesh_core::json::{JsonError, SerializeError};
 use mesh_core::message::{HeaderError, PublishIdError};
-use mesh_core::name::{NameError, ToolName};
+use mesh_core::name::{ModuleName, NameError, ToolName};
 use mesh_core::port::{Capability, ErrorKind, TransportError};
 use mesh_core::subject::{Filter, SubjectError};
 use mesh_core::tool::ToolFailure;
@@ -26,6 +26,14 @@ pub enum BuildError {
     RequestsNotAllowed {
         /// The principal of the connection.
         principal: Principal,
+    },
+    /// The manifest and the connection belong to different modules.
+    #[error("the manifest is for module {manifest}, but the credential is for module {module}")]
+    WrongManifest {
+        /// The name in the manifest.
+        manifest: ModuleName,
+        /// The module that opened the connection.
+        module: ModuleName,
     },
     /// The transport lacks a capability that the scope requires.
     #[error(

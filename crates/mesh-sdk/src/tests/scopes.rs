@@ -1,5 +1,6 @@
 //! Scope checks when a broker is built.
 
+use mesh_core::manifest::ModuleManifest;
 use mesh_testkit::fixtures::{host, person};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
@@ -53,6 +54,16 @@ async fn scope_is_checked_against_principal() {
     assert_eq!(
         (errors.join(""), build_error::<RequestOnly>(&mail)),
         (String::new(), String::new())
+    );
+}
+
+#[tokio::test]
+async fn manifest_of_another_module_is_rejected() {
+    let manifest = ModuleManifest::parse("mail.toml", "name = 'mail'\nversion = '1'").unwrap();
+    let error = Fixture::new().await.audit().manifest(&manifest).build().unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "the manifest is for module mail, but the credential is for module audit"
     );
 }
 
