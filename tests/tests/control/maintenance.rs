@@ -288,6 +288,25 @@ async fn subject_is_trimmed_at_half_of_its_limit() {
     assert_eq!(bus.sequences(Events).await, [1, 8, 9]);
 }
 
+/// The order limits the server's memory. `CLOSED` comes first by name, but last in the stream.
+#[tokio::test]
+async fn subjects_are_purged_in_stream_order() {
+    for paused_call in 0..100 {
+        let mut bus = Bus::new().await;
+        bus.publish(SOLD, 3).await;
+        bus.publish(CLOSED, 9).await;
+        bus.ack("n1_mail", 2).await;
+        bus.ack("n1_log", 9).await;
+        bus.start_on(Faulty::wrap(&bus.controller, None, Fault::Pause, paused_call).1);
+        bus.wait(3).await;
+        let remaining = bus.sequences(Events).await;
+        if remaining.len() < 12 {
+            return assert_eq!(remaining, Vec::from_iter(3..=12));
+        }
+    }
+    panic!("nothing was purged");
+}
+
 #[tokio::test]
 async fn records_and_consumers_that_appear_during_the_grace_period_are_respected() {
     let mut bus = Bus::new().await;
