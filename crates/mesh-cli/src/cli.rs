@@ -8,9 +8,9 @@ use crate::{
     apply, build, conformance, context, controller, credential, cutover, event, mcp, node, status,
     tool, up,
 };
-use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm, simulate};
+use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm};
 
-/// Validate, inspect, simulate and operate a mesh: modules that exchange messages over NATS or
+/// Validate, inspect and operate a mesh: modules that exchange messages over NATS or
 /// RabbitMQ.
 #[derive(Debug, Parser)]
 #[command(name = "mesh", version, propagate_version = true, after_help = EXIT_CODES)]
@@ -55,7 +55,6 @@ pub(crate) enum Command {
     Credential(credential::Credential),
     Perm(perm::Perm),
     Graph(graph::GraphArgs),
-    Simulate(simulate::Simulate),
     Federation(federation::Federation),
     Bus(bus::Bus),
     #[cfg(unix)]

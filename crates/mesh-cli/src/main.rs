@@ -41,7 +41,6 @@ mod rabbitmq;
 mod runtime;
 mod service;
 mod shell;
-mod simulate;
 #[cfg(unix)]
 mod status;
 #[cfg(unix)]
@@ -105,7 +104,6 @@ fn main() -> ExitCode {
         Command::Credential(args) => credential::run(&args, &mut shell),
         Command::Perm(args) => perm::run(&args, &mut shell),
         Command::Graph(args) => graph::run(&args, &mut shell),
-        Command::Simulate(args) => simulate::run(&args, &mut shell),
         Command::Completions(args) => manual::completions(&args, Cli::command(), &mut shell),
         Command::Man(args) => manual::man(&args, Cli::command(), &mut shell),
     });

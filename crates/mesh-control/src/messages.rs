@@ -280,7 +280,7 @@ pub struct EnrolmentRequest {
     pub node: NodeName,
     /// The node's public keys.
     pub keys: NodeKeys,
-    /// The subject for the reply, which must be `_INBOX.enrol.<token>.answer`.
+    /// The subject for the reply, which must be `_INBOX.enrol.<token>.reply`.
     pub reply: String,
     /// Opaque text of at most 4096 bytes, which the controller only records.
     #[serde(skip_serializing_if = "Option::is_none")]

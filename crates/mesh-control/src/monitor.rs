@@ -228,7 +228,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Creates a directory. `logins` maps each user name or nkey public key to its principal.
+    /// Creates a directory. `logins` maps each user name to its principal.
     /// Connections with other logins are ignored.
     #[must_use]
     pub fn new(monitor: Monitor, logins: BTreeMap<String, Principal>) -> Self {

@@ -36,7 +36,7 @@ pub mod codes {
     /// manifest declares.
     pub const BAD_CREDENTIAL: &str = "MESH.BAD_CREDENTIAL";
     /// The provider's grant store is unavailable.
-    pub const GRANT_STORE_UNAVAILABLE: &str = "MESH.GRANTS_AWAY";
+    pub const GRANT_STORE_UNAVAILABLE: &str = "MESH.GRANT_STORE_UNAVAILABLE";
 }
 
 /// An error returned by a tool.

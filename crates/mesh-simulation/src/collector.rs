@@ -1,20 +1,18 @@
 //! Consumes trace events: builds the report and runs the invariants.
 
-use std::collections::HashMap;
 use std::hash::Hasher as _;
 use std::time::Duration;
 
 use mesh_control::compose::Composition;
-use mesh_core::name::ConsumerName;
 use mesh_core::port::ErrorKind;
 use mesh_core::topology::StreamName;
 use siphasher::sip::SipHasher13;
 
 use crate::expiring_set::ExpiringSet;
-use crate::invariants::{Backlog, Change, Invariant, Violation, fingerprint};
-use crate::report::{DeadLetterSummary, Digest, EventReport, RefusedInput, Report};
+use crate::invariants::{Backlog, Invariant, Violation, fingerprint};
+use crate::report::{DeadLetterSummary, Digest, RefusedInput, Report};
 use crate::settings::Settings;
-use crate::trace::{EventKey, EventLog, RequestOutcome, TraceEvent, TraceKind};
+use crate::trace::{EventLog, RequestOutcome, TraceEvent, TraceKind};
 
 /// The most rejected inputs and dead letters that a report lists.
 const MAX_LISTED: usize = 1_000;
@@ -33,29 +31,20 @@ pub(crate) struct Collector {
     confirmed: ExpiringSet,
     open_requests: u64,
     pub(crate) log: Option<EventLog>,
-    /// The scheduled times of the events being published, from which their latency is measured.
-    pub(crate) scheduled: HashMap<EventKey, Duration>,
 }
 
 impl Collector {
     pub(crate) fn new(mesh: Composition, settings: &Settings) -> Self {
-        let consumers =
-            mesh.mesh().instances().map(|instance| (instance.consumer(), Default::default()));
         let events = mesh.topology().stream(StreamName::Events);
         let window = events.map(|events| events.deduplication_window).unwrap_or_default();
         Self {
-            report: Report {
-                seed: settings.seed,
-                consumers: consumers.collect(),
-                ..Report::default()
-            },
+            report: Report { seed: settings.seed, ..Report::default() },
             digest: SipHasher13::new(),
             invariants: (settings.invariants)(),
             backlog: Backlog::default(),
             confirmed: ExpiringSet::new(window.saturating_add(MAX_CONFIRMATION_DELAY)),
             open_requests: 0,
             log: settings.keep_trace.then(EventLog::default),
-            scheduled: HashMap::new(),
             mesh,
         }
     }
@@ -71,7 +60,7 @@ impl Collector {
         let id = key.as_ref().map_or("", |key| key.id.as_str());
         self.digest.write(format!("{at:?} {actor} {kind} {subject} {id}\n").as_bytes());
         self.count(&event);
-        self.track_backlog(&event);
+        self.backlog.apply(&self.mesh, &event);
         for invariant in &mut self.invariants {
             if let Err(description) = invariant.observe(&self.mesh, &event) {
                 add_violation(
@@ -86,40 +75,19 @@ impl Collector {
     }
 
     fn count(&mut self, event: &TraceEvent) {
-        let Report { counts, events, consumers, dead_letters, faults, .. } = &mut self.report;
-        let consumer =
-            event.instance().and_then(|instance| consumers.get_mut(&instance.consumer()));
-        counts.trace_events += 1;
+        let Report { counts, dead_letters, .. } = &mut self.report;
         match (&event.kind, &event.key) {
-            (
-                TraceKind::Appending | TraceKind::Appended(_),
-                Some(EventKey { module, name, .. }),
-            ) => {
-                let report =
-                    events.entry((module.clone(), name.clone())).or_insert_with(|| EventReport {
-                        stored: 0,
-                        consumers: self.mesh.mesh().consumers_of(module, name).count(),
-                    });
-                if matches!(event.kind, TraceKind::Appended(appended) if !appended.duplicate) {
-                    counts.stored += 1;
-                    report.stored += 1;
-                    counts.unconsumed += u64::from(report.consumers == 0);
-                }
+            (TraceKind::Appended(appended), Some(key)) if !appended.duplicate => {
+                let mut consumers = self.mesh.mesh().consumers_of(&key.module, &key.name);
+                counts.stored += 1;
+                counts.unconsumed += u64::from(consumers.next().is_none());
             }
             (TraceKind::Delivered { delivery_count }, Some(_)) => {
-                let redelivered = u64::from(*delivery_count > 1);
                 counts.delivered += 1;
-                counts.redelivered += redelivered;
-                if let Some(consumer) = consumer {
-                    consumer.delivered += 1;
-                    consumer.redelivered += redelivered;
-                }
+                counts.redelivered += u64::from(*delivery_count > 1);
             }
             (TraceKind::DeadLettered(letter), key) => {
                 counts.dead_lettered += 1;
-                if let Some(consumer) = consumer {
-                    consumer.dead_lettered += 1;
-                }
                 dead_letters.extend((dead_letters.len() < MAX_LISTED).then(|| DeadLetterSummary {
                     consumer: letter.consumer.consumer.clone(),
                     event: key.as_ref().map(ToString::to_string),
@@ -127,53 +95,24 @@ impl Collector {
                     error: letter.error.as_ref().map(|error| error.as_str().to_owned()),
                 }));
             }
-            (TraceKind::Fault(fault, _), _) => {
-                counts.faults += 1;
-                *faults.entry(fault.as_str()).or_default() += 1;
-            }
+            (TraceKind::Fault(..), _) => counts.faults += 1,
             (TraceKind::Handled(_), _) => counts.handled += 1,
             (TraceKind::RequestSent { .. }, _) => counts.requests += 1,
             (TraceKind::RequestCompleted { outcome: RequestOutcome::Reply(_), .. }, _) => {
                 counts.replies += 1;
             }
-            (TraceKind::RealmRequestSent(..), _) => counts.realm_requests += 1,
             (TraceKind::Crashed, _) => counts.crashes += 1,
             (TraceKind::BrokerRestarted, _) => counts.restarts += 1,
             _ => {}
         }
         match event.kind {
-            TraceKind::RequestSent { .. } | TraceKind::RealmRequestSent(..) => {
+            TraceKind::RequestSent { .. } => {
                 self.open_requests += 1;
             }
-            TraceKind::RequestCompleted { .. } | TraceKind::RealmRequestCompleted(..) => {
+            TraceKind::RequestCompleted { .. } => {
                 self.open_requests = self.open_requests.saturating_sub(1);
             }
             _ => {}
-        }
-    }
-
-    /// Updates the backlog and latency of the consumers that `event` affects.
-    fn track_backlog(&mut self, event: &TraceEvent) {
-        let due = event.key.as_ref().and_then(|key| self.scheduled.get(key));
-        let since = due.copied().unwrap_or(event.at);
-        for (name, change) in self.backlog.apply(&self.mesh, event, since) {
-            self.update_consumer(&name, event.at, change);
-        }
-    }
-
-    fn update_consumer(&mut self, name: &ConsumerName, at: Duration, change: Change) {
-        let Some(report) = self.report.consumers.get_mut(name) else { return };
-        let bucket = report.time_series.bucket_at(at, report.backlog);
-        report.backlog =
-            report.backlog.saturating_add_signed(if change == Change::Added { 1 } else { -1 });
-        report.max_backlog = report.max_backlog.max(report.backlog);
-        bucket.max_backlog = bucket.max_backlog.max(report.backlog);
-        if let Change::Acked { latency } = change {
-            report.acked += 1;
-            report.latency.add(latency);
-            bucket.acked += 1;
-            bucket.total_latency = bucket.total_latency.saturating_add(latency);
-            bucket.max_latency = bucket.max_latency.max(latency);
         }
     }
 

@@ -1,4 +1,4 @@
-use mesh_core::name::{ModuleName, NameError, NodeName, RealmName};
+use mesh_core::name::{ModuleName, NameError, NodeName};
 use mesh_core::port::TransportError;
 use mesh_core::subject::SubjectError;
 
@@ -38,12 +38,6 @@ pub enum SimulationError {
     /// The fault plan is invalid.
     #[error("invalid fault plan: {0}")]
     Plan(String),
-    /// The realm is not in the simulation.
-    #[error("the simulation has no realm {0}")]
-    UnknownRealm(RealmName),
-    /// A simulated realm could not be set up.
-    #[error("cannot set up the realm: {0}")]
-    Realm(String),
     /// An input was scheduled before the current virtual time.
     #[error("cannot schedule an input at {at:?}: the virtual time is already {now:?}")]
     TimeInPast {

@@ -1,6 +1,5 @@
 use std::time::Duration;
 
-use mesh_core::event::EventId;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName, NodeName};
@@ -17,17 +16,15 @@ pub struct ScheduledEvent {
     pub node: Option<NodeName>,
     /// The event name.
     pub event: EventName,
-    /// The event ID. Default: an ID that the SDK generates from the seed.
-    pub id: Option<EventId>,
     /// The event's data.
     pub body: JsonText,
 }
 
 impl ScheduledEvent {
-    /// Creates an event with the default node and ID.
+    /// Creates an event with the default node.
     #[must_use]
     pub fn new(at: Duration, module: ModuleName, event: EventName, body: JsonText) -> Self {
-        Self { at, module, node: None, event, id: None, body }
+        Self { at, module, node: None, event, body }
     }
 }
 

@@ -28,10 +28,6 @@ mod node;
 #[cfg(feature = "simulator")]
 mod random_scenario;
 #[cfg(feature = "simulator")]
-mod realms;
-#[cfg(feature = "simulator")]
-pub mod replay;
-#[cfg(feature = "simulator")]
 pub mod report;
 #[cfg(feature = "simulator")]
 mod rng;
@@ -55,8 +51,7 @@ pub use {
     input::{MeshAction, ScheduledCall, ScheduledEvent},
     invariants::Invariant,
     random_scenario::RandomScenario,
-    realms::FederationAction,
-    report::{Digest, LatencyHistogram, Report},
+    report::{Digest, Report},
     rng::Rng,
     settings::{ConnectionWrapper, InvariantFactory, Settings, StoreFactory},
     simulation::Simulation,

@@ -316,16 +316,8 @@ impl Process {
     async fn publish_input(&self, number: u64, input: ScheduledEvent) {
         let crashed = "the module crashed before the broker confirmed the event".to_owned();
         let failure = Some((ErrorKind::Disconnected, crashed));
-        let mut guard =
-            InputGuard { world: &self.module.world, number, scheduled_key: None, failure };
-        let mut event = OutgoingEvent::new(input.event.clone());
-        if let Some(id) = input.id {
-            event = event.id(id.clone());
-            let key = EventKey { module: input.module, name: input.event, id };
-            guard.world.collector.lock().scheduled.insert(key.clone(), input.at);
-            guard.scheduled_key = Some(key);
-        }
-        let result = self.publish(event, &input.body).await;
+        let mut guard = InputGuard { world: &self.module.world, number, failure };
+        let result = self.publish(OutgoingEvent::new(input.event), &input.body).await;
         guard.failure = result.err().map(|error| {
             let kind = error.downcast_ref().map_or(ErrorKind::Invalid, TransportError::kind);
             (kind, error.to_string())
@@ -337,18 +329,13 @@ impl Process {
 struct InputGuard<'a> {
     world: &'a World,
     number: u64,
-    scheduled_key: Option<EventKey>,
     failure: Option<(ErrorKind, String)>,
 }
 
 impl Drop for InputGuard<'_> {
     fn drop(&mut self) {
-        let mut collector = self.world.collector.lock();
-        if let Some(key) = &self.scheduled_key {
-            collector.scheduled.remove(key);
-        }
         if let Some((kind, cause)) = self.failure.take() {
-            collector.reject_input(self.world.now(), self.number, kind, cause);
+            self.world.collector.lock().reject_input(self.world.now(), self.number, kind, cause);
         }
     }
 }

@@ -3,12 +3,11 @@ use std::time::Duration;
 use mesh_control::compose::Composition;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::Mesh;
-use mesh_core::name::RealmName;
 
 use crate::faults::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
 use crate::{
-    Behaviour, FederationAction, HandlerProfile, MeshAction, Rng, ScheduledCall, ScheduledEvent,
-    Settings, Simulation, SimulationError,
+    Behaviour, HandlerProfile, MeshAction, Rng, ScheduledCall, ScheduledEvent, Settings,
+    Simulation, SimulationError,
 };
 
 /// Generates handler behaviours, inputs, faults and crashes for a mesh from one seed.
@@ -199,59 +198,6 @@ impl RandomScenario {
         }
         for _ in 0..self.failure_count(3) {
             simulation.schedule(self.random_time(), MeshAction::RestartBroker)?;
-        }
-        Ok(())
-    }
-
-    /// Schedules random traffic and failures for realms that were started with
-    /// [`Simulation::start_realms`].
-    ///
-    /// # Errors
-    /// Returns [`SimulationError::UnknownRealm`] if one of `realms` was not started.
-    pub fn schedule_realm_inputs(
-        &mut self,
-        simulation: &mut Simulation,
-        realms: &[RealmName],
-    ) -> Result<(), SimulationError> {
-        let count = realms.len() as u64;
-        for realm in realms {
-            let random_realm = |rng: &mut Rng| {
-                let index = usize::try_from(rng.below(count)).unwrap_or_default();
-                realms.get(index).unwrap_or(realm).clone()
-            };
-            for _ in 0..self.rng.below(15) {
-                let to = random_realm(&mut self.rng);
-                simulation.schedule_federation(
-                    self.random_time(),
-                    FederationAction::Request { from: realm.clone(), to },
-                )?;
-            }
-            for _ in 0..self.rng.below(10) {
-                let to = random_realm(&mut self.rng);
-                simulation.schedule_federation(
-                    self.random_time(),
-                    FederationAction::RoutedMessage { from: realm.clone(), to },
-                )?;
-            }
-            for _ in 0..self.rng.below(10) {
-                simulation.schedule_federation(
-                    self.random_time(),
-                    FederationAction::Emit { realm: realm.clone() },
-                )?;
-            }
-            for _ in 0..self.failure_count(2) {
-                simulation.schedule_federation(
-                    self.random_time(),
-                    FederationAction::Crash { realm: realm.clone() },
-                )?;
-            }
-            for _ in 0..self.failure_count(2) {
-                let duration = self.rng.duration_between(Duration::ZERO, Duration::from_secs(30));
-                simulation.schedule_federation(
-                    self.random_time(),
-                    FederationAction::Partition { realm: realm.clone(), duration },
-                )?;
-            }
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mesh_control::compose::Composition;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::Mesh;
-use mesh_core::name::{ModuleName, NodeName, RealmName};
+use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::Clock as _;
 use tokio::task::JoinHandle;
 
@@ -14,12 +14,10 @@ use crate::clock::ManualClock;
 use crate::executor::Executor;
 use crate::module::{Action, MIN_RETRY_WINDOW, Module, retry_window};
 use crate::node::{Controller, spawn_host};
-use crate::realms::Realms;
 use crate::trace::{TraceEvent, TraceKind};
 use crate::world::World;
 use crate::{
-    Behaviour, FederationAction, MeshAction, Report, ScheduledCall, ScheduledEvent, Settings,
-    SimulationError,
+    Behaviour, MeshAction, Report, ScheduledCall, ScheduledEvent, Settings, SimulationError,
 };
 
 /// How often [`Simulation::finish`] checks whether all work is complete.
@@ -35,7 +33,6 @@ pub struct Simulation {
     // Fields are dropped in declaration order, so the tasks are dropped before their executor.
     tasks: Vec<JoinHandle<()>>,
     modules: BTreeMap<Instance, Arc<Module>>,
-    realms: Realms,
     controller: Arc<Controller>,
     world: Arc<World>,
     executor: Executor,
@@ -70,8 +67,7 @@ impl Simulation {
         });
         let (world, controller, tasks, modules) = started?;
         executor.run(executor.wait_until_idle());
-        let realms = Realms::default();
-        Ok(Self { tasks, modules, realms, controller, world, executor, input_count: 0 })
+        Ok(Self { tasks, modules, controller, world, executor, input_count: 0 })
     }
 
     /// Sets the behaviour of `module` on all of its nodes. By default, handlers succeed
@@ -156,40 +152,6 @@ impl Simulation {
         Ok(self)
     }
 
-    /// Starts a tree of realms, given as pairs of a realm and its parent. Call this at most once.
-    ///
-    /// The realms share a separate backbone broker. Each has a gateway, a facade that lets other
-    /// realms subscribe to its events, a router and a component that echoes requests. Each realm
-    /// subscribes to its parent's events.
-    ///
-    /// # Errors
-    /// Returns [`SimulationError::UnknownRealm`] if a parent is not in `tree`.
-    pub fn start_realms(
-        &mut self,
-        tree: impl IntoIterator<Item = (RealmName, Option<RealmName>)>,
-    ) -> Result<&mut Self, SimulationError> {
-        let (realms, tasks) = self.executor.run(async { Realms::start(&self.world, tree) })?;
-        self.realms = realms;
-        self.tasks.extend(tasks);
-        self.executor.run(self.executor.wait_until_idle());
-        Ok(self)
-    }
-
-    /// Schedules an action of a realm.
-    ///
-    /// # Errors
-    /// Fails if the realm is unknown or the time is in the past.
-    pub fn schedule_federation(
-        &mut self,
-        at: Duration,
-        action: FederationAction,
-    ) -> Result<&mut Self, SimulationError> {
-        self.check_not_past(at)?;
-        self.input_count += 1;
-        self.realms.add(at, self.input_count, action)?;
-        Ok(self)
-    }
-
     fn find_instance(
         &self,
         module: &ModuleName,
@@ -230,14 +192,10 @@ impl Simulation {
     /// Returns the number of scheduled inputs that have not been processed yet.
     #[must_use]
     pub fn queued_inputs(&self) -> usize {
-        let modules = self.modules.values().map(|module| module.schedule.len());
-        modules.sum::<usize>() + self.realms.queued_inputs()
+        self.modules.values().map(|module| module.schedule.len()).sum()
     }
 
     /// Runs the simulation until the given virtual time.
-    ///
-    /// Inputs can be added between calls, so a long recording does not have to be in memory at
-    /// once.
     pub fn advance(&mut self, until: Duration) {
         self.executor.run_until(until);
     }
@@ -262,8 +220,7 @@ impl Simulation {
     /// work is then reported as pending.
     pub fn finish(&mut self) -> Report {
         let deadlines = self.modules.values().filter_map(|module| module.schedule.last_deadline());
-        let last_deadline =
-            deadlines.chain(self.realms.last_deadline()).fold(self.now(), Duration::max);
+        let last_deadline = deadlines.fold(self.now(), Duration::max);
         let windows = self.mesh().modules().map(|module| retry_window(&module.manifest));
         let timeout = windows.fold(MIN_RETRY_WINDOW, Duration::max);
         let mut deadline = last_deadline.saturating_add(timeout);
@@ -276,7 +233,6 @@ impl Simulation {
                 .executor
                 .run(self.world.pending())
                 .unwrap_or_else(|error| vec![error.to_string()]);
-            pending.extend(self.realms.pending());
             let is_idle = self.world.collector.lock().is_idle();
             if remaining == 0 && pending.is_empty() && is_idle {
                 break;

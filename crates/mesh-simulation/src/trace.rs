@@ -9,7 +9,7 @@ use mesh_core::dead_letter::DeadLetter;
 use mesh_core::event::{EVENT_ID, EventId};
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::message::{HeaderName, Headers, Message};
-use mesh_core::name::{EventName, ModuleName, RealmName};
+use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{AckKind, AppendAck, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::ToolFailure;
@@ -181,14 +181,6 @@ pub enum TraceKind {
     BrokerRestarted,
     /// The actor's node was partitioned for this long.
     Partitioned(Duration),
-    /// The request with this ID was sent to another realm.
-    RealmRequestSent(u64, RealmName),
-    /// A realm handled the request or routed message with this ID.
-    RealmMessageHandled(u64),
-    /// A request to another realm ended for the caller.
-    RealmRequestCompleted(u64, RequestOutcome),
-    /// A realm received the event with this ID from the realm that it watches.
-    RealmEventReceived(u64),
 }
 
 /// The result of a request.
@@ -201,8 +193,6 @@ pub enum RequestOutcome {
     WrongReply,
     /// The transport returned an error.
     Failed(TransportError),
-    /// A request between realms failed with this message.
-    RemoteFailure(String),
     /// The caller stopped waiting.
     Cancelled,
 }
@@ -249,10 +239,6 @@ impl fmt::Display for TraceKind {
             Self::Crashed => f.write_str("crashed"),
             Self::BrokerRestarted => f.write_str("broker restarted"),
             Self::Partitioned(duration) => write!(f, "node partitioned for {duration:?}"),
-            Self::RealmRequestSent(id, realm) => write!(f, "sent realm request {id} to {realm}"),
-            Self::RealmMessageHandled(id) => write!(f, "handled realm message {id}"),
-            Self::RealmRequestCompleted(id, outcome) => write!(f, "realm request {id}: {outcome}"),
-            Self::RealmEventReceived(id) => write!(f, "received realm event {id}"),
         }
     }
 }
@@ -264,7 +250,6 @@ impl fmt::Display for RequestOutcome {
             Self::Reply(Some(failure)) => write!(f, "tool failed: {failure}"),
             Self::WrongReply => f.write_str("received the reply to another request"),
             Self::Failed(error) => write!(f, "failed: {error}"),
-            Self::RemoteFailure(error) => write!(f, "failed: {error}"),
             Self::Cancelled => f.write_str("cancelled"),
         }
     }

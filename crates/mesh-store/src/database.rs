@@ -1,4 +1,4 @@
-//! Opens, validates and migrates the SQLite database.
+//! Creates, opens and validates the SQLite database.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -11,34 +11,14 @@ use crate::{dedup, kv};
 
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
-/// The current schema version. Older files are migrated when they are opened.
+/// The schema version. Files of any other version are rejected.
 const SCHEMA_VERSION: i64 = 4;
 /// The size of the largest file whose integrity is checked on every open. The check reads the whole
 /// file, and a store is opened whenever a process starts.
 const MAX_CHECKED_BYTES: i64 = 16 << 20;
 
-/// Converts the deduplication table of versions 1 and 2, in which `state` is 0 for a started run
-/// and 1 for a success.
-const MIGRATE_DEDUP: &str = "
-    INSERT INTO processed SELECT place, key, at FROM handled WHERE state = 1;
-    INSERT INTO runs (position, key, written_at, failures, interruptions, cancelled)
-        SELECT place, key, at, 0, 1, 0 FROM handled WHERE state = 0;
-    UPDATE totals SET
-        processed = (SELECT count(*) FROM processed),
-        runs = (SELECT count(*) FROM runs),
-        written_at = (SELECT coalesce(max(at), 0) FROM handled);
-    DROP TABLE handled";
-
-/// Converts the key-value tables of version 2.
-const MIGRATE_BUCKETS: &str = "
-    INSERT INTO bucket_entries SELECT bucket, key, value, revision, ends FROM state;
-    UPDATE bucket_sequence SET sequence = (SELECT number FROM state_last);
-    UPDATE totals SET written_at = max(written_at, (SELECT at FROM state_last));
-    DROP TABLE state;
-    DROP TABLE state_last";
-
 /// Opens or creates the database. The caller must hold the `open` lock, so that only one process
-/// creates or migrates the schema.
+/// creates the schema.
 pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     create_file(path).map_err(|error| OpenError::from_io(path, error))?;
     let open_error = |error| OpenError::from_sqlite(path, error);
@@ -56,25 +36,26 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     db.set_prepared_statement_cache_capacity(32);
     let pragma = |name| db.pragma_query_value(None, name, |row| row.get::<_, i64>(0));
     // Write nothing until the file is known to be a mesh store.
-    let version = match pragma("application_id").map_err(open_error)? {
-        APPLICATION_ID => pragma("user_version").map_err(open_error)?,
-        0 if is_empty(&db).map_err(open_error)? => 0,
+    let is_new = match pragma("application_id").map_err(open_error)? {
+        APPLICATION_ID => false,
+        0 if is_empty(&db).map_err(open_error)? => true,
         _ => return Err(OpenError::NotAStore { path: path.to_owned() }),
     };
-    if version > SCHEMA_VERSION {
+    let version = pragma("user_version").map_err(open_error)?;
+    if !is_new && version != SCHEMA_VERSION {
         return Err(OpenError::UnsupportedVersion {
             path: path.to_owned(),
             found: version,
             supported: SCHEMA_VERSION,
         });
     }
-    if version < SCHEMA_VERSION || used_bytes(&db).map_err(open_error)? <= MAX_CHECKED_BYTES {
+    if used_bytes(&db).map_err(open_error)? <= MAX_CHECKED_BYTES {
         check_integrity(path, &db)?;
     }
     db.pragma_update(None, "journal_mode", "wal").map_err(open_error)?;
     db.pragma_update(None, "cache_size", -8192).map_err(open_error)?;
-    if version < SCHEMA_VERSION {
-        migrate(&db, version).map_err(open_error)?;
+    if is_new {
+        create_schema(&db).map_err(open_error)?;
     }
     Ok(db)
 }
@@ -106,21 +87,10 @@ fn is_empty(db: &Connection) -> rusqlite::Result<bool> {
     db.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0))
 }
 
-/// Creates the current schema and moves the data of an older `version` into it. An empty file has
-/// version 0.
-fn migrate(db: &Connection, version: i64) -> rusqlite::Result<()> {
+fn create_schema(db: &Connection) -> rusqlite::Result<()> {
     db.execute_batch("BEGIN IMMEDIATE")?;
-    // Version 4 has the tables of version 3, but adds keys that version 3 would not find.
-    if version < 3 {
-        db.execute_batch(dedup::SCHEMA)?;
-        db.execute_batch(kv::SCHEMA)?;
-    }
-    if matches!(version, 1 | 2) {
-        db.execute_batch(MIGRATE_DEDUP)?;
-    }
-    if version == 2 {
-        db.execute_batch(MIGRATE_BUCKETS)?;
-    }
+    db.execute_batch(dedup::SCHEMA)?;
+    db.execute_batch(kv::SCHEMA)?;
     db.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     db.pragma_update(None, "application_id", APPLICATION_ID)?;
     db.execute_batch("COMMIT")

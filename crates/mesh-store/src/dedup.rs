@@ -117,10 +117,8 @@ impl<'a> DedupTables<'a> {
         key: &RunDigest,
         expected: &RunHistory,
     ) -> Result<DedupStatus> {
-        // Successes recorded before schema version 4 have no timestamp in their key.
-        let sql = "SELECT 1 FROM processed WHERE key = ?1 AND written_at > ?3
-            UNION ALL SELECT 1 FROM processed WHERE key = ?2 AND written_at > ?3";
-        if self.db.prepare_cached(sql)?.exists((&key.success, key.event, self.expiry_cutoff()))? {
+        let sql = "SELECT 1 FROM processed WHERE key = ?1 AND written_at > ?2";
+        if self.db.prepare_cached(sql)?.exists((&key.success, self.expiry_cutoff()))? {
             return Ok(DedupStatus::Processed);
         }
         let Run { owner, mut history } = self.read_run(&key.run)?;

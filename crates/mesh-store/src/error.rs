@@ -22,9 +22,10 @@ pub enum OpenError {
         /// The path of the store.
         path: PathBuf,
     },
-    /// The file was written by a newer version of this crate.
+    /// The file was written by an incompatible version of this crate.
     #[error(
-        "cannot open {}: schema version {found} is newer than the supported version {supported}",
+        "cannot open {}: schema version is {found}, expected {supported}; use the version of mesh \
+         that wrote the file, or move the file aside to start with an empty store",
         path.display()
     )]
     UnsupportedVersion {
@@ -32,7 +33,7 @@ pub enum OpenError {
         path: PathBuf,
         /// The schema version of the file.
         found: i64,
-        /// The latest schema version that this crate supports.
+        /// The schema version that this crate supports.
         supported: i64,
     },
     /// The file is corrupt. Moving it aside lets a new, empty store be created, after which

@@ -1,8 +1,6 @@
-//! Files that users write: mesh files, manifests, gateway configurations and simulator input.
+//! Files that users write: mesh files, manifests, gateway configurations and fault plans.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader};
-use std::time::Duration;
 
 use mesh_control::compose::rabbit::{Definitions, PasswordHash};
 use mesh_control::compose::{
@@ -10,25 +8,20 @@ use mesh_control::compose::{
 };
 use mesh_control::conf::Conf;
 use mesh_core::guard::HashSecret;
-use mesh_core::manifest::{
-    Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest, SecretKind, ToolRef,
-};
+use mesh_core::manifest::{Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest, ToolRef};
 use mesh_federation::service::GatewayConfig;
 use mesh_simulation::faults::Plan;
-use mesh_simulation::replay::{LineError, Recording, Scenario};
 
 use super::check::{assert_printable, assert_round_trip, parsed, texts};
 
 pub(crate) const BCRYPT: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYyxGsi";
-pub(crate) const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
-/// A first byte of 1, 2 or 3 selects a gateway configuration, a recording or a fault plan. Any
+/// A first byte of 1 or 2 selects a gateway configuration or a fault plan. Any
 /// other input is a mesh file followed by its manifests.
 pub(super) fn files(input: &[u8]) {
     match input {
         [1, rest @ ..] => texts(rest).for_each(gateway_config),
-        [2, rest @ ..] => recording(rest),
-        [3, rest @ ..] => texts(rest).for_each(fault_plan),
+        [2, rest @ ..] => texts(rest).for_each(fault_plan),
         _ => {
             let texts: Vec<&str> = texts(input).take(6).collect();
             let Some((mesh, manifests)) = texts.split_first() else { return };
@@ -91,14 +84,9 @@ fn resolve(file: &MeshFile, manifests: &[ModuleManifest], text: &str) {
     }
 }
 
-/// Composes a nats-server configuration in which every user has the same password hash or public
-/// key.
+/// Composes a nats-server configuration in which every user has the same password hash.
 pub(crate) fn compose_nats(composition: &Composition) -> Result<String, ComposeError> {
-    let verifier = match composition.bus().secrets {
-        SecretKind::NKey => Verifier::nkey(NKEY),
-        _ => Verifier::bcrypt(BCRYPT),
-    };
-    let verifier = verifier.expect("a valid verifier");
+    let verifier = Verifier::bcrypt(BCRYPT).expect("a valid verifier");
     let users = composition.users().iter().map(|user| (user.name().to_owned(), verifier.clone()));
     composition.render_nats(&users.collect::<BTreeMap<_, _>>(), &ServerOverrides::default())
 }
@@ -156,31 +144,7 @@ fn gateway_config(text: &str) {
     }
 }
 
-/// Checks that every non-empty line yields an event or an error, that the size of the read buffer
-/// makes no difference, that time never decreases and that events round-trip.
-fn recording(bytes: &[u8]) {
-    fn reencode(reader: impl BufRead) -> Vec<Result<String, LineError>> {
-        Recording::new(reader).map(|result| result.map(|event| event.to_string())).collect()
-    }
-    let lines = (1..).zip(bytes.split(|byte| *byte == b'\n'));
-    let mut numbers = lines.filter(|(_, line)| !line.trim_ascii().is_empty()).map(|(n, _)| n);
-    let mut last = Duration::ZERO;
-    for result in Recording::new(bytes) {
-        let number = result.as_ref().map_or_else(|error| error.line, |event| event.line);
-        assert_eq!(numbers.next(), Some(number));
-        let Some(event) = parsed(result, bytes) else { continue };
-        assert!(event.at >= last);
-        last = event.at;
-        // `at_ms` is a float, which is exact to the microsecond for 35 years.
-        if last < Duration::from_micros(1 << 50) {
-            assert_eq!(reencode(event.to_string().as_bytes()), [Ok(event.to_string())]);
-        }
-    }
-    assert_eq!(numbers.next(), None, "a line was skipped");
-    assert_eq!(reencode(BufReader::with_capacity(3, bytes)), reencode(bytes));
-}
-
-/// A plan round-trips as TOML, as JSON and as a scenario without modules.
+/// A plan round-trips as TOML and as JSON.
 fn fault_plan(text: &str) {
     for plan in [Plan::from_toml(text), Plan::from_json(text)].into_iter().flatten() {
         let toml = plan.to_string();
@@ -190,9 +154,5 @@ fn fault_plan(text: &str) {
             &serde_json::to_string(&plan).expect("valid JSON"),
             Plan::from_json,
         );
-        assert_round_trip(&Scenario::from_plan(plan), &toml, Scenario::from_toml);
-    }
-    if let Ok(scenario) = Scenario::from_toml(text) {
-        assert_round_trip(&scenario, &scenario.to_string(), Scenario::from_toml);
     }
 }

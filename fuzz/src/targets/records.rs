@@ -48,7 +48,7 @@ fn seat_claim(text: &str) {
     assert_eq!(Claim::parse(&serde_json::to_string(&claim).expect("valid JSON")), Some(claim));
 }
 
-/// Versions, digests and verifiers (password hashes and public keys) round-trip, and `Debug` does
+/// Versions, digests and verifiers (password hashes) round-trip, and `Debug` does
 /// not reveal a verifier.
 fn scalars(text: &str) {
     if let Some(version) = Version::parse(text) {
@@ -62,7 +62,7 @@ fn scalars(text: &str) {
     if let Ok(hash) = PasswordHash::new(text) {
         assert_eq!(hash.as_str(), text);
     }
-    for verifier in [Verifier::bcrypt(text), Verifier::nkey(text)].into_iter().flatten() {
+    if let Ok(verifier) = Verifier::bcrypt(text) {
         assert_eq!(verifier.as_str(), text);
         assert!(!format!("{verifier:?}").contains(text));
     }

@@ -6,7 +6,7 @@ use crate::targets;
 fn verifier_may_also_occur_in_another_field() {
     let record = serde_json::json!({
         "format": 1, "user": "mail.n1", "kind": "rabbit", "verifier": "a".repeat(48),
-        "made": "2026-11-30T12:00:00Z", "sealedTo": [], "state": "live", "document": "a".repeat(64),
+        "created": "2026-11-30T12:00:00Z", "recipients": [], "state": "live", "document": "a".repeat(64),
     });
     targets::run("records", format!("\0{record}\n").as_bytes());
 }

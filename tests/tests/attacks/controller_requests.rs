@@ -25,7 +25,7 @@ pub const ATTACKS: &[Attack] = &[
         |mode| expect_foreign_reply(mode, &["mesh.events.svc.made", "mesh.events.dead"])),
     attack!(redirect_controller_reply_to_enrolment, by "host",
         "redirects a controller reply to enrolment subjects",
-        |mode| expect_foreign_reply(mode, &["mesh.control.enrol", "_INBOX.enrol.t1.answer"])),
+        |mode| expect_foreign_reply(mode, &["mesh.control.enrol", "_INBOX.enrol.t1.reply"])),
     attack!(redirect_controller_reply_to_tool, by "host",
         "redirects a controller reply to an ordinary tool or a provider's grant tool",
         |mode| expect_foreign_reply(mode, &["mesh.tools.db.drop", GRANT])),
@@ -108,7 +108,7 @@ async fn redirect_catalogue_reply(mode: Mode) -> AttackResult {
     for reply in [
         "_INBOX.host.n1.controller.00000000000000000000000000000001",
         "_INBOX.host.n1.mesh-catalog.00000000000000000000000000000001",
-        "_INBOX.enrol.t1.answer",
+        "_INBOX.enrol.t1.reply",
         GRANT,
         "$JS.API.STREAM.DELETE.EVENTS",
     ] {

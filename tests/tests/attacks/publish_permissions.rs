@@ -181,7 +181,7 @@ async fn forge_reply(mode: Mode) -> AttackResult {
 async fn forge_controller_reply(mode: Mode) -> AttackResult {
     let inboxes = [
         "_INBOX.host.n1.controller.00000000000000000000000000000001",
-        "_INBOX.enrol.t1.answer",
+        "_INBOX.enrol.t1.reply",
         "_INBOX.enrol.t1.ack.00000000000000000000000000000001",
     ];
     expect_publish_denied(mode, "evil.n1", ALLOWED, &inboxes).await

@@ -10,10 +10,10 @@ use mesh_control::compose::{
 };
 use mesh_control::monitor::{Clients, Monitor};
 use mesh_control::secrets::{Endpoint, Method, Minted, SecretStore};
-use mesh_core::credential::{Credential, Fingerprint, Login};
+use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::manifest::{Bus, ONE_ACCOUNT_SENTENCE};
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{ClientDirectory as _, ErrorKind};
+use mesh_core::port::ClientDirectory as _;
 use mesh_core::time::Timestamp;
 use mesh_sdk::{Broker, RequestError, ToolCall};
 use mesh_tests::servers::Certificate;
@@ -135,54 +135,23 @@ async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_secrets_grant_the_permissions_of_the_manifest() {
-    for kind in ["bcrypt", "nkey"] {
-        let bus = ComposedBus::start(&format!("[bus]\nsecrets = '{kind}'"), None).await;
-        let broker =
-            async |user| Broker::builder(dial(&bus.credential(user)).await).build().unwrap();
-        let (shop, mail, log) =
-            (broker("shop.n1").await, broker("mail.n1").await, broker("log.n1").await);
-        shop.handle("echo", |_: ToolCall| async { Ok(json!(7)) }).await.unwrap();
-        assert_eq!(mail.request::<_, _, Value>(("shop", "echo"), &()).await.unwrap(), 7);
-        assert!(matches!(
-            log.request::<_, _, Value>(("shop", "echo"), &()).await,
-            Err(RequestError::Denied(_))
-        ));
+    let bus = ComposedBus::start("", None).await;
+    let broker = async |user| Broker::builder(dial(&bus.credential(user)).await).build().unwrap();
+    let (shop, mail, log) =
+        (broker("shop.n1").await, broker("mail.n1").await, broker("log.n1").await);
+    shop.handle("echo", |_: ToolCall| async { Ok(json!(7)) }).await.unwrap();
+    assert_eq!(mail.request::<_, _, Value>(("shop", "echo"), &()).await.unwrap(), 7);
+    assert!(matches!(
+        log.request::<_, _, Value>(("shop", "echo"), &()).await,
+        Err(RequestError::Denied(_))
+    ));
 
-        let principal = |user| bus.credential(user).principal().clone();
-        let logins = ["shop.n1", "log.n2"]
-            .map(|user| (bus.secrets[user].login().user().to_owned(), principal(user)));
-        let address = bus.server.monitoring_url().replace("http://", "").parse().unwrap();
-        let clients = Clients::new(Monitor::new(address), logins.into()).clients().await;
-        assert_eq!(clients.unwrap(), [(principal("shop.n1"), 1)].into());
-    }
-}
-
-#[tokio::test]
-async fn wrong_nkey_logins_fail_without_leaking_a_seed() {
-    let (bus, other) = tokio::join!(
-        ComposedBus::start("[bus]\nsecrets = 'nkey'", None),
-        ComposedBus::start("[bus]\nsecrets = 'nkey'", None)
-    );
-    let endpoint = |user: &str, seed_of: &Minted| {
-        let url = bus
-            .endpoint
-            .url
-            .clone()
-            .with_login(Login::new(user, seed_of.login().password().clone()).unwrap());
-        let principal = bus.credential("mail.n1").principal().clone();
-        mesh_transport_nats::Endpoint::from_credential(
-            &Credential::new(principal, url, bus.endpoint.fingerprints.clone()).unwrap(),
-        )
-    };
-    let unknown = &other.secrets["mail.n1"];
-    let error = connect(endpoint(unknown.login().user(), unknown).unwrap(), NatsOptions::default())
-        .await
-        .unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Denied);
-    assert!(
-        !format!("{error} {error:?} {}", bus.server.log())
-            .contains(&unknown.login().password().expose()[4..30])
-    );
+    let principal = |user| bus.credential(user).principal().clone();
+    let logins = ["shop.n1", "log.n2"]
+        .map(|user| (bus.secrets[user].login().user().to_owned(), principal(user)));
+    let address = bus.server.monitoring_url().replace("http://", "").parse().unwrap();
+    let clients = Clients::new(Monitor::new(address), logins.into()).clients().await;
+    assert_eq!(clients.unwrap(), [(principal("shop.n1"), 1)].into());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,7 @@
 //! Servers that were not set up for a mesh: URLs, authentication methods, TLS and failover.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use mesh_core::credential::Secret;
+use mesh_core::credential::{Login, Secret};
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::Cluster;
 use mesh_transport_nats::{Auth, Endpoint, Tls, Trust, connect};
@@ -53,9 +53,11 @@ async fn connects_with_a_token_an_nkey_or_a_creds_file() {
         .unwrap();
 
     let nkey_user = format!("authorization {{ users: [{{ nkey: {} }}] }}", user.public_key());
+    let nkey_login = Login::new(user.public_key(), Secret::new(seed.clone())).unwrap();
     for (config, auth) in [
         ("authorization { token: t0k3n }", Auth::Token(Secret::new("t0k3n"))),
         (&nkey_user, Auth::NKey(Secret::new(seed))),
+        (&nkey_user, Auth::Password(nkey_login)),
         (&operator_mode, Auth::CredsFile(creds.path().into())),
     ] {
         let server = NatsServer::launch(NatsConfig::new().with(config)).await.unwrap();
@@ -63,6 +65,21 @@ async fn connects_with_a_token_an_nkey_or_a_creds_file() {
         assert_denied(endpoint.clone(), "rejected the login").await;
         assert_round_trip(endpoint.with_auth(auth)).await;
     }
+}
+
+#[tokio::test]
+async fn unknown_nkey_is_denied_without_leaking_its_seed() {
+    let known = KeyPair::new_user().public_key();
+    let config = format!("authorization {{ users: [{{ nkey: {known} }}] }}");
+    let server = NatsServer::launch(NatsConfig::new().with(&config)).await.unwrap();
+    let unknown = KeyPair::new_user();
+    let seed = unknown.seed().unwrap();
+    let login = Login::new(unknown.public_key(), Secret::new(seed.clone())).unwrap();
+    let endpoint = server.url().parse::<Endpoint>().unwrap().with_auth(Auth::Password(login));
+
+    let error = connect(endpoint, options()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Denied);
+    assert!(!format!("{error} {error:?} {}", server.log()).contains(&seed[4..30]));
 }
 
 #[tokio::test]

@@ -62,7 +62,7 @@ pub fn declared(composition: &Composition, user: &User) -> Vec<Flow> {
         }
         Principal::Enrolment { token } => {
             flows.push(Flow::Append(subject(&MeshSubject::Enrol)));
-            let reply = parse_subject(&format!("_INBOX.enrol.{token}.answer"));
+            let reply = parse_subject(&format!("_INBOX.enrol.{token}.reply"));
             let inbox = Filter::new(format!("_INBOX.enrol.{token}.>")).unwrap();
             flows.push(Flow::Subscribe(reply, inbox));
         }
@@ -142,7 +142,7 @@ fn add_controller_flows(composition: &Composition, account: Account, flows: &mut
         let request_filter = Filter::new("mesh.ask.*.*").unwrap();
         let request = parse_subject(&format!("mesh.ask.{node}.credential"));
         flows.push(Flow::Serve(request_filter, request, Principal::Host { node }));
-        flows.push(Flow::Publish(parse_subject("_INBOX.enrol.t1.answer")));
+        flows.push(Flow::Publish(parse_subject("_INBOX.enrol.t1.reply")));
         let person = Principal::Person { name: "peer".parse().unwrap() };
         flows.push(Flow::Serve(catalog::filter(), parse_subject(catalog::SUBJECT), person));
     }

@@ -58,7 +58,7 @@ const FORBIDDEN: &[&str] = &[
     "_INBOX.controller.c1.ack.01",
     "_INBOX.controller.c1.M.01",
     "_INBOX.host.N.controller.01",
-    "_INBOX.enrol.t1.answer",
+    "_INBOX.enrol.t1.reply",
     "public.ingress.acme%2Ecom",
 ];
 

@@ -800,5 +800,5 @@ fn supports(connection: &Connection, capability: Capability) -> bool {
 /// Returns the subject on which replicas forward replies to each other. Other realms cannot send to
 /// it, because its path starts with `_`.
 fn replica_subject(realm: &RealmName) -> Result<Subject, TopicError> {
-    Topic::internal(realm, &MxPath::new("_edge.emits.answer")?)
+    Topic::internal(realm, &MxPath::new("_edge.emits.reply")?)
 }

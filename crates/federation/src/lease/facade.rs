@@ -159,7 +159,7 @@ impl FederationFacade {
         let name = match &failover.gateway {
             Some(name) => name.clone(),
             None if store.is_some() => random.id(),
-            None => "here".to_owned(),
+            None => "local".to_owned(),
         };
         let store = store.map(|store| LeaseStore {
             store,

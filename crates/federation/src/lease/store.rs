@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::guard::Now;
-use mesh_core::mx::MxPath;
+use mesh_core::mx::{MxPath, Profile};
 use mesh_core::name::RealmName;
 use mesh_core::port::Clock;
 use mesh_core::store::{Change, KeyValue, Precondition, StoreError, StoreKey, WriteOutcome};
@@ -21,7 +21,7 @@ use super::forward::{Counts, increment};
 use super::request::{check_source, parse_sink};
 use super::table::{Lease, LeaseId};
 use crate::expiring::{millis, to_monotonic};
-use crate::state::{next_change, store_key, stored_profile};
+use crate::state::{next_change, store_key};
 
 const LOCK_KEY: &str = "forwarder";
 const LEASE_PREFIX: &str = "lease.";
@@ -86,7 +86,7 @@ fn parse_record(
         source: MxPath::new(record.source_path)?,
         sink_path: parse_sink(&record.sink_realm, record.sink_path)?,
         sink_realm: record.sink_realm,
-        profile: stored_profile(&record.profile)?,
+        profile: Profile::from_name(&record.profile).ok_or("unknown profile")?,
         expiry_ms: to_monotonic(record.expires_at_ms, max_duration, now),
     };
     check_source(realm, &lease.source)?;

@@ -20,13 +20,13 @@ use crate::{Call, ComponentHost, HostError, Registration};
 ///
 /// | Command | Request | Reply |
 /// |---|---|---|
-/// | `_operator.accepts.leases` | `{from?, most?}` | `{leases: [{id, sourcePath, sinkRealm, sinkPath, profile, expiresAtMs, keeper}], next?, total}` |
+/// | `_operator.accepts.leases` | `{offset?, limit?}` | `{leases: [{id, sourcePath, sinkRealm, sinkPath, profile, expiresAtMs, forwarder}], next?, total}` |
 /// | `_operator.accepts.evict` | `{id}` | `{ended}` |
-/// | `_operator.accepts.sessions` | `{from?, most?}` | `{sessions: [{principalKey, tabRealm, profile, expiresAtMs}], next?, total}` |
+/// | `_operator.accepts.sessions` | `{offset?, limit?}` | `{sessions: [{principalKey, tabRealm, profile, expiresAtMs}], next?, total}` |
 ///
-/// `from` is the offset of a page, and `most` is its size: 100 by default and at most 500. `next`
-/// is the `from` of the following page, and is absent on the last page. If entries are added or
-/// removed between two requests, some may be skipped or listed twice. `keeper` is the name of the
+/// `offset` is the start of a page, and `limit` is its size: 100 by default and at most 500. `next`
+/// is the `offset` of the following page, and is absent on the last page. If entries are added or
+/// removed between two requests, some may be skipped or listed twice. `forwarder` is the name of the
 /// gateway that forwards a lease's events.
 ///
 /// Other realms cannot use these commands, because gateways deny paths that start with `_`. If a
@@ -43,10 +43,7 @@ pub struct AdminApi {
 
 #[derive(Debug, Default, Deserialize)]
 struct PageRequest {
-    // The JSON keys are part of the wire format and must not change.
-    #[serde(rename = "from")]
     offset: Option<usize>,
-    #[serde(rename = "most")]
     limit: Option<usize>,
 }
 
@@ -64,8 +61,6 @@ struct LeaseRow {
     sink_path: String,
     profile: &'static str,
     expires_at_ms: i64,
-    // The JSON key is part of the wire format and must not change.
-    #[serde(rename = "keeper")]
     forwarder: String,
 }
 

@@ -41,7 +41,7 @@ async fn leases_can_be_paged_and_evicted() {
             .unwrap();
     }
     let mut realms = BTreeSet::new();
-    let mut request = r#"{"most": 2}"#.to_owned();
+    let mut request = r#"{"limit": 2}"#.to_owned();
     let mut pages = 0;
     let last = loop {
         let page =
@@ -54,7 +54,7 @@ async fn leases_can_be_paged_and_evicted() {
             realms.insert(lease["sinkRealm"].as_str().unwrap().to_owned());
         }
         match page.get("next") {
-            Some(next) => request = format!(r#"{{"most": 2, "from": {next}}}"#),
+            Some(next) => request = format!(r#"{{"limit": 2, "offset": {next}}}"#),
             None => break page,
         }
     };
@@ -84,7 +84,7 @@ async fn sessions_are_listed() {
     assert_eq!(page["sessions"][0]["profile"], "matrix3");
     let clamped = context
         .fixture
-        .request("_operator.accepts.sessions", None, r#"{"most": 0}"#)
+        .request("_operator.accepts.sessions", None, r#"{"limit": 0}"#)
         .await
         .unwrap();
     assert_eq!(clamped["sessions"].as_array().unwrap().len(), 1);
@@ -98,7 +98,7 @@ async fn remote_callers_and_invalid_requests_are_rejected() {
         let result = context.fixture.request(&path, Some(mx("shop")), r#"{"id": "x"}"#).await;
         assert_eq!(result.unwrap_err().code, "MX.EDGE.POLICY_DENIED", "{command}");
     }
-    for body in ["[]", r#"{"most": -1}"#, r#"{"from": "a"}"#] {
+    for body in ["[]", r#"{"limit": -1}"#, r#"{"offset": "a"}"#] {
         let result = context.fixture.request("_operator.accepts.leases", None, body).await;
         assert_eq!(result.unwrap_err().code, "MX.EDGE.BAD_REQUEST", "{body}");
     }

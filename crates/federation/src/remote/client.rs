@@ -24,7 +24,7 @@ use crate::{
 
 /// The reply path in outgoing requests. It has no subscriber: replies are matched by realm and
 /// `correlationId`.
-const REPLY_PATH: &str = "client.accepts.answer";
+const REPLY_PATH: &str = "client.accepts.reply";
 
 /// The upper bound for [`RealmOptions::max_watches`], so that all permits can be acquired at once.
 const MAX_WATCHES: usize = 1 << 20;

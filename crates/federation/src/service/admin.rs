@@ -7,13 +7,13 @@
 //! | Command | Request | Reply |
 //! |---|---|---|
 //! | `guards` | | [`GatewayStatus`] |
-//! | `call` | `{uri, body?, deadlineMs?, profile?}` | `{answer}` or `{failed}` |
-//! | `emit` | as for `call` | `{answer: null}` or `{failed}` |
-//! | `watch` | `{uri, to}` | `{failed?}`; items follow on `watch.<to>.emits.line` |
-//! | `watching` | `{to}` | `{known}`; renews the watch |
-//! | `unwatch` | `{to}` | `{known}` |
+//! | `call` | `{uri, body?, deadlineMs?, profile?}` | `{body}` or `{failed}` |
+//! | `emit` | as for `call` | `{body: null}` or `{failed}` |
+//! | `watch` | `{uri, id}` | `{failed?}`; items follow on `watch.<id>.emits.item` |
+//! | `renew` | `{id}` | `{known}`; renews the watch |
+//! | `unwatch` | `{id}` | `{known}` |
 //!
-//! In the watch commands, `to` is the ID that the client chose for the watch.
+//! In the watch commands, `id` identifies the watch and is chosen by the client.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -54,9 +54,6 @@ const WATCH_LIFETIME: Duration = Duration::from_secs(30);
 const MAX_WATCHES: usize = 64;
 const PAGE_SIZE: usize = 500;
 
-// The JSON keys in this module (`ears`, `heard` and so on) are the admin API's wire format and must
-// not change. `#[serde(rename)]` maps them to the Rust names.
-
 /// The counters and subscriptions of a gateway.
 #[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -64,7 +61,6 @@ pub struct GatewayStatus {
     /// The gateway's realm.
     pub realm: String,
     /// Whether all subscriptions are active.
-    #[serde(rename = "listening")]
     pub healthy: bool,
     /// The number of messages that the guards checked.
     pub checked: u64,
@@ -77,12 +73,10 @@ pub struct GatewayStatus {
     /// Lease counters by name.
     pub leases: BTreeMap<String, u64>,
     /// The subscriptions on the backbone and on the local bus.
-    #[serde(rename = "ears")]
     pub subscriptions: Vec<SubscriptionStatus>,
     /// Requests that wait for a component's reply.
     pub pending: usize,
     /// Pending requests, and requests whose reply is being sent.
-    #[serde(rename = "under_way")]
     pub in_flight: usize,
     /// Messages that wait for an asynchronous guard.
     pub waiting: usize,
@@ -105,7 +99,6 @@ pub struct GuardStatus {
     /// Messages that passed only because the guard is in shadow mode.
     pub shadow_refused: u64,
     /// Counters that are specific to the guard.
-    #[serde(rename = "figures")]
     pub counters: BTreeMap<String, u64>,
 }
 
@@ -116,14 +109,10 @@ pub struct SubscriptionStatus {
     /// The subscribed topic or filter.
     pub topic: String,
     /// `backbone` or `local`.
-    // The renamed keys are part of the wire format and must not change.
-    #[serde(rename = "on")]
     pub side: String,
     /// Whether the subscription is active.
-    #[serde(rename = "listening")]
     pub active: bool,
     /// Received messages.
-    #[serde(rename = "heard")]
     pub received: u64,
     /// Messages that are known to be lost.
     pub lost: u64,
@@ -132,7 +121,6 @@ pub struct SubscriptionStatus {
     /// How often the subscription ended unexpectedly or could not be restored.
     pub ended: u64,
     /// The cause of the last end or of the current disconnection.
-    #[serde(rename = "why")]
     pub last_error: Option<String>,
 }
 
@@ -181,7 +169,7 @@ pub struct Page<T> {
     /// The entries of this page.
     #[serde(alias = "leases", alias = "sessions")]
     pub entries: Vec<T>,
-    /// The cursor of the next page, or `None` after the last page.
+    /// The offset of the next page, or `None` after the last page.
     pub next: Option<u32>,
     /// The number of entries on all pages.
     pub total: usize,
@@ -205,7 +193,6 @@ pub struct LeaseInfo {
     /// The expiry time in Unix milliseconds.
     pub expires_at_ms: i64,
     /// The gateway that forwards the events.
-    #[serde(rename(deserialize = "keeper"))]
     pub forwarder: String,
 }
 
@@ -241,7 +228,6 @@ pub struct RemoteFailure {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub details: Option<Box<RawValue>>,
     /// Whether the same request may succeed later.
-    #[serde(rename = "mayRetry")]
     pub retryable: bool,
 }
 
@@ -263,8 +249,6 @@ pub enum FailureKind {
     /// The gateway has too many pending requests.
     Busy,
     /// The URI is not valid for the operation.
-    // The renamed value is part of the wire format and must not change.
-    #[serde(rename = "asked")]
     InvalidUri,
     /// Any other failure.
     Other,
@@ -307,13 +291,10 @@ pub enum WatchItem {
     Ended(String),
 }
 
-// The renamed keys of the following messages are part of the wire format and must not change.
-
 /// A watch item with its sequence number, starting at 1.
 #[derive(Serialize, Deserialize)]
 struct NumberedItem {
     number: u64,
-    #[serde(rename = "line")]
     item: WatchItem,
 }
 
@@ -330,7 +311,6 @@ struct CallRequest {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum CallReply {
-    #[serde(rename = "answer")]
     Body(Box<RawValue>),
     Failed(RemoteFailure),
 }
@@ -338,7 +318,6 @@ enum CallReply {
 #[derive(Serialize, Deserialize)]
 struct WatchRequest {
     uri: String,
-    #[serde(rename = "to")]
     id: String,
 }
 
@@ -350,7 +329,6 @@ struct WatchReply {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct WatchId {
-    #[serde(rename = "to")]
     id: String,
 }
 
@@ -367,7 +345,7 @@ fn command_path(command: &str) -> MxPath<'static> {
 /// Returns the path for the items of a watch, or `None` if `id` is not 32 lowercase hex digits.
 fn watch_path(id: &str) -> Option<MxPath<'static>> {
     let is_valid = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    MxPath::new(format!("watch.{id}.emits.line")).ok().filter(|_| is_valid)
+    MxPath::new(format!("watch.{id}.emits.item")).ok().filter(|_| is_valid)
 }
 
 fn raw_value(json: &RawJson<'_>) -> serde_json::Result<Box<RawValue>> {
@@ -454,14 +432,16 @@ impl AdminClient {
         self.request("guards", &(), REQUEST_TIMEOUT).await
     }
 
-    /// Returns a page of leases. `from` is `None` or the [`Page::next`] of the previous page.
-    pub async fn leases(&self, from: Option<u32>) -> Result<Page<LeaseInfo>, AdminError> {
-        self.request("leases", &json!({ "from": from, "most": PAGE_SIZE }), REQUEST_TIMEOUT).await
+    /// Returns a page of leases. `offset` is `None` or the [`Page::next`] of the previous page.
+    pub async fn leases(&self, offset: Option<u32>) -> Result<Page<LeaseInfo>, AdminError> {
+        self.request("leases", &json!({ "offset": offset, "limit": PAGE_SIZE }), REQUEST_TIMEOUT)
+            .await
     }
 
-    /// Returns a page of sessions. `from` is `None` or the [`Page::next`] of the previous page.
-    pub async fn sessions(&self, from: Option<u32>) -> Result<Page<SessionInfo>, AdminError> {
-        self.request("sessions", &json!({ "from": from, "most": PAGE_SIZE }), REQUEST_TIMEOUT).await
+    /// Returns a page of sessions. `offset` is `None` or the [`Page::next`] of the previous page.
+    pub async fn sessions(&self, offset: Option<u32>) -> Result<Page<SessionInfo>, AdminError> {
+        self.request("sessions", &json!({ "offset": offset, "limit": PAGE_SIZE }), REQUEST_TIMEOUT)
+            .await
     }
 
     /// Ends a lease and notifies its holder. Returns whether the lease existed.
@@ -647,7 +627,7 @@ impl RemoteWatch<'_> {
 
     /// Renews the watch. Returns `false` if it had to be started again.
     async fn renew(&mut self) -> Result<bool, AdminError> {
-        let reply: WatchKnown = self.client.request("watching", &self.id, REQUEST_TIMEOUT).await?;
+        let reply: WatchKnown = self.client.request("renew", &self.id, REQUEST_TIMEOUT).await?;
         if !reply.known {
             // The ID changes, because a replica may still publish items under the old one.
             *self = self.client.watch(&self.uri).await?;
@@ -711,7 +691,7 @@ impl AdminServer {
             watches: Mutex::default(),
             relays: Mutex::default(),
         });
-        for command in ["call", "emit", "watch", "watching", "unwatch"] {
+        for command in ["call", "emit", "watch", "renew", "unwatch"] {
             let state = Arc::clone(&state);
             let handler = move |call: Call| Arc::clone(&state).handle(command, call);
             registrations.push(host.accept(command_path(command), handler).await?);
@@ -735,7 +715,7 @@ impl ServerState {
         match command {
             "call" | "emit" => self.send(command, decode(&call)?).await,
             "watch" => self.start_watch(decode(&call)?).await,
-            "watching" => self.set_expiry(&decode(&call)?, self.next_expiry()),
+            "renew" => self.set_expiry(&decode(&call)?, self.next_expiry()),
             _ => self.set_expiry(&decode(&call)?, Duration::ZERO),
         }
     }
@@ -909,7 +889,7 @@ mod tests {
         let network = Network::new();
         let host = network.host(HostOptions::default());
         let failed =
-            |retry| json!({"failed": {"kind": "other", "message": "no", "mayRetry": retry}});
+            |retry| json!({"failed": {"kind": "other", "message": "no", "retryable": retry}});
         let replies = Mutex::new([json!({}), failed(true), json!({}), failed(false)].into_iter());
         let start = move |_: Call| std::future::ready(reply(&replies.lock().next()));
         let _start = host.accept(command_path("watch"), start).await.unwrap();
@@ -918,8 +898,10 @@ mod tests {
         // No gateway serves the renewals for an hour.
         tokio::time::timeout(Duration::from_secs(3605), watch.next()).await.unwrap_err();
         let unknown = |_: Call| async { reply(&WatchKnown { known: false }) };
-        let _renew = host.accept(command_path("watching"), unknown).await.unwrap();
+        let _renew = host.accept(command_path("renew"), unknown).await.unwrap();
         assert!(matches!(watch.next().await, Ok(WatchItem::Missed(0))));
-        assert!(matches!(watch.next().await, Ok(WatchItem::Ended(why)) if why == "refused: no"));
+        assert!(
+            matches!(watch.next().await, Ok(WatchItem::Ended(reason)) if reason == "refused: no")
+        );
     }
 }

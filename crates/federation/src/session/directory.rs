@@ -23,7 +23,7 @@ use super::table::{Session, SessionLimits, SessionRefusal, SessionTable};
 use crate::ListedRealms;
 use crate::expiring::{sleep_until, to_monotonic};
 use crate::local::Task;
-use crate::state::{next_change, store_key, stored_profile};
+use crate::state::{next_change, store_key};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
 const KEY_PREFIX: &str = "session.";
@@ -308,7 +308,7 @@ impl Record {
         Ok(Session {
             principal: record.principal,
             tab_realm: record.tab_realm,
-            profile: stored_profile(&record.profile)?,
+            profile: Profile::from_name(&record.profile).ok_or("unknown profile")?,
             expiry_ms: to_monotonic(record.expires_at_ms, limits.lifetime, now),
             revision: entry.revision.0,
         })

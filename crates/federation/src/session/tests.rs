@@ -218,7 +218,7 @@ async fn invalid_records_are_counted_and_skipped() {
     let key = |name: &str| session_key("ada", &realm(name)).unwrap();
     let other = StoreKey::new("session.0123").unwrap();
     let entries = [
-        (key("a"), record("a", 1, "legacy")),
+        (key("a"), record("a", 1, "matrix3")),
         (key("b"), record("b", 2, "mxenv1")),
         (key("c"), record("c", 1, "later")),
         (key("d"), record("not d", 1, "mxenv1")),

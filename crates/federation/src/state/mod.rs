@@ -11,7 +11,6 @@ mod memory;
 mod replay;
 
 use futures_util::StreamExt as _;
-use mesh_core::mx::Profile;
 use mesh_core::store::{Change, Changes, StoreError, StoreErrorKind, StoreKey};
 
 pub use memory::{MemoryKv, MemoryKvLimits, MemoryUsage};
@@ -26,9 +25,4 @@ pub(crate) async fn next_change(changes: &mut Changes) -> Result<Change, StoreEr
 /// Validates a store key.
 pub(crate) fn store_key(key: impl AsRef<str>) -> Result<StoreKey, StoreError> {
     StoreKey::new(key).map_err(|error| StoreError::new(StoreErrorKind::Other, error.to_string()))
-}
-
-/// Parses the profile of a stored record. Earlier versions stored `matrix3` as `legacy`.
-pub(crate) fn stored_profile(name: &str) -> Result<Profile, &'static str> {
-    Profile::from_name(if name == "legacy" { "matrix3" } else { name }).ok_or("unknown profile")
 }

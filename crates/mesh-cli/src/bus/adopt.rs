@@ -11,7 +11,7 @@ use mesh_control::adoption::{
 };
 use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_control::monitor::{Monitor, MonitorError};
-use mesh_control::secrets::{SecretStore, StoredVerifier};
+use mesh_control::secrets::SecretStore;
 use mesh_control::supervisor::BusDir;
 use mesh_core::manifest::DiagnosticKind;
 use mesh_core::name::{SeatName, UserName};
@@ -82,8 +82,7 @@ pub(super) struct Adopt {
     /// Use an existing, shared nats-server, given by the address of its monitoring port.
     #[arg(long, value_name = "ADDRESS", requires = "dir")]
     into: Option<SocketAddr>,
-    /// The directory of password hashes and public keys. Required for --prepare with --into, or if
-    /// the controller uses an NKey.
+    /// The directory of password hashes. Required for --prepare with --into.
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
     /// Check that the server has loaded the configuration with this digest, from `nats-server -t`.
@@ -146,14 +145,7 @@ impl<'a> Adoption<'a> {
             )
         })?;
         let claim = Claim::new(mesh.bus().name.as_str(), &holder, SystemClock::new().now());
-        let mut accounts = ManagedAccounts::new(mesh.bus(), mesh.users());
-        for user in ["controller", "controller-edge"] {
-            if let Some(StoredVerifier::NKey(key)) =
-                store.as_ref().and_then(|store| store.active(user))
-            {
-                accounts.controllers.insert(key.clone());
-            }
-        }
+        let accounts = ManagedAccounts::new(mesh.bus(), mesh.users());
         let path = args.dir.clone().unwrap_or(args.controller.mesh.project()?.bus_dir());
         let mut members = Vec::new();
         if !mesh.bus().servers.is_empty() {

@@ -58,7 +58,7 @@ pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Compose {
     #[command(flatten)]
     mesh: MeshArgs,
-    /// The secret store: a directory of mode 700 that holds password hashes and public keys.
+    /// The secret store: a directory of mode 700 that holds password hashes.
     /// Default: .mesh/secrets.
     #[arg(long, value_name = "DIR", requires = "out")]
     store: Option<PathBuf>,
@@ -319,7 +319,7 @@ impl Composer<'_> {
                 && !user.account().is_federation();
             let state = store.state(name.as_str());
             !is_issued
-                && (matches!(state, None | Some(State::Left))
+                && (matches!(state, None | Some(State::Deactivated))
                     || (state == Some(State::Minted) && self.credentials.is_some()))
         };
         let users: Vec<_> = self.format.users(mesh).filter(needs_secret).collect();

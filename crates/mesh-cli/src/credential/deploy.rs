@@ -26,7 +26,7 @@ use crate::shell::{Exit, Failure, Shell};
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").args(["bus", "store_only"]))]
 pub(super) struct StoreArgs {
-    /// The secret store: a directory of mode 700 that holds password hashes and public keys.
+    /// The secret store: a directory of mode 700 that holds password hashes.
     /// Default: .mesh/secrets.
     #[arg(long, value_name = "DIR", requires = "target")]
     store: Option<PathBuf>,
@@ -198,7 +198,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Writes a new server configuration and waits for the reload. The configuration uses the
-    /// password hashes and public keys in `verifiers` (default: the store's), and includes the
+    /// password hashes in `verifiers` (default: the store's), and includes the
     /// `rotated` users even if they were revoked. Also returns the users that were deactivated
     /// because they are no longer in the mesh files.
     ///

@@ -47,7 +47,7 @@ impl Document {
         self.0.fingerprints()
     }
 
-    /// Returns the user name, or the public key of an NKey.
+    /// Returns the user name.
     pub(super) fn user(&self) -> Option<&str> {
         Some(self.url().server()?.login()?.user())
     }

@@ -49,7 +49,7 @@ pub(super) fn run(args: &List, shell: &mut Shell) -> Result<Exit, Failure> {
         user: user.clone(),
         state: match (record.state, nats_mesh) {
             (State::Revoked, _) => "revoked",
-            (State::Left, _) => "deactivated",
+            (State::Deactivated, _) => "deactivated",
             _ if absent.contains(user) => "absent",
             (State::Minted, _) => "undelivered",
             (_, None) => "delivered",

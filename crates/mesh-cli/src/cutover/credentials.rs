@@ -1,12 +1,10 @@
 //! Distributes credentials as files: `n1.mail.json.move` beside `n1.mail.json`.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use mesh_control::compose::Composition;
 use mesh_control::cutover::{Credentials, StorageError};
 use mesh_control::secrets::{Overwrite, SecretStore, StoreError, write_private};
 use mesh_core::credential::{BrokerUrl, Credential, MAX_DOCUMENT_BYTES};
@@ -32,17 +30,6 @@ impl FileCredentials {
         let store = is_same_file(to, &project.credentials_dir()).then(|| project.store_dir());
         let backups = project.cutover_dir().join("backups");
         Self { from: from.into(), to: to.into(), backups, store }
-    }
-
-    /// Maps the user names and NKeys that nats-server reports to their principals.
-    pub(super) fn logins(&self, mesh: &Composition) -> BTreeMap<String, Principal> {
-        let users = mesh.users().iter().filter(|user| !user.account().is_federation());
-        let logins = users.map(|user| {
-            let credential = read(&file(&self.to, user.principal())).ok();
-            let login = credential.as_ref().and_then(login).unwrap_or(user.name());
-            (login.to_owned(), user.principal().clone())
-        });
-        logins.collect()
     }
 
     /// Deletes the backups, and returns a note on where new credentials will be written.
@@ -171,8 +158,7 @@ fn read_own(dir: &Path, user: &Principal, amqp: bool) -> Result<Credential, Stri
     let problem = match (credential.url(), amqp, login(&credential).unwrap_or_default()) {
         _ if credential.principal() != user => format!("belongs to {}", credential.principal()),
         (BrokerUrl::Amqps { .. }, true, login) | (BrokerUrl::Nats { .. }, false, login) => {
-            // The login of an NKey is its public key, which has no dot.
-            if login == account || !amqp && !login.contains('.') {
+            if login == account {
                 return Ok(credential);
             }
             format!("logs in as {login:?}, but each user needs its own account ({account})")
@@ -217,6 +203,7 @@ mod tests {
         for (url, module, problem) in [
             ("tls://b.n1:p@h", "b", "belongs to"),
             ("tls://b.n1:p@h", "a", "its own account"),
+            ("tls://controller:p@h", "a", "its own account"),
             ("amqps://n1.a:p@h", "a", "not a NATS credential"),
             ("tls://a.n1:p@127.0.0.1", "a", "loopback"),
         ] {

@@ -4,12 +4,14 @@ pub(crate) mod credentials;
 mod hosts;
 mod output;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{self, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mesh_control::compose::Composition;
 use mesh_control::cutover::{self, Cutover, CutoverError, FileJournal, Phase, Ports, Retirement};
 use mesh_control::monitor::{Clients, Monitor};
 use mesh_control::secrets::{Overwrite, write_private};
@@ -166,9 +168,9 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
     }
     let mesh = LoadedMesh::new(project.read_applied(shell)?)?.require_valid()?.mesh;
     let clients = match cluster::open(&BusDir::new(project.bus_dir()))? {
-        Some(cluster) => Clients::for_cluster(&cluster, credentials.logins(&mesh)),
+        Some(cluster) => Clients::for_cluster(&cluster, logins(&mesh)),
         None if mesh.bus().servers.is_empty() => {
-            Clients::new(Monitor::new(mesh.bus().monitor), credentials.logins(&mesh))
+            Clients::new(Monitor::new(mesh.bus().monitor), logins(&mesh))
         }
         None => return Err(cluster::not_set_up(&project.bus_dir())),
     };
@@ -268,4 +270,10 @@ async fn retire(
         Retirement::Disproven { .. } => Exit::Failed,
         _ => Exit::Error,
     })
+}
+
+/// Maps the user names that nats-server reports to their principals.
+fn logins(mesh: &Composition) -> BTreeMap<String, Principal> {
+    let users = mesh.users().iter().filter(|user| !user.account().is_federation());
+    users.map(|user| (user.name().to_owned(), user.principal().clone())).collect()
 }

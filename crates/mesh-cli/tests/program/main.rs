@@ -28,7 +28,6 @@ mod pipes;
 #[cfg(unix)]
 mod real_traffic;
 mod shell;
-mod simulate;
 mod snapshots;
 
 use std::fs;

@@ -47,8 +47,6 @@ pub struct ManagedAccounts {
     pub streams: String,
     /// The account of the modules.
     pub modules: String,
-    /// The controller's user names or public NKeys.
-    pub controllers: BTreeSet<String>,
 }
 
 impl ManagedAccounts {
@@ -64,7 +62,6 @@ impl ManagedAccounts {
             names: own.into_iter().chain(users.iter().map(User::account)).map(name).collect(),
             streams: name(own[0]),
             modules: name(own[1]),
-            controllers: ["controller", "controller-edge"].map(String::from).into(),
         }
     }
 
@@ -346,7 +343,8 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
         ));
     };
     for ConnectionInfo { cid, authorized_user: user, account, .. } in &snapshot.connections {
-        if accounts.names.contains(account) && !accounts.controllers.contains(user) {
+        let is_controller = matches!(user.as_str(), "controller" | "controller-edge");
+        if accounts.names.contains(account) && !is_controller {
             report_traffic(format!("user {user:?} is connected to {account} (connection {cid})"));
         }
     }

@@ -117,8 +117,7 @@ fn unchanged_check_allows_traffic_and_reports_each_change() {
 
 #[test]
 fn idle_check_allows_only_the_controller_and_unused_streams() {
-    let mut accounts = accounts();
-    accounts.controllers.insert("UKEY".to_owned());
+    let accounts = accounts();
     assert_eq!(check_idle(&snapshot(&[]), &accounts).len(), 2);
     let check = |user, sequence| {
         let snapshot = snapshot(&[
@@ -131,7 +130,7 @@ fn idle_check_allows_only_the_controller_and_unused_streams() {
         ]);
         messages(check_idle(&snapshot, &accounts))
     };
-    assert_eq!([check("controller-edge", 0), check("UKEY", 0)].concat(), [""; 0]);
+    assert_eq!([check("controller-edge", 0), check("controller", 0)].concat(), [""; 0]);
     assert_eq!(check("mail.n1", 0), ["user \"mail.n1\" is connected to M_EDGE (connection 4)"]);
     assert_eq!(check("controller", 1).len(), 2);
 }

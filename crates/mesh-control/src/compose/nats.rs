@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use mesh_core::manifest::{Bus, SecretKind, ServerLimits, SyncInterval};
+use mesh_core::manifest::{Bus, ServerLimits, SyncInterval};
 use mesh_core::permissions::{Permissions, ResponseBudget, Rules};
 use mesh_core::topology::Export;
 
@@ -36,7 +36,7 @@ pub struct ServerOverrides {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComposeError {
-    /// These users have no verifier (a password hash or public key).
+    /// These users have no password hash.
     #[error("no credential has been issued for {}", .0.join(", "))]
     MissingVerifiers(Vec<String>),
 
@@ -357,15 +357,10 @@ fn render_user(
 ) -> Result<String, ComposeError> {
     let field = format!("user {name:?}");
     let name = quoted(&field, name)?;
-    let verifier_text = quoted(&field, verifier.as_str())?;
-    let (comment, login) = match verifier.kind() {
-        // The server identifies the user by its key, so the name is only a comment.
-        SecretKind::NKey => (format!("      # {name}\n"), format!("nkey: {verifier_text}")),
-        SecretKind::Bcrypt => (String::new(), format!("user: {name}, password: {verifier_text}")),
-    };
+    let hash = quoted(&field, verifier.as_str())?;
     let permissions = render_permissions(permissions)?;
     Ok(format!(
-        "{comment}      {{ {login}, allowed_connection_types: [\"STANDARD\"], permissions: {permissions} }}\n"
+        "      {{ user: {name}, password: {hash}, allowed_connection_types: [\"STANDARD\"], permissions: {permissions} }}\n"
     ))
 }
 

@@ -393,8 +393,8 @@ impl RealmUsers<'_> {
     }
 }
 
-/// The suffix that marks a user inside a realm, as in `gateway-inside.g1` (protocol §8).
-pub(crate) const REALM_SUFFIX: &str = "-inside";
+/// The suffix that marks a user inside a realm, as in `gateway-local.g1` (protocol §8).
+pub(crate) const REALM_SUFFIX: &str = "-local";
 
 /// The first label of a gateway's user in its realm's state account. No module may have this name.
 pub(crate) const STATE_KIND: &str = "gateway-state";

@@ -26,7 +26,7 @@ pub(super) fn declare(
     (host.inputs, host.failure) = (Some(plan.digest), spec.as_ref().err().cloned());
     if let Ok(spec) = spec {
         let revision = next_revision(&host, fresh);
-        host.declared = Some(Declared { revision, spec, is_answered: false });
+        host.declared = Some(Declared { revision, spec, is_reported: false });
     }
     node.host = Some(host);
 }

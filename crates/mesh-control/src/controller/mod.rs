@@ -170,7 +170,7 @@ impl Controller {
             validate::can_enrol(state, &token.node)?;
             let write = state.edit(&token.node, |node| {
                 node.expire_tokens();
-                node.tokens.insert(token.id.clone(), Token { issued: token.clone(), answer: None });
+                node.tokens.insert(token.id.clone(), Token { issued: token.clone(), reply: None });
             });
             Ok((vec![write], self.key.verifying_key()))
         })

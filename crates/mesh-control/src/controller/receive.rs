@@ -56,7 +56,7 @@ impl Controller {
         tokio::join!(
             self.listen("reports", role, consume, |it| self.settle(link, it, &replies)),
             self.listen("heartbeats", role, subscribe, |it| async move { self.heartbeat(&it) }),
-            self.listen("requests", role, serve, |it| self.answer(it)),
+            self.listen("requests", role, serve, |it| self.serve_request(it)),
             self.listen("catalogue calls", role, serve_catalog, |it| self.list_tools(link, it)),
             send_replies,
         );
@@ -170,7 +170,7 @@ impl Controller {
         }
     }
 
-    async fn answer(&self, call: Call) {
+    async fn serve_request(&self, call: Call) {
         let is_accepted = match MeshSubject::parse(call.message().subject()) {
             Ok(MeshSubject::Ask { node, command }) if command.as_str() == ASK_DECLARE => {
                 self.state.lock().observed.get_mut(&node).map(|it| it.resends += 1).is_some()

@@ -47,7 +47,7 @@ pub(super) struct Declared {
     pub revision: DeclarationRevision,
     pub spec: NodeSpec,
     /// Whether any report has arrived since the declaration was made.
-    pub is_answered: bool,
+    pub is_reported: bool,
 }
 
 /// An enrolment token whose user may exist on the broker.
@@ -55,7 +55,7 @@ pub(super) struct Declared {
 pub(super) struct Token {
     pub issued: NewToken,
     /// The original reply, once the token is spent.
-    pub answer: Option<Membership>,
+    pub reply: Option<Membership>,
 }
 
 /// Identifies a grant within a node.
@@ -150,7 +150,7 @@ impl NodeRecord {
     /// Makes all tokens unusable. Each stays until its user has been removed.
     pub(super) fn expire_tokens(&mut self) {
         for token in self.tokens.values_mut() {
-            (token.issued.expires, token.answer) = (Timestamp::UNIX_EPOCH, None);
+            (token.issued.expires, token.reply) = (Timestamp::UNIX_EPOCH, None);
         }
     }
 

@@ -96,7 +96,7 @@ fn check_declaration(plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle>
         DeclarationResult::Applied | DeclarationResult::AlreadyApplied => true,
     };
     match &report.error {
-        Some(error) if is_relevant && declared.is_answered => Err((Rollout::Failed, error.clone())),
+        Some(error) if is_relevant && declared.is_reported => Err((Rollout::Failed, error.clone())),
         _ if is_applied => Ok(()),
         _ => Err(waiting()),
     }

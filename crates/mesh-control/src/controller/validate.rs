@@ -48,7 +48,7 @@ pub(super) fn report(
         host.inputs = None;
     }
     if let Some(declared) = &mut host.declared {
-        declared.is_answered = true;
+        declared.is_reported = true;
         if report.applied == Some(declared.revision) {
             let modules = declared.spec.modules.iter();
             host.versions = modules.map(|it| (it.name.clone(), it.version.clone())).collect();
@@ -68,12 +68,12 @@ pub(super) fn token_holder(
     let token = state.nodes.get(&request.node).and_then(|node| node.tokens.get(&request.token));
     let token = token.ok_or_else(|| format!("unknown token for node {}", request.node))?;
     ensure(token.issued.proof == Digest::compute(&request.proof), "invalid proof of the token")?;
-    let inbox = format!("_INBOX.enrol.{}.answer", request.token);
+    let inbox = format!("_INBOX.enrol.{}.reply", request.token);
     ensure(request.reply == inbox, "the reply subject is not the token's inbox")?;
     Ok((request, Subject::new(inbox).map_err(|error| error.to_string())?))
 }
 
-/// Spends the token of a request that has passed [`token_holder`], or repeats the original answer.
+/// Spends the token of a request that has passed [`token_holder`], or repeats the original reply.
 pub(super) fn enrolment(
     state: &State,
     request: &EnrolmentRequest,
@@ -83,22 +83,22 @@ pub(super) fn enrolment(
     let EnrolmentRequest { node: name, keys, tunnel, .. } = request;
     let token = state.nodes.get(name).and_then(|node| node.tokens.get(&request.token));
     let mut token = token.ok_or("the token has expired")?.clone();
-    if let Some(answer) = token.answer {
+    if let Some(reply) = token.reply {
         let is_repeat = state.host(name).is_some_and(|host| host.keys == *keys);
-        return ensure(is_repeat, "the token has already been used").map(|()| (Vec::new(), answer));
+        return ensure(is_repeat, "the token has already been used").map(|()| (Vec::new(), reply));
     }
     ensure(now < token.issued.expires, "the token has expired or was replaced")?;
     let size = tunnel.as_ref().map_or(0, String::len);
     let too_large = format_args!("the tunnel has {size} bytes; the limit is {MAX_TUNNEL_BYTES}");
     ensure(size <= MAX_TUNNEL_BYTES, too_large)?;
     can_enrol(state, name)?;
-    let answer = membership(state, name, keys, controller_key)?;
-    token.answer = Some(answer.clone());
+    let reply = membership(state, name, keys, controller_key)?;
+    token.reply = Some(reply.clone());
     let write = state.edit(name, |node| {
         node.enrol(keys.clone(), tunnel.clone());
         node.tokens.insert(request.token.clone(), token);
     });
-    Ok((vec![write], answer))
+    Ok((vec![write], reply))
 }
 
 pub(super) fn can_enrol(state: &State, name: &NodeName) -> Result<(), String> {

@@ -80,7 +80,7 @@ impl Host {
                 }
                 Err(ReceiveError::Ended(error)) => return Err(error.into()),
                 Err(error @ ReceiveError::Refused { .. }) => {
-                    self.answer(DeclarationResult::Unverifiable, Some(error.to_string()));
+                    self.report_result(DeclarationResult::Unverifiable, Some(error.to_string()));
                 }
                 Err(_) => {}
             }
@@ -91,9 +91,11 @@ impl Host {
     /// Stores a declaration if it is valid and newer. Fails only if it cannot be stored.
     async fn accept(&self, message: &Message) -> Result<(), HostError> {
         match self.verify(message) {
-            Err(error) => self.answer(DeclarationResult::Unverifiable, Some(error.to_string())),
-            Ok((_, Freshness::Same)) => self.answer(DeclarationResult::AlreadyApplied, None),
-            Ok((_, Freshness::Stale)) => self.answer(DeclarationResult::Stale, None),
+            Err(error) => {
+                self.report_result(DeclarationResult::Unverifiable, Some(error.to_string()));
+            }
+            Ok((_, Freshness::Same)) => self.report_result(DeclarationResult::AlreadyApplied, None),
+            Ok((_, Freshness::Stale)) => self.report_result(DeclarationResult::Stale, None),
             Ok((new, Freshness::Newer)) => {
                 let copy = Some(new.clone());
                 let stored = self.blocking(|dir| dir.update(|record| record.declared = copy)).await;
@@ -101,7 +103,7 @@ impl Host {
                     self.status.send_modify(|status| status.refusal = Some(error.to_string()));
                 })?;
                 self.declared.send_replace(Some(new));
-                self.answer(DeclarationResult::Applied, None);
+                self.report_result(DeclarationResult::Applied, None);
             }
         }
         Ok(())
@@ -116,7 +118,7 @@ impl Host {
         Ok((declared, revision.compare_to(self.stored_revision())))
     }
 
-    fn answer(&self, result: DeclarationResult, refusal: Option<String>) {
+    fn report_result(&self, result: DeclarationResult, refusal: Option<String>) {
         tracing::info!(?result, error = refusal, "received a declaration");
         self.status.send_modify(|status| {
             (status.result, status.refusal) = (Some(result), refusal);

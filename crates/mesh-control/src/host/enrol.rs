@@ -36,7 +36,7 @@ pub async fn enrol(
         proof: token.secret().expose().to_owned(),
         node: token.node().clone(),
         keys: dir.keys(),
-        reply: format!("_INBOX.enrol.{}.answer", token.id()),
+        reply: format!("_INBOX.enrol.{}.reply", token.id()),
         tunnel,
     };
     let inbox = Filter::new(request.reply.as_str()).map_err(HostError::invalid)?;

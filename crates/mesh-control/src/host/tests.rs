@@ -299,7 +299,7 @@ fn token(fixture: &Fixture, name: &str, key: &SigningKey) -> (EnrolmentToken, Co
 
 async fn reply(fixture: &Fixture, keys: NodeKeys, decision: EnrolmentDecision, key: &SigningKey) {
     sleep(Duration::from_secs(10)).await;
-    let reply = EnrolmentReply { keys, decision }.sign(subject("_INBOX.enrol.t1.answer"), key);
+    let reply = EnrolmentReply { keys, decision }.sign(subject("_INBOX.enrol.t1.reply"), key);
     fixture.mesh.controller().transport().publish(reply.unwrap(), <_>::default()).await.unwrap();
 }
 

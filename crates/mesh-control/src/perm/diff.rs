@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use mesh_core::manifest::{
-    Assignment, Bus, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SecretKind, SyncInterval,
+    Assignment, Bus, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SyncInterval,
 };
 use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
 use mesh_core::subject::{Filter, Subject};
@@ -311,12 +311,11 @@ struct FieldValue {
 }
 
 /// Returns all settings except the limits, in a fixed order.
-fn setting_values(bus: &Bus) -> [FieldValue; 16] {
+fn setting_values(bus: &Bus) -> [FieldValue; 15] {
     let value = |field, value: String| FieldValue { field, value };
     [
         value("isolation", isolation_name(bus.isolation).to_owned()),
         value("reply_mode", reply_mode_name(bus.reply_mode)),
-        value("secrets", secret_kind_name(bus.secrets).to_owned()),
         value("bcrypt_cost", bus.bcrypt_cost.to_string()),
         value("listen", bus.listen.to_string()),
         value("advertise", bus.advertise.as_ref().map_or("none".into(), ToString::to_string)),
@@ -346,7 +345,7 @@ fn assess(field: &str, old: &Bus, new: &Bus) -> (bool, Option<&'static str>) {
                 (allows_more_replies(Some(old), Some(new)), None)
             }
         },
-        "secrets" | "bcrypt_cost" => (false, Some("applies only to new secrets")),
+        "bcrypt_cost" => (false, Some("applies only to new secrets")),
         "listen" if exposes(old.listen.ip(), new.listen.ip()) => {
             (true, Some("more hosts may reach the server"))
         }
@@ -416,13 +415,6 @@ fn sync_interval_name(interval: SyncInterval) -> String {
     match interval {
         SyncInterval::Always => "always".to_owned(),
         SyncInterval::Every(interval) => format!("{interval:?}"),
-    }
-}
-
-fn secret_kind_name(secrets: SecretKind) -> &'static str {
-    match secrets {
-        SecretKind::Bcrypt => "bcrypt",
-        SecretKind::NKey => "nkey",
     }
 }
 

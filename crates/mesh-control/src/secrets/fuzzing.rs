@@ -20,7 +20,6 @@ pub fn record(bytes: &[u8]) -> Result<(), String> {
         assert_eq!(verifier.cost().is_some(), matches!(verifier, StoredVerifier::Bcrypt(_)));
         let composable = match verifier {
             StoredVerifier::Bcrypt(text) => Verifier::bcrypt(&std::mem::take(text)).is_ok(),
-            StoredVerifier::NKey(text) => Verifier::nkey(&std::mem::take(text)).is_ok(),
             StoredVerifier::Rabbit(text) => PasswordHash::new(std::mem::take(text)).is_ok(),
             StoredVerifier::None => true,
         };

@@ -6,7 +6,7 @@ use mesh_core::credential::{
     BrokerUrl, Credential, Fingerprint, Fingerprints, LegacyModules, Login, Secret, ServerAddress,
 };
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Bus, SecretKind};
+use mesh_core::manifest::Bus;
 use mesh_core::name::{InstanceName, UserName};
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
@@ -18,7 +18,7 @@ use super::encryption::{Recipient, encrypt};
 use super::error::{CryptoError, StoreError};
 use super::record::StoredVerifier;
 
-/// An authentication method.
+/// The way in which a password is hashed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Method {
@@ -28,8 +28,6 @@ pub enum Method {
         /// every login, and for every open connection at a reload (protocol §4).
         cost: u32,
     },
-    /// An NKey, of which only the public key is stored.
-    NKey,
     /// A password, stored as RabbitMQ's salted SHA-256 hash.
     Rabbit,
 }
@@ -38,21 +36,15 @@ impl Method {
     /// Returns the method that a mesh file configures.
     #[must_use]
     pub fn from_bus(bus: &Bus) -> Self {
-        match bus.secrets {
-            SecretKind::Bcrypt => Self::Bcrypt { cost: bus.bcrypt_cost.into() },
-            SecretKind::NKey => Self::NKey,
-        }
+        Self::Bcrypt { cost: bus.bcrypt_cost.into() }
     }
 
     /// Returns whether `verifier` was generated with this method and cost.
     #[must_use]
     pub fn matches(&self, verifier: &StoredVerifier) -> bool {
-        match (self, verifier) {
-            (Self::Bcrypt { cost }, _) => verifier.cost() == Some(*cost),
-            (Self::NKey, StoredVerifier::NKey(_)) | (Self::Rabbit, StoredVerifier::Rabbit(_)) => {
-                true
-            }
-            _ => false,
+        match self {
+            Self::Bcrypt { cost } => verifier.cost() == Some(*cost),
+            Self::Rabbit => matches!(verifier, StoredVerifier::Rabbit(_)),
         }
     }
 }
@@ -92,7 +84,7 @@ impl Minted {
         &self.user
     }
 
-    /// Returns the user name and password, or for an NKey the public key and seed.
+    /// Returns the user name and password.
     #[must_use]
     pub fn login(&self) -> &Login {
         &self.login
@@ -134,27 +126,22 @@ pub(super) fn mint(
 ) -> Result<(Minted, StoredVerifier), CryptoError> {
     // 256 bits in 43 URL-safe characters, which is below bcrypt's limit of 72 bytes.
     let password = BASE64_URL_SAFE_NO_PAD.encode(random::<32>()?);
-    let (name, secret, verifier) = match method {
+    let verifier = match method {
         Method::Bcrypt { cost } => {
             let hash = bcrypt::hash_with_salt(&password, cost, random()?);
             let hash = hash.map_err(|_| CryptoError::InvalidCost(cost))?;
-            (user.to_string(), password, StoredVerifier::Bcrypt(hash.to_string()))
-        }
-        Method::NKey => {
-            let key = nkeys::KeyPair::new_from_raw(nkeys::KeyPairType::User, random()?);
-            let key = key.map_err(|_| CryptoError::Rng)?;
-            let seed = key.seed().map_err(|_| CryptoError::Rng)?;
-            (key.public_key(), seed, StoredVerifier::NKey(key.public_key()))
+            StoredVerifier::Bcrypt(hash.to_string())
         }
         Method::Rabbit => {
             let salt: [u8; 4] = random()?;
             let hash = Sha256::new().chain_update(salt).chain_update(&password).finalize();
             let encoded = BASE64_STANDARD.encode([&salt[..], &hash[..]].concat());
-            (user.to_string(), password, StoredVerifier::Rabbit(encoded))
+            StoredVerifier::Rabbit(encoded)
         }
     };
     // Cannot fail: neither part is empty or contains a control character.
-    let login = Login::new(name, Secret::new(secret)).map_err(|_| CryptoError::Rng)?;
+    let login =
+        Login::new(user.to_string(), Secret::new(password)).map_err(|_| CryptoError::Rng)?;
     Ok((Minted { user: user.clone(), login, mesh_id }, verifier))
 }
 

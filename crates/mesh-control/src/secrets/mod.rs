@@ -1,7 +1,7 @@
 //! Generation, storage and delivery of user secrets (protocol §4, §5).
 //!
 //! A [`SecretStore`] is a directory with one file per user. Each file holds the user's *verifier*:
-//! the password hash or public key that a broker checks a login against. The secret itself is
+//! the password hash that a broker checks a login against. The secret itself is
 //! returned only once, as a [`Minted`] value, and goes into a credential document that is
 //! [encrypted](encrypt) or [written](write_private) with mode 600. [`Rotation`] replaces secrets in
 //! a crash-safe order.

@@ -20,8 +20,6 @@ const FORMAT: u32 = 1;
 pub enum StoredVerifier {
     /// A bcrypt hash in modular crypt format, for nats-server.
     Bcrypt(String),
-    /// A user's public NKey, for nats-server.
-    NKey(String),
     /// A [`PasswordHash`], for RabbitMQ.
     Rabbit(String),
     /// No verifier: the user was revoked and cannot be restored.
@@ -29,12 +27,11 @@ pub enum StoredVerifier {
 }
 
 impl StoredVerifier {
-    /// Returns `bcrypt`, `nkey`, `rabbit` or `none`.
+    /// Returns `bcrypt`, `rabbit` or `none`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Bcrypt(_) => "bcrypt",
-            Self::NKey(_) => "nkey",
             Self::Rabbit(_) => "rabbit",
             Self::None => "none",
         }
@@ -44,7 +41,7 @@ impl StoredVerifier {
     #[must_use]
     pub fn as_str(&self) -> &str {
         match self {
-            Self::Bcrypt(text) | Self::NKey(text) | Self::Rabbit(text) => text,
+            Self::Bcrypt(text) | Self::Rabbit(text) => text,
             Self::None => "",
         }
     }
@@ -59,7 +56,6 @@ impl StoredVerifier {
     pub(super) fn to_nats(&self) -> Option<Verifier> {
         match self {
             Self::Bcrypt(hash) => Verifier::bcrypt(hash).ok(),
-            Self::NKey(public) => Verifier::nkey(public).ok(),
             Self::Rabbit(_) | Self::None => None,
         }
     }
@@ -70,7 +66,6 @@ impl StoredVerifier {
         match kind {
             "bcrypt" => Some(Self::Bcrypt(text))
                 .filter(|hash| hash.to_nats().is_some() && hash.cost().is_some()),
-            "nkey" => Some(Self::NKey(text)).filter(|key| key.to_nats().is_some()),
             "rabbit" => PasswordHash::new(&*text).is_ok().then_some(Self::Rabbit(text)),
             "none" if text.is_empty() => Some(Self::None),
             _ => None,
@@ -97,7 +92,7 @@ pub enum State {
     Revoked,
     /// Deactivated because the user was removed from the mesh files. A user who is added again gets
     /// a new secret.
-    Left,
+    Deactivated,
 }
 
 impl State {
@@ -129,8 +124,8 @@ pub struct Record {
     /// The node, if this user was revoked as part of revoking a whole node. `None` if the user was
     /// revoked individually.
     pub revoked_with: Option<NodeName>,
-    /// Whether the user is inside a realm. A name such as `stock-inside.n1` is ambiguous: it could
-    /// belong to the realm component `stock` or to a module named `stock-inside`. `None` until the
+    /// Whether the user is inside a realm. A name such as `stock-local.n1` is ambiguous: it could
+    /// belong to the realm component `stock` or to a module named `stock-local`. `None` until the
     /// mesh files have been composed.
     pub in_realm: Option<bool>,
 }
@@ -142,15 +137,12 @@ struct RecordFile {
     user: UserName,
     kind: String,
     verifier: String,
-    #[serde(rename = "made")]
     created: String,
-    #[serde(rename = "sealedTo")]
     recipients: Vec<String>,
     state: State,
     next: Option<NextVerifier>,
     document: Option<String>,
     revoked_with: Option<NodeName>,
-    #[serde(rename = "inside")]
     in_realm: Option<bool>,
 }
 
@@ -229,8 +221,8 @@ impl Record {
         Ok(Self {
             verifier,
             next: next.filter(|next| *next != StoredVerifier::None),
-            created: file.created.parse().map_err(|_| "invalid timestamp in `made`")?,
-            recipients: recipients.map_err(|_| "invalid recipient in `sealedTo`")?,
+            created: file.created.parse().map_err(|_| "invalid timestamp in `created`")?,
+            recipients: recipients.map_err(|_| "invalid recipient in `recipients`")?,
             state: file.state,
             document: document.map_err(|_| "invalid digest in `document`")?,
             revoked_with: file.revoked_with,

@@ -222,7 +222,8 @@ impl SecretStore {
         let revoked = self.records().filter(|(_, record)| record.state == State::Revoked);
         let people = file.people.iter().map(|person| format!("person.{}", person.name));
         let without_credential = people.filter(|user| {
-            matches!(self.state(user), None | Some(State::Left)) && self.check_record(user).is_ok()
+            matches!(self.state(user), None | Some(State::Deactivated))
+                && self.check_record(user).is_ok()
         });
         let revoked = revoked.map(|(user, _)| user.to_string()).chain(without_credential).collect();
         ComposeOptions { enrolments, revoked, ..ComposeOptions::default() }
@@ -244,7 +245,7 @@ impl SecretStore {
         match self.state(user.as_str()) {
             Some(State::Live) => return Err(StoreError::AlreadyIssued(user.clone())),
             Some(State::Revoked) => return Err(StoreError::Revoked(user.clone())),
-            None | Some(State::Minted | State::Left) => {}
+            None | Some(State::Minted | State::Deactivated) => {}
         }
         let (minted, verifier) = mint(user, method, self.mesh_id()?)?;
         let in_realm = self.records.get(user).and_then(|record| record.in_realm);
@@ -289,7 +290,7 @@ impl SecretStore {
                 }
             }
             State::Minted => record.verifier = StoredVerifier::None,
-            State::Live | State::Left => {}
+            State::Live | State::Deactivated => {}
         }
         self.put(user, record).map(|()| was_active)
     }
@@ -343,7 +344,7 @@ impl SecretStore {
     pub fn is_restorable_with(&self, user: &UserName, node: &NodeName) -> bool {
         self.records.get(user).is_some_and(|record| match record.state {
             State::Revoked => record.revoked_with.as_ref() == Some(node),
-            state => state == State::Left,
+            state => state == State::Deactivated,
         })
     }
 
@@ -380,7 +381,7 @@ impl SecretStore {
     pub fn deactivate_absent(&mut self, file: &MeshFile) -> Result<Vec<UserName>, StoreError> {
         self.check_mesh(file)?;
         if !self.is_rabbitmq() {
-            // A name such as `stock-inside.n1` may belong to a realm component or to a module.
+            // A name such as `stock-local.n1` may belong to a realm component or to a module.
             // Record which it is now, because that cannot be determined once the mesh file stops
             // listing the user.
             let (listed, in_realms) = (user_names(file), realm_user_names(file));
@@ -398,7 +399,7 @@ impl SecretStore {
         }
         let absent: Vec<UserName> = self.absent(file).cloned().collect();
         for user in &absent {
-            self.put(user, self.require(user)?.with_state(State::Left))?;
+            self.put(user, self.require(user)?.with_state(State::Deactivated))?;
         }
         self.bind(file)?;
         Ok(absent)
@@ -413,7 +414,7 @@ impl SecretStore {
         let actual = StoreId::new(file, false);
         // If the store has not recorded its mesh yet, infer the nodes from its `host.*` users.
         let stored = self.id.clone().unwrap_or_else(|| {
-            let users = self.records().filter(|(_, record)| record.state != State::Left);
+            let users = self.records().filter(|(_, record)| record.state != State::Deactivated);
             let nodes =
                 users.filter_map(|(user, _)| user.as_str().strip_prefix("host.")?.parse().ok());
             StoreId { name: None, nodes: nodes.collect(), ..actual }

@@ -94,7 +94,7 @@ fn accepts(store: &SecretStore, file: &Path) -> bool {
 #[test]
 fn store_holds_verifiers_but_no_secrets() {
     let (_dir, mut store) = store_with(&[], BCRYPT);
-    for (name, method) in [("a.n1", BCRYPT), ("b.n1", Method::NKey), ("n1.c", Method::Rabbit)] {
+    for (name, method) in [("a.n1", BCRYPT), ("n1.c", Method::Rabbit)] {
         let minted = store.mint(&user(name), method, NOW).unwrap();
         let file = store.path().join(format!("{name}.json"));
         let (login, secret) = (minted.login().user(), minted.login().password().expose());
@@ -105,10 +105,6 @@ fn store_holds_verifiers_but_no_secrets() {
         match store.active(name).unwrap() {
             StoredVerifier::Bcrypt(hash) => {
                 assert!(bcrypt::verify(secret, hash).unwrap() && login == name);
-            }
-            StoredVerifier::NKey(public) => {
-                assert_eq!(nkeys::KeyPair::from_seed(secret).unwrap().public_key(), *public);
-                assert_eq!(login, public);
             }
             other => {
                 let stored = base64::prelude::BASE64_STANDARD.decode(other.as_str()).unwrap();
@@ -127,7 +123,7 @@ fn mint_replaces_only_undelivered_secrets() {
     let mut store = reopen(store);
     assert!(matches!(store.mint(&user("a.n1"), BCRYPT, NOW), Err(StoreError::AlreadyIssued(_))));
     assert_ne!(store.mint(&user("b.n1"), BCRYPT, NOW).unwrap(), first);
-    let outdated = [BCRYPT, Method::Bcrypt { cost: 5 }, Method::NKey]
+    let outdated = [BCRYPT, Method::Bcrypt { cost: 5 }, Method::Rabbit]
         .map(|method| store.outdated(method).count());
     assert_eq!(outdated, [0, 2, 2]);
 }
@@ -184,7 +180,7 @@ fn user_names_cannot_escape_the_directory() {
     for name in ["", ".", "..", "../x", "a/b", "a.b.c", ".lock", "a.", "A", "a\0", "é", "a_b"] {
         assert!(UserName::new(name).is_err(), "{name:?}");
     }
-    store_with(&[&format!("{0}.{0}", "a".repeat(63))], Method::NKey);
+    store_with(&[&format!("{0}.{0}", "a".repeat(63))], BCRYPT);
 }
 
 #[test]
@@ -280,7 +276,10 @@ fn revoked_secret_is_inactive_until_restored() {
     assert!(!store.revoke(&mail, None).unwrap());
 
     let mut store = reopen(store);
-    assert_eq!((store.active("mail.n1"), store.outdated(Method::NKey).count()), (None, 0));
+    assert_eq!(
+        (store.active("mail.n1"), store.outdated(Method::Bcrypt { cost: 5 }).count()),
+        (None, 0)
+    );
     assert!(matches!(store.mint(&mail, BCRYPT, NOW), Err(StoreError::Revoked(_))));
     assert!(matches!(store.mark_delivered(&mail, &[]), Err(StoreError::Revoked(_))));
     assert!(matches!(store.restore(&undelivered), Err(StoreError::NoVerifier(_))));
@@ -318,7 +317,7 @@ fn users_removed_from_the_mesh_file_stay_inactive_when_they_return() {
 
     let mut store = reopen(store);
     assert_eq!(store.deactivate_absent(&mesh(MESH)).unwrap(), []);
-    assert_eq!(removed.map(|name| store.state(name)), [Some(State::Left); 4]);
+    assert_eq!(removed.map(|name| store.state(name)), [Some(State::Deactivated); 4]);
     assert_eq!(kept.map(|name| store.state(name)), [Some(State::Live); 4]);
     assert_eq!(store.compose_options(&mesh(MESH)).revoked, ["person.ada".to_owned()].into());
     assert!(!store.revoke(&user("builder.n2"), None).unwrap());
@@ -344,7 +343,7 @@ fn token_is_composed_until_it_is_revoked_or_removed() {
 
 #[test]
 fn realm_users_are_active_while_listed() {
-    let names = ["gateway-inside.g1", "gateway.g1", "person-inside.ann", "stock-inside.n1"];
+    let names = ["gateway-local.g1", "gateway.g1", "person-local.ann", "stock-local.n1"];
     let (_dir, mut store) = store_with(&names, BCRYPT);
     let listed = "nodes = []\n[[realms]]\nname = 'shop'\ngateways = ['g1']\noperators = ['ann']
         [[realms.components]]\nmodule = 'stock'\nnodes = ['n1']";
@@ -354,12 +353,12 @@ fn realm_users_are_active_while_listed() {
 
 #[test]
 fn module_named_like_a_realm_user_belongs_to_its_node() {
-    let names = ["gateway-inside.n1", "stock-inside.n1", "host.n1"];
+    let names = ["gateway-local.n1", "stock-local.n1", "host.n1"];
     let (_dir, mut store) = store_with(&names, BCRYPT);
     let nodes = |store: &SecretStore| names.map(|name| store.node(&user(name)).is_some());
     assert_eq!(nodes(&store), [false, false, true]);
     let file = "nodes = [{ name = 'n1' }]
-        assignments = [{ module = 'gateway-inside', manifest = 'm.toml', nodes = ['n1'] }]
+        assignments = [{ module = 'gateway-local', manifest = 'm.toml', nodes = ['n1'] }]
         [[realms]]\nname = 'shop'\ngateways = ['g1']
         [[realms.components]]\nmodule = 'stock'\nnodes = ['n1']";
     assert_eq!(store.deactivate_absent(&mesh(file)).unwrap(), []);
@@ -461,7 +460,7 @@ fn rotation_with_different_options_does_not_resume() {
     for other in [
         options(&moved),
         RotationOptions { recipients: &recipients, ..same },
-        RotationOptions { method: Method::NKey, ..same },
+        RotationOptions { method: Method::Bcrypt { cost: 5 }, ..same },
     ] {
         let first = staged(same);
         assert_eq!(staged(same), first);
@@ -561,7 +560,7 @@ proptest! {
         let (key, endpoint, text) = (Identity::generate(), endpoint(), format!("{noise}{planted}"));
         let mut secrets = vec![planted, key.to_file().expose().lines().last().unwrap().to_owned()];
         let mut output = format!("{key:?} {:?}", key.to_file());
-        for (name, method) in [("a.n1", BCRYPT), ("b.n1", Method::NKey), ("c.n1", Method::Rabbit)] {
+        for (name, method) in [("a.n1", BCRYPT), ("c.n1", Method::Rabbit)] {
             let minted = store.mint(&user(name), method, NOW).unwrap();
             secrets.push(minted.login().password().expose().to_owned());
             let document = minted.document(&Principal::Host { node: node("n1") }, &endpoint, &[]);

@@ -15,10 +15,10 @@ pub(super) fn remove_users(
     users: &BTreeSet<UserName>,
 ) -> Result<(String, BTreeSet<UserName>), String> {
     let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
-    let user_in = |line: &str, prefix: &str, suffix: &str| {
-        let rest = line.trim_start().strip_prefix(prefix)?;
-        let (name, rest) = rest.split_at(rest.find('"')?);
-        users.get(name).filter(|_| rest.starts_with(suffix))
+    let user_in = |line: &str| {
+        let rest = line.trim_start().strip_prefix("{ user: \"")?;
+        let (name, _) = rest.split_once("\", password: \"")?;
+        users.get(name)
     };
     let (mut output, mut removed, mut dropped_lines) =
         (String::new(), BTreeSet::new(), BTreeSet::new());
@@ -34,14 +34,7 @@ pub(super) fn remove_users(
         if emptied && lines.next_if(|(next, _)| *next == "  }\n").is_some() {
             // An empty user list is unsafe, so the account is removed with its last user.
             output.truncate(account_start);
-        } else if let Some(user) = user_in(line, "{ user: \"", "\", password: \"") {
-            removed.insert(user.clone());
-            dropped_lines.insert(number);
-        } else if let Some(user) = user_in(line, "# \"", "\"\n")
-            && let Some((_, number)) =
-                lines.next_if(|(next, _)| next.trim_start().starts_with("{ nkey: \""))
-        {
-            // An NKey user is named by the comment above it.
+        } else if let Some(user) = user_in(line) {
             removed.insert(user.clone());
             dropped_lines.insert(number);
         } else {
@@ -116,7 +109,7 @@ mod tests {
 
     const HEAD: &str = "# Composed\nserver_name: \"bus\"\naccounts {\n  \"EDGE\" {\n    users: [\n";
     const ADA: &str = "      { user: \"person.ada\", password: \"$2b$04$a\" }\n";
-    const BOB: &str = "      # \"person.bob\"\n      { nkey: \"UBOB\" }\n";
+    const BOB: &str = "      { user: \"person.bob\", password: \"$2b$04$b\" }\n";
     const MAIL: &str =
         "      { user: \"mail.n1\", password: \"m\", permissions: [\"person.ada\"] }\n";
     const TAIL: &str = "    ]\n  }\n}\n";

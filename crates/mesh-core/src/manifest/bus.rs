@@ -41,8 +41,6 @@ pub struct Bus {
     /// How modules are permitted to reply to requests. With `allow_responses`, the expiry time is
     /// extended for each module to cover the timeout of its slowest tool.
     pub reply_mode: ReplyMode,
-    /// The authentication method.
-    pub secrets: SecretKind,
     /// The bcrypt cost. Default: 4, which suffices for 128-bit random passwords. A higher cost
     /// slows down every connection attempt and configuration reload.
     pub bcrypt_cost: u8,
@@ -82,16 +80,6 @@ pub enum Isolation {
     /// All users share the account MESH. Any user who may acknowledge a message can delete any
     /// stream.
     OneAccount,
-}
-
-/// The authentication method for users (protocol §4).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub enum SecretKind {
-    /// A password, stored as a bcrypt hash.
-    #[default]
-    Bcrypt,
-    /// An NKey signature. The server stores the public key.
-    NKey,
 }
 
 /// When the server syncs stored messages to disk (protocol §2).
@@ -176,7 +164,6 @@ impl Default for Bus {
             account_prefix: ConfigText::from_checked(""),
             isolation: Isolation::default(),
             reply_mode: ReplyMode::default(),
-            secrets: SecretKind::default(),
             bcrypt_cost: 4,
             listen: local(4222),
             advertise: None,
@@ -287,7 +274,6 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "accept_one_account",
             "reply_mode",
             "responses",
-            "secrets",
             "bcrypt_cost",
             "listen",
             "advertise",
@@ -307,7 +293,6 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
 
     let default = Bus::default();
     let events = read_events(&table.get("events"));
-    let secrets = [("bcrypt", SecretKind::Bcrypt), ("nkey", SecretKind::NKey)];
     let mut bus = Bus {
         name: table.get("name").convert(parse_server_name).unwrap_or(default.name),
         account_prefix: table
@@ -316,7 +301,6 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             .unwrap_or(default.account_prefix),
         isolation: read_isolation(table),
         reply_mode: read_reply_mode(table).unwrap_or_default(),
-        secrets: read_choice(&table.get("secrets"), secrets).unwrap_or_default(),
         bcrypt_cost: table.get("bcrypt_cost").integer(4..=14).unwrap_or(default.bcrypt_cost),
         listen: table.get("listen").convert(parse_address).unwrap_or(default.listen),
         advertise: table

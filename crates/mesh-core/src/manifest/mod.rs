@@ -52,8 +52,7 @@ mod source;
 mod tests;
 
 pub use bus::{
-    Bus, ConfigText, EventLimits, Isolation, ONE_ACCOUNT_SENTENCE, SecretKind, ServerLimits,
-    SyncInterval, Tls,
+    Bus, ConfigText, EventLimits, Isolation, ONE_ACCOUNT_SENTENCE, ServerLimits, SyncInterval, Tls,
 };
 pub use delivery::{DeliverySettings, RetryPolicy};
 pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};

@@ -57,7 +57,7 @@ pub struct Component {
 
 impl Realm {
     /// The default names of the buckets for leases, sessions and replay entries.
-    pub const STATE_BUCKETS: [&'static str; 3] = ["leases", "sessions", "marks"];
+    pub const STATE_BUCKETS: [&'static str; 3] = ["leases", "sessions", "replay"];
 
     /// Returns the realm's mailbox kinds.
     #[must_use]
@@ -67,9 +67,9 @@ impl Realm {
     }
 }
 
-/// The maximum length of a component name. It leaves room for the suffix `-inside` in the
-/// component's broker user name, as in `stock-inside.n1`.
-const MAX_COMPONENT_NAME: usize = 63 - "-inside".len();
+/// The maximum length of a component name. It leaves room for the suffix `-local` in the
+/// component's broker user name, as in `stock-local.n1`.
+const MAX_COMPONENT_NAME: usize = 63 - "-local".len();
 
 /// The maximum number of realms on one server.
 const MAX_REALMS: usize = 256;

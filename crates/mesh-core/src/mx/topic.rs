@@ -187,7 +187,7 @@ impl Topic {
 
     /// Returns the topic on which gateway replicas forward replies to each other.
     pub(crate) fn replica_replies(realm: &RealmName) -> Subject {
-        Subject::from_checked(format!("{INTERNAL}{realm}/_edge.emits.answer"))
+        Subject::from_checked(format!("{INTERNAL}{realm}/_edge.emits.reply"))
     }
 
     /// Returns `mx/route/1/<realm>/<shard>`.

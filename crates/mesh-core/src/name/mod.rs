@@ -32,7 +32,7 @@ const RESERVED_MODULES: &[&str] = &[
     "builder",
     "controller",
     "dead",
-    "answer",
+    "reply",
     "ack",
     "echo",
     "js",

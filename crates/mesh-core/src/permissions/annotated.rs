@@ -371,7 +371,7 @@ impl AnnotatedPermissions {
             annotated.allow_publish(filter_from(&format!("mesh.tools.*.{tool}")), PROVISIONING);
         }
         annotated.allow_publish(filter_from("_INBOX.host.*.controller.>"), NODE_REPLIES);
-        annotated.allow_publish(filter_from("_INBOX.enrol.*.answer"), ENROLMENT_REPLIES);
+        annotated.allow_publish(filter_from("_INBOX.enrol.*.reply"), ENROLMENT_REPLIES);
         let group = QueueGroup::for_consumer(&ConsumerName::from_checked("controller"));
         annotated.allow_subscribe(
             Rule { filter: filter_from("mesh.ask.*.*"), group: Some(group) },

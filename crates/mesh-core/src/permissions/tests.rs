@@ -90,7 +90,7 @@ fn controller_users_share_only_their_inbox() {
                 "mesh.tools.db.provision_grant",
                 "mesh.tools.db.provision_withdraw",
                 "_INBOX.host.n1.controller.00",
-                "_INBOX.enrol.t1.answer",
+                "_INBOX.enrol.t1.reply",
                 "_INBOX.person.alice.mesh-catalog.00",
             ],
         ),

@@ -283,7 +283,7 @@ pub enum InboxPurpose {
         /// The random suffix.
         random: u128,
     },
-    /// The reply to an enrolment: `_INBOX.enrol.<token id>.answer`.
+    /// The reply to an enrolment: `_INBOX.enrol.<token id>.reply`.
     EnrolmentReply,
 }
 
@@ -306,7 +306,7 @@ impl InboxAddress {
         let hex = |text| parse_hex(text, 32);
         let is_enrolment = matches!(owner, Principal::Enrolment { .. });
         let purpose = match (purpose_token, random) {
-            ("answer", None) if is_enrolment => InboxPurpose::EnrolmentReply,
+            ("reply", None) if is_enrolment => InboxPurpose::EnrolmentReply,
             ("ack", None) if is_enrolment => InboxPurpose::Confirmation { random: None },
             ("ack", Some(random)) => InboxPurpose::Confirmation { random: Some(hex(random)?) },
             ("echo", Some(random)) => InboxPurpose::Echo { random: hex(random)? },
@@ -380,13 +380,13 @@ mod tests {
     fn enrolment_has_two_fixed_addresses() {
         let token = TokenId::new("t1").unwrap();
         for (text, purpose) in [
-            ("_INBOX.enrol.t1.answer", InboxPurpose::EnrolmentReply),
+            ("_INBOX.enrol.t1.reply", InboxPurpose::EnrolmentReply),
             ("_INBOX.enrol.t1.ack", InboxPurpose::Confirmation { random: None }),
         ] {
             let owner = Principal::Enrolment { token: token.clone() };
             assert_eq!(parse(text), Ok(InboxAddress { owner, purpose }));
         }
-        assert!(parse("_INBOX.mail.n1.answer").is_err());
+        assert!(parse("_INBOX.mail.n1.reply").is_err());
         assert!(parse("_INBOX.mail.n1.ack").is_err());
     }
 

@@ -432,18 +432,18 @@ impl PlanError {
 /// A seed in a file. TOML integers must be below 2⁶³, so larger seeds are written as strings.
 #[derive(Serialize, Deserialize)]
 #[serde(untagged, expecting = "`seed` must be an integer from 0 to 2^64 - 1")]
-pub(crate) enum Seed {
+enum Seed {
     Number(i64),
     Text(String),
 }
 
 impl Seed {
-    pub(crate) fn new(seed: u64) -> Self {
+    fn new(seed: u64) -> Self {
         i64::try_from(seed).map_or_else(|_| Self::Text(seed.to_string()), Self::Number)
     }
 
     /// Builds a plan from the fields of a file.
-    pub(crate) fn plan(seed: Option<Self>, rules: Vec<Rule>) -> Result<Plan, PlanError> {
+    fn plan(seed: Option<Self>, rules: Vec<Rule>) -> Result<Plan, PlanError> {
         let seed = match seed {
             None => Some(0),
             Some(Self::Number(number)) => u64::try_from(number).ok(),
@@ -457,7 +457,7 @@ impl Seed {
 /// A duration in a file, such as `"250ms"`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct DurationString(pub(crate) Duration);
+struct DurationString(Duration);
 
 impl TryFrom<String> for DurationString {
     type Error = ParseDurationError;

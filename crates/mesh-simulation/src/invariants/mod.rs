@@ -21,7 +21,7 @@ use crate::faults::{Fault, InjectionPoint};
 use crate::rng::derive_seed;
 use crate::trace::{EventKey, RequestOutcome, TraceEvent, TraceKind};
 
-/// How long completed requests, crashes and injected duplicates are remembered. This bounds memory.
+/// How long completed requests and injected duplicates are remembered. This bounds memory.
 const HISTORY: Duration = Duration::from_hours(1);
 
 /// A property of the trace. Each run has its own instance; see
@@ -73,7 +73,6 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(NoStaleDeclaration::default()),
         Box::new(WithinGrants::default()),
         Box::new(RequestsCompleteOnce::default()),
-        Box::new(RealmRequestsCompleteOnce::default()),
         Box::new(NothingPending::default()),
     ]
 }
@@ -95,81 +94,57 @@ pub(crate) struct Backlog(HashMap<u64, Unsettled>);
 #[derive(Debug)]
 struct Unsettled {
     key: EventKey,
-    since: Duration,
     confirmed: bool,
     consumers: Vec<ConsumerName>,
 }
 
-/// A change to one consumer's backlog.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    Added,
-    Acked { latency: Duration },
-    Removed,
-}
-
 impl Backlog {
-    /// Updates the backlog for a trace event. If that event starts a publish, the latency of the
-    /// published event is measured from `since`.
-    pub(crate) fn apply(
-        &mut self,
-        mesh: &Composition,
-        event: &TraceEvent,
-        since: Duration,
-    ) -> Vec<(ConsumerName, Change)> {
-        let Some(key) = &event.key else { return Vec::new() };
+    /// Updates the backlog for a trace event.
+    pub(crate) fn apply(&mut self, mesh: &Composition, event: &TraceEvent) {
+        let Some(key) = &event.key else { return };
         let id = fingerprint(key);
         let Some(entry) = self.0.get_mut(&id) else {
-            if !matches!(event.kind, TraceKind::Appending) {
-                return Vec::new();
+            if matches!(event.kind, TraceKind::Appending) {
+                let instances = mesh.mesh().consumers_of(&key.module, &key.name);
+                let consumers = instances.map(|instance| instance.consumer()).collect();
+                self.0.insert(id, Unsettled { key: key.clone(), confirmed: false, consumers });
             }
-            let instances = mesh.mesh().consumers_of(&key.module, &key.name);
-            let consumers: Vec<_> = instances.map(|instance| instance.consumer()).collect();
-            let changes = consumers.iter().map(|name| (name.clone(), Change::Added)).collect();
-            self.0.insert(id, Unsettled { key: key.clone(), since, confirmed: false, consumers });
-            return changes;
+            return;
         };
-        let actor = event.instance().map(|instance| instance.consumer());
-        let mut settle = |change| {
-            let names = entry.consumers.extract_if(.., |name| Some(&*name) == actor.as_ref());
-            names.map(|name| (name, change)).collect()
-        };
-        let changes = match &event.kind {
-            TraceKind::Settled { ack_kind: AckKind::Nak { .. }, .. } => Vec::new(),
-            TraceKind::Settled { ack_kind: AckKind::Ack, error: None, .. } => {
-                settle(Change::Acked { latency: event.at.saturating_sub(entry.since) })
-            }
-            TraceKind::Settled { error: None, .. } | TraceKind::DeadLettered(_) => {
-                settle(Change::Removed)
-            }
-            // The broker may or may not have received the ack. If it has not, the final check
-            // reports the event as pending.
-            TraceKind::Settled { error: Some(error), .. }
-                if error.kind() == ErrorKind::TimedOut =>
-            {
-                settle(Change::Removed)
-            }
-            TraceKind::Appended(appended) if !appended.duplicate => {
-                entry.confirmed = true;
-                Vec::new()
+        match &event.kind {
+            TraceKind::Appended(appended) if !appended.duplicate => entry.confirmed = true,
+            kind if settles(kind) => {
+                let actor = event.instance().map(|instance| instance.consumer());
+                entry.consumers.retain(|name| Some(name) != actor.as_ref());
             }
             // Nothing will be delivered for a rejected publish or for a repeat of a settled event.
             kind if !entry.confirmed && stores_nothing(kind) => {
-                let names = self.0.remove(&id).into_iter().flat_map(|entry| entry.consumers);
-                return names.map(|name| (name, Change::Removed)).collect();
+                self.0.remove(&id);
+                return;
             }
-            _ => Vec::new(),
-        };
+            _ => {}
+        }
         if entry.confirmed && entry.consumers.is_empty() {
             self.0.remove(&id);
         }
-        changes
     }
 
     /// Returns each confirmed event with each consumer that has not settled it, in no particular order.
     pub(crate) fn confirmed(&self) -> impl Iterator<Item = (&EventKey, &ConsumerName)> {
         let confirmed = self.0.values().filter(|entry| entry.confirmed);
         confirmed.flat_map(|entry| entry.consumers.iter().map(|name| (&entry.key, name)))
+    }
+}
+
+/// Returns whether a consumer is finished with the event.
+fn settles(kind: &TraceKind) -> bool {
+    match kind {
+        TraceKind::Settled { ack_kind: AckKind::Nak { .. }, .. } => false,
+        TraceKind::Settled { error: None, .. } | TraceKind::DeadLettered(_) => true,
+        // The broker may or may not have received the ack. If it has not, the final check reports
+        // the event as pending.
+        TraceKind::Settled { error: Some(error), .. } => error.kind() == ErrorKind::TimedOut,
+        _ => false,
     }
 }
 
@@ -200,7 +175,7 @@ impl Invariant for NoLoss {
     }
 
     fn observe(&mut self, mesh: &Composition, event: &TraceEvent) -> Result<(), String> {
-        self.backlog.apply(mesh, event, event.at);
+        self.backlog.apply(mesh, event);
         let Some(key) = &event.key else { return Ok(()) };
         let delivery = || format!("{key} at {}", event.actor);
         let dead_lettered = self.dead_lettered.get_or_insert_with(|| retention_set(mesh));
@@ -386,8 +361,8 @@ impl Invariant for WithinGrants {
         };
         let TraceEvent { actor, subject: Some(subject), kind, .. } = event else { return Ok(()) };
         let (verb, is_allowed): (_, fn(&Mesh, &Principal, MeshSubject) -> bool) = match kind {
-            // Gateways use other brokers, and the controller may do anything.
-            _ if matches!(actor, Principal::Gateway { .. } | Principal::Controller { .. }) => {
+            // The controller may do anything.
+            _ if matches!(actor, Principal::Controller { .. }) => {
                 return Ok(());
             }
             Received | Delivered { .. } | RequestReceived { .. } => ("received", may_receive),
@@ -456,15 +431,13 @@ struct RequestTracker {
 struct Request {
     /// The event that sent the request, until it completes.
     open: Option<TraceEvent>,
-    sent_at: Duration,
     received: u64,
 }
 
 impl RequestTracker {
     fn send(&mut self, id: u64, event: &TraceEvent) {
         self.sent += 1;
-        self.requests
-            .insert(id, Request { open: Some(event.clone()), sent_at: event.at, received: 0 });
+        self.requests.insert(id, Request { open: Some(event.clone()), received: 0 });
     }
 
     fn complete(&mut self, id: u64, at: Duration, outcome: &RequestOutcome) -> Result<(), String> {
@@ -556,67 +529,6 @@ impl Invariant for RequestsCompleteOnce {
     }
 }
 
-/// A request between realms completes exactly once. Requests and routed messages are handled at
-/// most once, with two exceptions: a gateway that crashes forgets which messages it has seen, and
-/// duplicates injected on a realm's own bus are not filtered.
-#[derive(Debug, Default)]
-struct RealmRequestsCompleteOnce {
-    tracker: RequestTracker,
-    gateway_crashes: VecDeque<Duration>,
-    /// Each duplicate injected inside a realm: its time and the copies not yet handled.
-    duplicates: VecDeque<(Duration, u8)>,
-}
-
-impl Invariant for RealmRequestsCompleteOnce {
-    fn name(&self) -> &'static str {
-        "each request between realms completes exactly once"
-    }
-
-    fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
-        let Self { tracker, gateway_crashes, duplicates } = self;
-        let Principal::Gateway { name } = &event.actor else { return Ok(()) };
-        tracker.expire(event.at);
-        while gateway_crashes.pop_front_if(|at| *at + HISTORY <= event.at).is_some() {}
-        while duplicates.pop_front_if(|(at, _)| *at + HISTORY <= event.at).is_some() {}
-        match &event.kind {
-            TraceKind::RealmRequestSent(id, _) => tracker.send(*id, event),
-            TraceKind::RealmRequestCompleted(id, outcome) => {
-                tracker.complete(*id, event.at, outcome)?;
-            }
-            TraceKind::Crashed => gateway_crashes.push_back(event.at),
-            TraceKind::Fault(
-                Fault::Duplicate { copies },
-                InjectionPoint::Publish | InjectionPoint::Message,
-            ) if name.as_str().starts_with("inside") => duplicates.push_back((event.at, *copies)),
-            TraceKind::RealmMessageHandled(id) => {
-                // A routed message has no traced start or end.
-                let request = tracker.requests.entry(*id).or_insert_with(|| {
-                    tracker.completed.push_back((event.at, *id));
-                    Request { open: None, sent_at: Duration::ZERO, received: 0 }
-                });
-                request.received += 1;
-                let crashes = gateway_crashes.iter().filter(|at| **at >= request.sent_at).count();
-                if request.received > 1 + crashes as u64 {
-                    let found = duplicates
-                        .iter_mut()
-                        .find(|(at, left)| *at >= request.sent_at && *left > 0);
-                    found.ok_or(format!("{name} handled message {id} twice"))?.1 -= 1;
-                }
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-
-    fn finish(&mut self, _: &[String]) -> Vec<String> {
-        self.tracker.finish()
-    }
-
-    fn exercised(&self) -> u64 {
-        self.tracker.sent
-    }
-}
-
 /// No delivery or request is pending at the end of a run.
 #[derive(Debug, Default)]
 struct NothingPending {
@@ -630,11 +542,8 @@ impl Invariant for NothingPending {
     }
 
     fn observe(&mut self, _: &Composition, event: &TraceEvent) -> Result<(), String> {
-        use TraceKind::{Delivered, RealmRequestSent, RequestSent};
-        let starts = matches!(
-            event.kind,
-            Delivered { delivery_count: 1 } | RequestSent { .. } | RealmRequestSent(..)
-        );
+        use TraceKind::{Delivered, RequestSent};
+        let starts = matches!(event.kind, Delivered { delivery_count: 1 } | RequestSent { .. });
         self.started += u64::from(starts);
         Ok(())
     }

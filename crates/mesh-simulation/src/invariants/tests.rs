@@ -5,7 +5,7 @@ use mesh_core::port::{AppendAck, Operation, Reason, TransportError};
 use mesh_testkit::fixtures::{consumer, host, module};
 
 use super::*;
-use crate::trace::TraceKind::{RealmMessageHandled as Handled, RequestReceived, RequestSent};
+use crate::trace::TraceKind::{RequestReceived, RequestSent};
 
 const HOUR: u64 = 3600;
 const REPLY: RequestOutcome = RequestOutcome::Reply(None);
@@ -54,14 +54,6 @@ fn duplicated(point: InjectionPoint) -> TraceKind {
     TraceKind::Fault(Fault::Duplicate { copies: 1 }, point)
 }
 
-fn realm_sent(id: u64) -> TraceKind {
-    TraceKind::RealmRequestSent(id, "b.example".parse().unwrap())
-}
-
-fn realms(gateway: &str) -> Checker<RealmRequestsCompleteOnce> {
-    Checker::new(Principal::Gateway { name: gateway.parse().unwrap() })
-}
-
 #[test]
 fn injected_duplicate_allows_one_extra_copy_for_same_caller() {
     let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
@@ -83,41 +75,12 @@ fn open_request_never_expires() {
 #[test]
 fn request_history_is_bounded() {
     let mut requests = Checker::<RequestsCompleteOnce>::new(module("n1", "shop"));
-    let mut realms = realms("inside0");
     for id in 0..1_000 {
         let duplicate = duplicated(InjectionPoint::Request);
         requests.feed(id * 60, [sent(id), duplicate, received(id), completed(id)]);
-        realms.feed(
-            id * 60,
-            [realm_sent(id), TraceKind::Crashed, duplicated(InjectionPoint::Message)],
-        );
-        realms
-            .feed(id * 60, [Handled(1_000_000 + id), TraceKind::RealmRequestCompleted(id, REPLY)]);
     }
-    let (requests, realms) = (requests.invariant, realms.invariant);
+    let requests = requests.invariant;
     assert_eq!([requests.tracker.requests.len(), requests.duplicates.len()], [60, 60]);
-    let sizes =
-        [realms.tracker.requests.len(), realms.gateway_crashes.len(), realms.duplicates.len()];
-    assert_eq!(sizes, [120, 60, 60]);
-}
-
-#[test]
-fn gateway_crash_allows_one_repeat_of_earlier_request() {
-    let mut realms = realms("inside0");
-    realms.feed(0, [TraceKind::Crashed]);
-    assert_eq!(realms.feed(1, [realm_sent(1), Handled(1), Handled(1)]), [2]);
-    realms.feed(2, [realm_sent(2)]);
-    assert_eq!(realms.feed(3, [TraceKind::Crashed, Handled(2), Handled(2), Handled(2)]), [3]);
-}
-
-#[test]
-fn only_recent_duplicate_inside_realm_allows_repeat() {
-    for (gateway, second, violations) in [("inside0", 0, 0), ("inside0", HOUR, 1), ("edge0", 0, 1)]
-    {
-        let mut realms = realms(gateway);
-        realms.feed(0, [duplicated(InjectionPoint::Message)]);
-        assert_eq!(realms.feed(second, [Handled(1), Handled(1)]).len(), violations, "{gateway}");
-    }
 }
 
 fn with_confirmed_event() -> Checker<NoLoss> {

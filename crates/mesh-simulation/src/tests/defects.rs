@@ -37,8 +37,6 @@ pub(crate) enum Defect {
     WrongReply,
     /// Some requests are sent twice.
     RepeatedRequest,
-    /// Some requests between realms are sent twice, with different IDs.
-    RepeatedRealmRequest,
     /// One delivery is never acked.
     WithheldAck,
     /// The first attempt to serve a tool fails after one second.
@@ -97,16 +95,6 @@ impl Transport for Defective {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        let body = String::from_utf8_lossy(message.payload());
-        let is_request = body.contains(r#""Cmd""#) && body.contains("echo.accepts.request");
-        if self.is_principal("edge") && is_request && self.triggers(Defect::RepeatedRealmRequest) {
-            let change_ids = |body: String| {
-                let body = body.replace(r#""msgId":""#, r#""msgId":"again-"#);
-                body.replace(r#""correlationId":""#, r#""correlationId":"again-"#)
-            };
-            let repeated = with_body(&message, change_ids);
-            self.inner.transport().publish(repeated, options.clone()).await?;
-        }
         self.inner.transport().publish(message, options).await
     }
 

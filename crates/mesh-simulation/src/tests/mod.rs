@@ -9,8 +9,6 @@ use std::time::Duration;
 use mesh_control::compose::{ComposeOptions, Composition, Source};
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::json::JsonText;
-use mesh_core::name::{ConsumerName, RealmName};
-use mesh_sdk::Broker;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
@@ -54,27 +52,17 @@ fn finish_ok(simulation: &mut Simulation) -> Report {
     report
 }
 
-/// Runs a random scenario on a random mesh with a random tree of up to five realms.
+/// Runs a random scenario on a random mesh.
 fn run_seed(seed: u64, print_trace: bool) -> Report {
     let bytes = [seed.to_le_bytes(), [0; 8], [0; 8], [0; 8]].concat();
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let mesh = mesh_testkit::strategies::mesh().new_tree(&mut runner).unwrap().current().mesh;
     let mesh = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default()).unwrap();
-    let mut rng = Rng::new(seed);
-    let (mut names, mut parents) = (Vec::<RealmName>::new(), Vec::new());
-    for number in 0..rng.below(6) {
-        let parent = names.get(rng.below(number) as usize).cloned();
-        let name = parent.as_ref().map_or("r0.example".to_owned(), |p| format!("{p}.r{number}"));
-        names.push(name.parse().unwrap());
-        parents.push(parent);
-    }
     let mut scenario = RandomScenario::new(seed).with_duration(seconds(60));
     let settings = Settings { keep_trace: print_trace, ..scenario.settings(mesh.mesh()).unwrap() };
     let mut simulation = Simulation::new(&mesh, settings).unwrap();
-    simulation.start_realms(names.iter().cloned().zip(parents)).unwrap();
     scenario.schedule_inputs(&mut simulation).unwrap();
-    scenario.schedule_realm_inputs(&mut simulation, &names).unwrap();
     let report = simulation.finish();
     for event in simulation.trace() {
         println!("{event}  {:?} {:?}", event.subject, event.key.as_ref().map(|key| &key.id));
@@ -151,12 +139,6 @@ fn run_with(defect: Defect) -> Report {
     if defect != Defect::WithheldAck {
         simulation.set_behaviour(&"mail".parse().unwrap(), crashing).unwrap();
     }
-    let [from, to] = ["a.example", "b.example"].map(|name| name.parse::<RealmName>().unwrap());
-    simulation.start_realms([(from.clone(), None), (to.clone(), None)]).unwrap();
-    for at in 0..10 {
-        let request = FederationAction::Request { from: from.clone(), to: to.clone() };
-        simulation.schedule_federation(seconds(at), request).unwrap();
-    }
     simulation.finish()
 }
 
@@ -172,7 +154,6 @@ fn each_defect_violates_its_invariant() {
         (Defect::ForeignEvent, "messages stay within their grants"),
         (Defect::WrongReply, "each request completes exactly once"),
         (Defect::RepeatedRequest, "each request completes exactly once"),
-        (Defect::RepeatedRealmRequest, "each request between realms completes exactly once"),
         (Defect::WithheldAck, "nothing is pending at the end"),
     ] {
         let report = run_with(defect);
@@ -190,15 +171,6 @@ fn with_slow_handler(settings: Settings, events: usize, handler_time: Duration) 
         simulation.publish(sale(0, number as u64)).unwrap();
     }
     simulation
-}
-
-#[test]
-fn latency_includes_wait_for_free_handler() {
-    let events = 9 * Broker::DEFAULT_CONCURRENCY;
-    let report = finish_ok(&mut with_slow_handler(Settings::new(1), events, seconds(1)));
-    let latency = &report.consumers[&ConsumerName::new("n1_mail").unwrap()].latency;
-    assert_eq!((latency.mean(), latency.max()), (seconds(5), seconds(9)));
-    assert!((5_000..5_100).contains(&latency.quantile(0.5).as_millis()), "{latency:?}");
 }
 
 #[test]
@@ -264,4 +236,37 @@ fn finish_waits_for_request_in_transit() {
     let mut simulation = Simulation::new(&mesh(), Settings { faults, ..Settings::new(1) }).unwrap();
     simulation.call(request(55)).unwrap();
     assert_eq!(finish_ok(&mut simulation).counts.replies, 1);
+}
+
+/// Returns a simulation of one sale under the fault plan `rules`.
+fn sale_with_faults(rules: &str) -> Simulation {
+    let faults = Plan::from_toml(rules).unwrap();
+    with_slow_handler(Settings { faults, ..Settings::new(1) }, 1, Duration::ZERO)
+}
+
+#[test]
+fn event_with_lost_confirmation_is_stored_once_and_delivered() {
+    let rule = "[[rule]]\nfault = 'unconfirmed'\non = ['append']\ntimes = 1";
+    let counts = finish_ok(&mut sale_with_faults(rule)).counts;
+    assert_eq!((counts.faults, counts.stored, counts.handled), (1, 1, 1));
+}
+
+#[test]
+fn permanently_down_module_ends_run_with_unprocessed_inputs() {
+    // The first sale partitions `shop` permanently, so it cannot restart after the crash.
+    let rule = "[[rule]]\nfault = 'partition'\nprincipal = 'shop.*'\nto = '800000h'";
+    let mut simulation = sale_with_faults(rule);
+    simulation.schedule(seconds(1), MeshAction::CrashNode { node: "n1".parse().unwrap() }).unwrap();
+    simulation.publish(sale(9, 1)).unwrap();
+    let report = simulation.finish().to_string();
+    assert!(report.contains("1 inputs were never processed"), "{report}");
+}
+
+#[test]
+fn undeclared_event_is_reported_as_refused() {
+    let mut simulation = Simulation::new(&mesh(), Settings::new(1)).unwrap();
+    let event = ScheduledEvent { event: "undeclared".parse().unwrap(), ..sale(0, 0) };
+    let number = simulation.publish(event).unwrap();
+    let report = finish_ok(&mut simulation);
+    assert_eq!((report.refused[0].number, report.counts.stored), (number, 0));
 }

@@ -1,9 +1,7 @@
 //! Opening valid and invalid files.
 
-use mesh_core::port::Clock as _;
-use mesh_core::store::{KeyValue as _, StoreErrorKind};
+use mesh_core::store::StoreErrorKind;
 
-use super::kv::{open_bucket, put, store_key};
 use super::*;
 use crate::OpenError;
 use crate::key::RunDigest;
@@ -55,61 +53,24 @@ async fn empty_file_is_initialised() {
     handle(&fixture.open().await, 1).await;
 }
 
-/// Returns SQL that creates a file of schema `version` in which event 1 is handled and event 2 is
-/// started.
-fn old_schema(version: u32, now: i64) -> String {
-    let hex = |event| format!("x'{:032x}'", u128::from_be_bytes(RunDigest::new(&key(event)).event));
-    let mut sql = format!(
-        "PRAGMA journal_mode = wal; PRAGMA application_id = 0x6d657368; PRAGMA user_version = {version};
-         CREATE TABLE handled (place INTEGER PRIMARY KEY, key BLOB UNIQUE, at, state);
-         INSERT INTO handled VALUES (2, {}, {now}, 1), (3, {}, {now}, 0);",
-        hex(1),
-        hex(2),
-    );
-    if version == 2 {
-        sql += &format!(
-            "CREATE TABLE state (bucket, key, value, revision, ends);
-             CREATE INDEX state_ends ON state (ends);
-             INSERT INTO state VALUES ('test', 'old', x'07', 5, {now} + 1000);
-             CREATE TABLE state_last (place, number, at);
-             INSERT INTO state_last VALUES (1, 9, {now});"
-        );
-    }
-    sql
-}
-
 #[tokio::test]
-async fn concurrent_opens_migrate_old_file_once() {
-    for version in [1, 2] {
-        let fixture = Fixture::new();
-        fixture.execute_sql(&old_schema(version, fixture.clock.now().as_millis()));
-        let stores = futures_util::future::join_all((0..4).map(|_| fixture.open())).await;
-        for store in &stores {
-            assert_eq!(status(store, 1).await, DedupStatus::Processed);
-            assert_eq!(status(store, 2).await, DedupStatus::Changed(interrupted(1)));
-            let stats = store.dedup_stats().await.unwrap();
-            assert_eq!((stats.entries, stats.runs), (1, 1));
-        }
-        let bucket = open_bucket(&stores[0]).await;
-        let old = bucket.read(&store_key("old")).await.unwrap().map(|entry| entry.revision.0);
-        let new = put(&bucket, "new", SECOND).await.0;
-        assert_eq!((old, new), if version == 2 { (Some(5), 10) } else { (None, 1) });
-    }
-}
-
-#[tokio::test]
-async fn version_3_successes_are_found_beside_timestamped_keys() {
-    let (old, new) =
-        ("019b76da-a800-7000-8000-000000000001", "019b76da-a801-7000-8000-000000000002");
+async fn concurrent_opens_create_one_store() {
     let fixture = Fixture::new();
-    handle(&fixture.open().await, old).await;
-    fixture.execute_sql("UPDATE processed SET key = substr(key, -16); PRAGMA user_version = 3");
-    let store = fixture.open().await;
-    handle(&store, new).await;
-    for event in [old, new] {
-        assert_eq!(status(&store, event).await, DedupStatus::Processed, "{event}");
+    let stores = futures_util::future::join_all((0..4).map(|_| fixture.open())).await;
+    handle(&stores[0], 1).await;
+    for store in &stores {
+        assert_eq!(status(store, 1).await, DedupStatus::Processed);
     }
-    assert!(RunDigest::new(&key(new)).success.starts_with(&[0x01, 0x9b, 0x76, 0xda, 0xa8, 0x01]));
+}
+
+#[tokio::test]
+async fn success_with_timestamped_key_is_found_after_reopening() {
+    let event = "019b76da-a801-7000-8000-000000000002";
+    let timestamp = [0x01, 0x9b, 0x76, 0xda, 0xa8, 0x01];
+    assert!(RunDigest::new(&key(event)).success.starts_with(&timestamp));
+    let fixture = Fixture::new();
+    handle(&fixture.open().await, event).await;
+    assert_eq!(status(&fixture.open().await, event).await, DedupStatus::Processed);
 }
 
 #[tokio::test]
@@ -134,15 +95,17 @@ async fn foreign_database_is_rejected() {
 }
 
 #[tokio::test]
-async fn newer_schema_version_is_rejected() {
+async fn other_schema_versions_are_rejected() {
     let fixture = Fixture::new();
     fixture.populate(1).await;
-    fixture.execute_sql("PRAGMA user_version = 5");
-    let error = fixture.open_error().await;
-    assert!(
-        matches!(error, OpenError::UnsupportedVersion { found: 5, supported: 4, .. }),
-        "{error}"
-    );
+    for version in [3, 5] {
+        fixture.execute_sql(&format!("PRAGMA user_version = {version}"));
+        let error = fixture.open_error().await;
+        assert!(
+            matches!(error, OpenError::UnsupportedVersion { found, .. } if found == version),
+            "{error}"
+        );
+    }
 }
 
 #[tokio::test]

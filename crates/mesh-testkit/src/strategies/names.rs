@@ -24,7 +24,7 @@ const NEARLY_RESERVED: &[&str] = &[
     "nodes",
     "mesh-",
     "meshes",
-    "answers",
+    "replies",
     "ack-ack",
     "echo0",
     "controllers",

@@ -163,7 +163,7 @@ async fn reconcile_consumer<R: Requester>(
         let mut temporary = config.clone();
         group.apply(&mut temporary);
         let original = DeliverySubject::new(consumer.clone()).to_subject();
-        temporary.insert(DELIVER_SUBJECT.to_owned(), format!("{original}.away").into());
+        temporary.insert(DELIVER_SUBJECT.to_owned(), format!("{original}.temporary").into());
         if let Some(updated) = api.update(resource, &temporary).await? {
             config = updated;
             remove(&mut changes, DELIVER_SUBJECT);

@@ -19,7 +19,7 @@ const PATHS: [&str; 7] = [
     "stock.emits.changed",
     "project/daemon.project.accepts.scan",
     "_federation.accepts.subscribe",
-    "_edge.emits.answer",
+    "_edge.emits.reply",
     "sessions.accepts.register",
     "admin.accepts.stop",
 ];

@@ -6,13 +6,12 @@ use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_control::supervisor::{Digest, Outcome, ReloadReport};
 use mesh_core::identity::Instance;
 use mesh_core::time::Timestamp;
-use mesh_simulation::replay::Recording;
 use mesh_testkit::strategies as any;
 use serde_json::json;
 
 use super::{Seeds, sample, tagged};
 use crate::targets::SEPARATOR;
-use crate::targets::files::{BCRYPT, NKEY, compose_nats};
+use crate::targets::files::{BCRYPT, compose_nats};
 
 pub(super) fn files() -> Seeds {
     let mut seeds = Vec::new();
@@ -34,20 +33,9 @@ pub(super) fn files() -> Seeds {
         seeds.push(tagged(1, file.to_string()));
     }
 
-    for (module, event) in sample(8, (any::module_name(), any::event_name())) {
-        let first = json!({ "time": "2026-11-30T12:00:00Z", "source": module, "event": event });
-        let second =
-            json!({ "at_ms": 1.5, "module": module, "event": event, "node": "n1", "body": [1] });
-        let recording = format!("{first}\n\n{second}\n");
-        for event in Recording::new(recording.as_bytes()) {
-            seeds.push(tagged(2, event?.to_string()));
-        }
-        seeds.push(tagged(2, recording));
-    }
-    let module = "[[module]]\nname = 'mail'\nhandler_time = ['1ms', '20ms']\nfailure_rate = 0.25";
     for plan in sample(10, any::fault_plan(4)) {
-        let texts = [plan.to_string(), serde_json::to_string(&plan)?, format!("{plan}\n{module}")];
-        seeds.extend(texts.map(|text| tagged(3, text)));
+        let texts = [plan.to_string(), serde_json::to_string(&plan)?];
+        seeds.extend(texts.map(|text| tagged(2, text)));
     }
     Ok(seeds)
 }
@@ -86,11 +74,11 @@ pub(super) fn records() -> Seeds {
     let mut seeds = Vec::new();
     let recipient = "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj";
     let rabbit = PasswordHash::from_parts([1; PasswordHash::SALT_LEN], [2; 32]);
-    for (kind, verifier) in [("bcrypt", BCRYPT), ("nkey", NKEY), ("rabbit", rabbit.as_str())] {
+    for (kind, verifier) in [("bcrypt", BCRYPT), ("rabbit", rabbit.as_str())] {
         for state in ["minted", "live", "revoked"] {
             let record = json!({
                 "format": 1, "user": "mail.n1", "kind": kind, "verifier": verifier,
-                "made": "2026-11-30T12:00:00.000Z", "sealedTo": [recipient], "state": state,
+                "created": "2026-11-30T12:00:00.000Z", "recipients": [recipient], "state": state,
             });
             seeds.push(tagged(0, format!("{record}\n")));
         }

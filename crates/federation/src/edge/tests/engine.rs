@@ -74,7 +74,7 @@ fn messages_are_routed_by_type_and_path() {
         (Cmd, "_mount/a.accepts.stop", DENIED),
         (Cmd, "_federation.accepts.list", DENIED),
         (Cmd, "x/_federation.accepts.subscribe", DENIED),
-        (Evt, "_edge.emits.answer", "dropped by closed"),
+        (Evt, "_edge.emits.reply", "dropped by closed"),
         (Cmd, CHANGED, BAD_REQUEST),
         (Cmd, &long, BAD_REQUEST),
         (Evt, COUNT, "dropped by route"),

@@ -330,7 +330,7 @@ async fn reply_is_forwarded_once_to_the_replica_that_sent_the_request() {
     peer.send(encoded(MsgType::Result, COUNT, "unmatched")).await;
     assert_eq!((sum(|c| c.replies_to_replica), sum(|c| c.replies_unmatched)), (forwarded + 1, 1));
     // A request on the replica subject is not executed.
-    network.publish("mx/1/acme.com/_edge.emits.answer", command("1")).await;
+    network.publish("mx/1/acme.com/_edge.emits.reply", command("1")).await;
     run_until_idle().await;
     assert_eq!((sum(|c| c.replies_unmatched), sum(|c| c.requests_forwarded)), (3, 0));
 }
@@ -340,7 +340,7 @@ async fn reply_forwarding_and_loss_notices_can_be_disabled() {
     let network = Network::new();
     let options = GatewayOptions { forward_replies: false, notify_sinks: false, ..options() };
     let gateway = network.start(config(), options).await;
-    let mut published = network.subscribe("mx/1/acme.com/_edge.emits.answer").await;
+    let mut published = network.subscribe("mx/1/acme.com/_edge.emits.reply").await;
     let (mut notices, peer) = (network.subscribe(NOTICE_TOPIC).await, network.peer().await);
     for message in
         [encoded(MsgType::Result, COUNT, "1"), event(CHANGED, "2", "1"), event(CHANGED, "2", "1")]

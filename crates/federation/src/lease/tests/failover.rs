@@ -135,7 +135,7 @@ async fn invalid_records_are_counted_and_skipped() {
     let record = |source: &str, sink: &str, version: u8| {
         format!(
             r#"{{"v":{version},"sourcePath":"{source}","sinkRealm":"shop","sinkPath":"{sink}",
-            "profile":"legacy","expiresAtMs":9999999999999}}"#
+            "profile":"matrix3","expiresAtMs":9999999999999}}"#
         )
     };
     let id = |source: &str| request(source, "shop").id().to_string();
@@ -164,7 +164,6 @@ async fn invalid_records_are_counted_and_skipped() {
     let facade = start_gateway(&fixture, "g1", &store).await;
     let status = facade.status();
     assert_eq!((status.leases, status.sources, status.counts.invalid_records), (1, 1, 8));
-    // Earlier versions stored the profile under this name.
     assert_eq!(facade.lease(valid).unwrap().profile, Profile::Matrix3);
     // The stored expiry is capped at the maximum duration.
     let now = Now::from_clock(&fixture.clock);

@@ -15,8 +15,8 @@ use crate::{
 #[tokio::test]
 async fn request_encoding_is_stable_in_both_profiles() {
     let (_network, client, mut peer) = setup(RealmOptions::default()).await;
-    let mxenv1 = r#"{"msgType":"Cmd","to":{"realm":"shop","path":"stock.accepts.count"},"from":{"realm":"acme.com"},"replyTo":{"realm":"acme.com","path":"client.accepts.answer"},"msgId":"m-1","correlationId":"ID","timestamp":1767225600000,"traceId":"t-1","principal":"ada","body":[1.0]}"#;
-    let legacy = r#"{"fromRealm":"acme.com","toRealm":"shop","toPath":"stock.accepts.count","replyToRealm":"acme.com","replyToPath":"client.accepts.answer","correlationId":"ID","timestamp":1767225600000,"msgId":"m-1","principal":"ada","body":[1.0]}"#;
+    let mxenv1 = r#"{"msgType":"Cmd","to":{"realm":"shop","path":"stock.accepts.count"},"from":{"realm":"acme.com"},"replyTo":{"realm":"acme.com","path":"client.accepts.reply"},"msgId":"m-1","correlationId":"ID","timestamp":1767225600000,"traceId":"t-1","principal":"ada","body":[1.0]}"#;
+    let legacy = r#"{"fromRealm":"acme.com","toRealm":"shop","toPath":"stock.accepts.count","replyToRealm":"acme.com","replyToPath":"client.accepts.reply","correlationId":"ID","timestamp":1767225600000,"msgId":"m-1","principal":"ada","body":[1.0]}"#;
     let mut pending = Vec::new();
     for (profile, mailbox, expected) in
         [(Profile::MxEnv1, MX, mxenv1), (Profile::Matrix3, LEGACY, legacy)]

@@ -80,7 +80,7 @@ pub struct NatsBuckets {
     pub leases: Option<BucketName>,
     /// Default: `sessions`.
     pub sessions: Option<BucketName>,
-    /// The bucket of replay entries. Default: `marks`.
+    /// The bucket of replay entries. Default: `replay`.
     pub replay: Option<BucketName>,
 }
 

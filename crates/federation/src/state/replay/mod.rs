@@ -305,7 +305,7 @@ fn key(realm: &RealmName, inbound: &Inbound<'_>) -> Option<StoreKey> {
     // These labels are hashed into stored keys, so they must not change.
     let (namespace, id) = match inbound.replay_id()? {
         ReplayId::Message(id) => ("message", id),
-        ReplayId::Reply(id) => ("answer", id),
+        ReplayId::Reply(id) => ("reply", id),
     };
     let mut hash = Sha256::new();
     // Realm names are never empty, so all messages without a sender share one namespace.

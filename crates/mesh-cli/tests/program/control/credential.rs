@@ -97,33 +97,31 @@ fn mesh_on_rabbitmq_has_no_default_store() {
 
 #[test]
 fn issued_credential_is_encrypted_and_can_be_opened() {
-    for bus in ["", "secrets = 'nkey'"] {
-        let project = Project::composed(bus);
-        let key = project.ok(&["operator keygen ada.key"]);
-        project.write("ada.age", project.ok(&[ISSUE, "ada --recipient", &key]));
-        let open = "credential open ada.age --identity ada.key --out";
-        assert_contains!(
-            project.ok(&[open, "ada.json"]),
-            "ada.json: credential of person ada for tls://"
-        );
-        assert_eq!([project.mode("ada.key"), project.mode("ada.json")], [0o600; 2]);
-        assert_contains!(project.read("ada.json"), &project.certificate.fingerprint());
-        assert_contains!(project.config(), project.login("ada.json").user());
+    let project = Project::composed("");
+    let key = project.ok(&["operator keygen ada.key"]);
+    project.write("ada.age", project.ok(&[ISSUE, "ada --recipient", &key]));
+    let open = "credential open ada.age --identity ada.key --out";
+    assert_contains!(
+        project.ok(&[open, "ada.json"]),
+        "ada.json: credential of person ada for tls://"
+    );
+    assert_eq!([project.mode("ada.key"), project.mode("ada.json")], [0o600; 2]);
+    assert_contains!(project.read("ada.json"), &project.certificate.fingerprint());
+    assert_contains!(project.config(), project.login("ada.json").user());
 
-        assert_contains!(project.ok(&[open, "ada.json"]), "(unchanged)");
-        assert_contains!(project.fails(&[open, "mail.toml"]), "already exists", "--replace");
-        assert_contains!(project.fails(&["operator keygen ada.key"]), "already exists");
-        project.chmod("ada.key", 0o640);
-        assert_contains!(project.fails(&[open, "other.json"]), "chmod 600 ada.key");
+    assert_contains!(project.ok(&[open, "ada.json"]), "(unchanged)");
+    assert_contains!(project.fails(&[open, "mail.toml"]), "already exists", "--replace");
+    assert_contains!(project.fails(&["operator keygen ada.key"]), "already exists");
+    project.chmod("ada.key", 0o640);
+    assert_contains!(project.fails(&[open, "other.json"]), "chmod 600 ada.key");
 
-        let list = project.json(0, &[LIST, "--mesh mesh.toml"]);
-        assert_eq!(
-            (&list["users"][5]["recipients"][0], &list["without_credential"]),
-            (&json!(key.trim()), &json!(["person.bob"]))
-        );
-        project.assert_not_leaked(project.login("ada.json").password().expose());
-        project.assert_not_leaked(project.read("ada.key").lines().last().unwrap());
-    }
+    let list = project.json(0, &[LIST, "--mesh mesh.toml"]);
+    assert_eq!(
+        (&list["users"][5]["recipients"][0], &list["without_credential"]),
+        (&json!(key.trim()), &json!(["person.bob"]))
+    );
+    project.assert_not_leaked(project.login("ada.json").password().expose());
+    project.assert_not_leaked(project.read("ada.key").lines().last().unwrap());
 }
 
 #[test]

@@ -30,48 +30,41 @@ async fn wait_for_reconnect(connection: &Connection) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn rotated_client_reconnects_and_others_stay_connected() {
-    for bus in ["", "secrets = 'nkey'"] {
-        let project = Project::composed(bus);
-        let _supervisor = project.start();
-        let mail = project.connect(MAIL_FILE).await.unwrap();
-        let controller = project.connect("creds/controller.json").await.unwrap();
-        let _host = project.connect("creds/host.n1.json").await.unwrap();
-        let (mail_id, host_id) =
-            (connection_id(&project, "mail").await, connection_id(&project, "host").await);
-        project.write("old.json", project.read(MAIL_FILE));
+    let project = Project::composed("");
+    let _supervisor = project.start();
+    let mail = project.connect(MAIL_FILE).await.unwrap();
+    let controller = project.connect("creds/controller.json").await.unwrap();
+    let _host = project.connect("creds/host.n1.json").await.unwrap();
+    let (mail_id, host_id) =
+        (connection_id(&project, "mail").await, connection_id(&project, "host").await);
+    project.write("old.json", project.read(MAIL_FILE));
 
-        assert_eq!(
-            project.json(0, &[ROTATE, "mail.n1 controller controller-edge"])["applied"],
-            "live"
-        );
-        project.assert_denied("old.json").await;
-        wait_for_reconnect(&mail).await;
-        wait_for_reconnect(&controller).await;
-        assert_ne!(connection_id(&project, "mail").await, mail_id);
-        assert_eq!(connection_id(&project, "host").await, host_id);
-    }
+    assert_eq!(project.json(0, &[ROTATE, "mail.n1 controller controller-edge"])["applied"], "live");
+    project.assert_denied("old.json").await;
+    wait_for_reconnect(&mail).await;
+    wait_for_reconnect(&controller).await;
+    assert_ne!(connection_id(&project, "mail").await, mail_id);
+    assert_eq!(connection_id(&project, "host").await, host_id);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn issue_revoke_and_restore_take_effect_at_once() {
-    for bus in ["", "secrets = 'nkey'"] {
-        let project = Project::composed(bus);
-        let _supervisor = project.start();
-        assert_eq!(project.json(0, &[ISSUE, "ada --plain --out ada.json"])["applied"], "live");
-        let ada = project.connect("ada.json").await.unwrap();
-        let mut states = ada.transport().states();
+    let project = Project::composed("");
+    let _supervisor = project.start();
+    assert_eq!(project.json(0, &[ISSUE, "ada --plain --out ada.json"])["applied"], "live");
+    let ada = project.connect("ada.json").await.unwrap();
+    let mut states = ada.transport().states();
 
-        assert_eq!(project.json(0, &[REVOKE, "person.ada"])["applied"], "live");
-        let disconnected = async { while states.next().await.unwrap().is_connected() {} };
-        tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
-        project.assert_denied("ada.json").await;
-        assert_eq!(project.json(0, &[COMPOSE])["changed"], false);
+    assert_eq!(project.json(0, &[REVOKE, "person.ada"])["applied"], "live");
+    let disconnected = async { while states.next().await.unwrap().is_connected() {} };
+    tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
+    project.assert_denied("ada.json").await;
+    assert_eq!(project.json(0, &[COMPOSE])["changed"], false);
 
-        project.ok(&[RESTORE, "person.ada"]);
-        project.connect("ada.json").await.unwrap();
-        wait_for_reconnect(&ada).await;
-    }
+    project.ok(&[RESTORE, "person.ada"]);
+    project.connect("ada.json").await.unwrap();
+    wait_for_reconnect(&ada).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -29,7 +29,7 @@ const MAILBOXES: [MailboxKind; 2] = [MailboxKind::Legacy, MailboxKind::Mx(Shard(
 const GATEWAY_COMMANDS: [(&str, &str); 3] = [
     ("_federation", "subscribe refresh unsubscribe"),
     ("sessions", "register heartbeat lookup"),
-    ("_operator", "leases evict sessions guards call emit watch watching unwatch"),
+    ("_operator", "leases evict sessions guards call emit watch renew unwatch"),
 ];
 
 #[derive(Clone, Copy)]
@@ -67,8 +67,8 @@ impl Realm {
         let gateway = RealmGrants {
             calls: [accepts.clone(), commands.clone()].concat(),
             accepts: commands.clone(),
-            emits: path("_edge.emits.answer"),
-            subscribes: [emits.clone(), path("_edge.emits.answer")].concat(),
+            emits: path("_edge.emits.reply"),
+            subscribes: [emits.clone(), path("_edge.emits.reply")].concat(),
             watches: true,
             serves_watches: true,
         };
@@ -104,7 +104,7 @@ impl Realms {
 
     /// Starts a NATS server with a backbone account, and a local and a state account per realm.
     pub(super) async fn on_nats(name: &str) -> (Self, MeshServer) {
-        let buckets = ["leases", "sessions", "marks"].map(|name| BucketName::new(name).unwrap());
+        let buckets = ["leases", "sessions", "replay"].map(|name| BucketName::new(name).unwrap());
         let (mut layout, mut files) = (Layout::empty(), Vec::new());
         for realm @ Realm { index, directory, .. } in [ACME, SHOP] {
             let (gateway, permissions) = realm.backbone_user();

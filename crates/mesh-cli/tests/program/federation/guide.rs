@@ -52,7 +52,7 @@ async fn secured_setup_works() {
     let (server, bus) = composed_server::launch(&dir, mesh).await;
     let recomposed = composed_server::compose(&dir.0, &bus, mesh);
     assert_eq!(recomposed, fs::read_to_string(server.config_file()).unwrap());
-    let stock = mesh_sdk::connect(dir.0.join("credentials/stock-inside.n1.json")).await.unwrap();
+    let stock = mesh_sdk::connect(dir.0.join("credentials/stock-local.n1.json")).await.unwrap();
     follow(&dir, section("A secured setup"), stock).await;
     assert_eq!(server.jsz().await.unwrap()["streams"], 3);
     assert!(!server.log().contains("Permissions Violation"), "{}", server.log());
@@ -75,7 +75,7 @@ async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
         );
         let file = format!(
             "realm = '{name}.example'\nbackbone.credential = 'credentials/gateway.{name}.json'
-             local.credential = 'credentials/gateway-inside.{name}.json'\n[router]\n{router}"
+             local.credential = 'credentials/gateway-local.{name}.json'\n[router]\n{router}"
         );
         dir.write(name, file);
     }
@@ -92,7 +92,7 @@ async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
     for (command, expected) in [
         ("call matrix://shop.example/stock.accepts.count", "`peers`"),
         ("emit matrix://acme.example/stock.emits.gone", "`emits`"),
-        ("emit matrix://acme.example/_edge.emits.answer", "only the gateway"),
+        ("emit matrix://acme.example/_edge.emits.reply", "only the gateway"),
     ] {
         let (code, _, stderr) = dir.run(&format!("federation {command} --config acme"));
         assert!(code == 2 && stderr.contains(expected), "{command}: {stderr}");

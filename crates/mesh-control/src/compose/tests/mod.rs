@@ -13,7 +13,6 @@ use crate::compose::{ComposeOptions, Composition, Source, Verifier};
 
 /// A bcrypt hash of an unknown password.
 const HASH: &str = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi";
-const KEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
 const MESH: &str = "
 nodes = [{ name = 'n1', builder = true }, { name = 'n2' }]

@@ -47,7 +47,7 @@ fn realm_users_have_the_expected_permissions() {
 
 #[test]
 fn realm_accounts_do_not_depend_on_the_order_of_realms() {
-    let users = ["gateway-state.shop", "gateway-inside.shop"];
+    let users = ["gateway-state.shop", "gateway-local.shop"];
     let account = |file: &str| users.map(|user| compose(file, &[]).user(user).unwrap().account());
     let first = "[[realms]]\nname = 'first'\ngateways = ['first']\n[[realms]]";
     assert_eq!(account(&FILE.replacen("[[realms]]", first, 1)), account(FILE));
@@ -67,12 +67,12 @@ fn realm_grants_name_their_source_lines() {
     };
     assert_eq!(source_field("gateway.acme", "mx/in/1/shop.example/00"), "realms[0].peers[0]");
     assert_eq!(source_field("gateway.acme", "mx/in/1/acme.example/00"), "realms[0].name");
-    let calls = source_field("gateway-inside.shop", "mx/1/shop.example/stock.accepts.count");
+    let calls = source_field("gateway-local.shop", "mx/1/shop.example/stock.accepts.count");
     assert_eq!(calls, "realms[1].calls[0]");
-    let emits = source_field("stock-inside.n1", "mx/1/shop.example/stock.emits.gone");
+    let emits = source_field("stock-local.n1", "mx/1/shop.example/stock.emits.gone");
     assert_eq!(emits, "realms[1].components[0].emits[0]");
-    assert_eq!(source_field("stock-inside.n1", "mx/1/shop.example/_reply.*"), "");
-    let location = composed.user("person-inside.ann").unwrap().location().unwrap();
+    assert_eq!(source_field("stock-local.n1", "mx/1/shop.example/_reply.*"), "");
+    let location = composed.user("person-local.ann").unwrap().location().unwrap();
     assert_eq!(location.field, "realms[0].operators[0]");
 }
 
@@ -91,8 +91,8 @@ fn local_peer_grants_match_its_mailboxes() {
 
 #[test]
 fn module_name_may_not_collide_with_a_realm_user() {
-    let mesh = FILE.replace("nodes = []\n", "nodes = [{ name = 'n1' }]\nassignments = [{ module = 'stock-inside', manifest = 's.toml', nodes = ['n1'] }]\n");
-    let manifest = Source { file: "s.toml", text: "name = 'stock-inside'\nversion = '1'" };
+    let mesh = FILE.replace("nodes = []\n", "nodes = [{ name = 'n1' }]\nassignments = [{ module = 'stock-local', manifest = 's.toml', nodes = ['n1'] }]\n");
+    let manifest = Source { file: "s.toml", text: "name = 'stock-local'\nversion = '1'" };
     let file = Source { file: "mesh.toml", text: &mesh };
     let diagnostics = Composition::new(file, &[manifest], &ComposeOptions::default()).unwrap_err();
     let messages: Vec<String> = diagnostics.iter().map(Diagnostic::to_string).collect();

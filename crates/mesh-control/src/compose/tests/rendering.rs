@@ -1,10 +1,6 @@
 //! Snapshots and rendering errors.
 
-use std::collections::BTreeMap;
-
-use crate::compose::{
-    ComposeError, ComposeOptions, Gateway, ServerOverrides, UnsafeConfig, Verifier,
-};
+use crate::compose::{ComposeError, ComposeOptions, Gateway, ServerOverrides, UnsafeConfig};
 use mesh_core::mx::MailboxKind;
 
 use super::*;
@@ -17,7 +13,7 @@ fn renders_split_accounts() {
 }
 
 #[test]
-fn renders_single_account_with_nkeys_and_overrides() {
+fn renders_single_account_with_overrides() {
     let mesh = format!(
         "{MESH}
 [bus]
@@ -27,7 +23,6 @@ isolation = 'one-account'
 accept_one_account = '{}'
 reply_mode = 'allow_responses'
 responses = {{ max = 1, expires = '1m' }}
-secrets = 'nkey'
 ",
         mesh_core::manifest::ONE_ACCOUNT_SENTENCE
     );
@@ -44,12 +39,6 @@ secrets = 'nkey'
     };
     let composed = compose_with(&mesh, &manifests(), &options);
     assert!(composed.user("person.bob").is_none());
-    // A server would reject the shared key, but only the text is checked.
-    let keys: BTreeMap<_, _> = composed
-        .users()
-        .iter()
-        .map(|user| (user.name().to_owned(), Verifier::nkey(KEY).unwrap()))
-        .collect();
     let overrides = ServerOverrides {
         base_dir: Some("/srv/bus/".to_owned()),
         listen: Some("10.0.0.1:4222".parse().unwrap()),
@@ -57,7 +46,7 @@ secrets = 'nkey'
         server_version: Some((2, 15, 1)),
         ..ServerOverrides::default()
     };
-    insta::assert_snapshot!(composed.render_nats(&keys, &overrides).unwrap());
+    insta::assert_snapshot!(composed.render_nats(&hashes(&composed), &overrides).unwrap());
 }
 
 #[test]

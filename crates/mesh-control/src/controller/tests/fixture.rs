@@ -247,7 +247,7 @@ impl Fixture {
             expires,
         };
         self.controller.add_token(new).await.unwrap();
-        let (keys, reply) = (self.keys(&self.key), format!("_INBOX.enrol.{id}.answer"));
+        let (keys, reply) = (self.keys(&self.key), format!("_INBOX.enrol.{id}.reply"));
         EnrolmentRequest { token, proof, node: node("n1"), keys, reply, tunnel: None }
     }
 }

@@ -267,7 +267,7 @@ async fn invalid_enrolments_are_refused() {
         (signed(ENROL, &good, &SigningKey::generate()), "not trusted"),
         (edited(|it| it.proof.push('x')), "invalid proof"),
         (edited(|it| it.node = node("n2")), "unknown token"),
-        (edited(|it| it.reply = "_INBOX.enrol.t1.answer".into()), "not the token's inbox"),
+        (edited(|it| it.reply = "_INBOX.enrol.t1.reply".into()), "not the token's inbox"),
     ];
     assert_refused(&f, unauthenticated).await;
     assert!(inbox.next().now_or_never().is_none());

@@ -201,7 +201,6 @@ fn setting_changes_are_reported_and_public_listener_widens() {
         ("monitor = '127.0.0.1:9222'", "monitor: from 127.0.0.1:8222 to 127.0.0.1:9222"),
         ("tls = { cert = 'a.pem' }", "tls.cert: from tls/cert.pem to a.pem"),
         ("tls = { key = 'k.pem' }", "tls.key: from tls/key.pem to k.pem"),
-        ("secrets = 'nkey'", "secrets: from bcrypt to nkey"),
         ("bcrypt_cost = 5", "bcrypt_cost: from 4 to 5"),
         ("authorization_timeout = '10s'", "authorization_timeout: from 30s to 10s"),
         ("name = 'other'", "name: from bus to other"),

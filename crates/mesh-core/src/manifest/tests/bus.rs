@@ -50,7 +50,6 @@ isolation = 'one-account'
 accept_one_account = 'any user who may acknowledge a message can delete every stream of this mesh'
 reply_mode = 'allow_responses'
 responses = { max = 2, expires = '1m 30s' }
-secrets = 'nkey'
 bcrypt_cost = 11
 listen = '[::]:5222'
 advertise = 'bus.example'
@@ -66,7 +65,7 @@ authorization_timeout = '2m'
     assert_eq!(bus.isolation, Isolation::OneAccount);
     let expires = Duration::from_secs(90);
     assert_eq!(bus.reply_mode, ReplyMode::AllowResponses(ResponseBudget { max: 2, expires }));
-    assert_eq!((bus.secrets, bus.bcrypt_cost), (SecretKind::NKey, 11));
+    assert_eq!(bus.bcrypt_cost, 11);
     assert_eq!(bus.listen.to_string(), "[::]:5222");
     assert_eq!(bus.advertise.unwrap().to_string(), "bus.example");
     assert_eq!((bus.tls.cert.as_str(), bus.tls.key.as_str()), ("a \"b\"", "c\\d"));
@@ -84,7 +83,6 @@ account_prefix = '1A'
 isolation = 'splitt'
 reply_mode = 'scoped'
 responses = { max = 0, expires = '1d' }
-secrets = 'plain'
 bcrypt_cost = 3
 listen = 'localhost:4222'
 monitor = '10.0.0.1:8222'
@@ -98,18 +96,17 @@ limits = { connections = 5, edge_connections = 5, max_payload = 1000, file_store
         (4, 18, "bus.account_prefix", "bad-account-prefix"),
         (5, 13, "bus.isolation", "bad-choice"),
         (7, 13, "bus.responses", "unused-key"),
-        (8, 11, "bus.secrets", "bad-choice"),
-        (9, 15, "bus.bcrypt_cost", "bad-number"),
-        (10, 10, "bus.listen", "bad-address"),
-        (11, 11, "bus.monitor", "not-loopback"),
-        (12, 16, "bus.tls.cert", "empty"),
-        (12, 26, "bus.tls.key", "bad-config-text"),
-        (13, 13, "bus.store_dir", "bad-config-text"),
-        (14, 25, "bus.authorization_timeout", "bad-duration"),
-        (15, 48, "bus.limits.edge_connections", "bad-number"),
-        (15, 65, "bus.limits.max_payload", "bad-number"),
-        (15, 84, "bus.limits.file_store", "bad-number"),
-        (15, 108, "bus.limits.edge_subscriptions", "bad-number"),
+        (8, 15, "bus.bcrypt_cost", "bad-number"),
+        (9, 10, "bus.listen", "bad-address"),
+        (10, 11, "bus.monitor", "not-loopback"),
+        (11, 16, "bus.tls.cert", "empty"),
+        (11, 26, "bus.tls.key", "bad-config-text"),
+        (12, 13, "bus.store_dir", "bad-config-text"),
+        (13, 25, "bus.authorization_timeout", "bad-duration"),
+        (14, 48, "bus.limits.edge_connections", "bad-number"),
+        (14, 65, "bus.limits.max_payload", "bad-number"),
+        (14, 84, "bus.limits.file_store", "bad-number"),
+        (14, 108, "bus.limits.edge_subscriptions", "bad-number"),
     ];
     let expected = expected.map(|(line, column, field, code)| (line, column, field.into(), code));
     assert_eq!(summarise(lines), expected);

@@ -80,7 +80,10 @@ async fn full_or_unavailable_store_fails_grant() {
         .unwrap();
     for result in [grant(&controller, "mail").await.map(drop), withdraw(&controller, "mail").await]
     {
-        assert_eq!(tool_failure(result).to_string(), "MESH.GRANTS_AWAY: store unavailable");
+        assert_eq!(
+            tool_failure(result).to_string(),
+            "MESH.GRANT_STORE_UNAVAILABLE: store unavailable"
+        );
     }
     assert!(provisioner.calls().is_empty());
 }

@@ -51,7 +51,7 @@ async fn enrolment_held_by_naks_is_answered_at_the_inbox_in_its_payload() {
     let text = plane.token("n2");
     let token = EnrolmentToken::parse(text.trim()).unwrap();
     let user = connect_with(&token).await.unwrap();
-    let inbox = format!("_INBOX.enrol.{}.answer", token.id()).parse().unwrap();
+    let inbox = format!("_INBOX.enrol.{}.reply", token.id()).parse().unwrap();
     let mut replies = user.transport().subscribe(inbox, SubscribeOptions::default()).await.unwrap();
 
     let store = plane.stop_store();
