@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::{env, fs, thread};
 
-use mesh_control::supervisor::BusDir;
+use mesh_bus::dir::BusDir;
 use mesh_tests::servers::{Port, install};
 use tempfile::TempDir;
 

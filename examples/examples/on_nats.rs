@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_control::maintenance::Maintenance;
+use mesh_bus::maintenance::Maintenance;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::tool::ToolFailure;

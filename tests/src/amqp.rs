@@ -4,8 +4,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh_control::compose::Composition;
-use mesh_control::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
 use mesh_core::credential::Credential;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::manifest::Mesh;
@@ -16,6 +14,8 @@ use mesh_core::port::{
     TransportError,
 };
 use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_policy::compose::Composition;
+use mesh_policy::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
 use mesh_testkit::fixtures::{self, filter, message, module_name};
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};

@@ -11,7 +11,12 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
         "mesh-core",
         &["tokio", "async-std", "smol", "mio", "rand", "getrandom", "fastrand", "quanta"],
     ),
-    ("mesh-sdk", &["async-nats", "lapin", "rusqlite", "rustls", "mesh-transport-mem"]),
+    ("mesh-sdk", &["async-nats", "lapin", "rusqlite", "rustls", "mesh-transport-mem", "mesh-bus"]),
+    ("mesh-policy", &["tokio", "rand", "mesh-bus"]),
+    // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
+    ("mesh-bus", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
+    ("mesh-cutover", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
+    ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),
     ("mesh-control", &["async-nats", "lapin", "mesh-transport-mem"]),
     ("mesh-federation", &["async-nats", "lapin", "mesh-transport-mem"]),
     ("mesh-transport-mem", &["async-nats", "lapin"]),

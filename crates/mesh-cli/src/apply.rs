@@ -5,16 +5,17 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use clap::Args;
-use mesh_control::cluster::{MemberState, MemberStatus};
-use mesh_control::genesis::{Approval, DriftReport, DriftStatus, Mode, Pending, Report};
-use mesh_control::perm::Diff;
-use mesh_control::supervisor::{BusDir, Digest, Outcome};
+use mesh_bus::cluster::{MemberState, MemberStatus};
+use mesh_bus::digest::Digest;
+use mesh_bus::dir::{BusDir, Outcome};
+use mesh_bus::genesis::{Approval, DriftReport, DriftStatus, Mode, Pending, Report};
 use mesh_core::manifest::Mesh;
 use mesh_core::name::UserName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::text::Printable;
 use mesh_core::time::parse_duration;
 use mesh_core::topology::ConsumerRef;
+use mesh_policy::perm::Diff;
 use serde::Serialize;
 
 use crate::bus::cluster;

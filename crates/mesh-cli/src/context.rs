@@ -7,7 +7,7 @@ use std::{env, fmt, io};
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use mesh_control::secrets::{Overwrite, StoreError, write_private};
+use mesh_bus::secrets::{Overwrite, StoreError, write_private};
 use mesh_core::credential::Secret;
 use mesh_core::text::Printable;
 use serde::{Deserialize, Serialize};

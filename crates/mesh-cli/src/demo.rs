@@ -7,9 +7,10 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use clap::Args;
-use mesh_control::cutover::{Command, Progress};
 use mesh_core::port::Clock as _;
 use mesh_core::topology::StreamName;
+use mesh_cutover::{Command, Progress};
+use mesh_simulation::Executor;
 use mesh_simulation::clock::ManualClock;
 use mesh_simulation::cutover::{Rehearsal, Totals, Traffic, TrafficTotals};
 use mesh_transport_mem::InMemoryMesh;
@@ -117,9 +118,7 @@ pub(crate) fn run(_: &Demo, shell: &mut Shell) -> Result<Exit, Failure> {
 /// Runs the cutover on a clock that advances whenever every task is idle.
 fn simulate() -> DemoResult<Report> {
     let clock = ManualClock::new();
-    let idle_clock = clock.clone();
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    runtime.on_thread_park(move || _ = idle_clock.jump()).build()?.block_on(run_steps(clock))
+    Executor::new(clock.clone())?.run(run_steps(clock))
 }
 
 async fn run_steps(clock: ManualClock) -> DemoResult<Report> {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
-use mesh_control::cutover::Phase;
-use mesh_control::dead_letters::{self, Entry, Refusal, ScanError, Selection};
+use mesh_bus::dead_letters::{self, Entry, Refusal, ScanError, Selection};
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::name::{ConsumerName, NameError};
 use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;
 use mesh_core::time::{Timestamp, parse_duration};
+use mesh_cutover::Phase;
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 

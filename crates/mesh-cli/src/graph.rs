@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use mesh_control::graph::Graph;
+use mesh_policy::graph::Graph;
 
 use crate::mesh_files::MeshArgs;
 use crate::perm::files::LoadedMesh;

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_control::compose::{ComposeOptions, Composition, Source};
 use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, MeshFile};
+use mesh_policy::compose::{ComposeOptions, Composition, Source};
 use serde::{Deserialize, Serialize};
 
 use crate::project::Project;

@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use clap::Args;
-use mesh_control::cutover::Phase;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
+use mesh_cutover::Phase;
 
 use crate::mesh_files::{MESH_FILE, MeshArgs, MeshFiles, Sources, resolve_mesh_file};
 use crate::shell::{Failure, Shell, input};
@@ -141,7 +141,7 @@ impl Project {
         #[cfg(not(unix))]
         return Ok(Phase::Idle);
         #[cfg(unix)]
-        mesh_control::cutover::FileJournal::phase(&self.cutover_dir()).map_err(|error| {
+        mesh_cutover::FileJournal::phase(&self.cutover_dir()).map_err(|error| {
             let hint = "restore the journal; the state of the cutover is unknown without it";
             Failure::new(error.to_string(), hint).with_location(self.cutover_dir().display())
         })
@@ -189,7 +189,7 @@ impl Project {
     /// Records the files as applied. The caller must hold the lock on the secret store.
     #[cfg(unix)]
     pub(crate) fn save_applied(&self, files: &MeshFiles) -> Result<(), Failure> {
-        use mesh_control::secrets::{Overwrite, StoreError, write_private};
+        use mesh_bus::secrets::{Overwrite, StoreError, write_private};
         use mesh_core::credential::Secret;
 
         let path = self.applied_file();

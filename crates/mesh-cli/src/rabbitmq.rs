@@ -1,21 +1,23 @@
 //! Keeps RabbitMQ in step with the mesh files, for a mesh that `mesh up --amqp` has started.
 
 use std::fs;
-use std::path::{PathBuf, absolute};
+use std::path::{Path, PathBuf, absolute};
 
 use clap::Args;
-use mesh_control::compose::ComposeOptions;
-use mesh_control::compose::rabbit::Definitions;
-use mesh_control::cutover::Phase;
-use mesh_control::secrets::{Overwrite, SecretStore, StoreError, write_private};
+use mesh_bus::secrets::{
+    Overwrite, SecretStore, StoreError, prepare_dir, read_credential, write_private,
+};
 use mesh_core::credential::{BrokerUrl, Fingerprint, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::port::{BrokerAccounts as _, TransportError};
+use mesh_cutover::Phase;
+use mesh_policy::compose::ComposeOptions;
+use mesh_policy::compose::rabbit::Definitions;
 use mesh_transport_amqp::management::ManagementApi;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::credential::{local, prepare_dir};
+use crate::credential::local;
 use crate::mesh_files::MeshFiles;
 use crate::project::Project;
 use crate::runtime::{self, error_chain};
@@ -192,4 +194,14 @@ fn block_on<T>(requests: impl Future<Output = Result<T, TransportError>>) -> Res
 
 pub(crate) fn api_failure(error: &TransportError) -> Failure {
     Failure::new(error_chain(error), "check the --management file, and that RabbitMQ is running")
+}
+
+/// Returns the virtual host of a RabbitMQ credential.
+pub(crate) fn vhost(path: &Path, hint: &'static str) -> Result<String, Failure> {
+    let credential =
+        read_credential(path).map_err(|error| Failure::new(error.to_string(), hint))?;
+    match credential.url() {
+        BrokerUrl::Amqps { vhost, .. } => Ok(vhost.as_str().to_owned()),
+        _ => Err(Failure::new(format!("{} is not a RabbitMQ credential", path.display()), hint)),
+    }
 }

@@ -10,15 +10,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_control::genesis::{DriftStatus, Mode};
-use mesh_control::perm::Diff;
-use mesh_control::secrets::{SecretStore, credential_file_name};
-use mesh_control::supervisor::{BusDir, Event, LogSink, Outcome, Settings};
+use mesh_bus::dir::{BusDir, Outcome};
+use mesh_bus::genesis::{DriftStatus, Mode};
+use mesh_bus::secrets::{SecretStore, credential_file_name};
+use mesh_bus::supervisor::{Event, LogSink, Settings};
 use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Bus;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::text::Printable;
+use mesh_policy::perm::Diff;
 use serde::Serialize;
 use tokio::task::block_in_place;
 

@@ -8,6 +8,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+pub use mesh_bus::digest::Digest;
+use mesh_bus::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::manifest::{Artefact, Run, SdkCapability};
@@ -17,9 +19,6 @@ use mesh_core::subject::Subject;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use crate::digest::Digest;
-use crate::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
-use crate::serde_text;
 use crate::signed::{self, SignError, SigningKey, VerifyError, VerifyingKey};
 
 /// The time between a host's heartbeats.
@@ -117,10 +116,8 @@ impl Sealed {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeKeys {
     /// The key to which credentials and grants are encrypted.
-    #[serde(with = "serde_text")]
     pub sealing: Recipient,
     /// The key that verifies the node's reports and build outcomes.
-    #[serde(with = "serde_text")]
     pub signing: VerifyingKey,
 }
 
@@ -330,7 +327,6 @@ pub struct Membership {
     /// The host's credential.
     pub credential: Sealed,
     /// The key that signs declarations and build requests.
-    #[serde(with = "serde_text")]
     pub controller_key: VerifyingKey,
 }
 

@@ -134,6 +134,18 @@ impl FromStr for Timestamp {
     }
 }
 
+impl serde::Serialize for Timestamp {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> serde::Deserialize<'de> for Timestamp {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
 /// Matches `shape` at offset `start` and returns the end offset. In `shape`, `0` stands for any digit.
 fn expect_shape(text: &str, start: usize, shape: &str) -> Result<usize, TimestampError> {
     for (offset, symbol) in (start..).zip(shape.bytes()) {

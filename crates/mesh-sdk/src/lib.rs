@@ -3,6 +3,7 @@
 mod broker;
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 mod connect;
+mod cutover;
 mod dedup;
 mod dispatch;
 mod error;
@@ -32,13 +33,12 @@ struct Observability;
 pub use broker::{Broker, BrokerBuilder, ShutdownReport};
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 pub use connect::{ConnectError, connect, connect_without_store, credential_path};
+pub use cutover::CutoverConnection;
 pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};
 pub use event::{HandlerError, ReceivedEvent};
 pub use health::{Health, SubscriptionState};
 pub use mesh_core::manifest::RetryPolicy;
-#[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
-pub use mesh_transport_util::CutoverConnection;
 pub use observe::{Propagator, describe_metrics};
 pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;

@@ -3,9 +3,9 @@
 use std::hash::Hasher as _;
 use std::time::Duration;
 
-use mesh_control::compose::Composition;
 use mesh_core::port::ErrorKind;
 use mesh_core::topology::StreamName;
+use mesh_policy::compose::Composition;
 use siphasher::sip::SipHasher13;
 
 use crate::expiring_set::ExpiringSet;

@@ -14,14 +14,32 @@ use crate::clock::ManualClock;
 
 /// A current-thread runtime without timers or I/O. Tasks run in the order in which they were woken.
 /// When no task is ready, the clock jumps to the next deadline.
-pub(crate) struct Executor {
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use mesh_core::port::Clock as _;
+/// use mesh_simulation::Executor;
+/// use mesh_simulation::clock::ManualClock;
+///
+/// let clock = ManualClock::new();
+/// Executor::new(clock.clone())?.run(clock.sleep(Duration::from_hours(1)));
+/// assert_eq!(clock.monotonic(), Duration::from_hours(1));
+/// # Ok::<(), mesh_simulation::SimulationError>(())
+/// ```
+#[derive(Debug)]
+pub struct Executor {
     runtime: Runtime,
     clock: ManualClock,
     idle_waker: Arc<Mutex<Option<Waker>>>,
 }
 
 impl Executor {
-    pub(crate) fn new(clock: ManualClock) -> Result<Self, SimulationError> {
+    /// Creates an executor that advances `clock`.
+    ///
+    /// # Errors
+    /// Fails if the tokio runtime cannot be created.
+    pub fn new(clock: ManualClock) -> Result<Self, SimulationError> {
         let idle_waker = Arc::<Mutex<Option<Waker>>>::default();
         let (park_waker, park_clock) = (Arc::clone(&idle_waker), clock.clone());
         // The hook runs when no task is ready. A task that it wakes runs before the thread parks.
@@ -38,7 +56,10 @@ impl Executor {
     }
 
     /// Runs `future` to completion.
-    pub(crate) fn run<F: Future>(&self, future: F) -> F::Output {
+    ///
+    /// # Panics
+    /// Panics if it is called inside another tokio runtime.
+    pub fn run<F: Future>(&self, future: F) -> F::Output {
         self.runtime.block_on(future)
     }
 

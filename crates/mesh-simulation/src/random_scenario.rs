@@ -1,8 +1,8 @@
 use std::time::Duration;
 
-use mesh_control::compose::Composition;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::Mesh;
+use mesh_policy::compose::Composition;
 
 use crate::faults::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 /// The seed also determines how severe the failures are. One in four scenarios has none.
 ///
 /// ```
-/// use mesh_control::compose::{ComposeOptions, Composition, Source};
+/// use mesh_policy::compose::{ComposeOptions, Composition, Source};
 /// use mesh_simulation::RandomScenario;
 ///
 /// let mesh = Source { file: "mesh.toml", text: "

@@ -3,11 +3,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_control::compose::Composition;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::Mesh;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::Clock as _;
+use mesh_policy::compose::Composition;
 use tokio::task::JoinHandle;
 
 use crate::clock::ManualClock;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_control::compose::{self, Composition};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
@@ -16,6 +15,7 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{Clock, Connection, SubscribeOptions, TransportError};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{Account, MeshSubject, StreamName};
+use mesh_policy::compose::{self, Composition};
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh, User};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;

@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, unreachable_pub)]
 
 mod strategies;
-mod suite;
 mod test_mesh;
 
 use proptest::test_runner::Config;

@@ -36,7 +36,7 @@ pub struct AmqpOptions {
     pub consumer_timeout: Duration,
     /// Whether to set the client property `mesh_cutover`, which shows `mesh cutover` that this
     /// process can move to NATS without a restart. Set it only for the source of a
-    /// [`CutoverConnection`](mesh_transport_util::CutoverConnection). Default: `false`.
+    /// `mesh_sdk::CutoverConnection`. Default: `false`.
     pub cutover: bool,
 }
 

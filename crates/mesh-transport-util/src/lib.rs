@@ -2,7 +2,6 @@
 
 mod clock;
 mod credential;
-mod cutover;
 #[cfg(feature = "tls")]
 mod endpoint;
 mod in_flight;
@@ -19,7 +18,6 @@ pub mod tls;
 
 pub use clock::SystemClock;
 pub use credential::{credential_error, insecure_file_mode, read_credential_file};
-pub use cutover::CutoverConnection;
 #[cfg(feature = "tls")]
 pub use endpoint::{Auth, Endpoint, connect_tcp};
 pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};

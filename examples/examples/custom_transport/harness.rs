@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use mesh_conformance::adapter::suite::{Harness, StartError, TestBroker};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::topology::Topology;
-use mesh_testkit::suite::{Harness, StartError, TestBroker};
 
 use super::broker::TinyBroker;
 use super::transport::connect;

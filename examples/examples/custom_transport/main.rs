@@ -19,16 +19,15 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broker::TinyBroker;
+use harness::TinyHarness;
+use mesh_conformance::adapter::suite;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::name::NameError;
 use mesh_core::port::ReceiveError;
 use mesh_core::subject::{Filter, Subject};
 use mesh_sdk::Broker;
-use mesh_testkit::suite;
-
-use broker::TinyBroker;
-use harness::TinyHarness;
 use transport::connect;
 
 fn main() -> ExitCode {

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use mesh_conformance::adapter::memory::DurableHarness;
+use mesh_conformance::adapter::model;
+use mesh_conformance::adapter::strategies::model_operations;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeError};
 use mesh_testkit::faults::Plan;
-use mesh_testkit::mesh::harnesses::DurableHarness;
 use mesh_testkit::mesh::{Phase, Source, TestMesh};
-use mesh_testkit::model;
-use mesh_testkit::strategies::{fault_plan, model_operations};
+use mesh_testkit::strategies::fault_plan;
 use parking_lot::Mutex;
 use proptest::prelude::*;
 

@@ -1,9 +1,9 @@
 //! Runs sequences of operations on the in-memory durable broker and compares it with the model.
 
+use mesh_conformance::adapter::differential::Target;
+use mesh_conformance::adapter::memory::DurableHarness;
+use mesh_conformance::adapter::model::{self, Operation};
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_testkit::differential::Target;
-use mesh_testkit::mesh::harnesses::DurableHarness;
-use mesh_testkit::model::{self, Operation};
 
 /// Decodes every three bytes as one operation.
 pub(super) fn broker(input: &[u8]) {

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use mesh_control::compose::rabbit::{Definitions, PasswordHash};
-use mesh_control::compose::{
-    ComposeError, ComposeOptions, Composition, ServerOverrides, Source, Verifier,
-};
-use mesh_control::conf::Conf;
+use mesh_bus::conf::Conf;
 use mesh_core::guard::HashSecret;
 use mesh_core::manifest::{Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest, ToolRef};
 use mesh_federation::service::GatewayConfig;
+use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_policy::compose::{
+    ComposeError, ComposeOptions, Composition, ServerOverrides, Source, Verifier,
+};
 use mesh_simulation::faults::Plan;
 
 use super::check::{assert_printable, assert_round_trip, parsed, texts};

@@ -2,11 +2,12 @@
 
 use std::fs;
 
-use mesh_control::adoption::Claim;
-use mesh_control::compose::Verifier;
-use mesh_control::compose::rabbit::{Definitions, PasswordHash};
-use mesh_control::supervisor::{BusDir, Digest};
-use mesh_control::{Version, secrets};
+use mesh_bus::adoption::Claim;
+use mesh_bus::digest::Digest;
+use mesh_bus::dir::BusDir;
+use mesh_bus::{Version, secrets};
+use mesh_policy::compose::Verifier;
+use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 
 use super::check::parsed;
 

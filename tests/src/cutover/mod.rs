@@ -19,16 +19,15 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use mesh_control::supervisor::BusDir;
+pub use log::{Backend, Logs, Record, now};
+use mesh_bus::dir::BusDir;
+pub use module::run_module;
+use module::{CONFIG_VARIABLE, Config, TRAFFIC_FILE};
+pub use predecessor::{PREDECESSOR, Predecessor};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::sleep;
-
-pub use log::{Backend, Logs, Record, now};
-pub use module::run_module;
-use module::{CONFIG_VARIABLE, Config, TRAFFIC_FILE};
-pub use predecessor::{PREDECESSOR, Predecessor};
 
 use crate::amqp::{TIMEOUT, wait_until};
 use crate::servers::Port;

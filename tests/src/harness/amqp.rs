@@ -5,16 +5,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers::rabbit::{self, Account, DeclarePolicy, RabbitServer, VirtualHost};
 use async_trait::async_trait;
+use mesh_conformance::adapter::suite::{Harness, StartError, TestBroker};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::topology::Topology;
 use mesh_testkit::fixtures::controller;
-use mesh_testkit::suite::{Harness, StartError, TestBroker};
 use mesh_transport_amqp::{AmqpOptions, connect};
 use tokio::sync::Mutex;
+
+use crate::servers::rabbit::{self, Account, DeclarePolicy, RabbitServer, VirtualHost};
 
 /// The capabilities of a RabbitMQ connection.
 pub const CAPABILITIES: [Capability; 9] = [

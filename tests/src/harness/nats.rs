@@ -9,10 +9,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::servers::ServerError;
-use crate::servers::nats::{Account, Layout, NatsConfig, NatsServer, User};
 use async_trait::async_trait;
-use mesh_control::maintenance::Maintenance;
+use mesh_bus::maintenance::Maintenance;
+use mesh_conformance::adapter::suite::{Harness, Hook, HookError, StartError, TestBroker};
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
@@ -20,10 +19,12 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::topology::{StreamName, Topology, api_filter};
 use mesh_testkit::fixtures::{controller, node};
-use mesh_testkit::suite::{Harness, Hook, HookError, StartError, TestBroker};
 use mesh_transport_nats::{Auth, Endpoint, NatsOptions, connect};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
+
+use crate::servers::ServerError;
+use crate::servers::nats::{Account, Layout, NatsConfig, NatsServer, User};
 
 /// The users with all permissions: one in EDGE (or the single account) and one in BUS.
 const UNRESTRICTED_USER: &str = "open";

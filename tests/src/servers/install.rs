@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::{env, fs};
 
-use mesh_control::Version;
+use mesh_bus::Version;
 
 use super::ServerError;
 

@@ -1,14 +1,14 @@
 //! The mesh file and module manifests of the fixture.
 
-use crate::servers::nats::{Account, Layout, User};
-use mesh_control::compose::{ComposeOptions, Composition, Gateway, Source};
 use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
 use mesh_core::mx::{MailboxKind, Shard};
 use mesh_core::name::{RealmName, TokenId};
 use mesh_core::permissions::Permissions;
+use mesh_policy::compose::{ComposeOptions, Composition, Gateway, Source};
 use mesh_testkit::fixtures::module;
 
 use super::{FixtureResult, Isolation, ReplyPolicy, Setup};
+use crate::servers::nats::{Account, Layout, User};
 
 /// A mesh with two nodes and five modules:
 ///

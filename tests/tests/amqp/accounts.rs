@@ -3,8 +3,7 @@
 
 use std::collections::HashSet;
 
-use mesh_control::compose::rabbit as compose;
-use mesh_control::genesis::{Genesis, Mode, Status};
+use mesh_bus::genesis::{Genesis, Mode, Status};
 use mesh_control::signed::{Declaration, SigningKey, VerifyError};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::declaration::{DeclarationRevision, Freshness};
@@ -13,6 +12,7 @@ use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::{Headers, Message, MessageParts, names};
 use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, Reason, RefusalReason};
 use mesh_core::topology::{AmqpQueue, ConsumerSpec, StreamName, Topology};
+use mesh_policy::compose::rabbit as compose;
 use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::Proxy;

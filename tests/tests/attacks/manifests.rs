@@ -1,7 +1,7 @@
 //! Attacks through manifests and the mesh file, which validation must stop before any user is
 //! composed.
 
-use mesh_control::compose::{ComposeOptions, Composition, Source};
+use mesh_policy::compose::{ComposeOptions, Composition, Source};
 use serde_json::json;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack};

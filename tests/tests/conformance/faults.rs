@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use libtest_mimic::Trial;
+use mesh_conformance::adapter::suite::{Harness, TestBroker};
 use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, Message, PublishId};
 use mesh_core::port::ErrorKind::{Disconnected, TimedOut};
@@ -17,7 +18,6 @@ use mesh_core::topology::{ConsumerSpec, StreamName, Topology};
 use mesh_testkit::faults::InjectionPoint::{self, Append, Publish, Reply, Request, Settle};
 use mesh_testkit::faults::{Fault, Faults, Plan, Rate, Rule};
 use mesh_testkit::fixtures::{consumer, consumer_spec, filter, message, module, module_name};
-use mesh_testkit::suite::{Harness, TestBroker};
 
 const EVENT: &str = "mesh.events.shop.sold";
 const TOOL: &str = "mesh.tools.mail.send";

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use libtest_mimic::Arguments;
-use mesh_testkit::mesh::harnesses::{DurableHarness, ExactHarness, FilterHarness};
-use mesh_testkit::suite::{self, FaultyHarness};
+use mesh_conformance::adapter::memory::{DurableHarness, ExactHarness, FilterHarness};
+use mesh_conformance::adapter::suite::{self, FaultyHarness};
 use mesh_tests::harness::amqp::AmqpHarness;
 use mesh_tests::harness::nats::NatsHarness;
 

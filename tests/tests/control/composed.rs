@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use futures_util::future::join_all;
-use mesh_control::compose::{
-    Account, Accounts, ComposeError, ComposeOptions, Composition, ServerOverrides, Source,
-    Verifier, Verifiers as _,
-};
-use mesh_control::monitor::{Clients, Monitor};
-use mesh_control::secrets::{Endpoint, Method, Minted, SecretStore};
+use mesh_bus::monitor::{Clients, Monitor};
+use mesh_bus::secrets::{Endpoint, Method, Minted, SecretStore};
 use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::manifest::{Bus, ONE_ACCOUNT_SENTENCE};
 use mesh_core::permissions::Permissions;
 use mesh_core::port::ClientDirectory as _;
 use mesh_core::time::Timestamp;
+use mesh_policy::compose::{
+    Account, Accounts, ComposeError, ComposeOptions, Composition, ServerOverrides, Source,
+    Verifier, Verifiers as _,
+};
 use mesh_sdk::{Broker, RequestError, ToolCall};
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
@@ -150,7 +150,7 @@ async fn generated_secrets_grant_the_permissions_of_the_manifest() {
     let logins = ["shop.n1", "log.n2"]
         .map(|user| (bus.secrets[user].login().user().to_owned(), principal(user)));
     let address = bus.server.monitoring_url().replace("http://", "").parse().unwrap();
-    let clients = Clients::new(Monitor::new(address), logins.into()).clients().await;
+    let clients = Clients::new(vec![Monitor::new(address)], logins.into()).clients().await;
     assert_eq!(clients.unwrap(), [(principal("shop.n1"), 1)].into());
 }
 

@@ -6,12 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_control::genesis::{Genesis, Mode, Report};
-use mesh_control::monitor::{Monitor, Varz};
-use mesh_control::supervisor::{
-    BusDir, Command, Digest, LogSink, Program, ReloadReport, Settings, Shutdown, StartError,
-    Supervisor,
-};
+use mesh_bus::digest::Digest;
+use mesh_bus::dir::{BusDir, ReloadReport};
+use mesh_bus::genesis::{Genesis, Mode, Report};
+use mesh_bus::monitor::{Monitor, Varz};
+use mesh_bus::supervisor::{Command, LogSink, Program, Settings, Shutdown, StartError, Supervisor};
 use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, TransportError};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_control::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
-use mesh_control::maintenance::Maintenance;
+use mesh_bus::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
+use mesh_bus::maintenance::Maintenance;
 use mesh_core::dead_letter::{DeadLetter, FailureRecord};
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;

@@ -4,9 +4,11 @@
 
 use std::fmt::Debug;
 
-use mesh_testkit::differential::{Difference, compare, compare_core};
-use mesh_testkit::mesh::harnesses::DurableHarness;
-use mesh_testkit::strategies::{core_operations, durable_operations, expiring_operations};
+use mesh_conformance::adapter::differential::{Difference, compare, compare_core};
+use mesh_conformance::adapter::memory::DurableHarness;
+use mesh_conformance::adapter::strategies::{
+    core_operations, durable_operations, expiring_operations,
+};
 use mesh_tests::by_tier;
 use mesh_tests::harness::nats::NatsHarness;
 use proptest::prelude::*;

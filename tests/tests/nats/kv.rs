@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
+use mesh_conformance::adapter::kv::{self, StoreHarness, StoreHook, TestStore};
+use mesh_conformance::adapter::suite::StartError;
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
@@ -16,8 +18,6 @@ use mesh_core::store::{
     StoreKey, WriteOutcome,
 };
 use mesh_testkit::fixtures::node;
-use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
-use mesh_testkit::suite::StartError;
 use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{Account, Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_tests::servers::{Direction, Proxy};

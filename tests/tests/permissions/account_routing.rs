@@ -1,18 +1,18 @@
 //! Checks that nats-server and the memory broker route the same messages between the BUS and EDGE
 //! accounts.
 
-use mesh_control::compose::{Account, User};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::{Direction, Permissions};
 use mesh_core::port::Connection;
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology;
+use mesh_policy::compose::{Account, User};
+use mesh_policy::perm::Action;
 use mesh_testkit::expect::expect_soon;
 
 use super::brokers::{MemoryBroker, NatsBroker, accounts, perform};
 use super::meshes::{MeshGenerator, SPLIT_SCOPED};
 use super::probes::Probes;
-use mesh_control::perm::Action;
 
 const TAPS: [(&str, Account, topology::Account); 2] = [
     ("tap-bus", Account::Bus, topology::Account::Bus),

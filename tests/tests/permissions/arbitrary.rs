@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
-use mesh_control::compose::{Account, Accounts, ComposeOptions, Composition, Source};
-use mesh_control::perm::Action;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::{Permissions, Rules};
 use mesh_core::port::{Connection, QueueGroup};
 use mesh_core::subject::{Filter, Subject};
+use mesh_policy::compose::{Account, Accounts, ComposeOptions, Composition, Source};
+use mesh_policy::perm::Action;
 use mesh_testkit::expect::expect_soon;
 use mesh_testkit::strategies::{few_filters, few_subjects, permissions};
 use mesh_transport_mem::InMemoryDurableBroker;

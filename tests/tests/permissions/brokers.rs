@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use mesh_control::compose::{self, Accounts, Composition, Verifier, Verifiers};
-use mesh_control::perm::Action;
 use mesh_core::message::Message;
 use mesh_core::permissions::{AccessDecision, Permissions};
 use mesh_core::port::{Connection, ErrorKind, SubscribeOptions, Subscription, TransportError};
+use mesh_policy::compose::{self, Accounts, Composition, Verifier, Verifiers};
+use mesh_policy::perm::Action;
 pub use mesh_testkit::mesh::in_memory_user;
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{FlushOutput, NatsConfig, NatsServer, RawNats, ServerPaths};

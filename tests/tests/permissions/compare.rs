@@ -1,7 +1,7 @@
 //! Runs the same operations through nats-server, the memory broker and `perm::can`.
 
-use mesh_control::compose::User;
-use mesh_control::perm::{Action, can};
+use mesh_policy::compose::User;
+use mesh_policy::perm::{Action, can};
 use rand::rngs::StdRng;
 
 use super::brokers::{Decision, MemoryBroker, NatsBroker};

@@ -1,6 +1,5 @@
 //! Derives, from a mesh's files, the operations that each user must be able to perform.
 
-use mesh_control::compose::{Account, Composition, User};
 use mesh_core::catalog;
 use mesh_core::dead_letter::FailureRecord;
 use mesh_core::identity::Principal;
@@ -9,6 +8,7 @@ use mesh_core::name::{ConsumerName, NodeName, ToolName};
 use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
+use mesh_policy::compose::{Account, Composition, User};
 
 /// An operation that a user must be able to perform.
 #[derive(Debug, Clone)]

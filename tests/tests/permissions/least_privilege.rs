@@ -2,12 +2,12 @@
 //! a [`Flow`], an operation that the mesh's files say the user can perform.
 
 use async_trait::async_trait;
-use mesh_control::compose::{Composition, User};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::{Direction, Effect, Permissions, Rule, Rules};
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
+use mesh_policy::compose::{Composition, User};
 
 use super::brokers::{MemoryBroker, in_memory_user};
 use super::flow_runner::{Backend, run_flow};

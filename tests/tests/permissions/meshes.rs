@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use mesh_control::compose::{ComposeOptions, Composition, Gateway, Source};
 use mesh_core::mx::MailboxKind;
 use mesh_core::port::QueueGroup;
+use mesh_policy::compose::{ComposeOptions, Composition, Gateway, Source};
 use mesh_testkit::strategies::{GeneratedMesh, mesh};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};

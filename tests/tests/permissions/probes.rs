@@ -2,11 +2,11 @@
 //! operations that other users may perform, slightly altered versions of both, and forbidden
 //! operations.
 
-use mesh_control::compose::{Composition, User};
-use mesh_control::perm::Action;
 use mesh_core::permissions::{Direction, Rule};
 use mesh_core::port::QueueGroup;
 use mesh_core::subject::{Filter, Subject};
+use mesh_policy::compose::{Composition, User};
+use mesh_policy::perm::Action;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -2,10 +2,10 @@
 //! reply modes, nats-server, the memory broker and the composed permissions must allow the same
 //! number of replies.
 
-use mesh_control::compose::{Composition, User};
-use mesh_control::perm::{Action, can};
 use mesh_core::permissions::Direction;
 use mesh_core::subject::{Filter, Subject};
+use mesh_policy::compose::{Composition, User};
+use mesh_policy::perm::{Action, can};
 
 use super::brokers::{Decision, MemoryBroker, NatsBroker, perform, to_decision};
 use super::compare::ComparisonReport;

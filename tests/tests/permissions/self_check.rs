@@ -1,9 +1,9 @@
 //! Tests the comparison itself: it must detect a server whose permissions differ slightly from the
 //! composed ones.
 
-use mesh_control::compose::{Account, ComposeOptions, Composition, Source, User};
 use mesh_core::permissions::{Permissions, Rule, Rules};
 use mesh_core::subject::Filter;
+use mesh_policy::compose::{Account, ComposeOptions, Composition, Source, User};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -6,17 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_control::adoption::{
-    self, AdoptionDir, Claim, Finding, ManagedAccounts, ServerRequirements,
-};
-use mesh_control::compose::{ComposeOptions, Composition};
-use mesh_control::monitor::{Monitor, MonitorError};
-use mesh_control::secrets::SecretStore;
-use mesh_control::supervisor::BusDir;
+use mesh_bus::adoption::{self, AdoptionDir, Claim, Finding, ManagedAccounts, ServerRequirements};
+use mesh_bus::dir::BusDir;
+use mesh_bus::monitor::{Monitor, MonitorError};
+use mesh_bus::secrets::SecretStore;
 use mesh_core::manifest::DiagnosticKind;
 use mesh_core::name::{SeatName, UserName};
 use mesh_core::port::Clock as _;
 use mesh_core::text::Printable;
+use mesh_policy::compose::{ComposeOptions, Composition};
 use mesh_transport_nats::{
     CredentialProvider, NatsOptions, NatsSeats, ReleaseOutcome, TakeOutcome,
 };

@@ -7,7 +7,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_control::secrets::{
+use mesh_bus::secrets::{
     Overwrite, StoreError, certificate_fingerprint, check_writable, write_private,
 };
 use mesh_core::credential::Secret;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 use std::{future, io};
 
-use mesh_control::cluster::{Cluster, MemberState, MemberStatus, read_member};
-use mesh_control::supervisor::BusDir;
+use mesh_bus::cluster::{Cluster, MemberState, MemberStatus, read_member};
+use mesh_bus::dir::BusDir;
 use mesh_core::manifest::Bus;
 use tokio::task::block_in_place;
 use tokio::time::sleep;

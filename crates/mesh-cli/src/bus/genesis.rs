@@ -3,8 +3,7 @@
 use std::fmt;
 
 use clap::Args;
-use mesh_control::compose::Composition;
-use mesh_control::genesis::{
+use mesh_bus::genesis::{
     Approval, DriftReport, DriftStatus, FloorFile, Genesis, GenesisError, Mode,
     ONE_ACCOUNT_WARNING, Pending, Report, RetireError,
 };
@@ -13,6 +12,7 @@ use mesh_core::name::{ConsumerName, ModuleName};
 use mesh_core::port::{Connection, ErrorKind, Resource};
 use mesh_core::text::Printable;
 use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_policy::compose::Composition;
 use serde::Serialize;
 
 use crate::perm::files::LoadedMesh;

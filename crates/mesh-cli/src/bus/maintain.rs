@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_control::genesis::FloorFile;
-use mesh_control::maintenance::Maintenance;
+use mesh_bus::genesis::FloorFile;
+use mesh_bus::maintenance::Maintenance;
 use mesh_core::port::Connection;
 
 use crate::perm::files::LoadedMesh;

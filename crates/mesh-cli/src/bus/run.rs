@@ -8,11 +8,9 @@ use std::time::Duration;
 use std::{fmt, future};
 
 use clap::Args;
-use mesh_control::cluster::Cluster;
-use mesh_control::supervisor::{
-    BusDir, Command, Event, Outcome, Program, ReloadReport, Settings, Shutdown, StartError,
-    Supervisor,
-};
+use mesh_bus::cluster::Cluster;
+use mesh_bus::dir::{BusDir, Outcome, ReloadReport};
+use mesh_bus::supervisor::{Command, Event, Program, Settings, Shutdown, StartError, Supervisor};
 use mesh_core::text::Printable;
 use mesh_core::time::parse_duration;
 use mesh_transport_util::SystemClock;

@@ -4,7 +4,7 @@ use std::path::{self, Path, PathBuf};
 use std::{env, io};
 
 use clap::Args;
-use mesh_control::secrets::{Identity, decrypt};
+use mesh_bus::secrets::{Identity, decrypt};
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;

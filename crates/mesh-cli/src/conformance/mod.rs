@@ -9,12 +9,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_conformance::amqp::AmqpWire;
-use mesh_conformance::nats::NatsWire;
-use mesh_conformance::test_mesh::{self, BrokerKind, Environment};
-use mesh_conformance::wire::{Wire, WireError};
-use mesh_conformance::{DEFAULT_TIMEOUT, Report, RunError, reference};
-use mesh_control::secrets::StoreError;
+use mesh_bus::secrets::StoreError;
+use mesh_conformance::sdk::amqp::AmqpWire;
+use mesh_conformance::sdk::nats::NatsWire;
+use mesh_conformance::sdk::test_mesh::{self, BrokerKind, Environment};
+use mesh_conformance::sdk::wire::{Wire, WireError};
+use mesh_conformance::sdk::{DEFAULT_TIMEOUT, Report, RunError, reference};
 use mesh_core::name::NodeName;
 use mesh_core::time::parse_duration;
 use tempfile::TempDir;
@@ -136,7 +136,7 @@ async fn run_cases(
 ) -> Result<Report, RunError> {
     let connected = tokio::time::timeout(timeout.max(DEFAULT_TIMEOUT), connect(environment)).await;
     let mut wire = connected.map_err(|_| WireError::from("the broker does not respond"))??;
-    mesh_conformance::run(driver, environment, &mut *wire, timeout).await
+    mesh_conformance::sdk::run(driver, environment, &mut *wire, timeout).await
 }
 
 async fn connect(environment: &Environment) -> Result<Box<dyn Wire>, WireError> {

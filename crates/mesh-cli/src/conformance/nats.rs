@@ -4,7 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use mesh_control::supervisor::{BusDir, Command, LogSink, Settings, Supervisor};
+use mesh_bus::dir::BusDir;
+use mesh_bus::supervisor::{Command, LogSink, Settings, Supervisor};
 use mesh_transport_util::SystemClock;
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
-use mesh_control::compose::rabbit::{Definitions, PasswordHash, VhostBuilder, VhostUser};
-use mesh_control::secrets::{Endpoint, Method, Overwrite, SecretStore, write_private};
+use mesh_bus::secrets::{Endpoint, Method, Overwrite, SecretStore, prepare_dir, write_private};
 use mesh_core::credential::{BrokerUrl, Fingerprint, LegacyModules, VirtualHost};
 use mesh_core::identity::Principal;
+use mesh_policy::compose::rabbit::{Definitions, PasswordHash, VhostBuilder, VhostUser};
 use mesh_transport_amqp::management::ManagementApi;
 
 use super::TestMesh;
-use crate::credential::{local, now, prepare_dir};
+use crate::credential::{local, now};
 use crate::perm::files::LoadedMesh;
 use crate::rabbitmq::{api_failure, verify_import};
 use crate::runtime::error_chain;

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use clap::Args;
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::prepare_dir;
 use mesh_control::controller::SqliteStore;
-use mesh_control::supervisor::BusDir;
 use mesh_core::text::Printable;
 use serde::Serialize;
 
 use super::{DATABASE, file_failure, never_started};
-use crate::credential::{local, prepare_dir};
+use crate::credential::local;
 use crate::mesh_files::MeshArgs;
 use crate::project::{Project, is_same_file};
 use crate::runtime::error_chain;

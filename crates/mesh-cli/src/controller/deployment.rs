@@ -9,12 +9,12 @@ use std::{fs, io};
 
 use async_trait::async_trait;
 use mesh_control::controller::{Deployment, Desired, Link, PortError, Routing};
-use mesh_control::cutover::Phase;
 use mesh_control::messages::UserCredentials;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::TokenId;
+use mesh_cutover::Phase;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
@@ -191,10 +191,10 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use mesh_bus::secrets::prepare_dir;
     use serde_json::json;
 
     use super::*;
-    use crate::credential::prepare_dir;
     use crate::mesh_files::MeshFiles;
 
     #[test]
@@ -220,7 +220,7 @@ mod tests {
         fs::remove_file(&file).unwrap();
         assert!(Arc::ptr_eq(&before, &desired()));
 
-        let mut store = mesh_control::secrets::SecretStore::open(project.store_dir(), "").unwrap();
+        let mut store = mesh_bus::secrets::SecretStore::open(project.store_dir(), "").unwrap();
         let time = mesh_core::time::Timestamp::from_millis(0);
         store.force_revoke(&"host.n1".parse().unwrap(), time).unwrap();
         assert!(desired().credentials.is_empty());

@@ -13,13 +13,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::{Args, Subcommand};
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::prepare_dir;
 use mesh_control::controller::{Controller, Link, Ports, SqliteStore};
-use mesh_control::supervisor::BusDir;
 use mesh_core::manifest::Isolation;
 
 use self::deployment::{ProjectDeployment, connect_source};
 use crate::bus::{cluster, maintain};
-use crate::credential::prepare_dir;
 use crate::mesh_files::MeshArgs;
 use crate::perm::files::LoadedMesh;
 use crate::project::Project;

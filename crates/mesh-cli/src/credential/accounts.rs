@@ -1,21 +1,15 @@
 //! The users of a mesh on each kind of broker, and the address in their credentials.
 
-use std::fs::DirBuilder;
-use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use mesh_control::compose::{Composition, User};
-use mesh_control::secrets::{
-    CryptoError, Endpoint, Method, Recipient, StoreError, certificate_fingerprint,
-    remove_stale_files,
-};
-use mesh_control::supervisor::BusDir;
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::{CryptoError, Endpoint, Method, Recipient, certificate_fingerprint};
 use mesh_core::credential::{BrokerUrl, Fingerprint, Fingerprints, LegacyModules};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, MeshFile};
 use mesh_core::name::UserName;
+use mesh_policy::compose::{Composition, User};
 
 use super::certificate::current_pins;
 use crate::shell::{Failure, input};
@@ -178,17 +172,4 @@ pub(super) fn to_pins(mut pins: Vec<Fingerprint>) -> Result<Fingerprints, Failur
             "pin only the current and the next certificate",
         )
     })
-}
-
-/// Creates a directory of mode 700 if it is missing, and removes stale temporary files from it.
-pub(crate) fn prepare_dir(dir: &Path) -> Result<(), StoreError> {
-    match DirBuilder::new().mode(0o700).create(dir) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-            Err(StoreError::Io(dir.to_owned(), error))
-        }
-        _ => {
-            remove_stale_files(dir);
-            Ok(())
-        }
-    }
 }

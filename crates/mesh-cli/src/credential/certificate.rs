@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs, io};
 
 use clap::{ArgGroup, Args};
-use mesh_control::cluster::Cluster;
-use mesh_control::conf::Conf;
-use mesh_control::secrets::{
+use mesh_bus::cluster::Cluster;
+use mesh_bus::conf::Conf;
+use mesh_bus::dir::{BusDir, Outcome};
+use mesh_bus::secrets::{
     Overwrite, SecretStore, StoreError, certificate_fingerprint, write_private,
 };
-use mesh_control::supervisor::{BusDir, Outcome};
 use mesh_core::credential::{Credential, Fingerprint, Fingerprints, Secret};
 use mesh_core::manifest;
 use mesh_core::name::UserName;

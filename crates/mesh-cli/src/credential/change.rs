@@ -5,18 +5,18 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args};
-use mesh_control::compose::{ComposeOptions, Composition};
-use mesh_control::secrets::{
+use mesh_bus::secrets::{
     Method, Overwrite, Rotation, RotationOptions, RotationTarget, SecretStore, State, StoreError,
-    StoredVerifier, credential_file_name,
+    StoredVerifier, credential_file_name, prepare_dir,
 };
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 use mesh_core::name::{NameError, NodeName, PersonName, UserName};
 use mesh_core::text::Printable;
+use mesh_policy::compose::{ComposeOptions, Composition};
 use serde::Serialize;
 
-use super::accounts::{CredentialArgs, Format, prepare_dir};
+use super::accounts::{CredentialArgs, Format};
 use super::deploy::{
     ApplyStatus, DeployArgs, Deployment, StoreArgs, now, overwrite, rabbitmq_commands,
     suggest_replace, write_deactivated, write_rabbitmq_commands,

@@ -5,22 +5,23 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use clap::Args;
-use mesh_control::cluster::Cluster;
-use mesh_control::compose::rabbit::{PasswordHash, RabbitError};
-use mesh_control::compose::{ComposeError, ComposeOptions, Composition, ServerOverrides, User};
-use mesh_control::secrets::{
+use mesh_bus::cluster::Cluster;
+use mesh_bus::digest::Digest;
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::{
     Overwrite, SecretStore, State, StoreError, StoredVerifier, check_writable,
-    credential_file_name, write_private,
+    credential_file_name, prepare_dir, write_private,
 };
-use mesh_control::supervisor::{BusDir, Digest};
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::MeshFile;
 use mesh_core::name::UserName;
 use mesh_core::text::Printable;
+use mesh_policy::compose::rabbit::{PasswordHash, RabbitError};
+use mesh_policy::compose::{ComposeError, ComposeOptions, Composition, ServerOverrides, User};
 use serde::Serialize;
 
-use super::accounts::{CredentialArgs, Format, prepare_dir};
+use super::accounts::{CredentialArgs, Format};
 use super::deploy::{
     ApplyStatus, compose_failure, now, overwrite, rabbitmq_commands, stale_users, suggest_replace,
     wait_for_reload, write_deactivated, write_rabbitmq_commands,

@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use mesh_control::cluster::{Cluster, MemberState, MemberStatus};
-use mesh_control::compose::{ComposeError, ComposeOptions, ServerOverrides, Verifiers};
-use mesh_control::secrets::{Overwrite, SecretStore, StoreError};
-use mesh_control::supervisor::{BusDir, Digest, FileError, Outcome, ReloadStatus};
+use mesh_bus::cluster::{Cluster, MemberState, MemberStatus};
+use mesh_bus::digest::Digest;
+use mesh_bus::dir::{BusDir, FileError, Outcome, ReloadStatus};
+use mesh_bus::secrets::{Overwrite, SecretStore, StoreError};
 use mesh_core::name::UserName;
 use mesh_core::port::Clock as _;
 use mesh_core::time::{Timestamp, parse_duration};
+use mesh_policy::compose::{ComposeError, ComposeOptions, ServerOverrides, Verifiers};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 

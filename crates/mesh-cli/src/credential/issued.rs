@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use mesh_control::secrets::{Overwrite, StoreError, write_private};
+use mesh_bus::secrets::{Overwrite, StoreError, write_private};
 use mesh_core::credential::{
     BrokerUrl, Credential, Fingerprints, Host, MAX_DOCUMENT_BYTES, ServerAddress,
 };

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use mesh_control::secrets::{Identity, Overwrite, decrypt, write_private};
+use mesh_bus::secrets::{Identity, Overwrite, decrypt, write_private};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::text::Printable;
 use serde::Serialize;

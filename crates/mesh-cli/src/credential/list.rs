@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::Args;
-use mesh_control::secrets::{Method, SecretStore, State};
+use mesh_bus::secrets::{Method, SecretStore, State};
 use mesh_core::name::UserName;
 use mesh_core::text::Printable;
 use serde::Serialize;

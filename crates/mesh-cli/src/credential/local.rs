@@ -5,14 +5,14 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_control::compose::rabbit::Definitions;
-use mesh_control::secrets::{Endpoint, SecretStore, StoreError};
-use mesh_control::supervisor::BusDir;
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::{Endpoint, SecretStore, StoreError, prepare_dir};
 use mesh_core::credential::{BrokerUrl, Fingerprint};
 use mesh_core::manifest::Bus;
 use mesh_core::name::UserName;
+use mesh_policy::compose::rabbit::Definitions;
 
-use super::accounts::{CredentialArgs, Format, prepare_dir};
+use super::accounts::{CredentialArgs, Format};
 use super::compose::{ComposeReport, Composer, RELOAD_TIMEOUT};
 use super::deploy::{ApplyStatus, wait_for_reload};
 use super::issued::{Document, address, read_controller};
@@ -80,12 +80,6 @@ pub(crate) fn url(bus: &Bus) -> String {
 /// Returns the address and the pins for a new credential or token.
 pub(crate) fn endpoint(project: &Project, bus: &Bus) -> Result<Endpoint, Failure> {
     CredentialArgs::with_url(url(bus)).endpoint(bus, &project.bus_dir())
-}
-
-pub(crate) fn is_loopback(url: &BrokerUrl) -> bool {
-    address(url).is_some_and(|(host, _)| {
-        host.address().map_or_else(|| host.to_string() == "localhost", |ip| ip.is_loopback())
-    })
 }
 
 /// Writes the server's configuration, waits for a running server to load it, and issues the

@@ -11,7 +11,6 @@ mod list;
 pub(crate) mod local;
 mod rabbit;
 
-pub(crate) use accounts::prepare_dir;
 pub(crate) use change::Report;
 use clap::{Args, Subcommand};
 pub(crate) use deploy::{ApplyStatus, compose_failure, now, rabbitmq_commands, write_deactivated};

@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use mesh_control::compose::Composition;
-use mesh_control::secrets::{Overwrite, StoreError, credential_file_name, write_private};
+use mesh_bus::secrets::{Overwrite, StoreError, credential_file_name, write_private};
 use mesh_core::credential::{BrokerUrl, Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::UserName;
+use mesh_policy::compose::Composition;
 use serde_json::Value;
 
 use super::accounts::Format;

@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use mesh_control::controller::{NodeStatus, Rollout};
-use mesh_control::cutover::{Hosts, StorageError};
 use mesh_core::name::NodeName;
+use mesh_cutover::{Hosts, StorageError};
 use tokio::task::spawn_blocking;
 
 use crate::controller::admin::{AdminError, Client};

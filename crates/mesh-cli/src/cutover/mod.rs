@@ -1,6 +1,5 @@
 //! `mesh cutover`: the arguments, and the ports of the orchestrator.
 
-pub(crate) mod credentials;
 mod hosts;
 mod output;
 
@@ -11,25 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_control::compose::Composition;
-use mesh_control::cutover::{self, Cutover, CutoverError, FileJournal, Phase, Ports, Retirement};
-use mesh_control::monitor::{Clients, Monitor};
-use mesh_control::secrets::{Overwrite, write_private};
-use mesh_control::supervisor::BusDir;
+use mesh_bus::dir::BusDir;
+use mesh_bus::monitor::{Clients, Monitor};
+use mesh_bus::secrets::{Overwrite, write_private};
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::time::parse_duration;
+use mesh_cutover::{Cutover, CutoverError, FileCredentials, FileJournal, Phase, Ports, Retirement};
+use mesh_policy::compose::Composition;
 use mesh_sdk::CredentialProvider;
 use mesh_transport_amqp::management::ManagementApi;
 use mesh_transport_util::SystemClock;
 
-use self::credentials::FileCredentials;
 use self::output::Output;
 use crate::bus::cluster;
 use crate::controller::admin::Client;
 use crate::perm::files::LoadedMesh;
 use crate::project::{Project, is_same_file};
-use crate::rabbitmq::Settings;
+use crate::rabbitmq::{self, Settings};
 use crate::runtime::{self, error_chain};
 use crate::shell::{Exit, Failure, Shell, secret_file};
 
@@ -150,10 +148,13 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
     let project = Project::locate(args.mesh.as_deref())?;
     let saved = project.cutover_dir().join(PATHS_FILE);
     let paths @ [from, to, management] = &paths(args, &project)?;
-    let credentials = Arc::new(FileCredentials::new(&project, from, to));
+    let mut credentials = FileCredentials::new(from, to, &project.cutover_dir());
+    if is_same_file(to, &project.credentials_dir()) {
+        credentials = credentials.with_store(project.store_dir());
+    }
+    let credentials = Arc::new(credentials);
     let (source, target) = (from.join("substrate.json"), to.join("controller.json"));
-    let vhost =
-        credentials::vhost(&source, "pass the directory of RabbitMQ credentials to --from")?;
+    let vhost = rabbitmq::vhost(&source, "pass the directory of RabbitMQ credentials to --from")?;
     secret_file::warn_if_exposed(management);
     let hint = r#"--management needs a file such as {"url": "https://USER:PASSWORD@HOST:15671"}"#;
     let accounts = ManagementApi::from_file(management, &vhost)
@@ -167,13 +168,14 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
         return Err(failure.with_location(target.display()));
     }
     let mesh = LoadedMesh::new(project.read_applied(shell)?)?.require_valid()?.mesh;
-    let clients = match cluster::open(&BusDir::new(project.bus_dir()))? {
-        Some(cluster) => Clients::for_cluster(&cluster, logins(&mesh)),
+    let monitors = match cluster::open(&BusDir::new(project.bus_dir()))? {
+        Some(cluster) => cluster.monitors(),
         None if mesh.bus().servers.is_empty() => {
-            Clients::new(Monitor::new(mesh.bus().monitor), logins(&mesh))
+            vec![Monitor::new(mesh.bus().monitor)]
         }
         None => return Err(cluster::not_set_up(&project.bus_dir())),
     };
+    let clients = Clients::new(monitors, logins(&mesh));
     let journal = match args.verb {
         Verb::Plan | Verb::Status => FileJournal::read_only(&project.cutover_dir()),
         _ => FileJournal::lock(&project.cutover_dir()).map_err(|error| {
@@ -206,7 +208,7 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
             // A broken stdout must not interrupt a step.
             .with_progress(move |step| drop(Shell::new(format).print(&Output(step))));
         let result = tokio::select! {
-            result = execute(&args.verb, &cutover, &credentials, shell) => result,
+            result = execute(&args.verb, &cutover, &credentials, paths, shell) => result,
             Ok(()) = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
         };
         if project.cutover_phase() == Ok(Phase::Finished) {
@@ -229,6 +231,7 @@ async fn execute(
     verb: &Verb,
     cutover: &Cutover,
     credentials: &FileCredentials,
+    [from, to, _]: &[PathBuf; 3],
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
     let set = |users: &[Principal]| users.iter().cloned().collect();
@@ -250,7 +253,13 @@ async fn execute(
     }
     let status = result?;
     if matches!(verb, Verb::Finish { .. }) && status.phase == Phase::Finished {
-        shell.print_note(&credentials.finish()?);
+        credentials.remove_backups()?;
+        shell.print_note(&format!(
+            "the credentials in {} are now copies of those in {}, and rotation does not update \
+             them; point MESH_CREDENTIAL to the originals, or copy them after each rotation",
+            from.display(),
+            to.display()
+        ));
     }
     // `arm` does not wait for the processes to connect.
     let done = if let Verb::Arm = verb { status.phase == Phase::Armed } else { status.complete };
@@ -264,7 +273,7 @@ async fn retire(
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
     shell.print_note(&format!("waiting until RabbitMQ has had no clients for {quiet:?}"));
-    let result = cutover::retire(accounts, &SystemClock::new(), quiet, timeout).await?;
+    let result = mesh_cutover::retire(accounts, &SystemClock::new(), quiet, timeout).await?;
     shell.print(&Output(&result)).map(|()| match result {
         Retirement::Proven => Exit::Success,
         Retirement::Disproven { .. } => Exit::Failed,

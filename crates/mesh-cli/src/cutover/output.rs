@@ -3,11 +3,11 @@
 use std::{env, fmt};
 
 use anstyle::Style;
-use mesh_control::cutover::{
-    Command, ConsumerStatus, CutoverError, Finding, Plan, Progress, Retirement, Status, UserStatus,
-};
 use mesh_core::port::ErrorKind;
 use mesh_core::text::Printable;
+use mesh_cutover::{
+    Command, ConsumerStatus, CutoverError, Finding, Plan, Progress, Retirement, Status, UserStatus,
+};
 use serde::Serialize;
 
 use crate::runtime::error_chain;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use mesh_control::cutover::Phase;
 use mesh_core::message::Message;
 use mesh_core::port::{
     Administration, Capability, Connection, ErrorKind, Position, ReceiveError, SubscribeOptions,
@@ -13,6 +12,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::StreamName;
+use mesh_cutover::Phase;
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 

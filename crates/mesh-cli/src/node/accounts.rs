@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use mesh_control::secrets::{Method, SecretStore, State, StoreError};
+use mesh_bus::secrets::{Method, SecretStore, State, StoreError};
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::name::{NameError, NodeName, TokenId, UserName};

@@ -8,10 +8,10 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_control::cluster::MemberStatus;
+use mesh_bus::cluster::MemberStatus;
+use mesh_bus::secrets::Endpoint;
 use mesh_control::controller::{GrantDisposal, NewToken, Rollout};
 use mesh_control::messages::{Digest, NodeKeys, NodeKeysError};
-use mesh_control::secrets::Endpoint;
 use mesh_core::credential::EnrolmentToken;
 use mesh_core::name::{NodeName, TokenId};
 use mesh_core::time::parse_duration;
@@ -108,7 +108,7 @@ fn token(
     let (proof, expires) = (Digest::compute(secret.expose()), now().saturating_add(lifetime));
     let new = NewToken { id: id.clone(), node: node.clone(), proof, expires };
     let key = Client::new(project).add_token(new)?;
-    if local::is_loopback(&url) {
+    if url.is_loopback() {
         shell.print_note(&format!(
             "the token works only on this machine, because {url} is a loopback address; for \
              other machines, set `listen` and `advertise`, or `servers`, under `[bus]`"

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use mesh_bus::genesis::Alarm;
 use mesh_control::controller::{ModuleStatus, NodeStatus, Rollout, Status};
-use mesh_control::genesis::Alarm;
 use mesh_core::text::Printable;
 use serde::Serialize;
 

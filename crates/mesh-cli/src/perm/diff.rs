@@ -4,10 +4,10 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::Args;
-use mesh_control::perm::{ChangeKind, Diff, GrantDiff, QueueGroupScope, UserDiff};
 use mesh_core::permissions::ResponseBudget;
 use mesh_core::subject::Filter;
 use mesh_core::text::Printable;
+use mesh_policy::perm::{ChangeKind, Diff, GrantDiff, QueueGroupScope, UserDiff};
 use serde::Serialize;
 
 use super::files::{LoadedMesh, write_manifest_errors};

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::path::Path;
 
-use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_core::manifest::{Diagnostics, Mesh};
 use mesh_core::text::Printable;
+use mesh_policy::compose::{ComposeOptions, Composition};
 
 use crate::mesh_files::MeshFiles;
 use crate::shell::Failure;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use clap::{Args, ValueEnum};
-use mesh_control::compose::{Grant, GrantSource, User};
-use mesh_control::perm::{Action, ActionError, can};
 use mesh_core::permissions::{AccessDecision, Direction, Effect, ResponseBudget};
 use mesh_core::subject::Filter;
 use mesh_core::text::Printable;
+use mesh_policy::compose::{Grant, GrantSource, User};
+use mesh_policy::perm::{Action, ActionError, can};
 use serde::Serialize;
 
 use super::files::{LoadedMesh, write_manifest_errors};

@@ -3,9 +3,9 @@
 use std::fmt;
 
 use futures_util::future::join_all;
-use mesh_control::cluster::{Cluster, MemberState, MemberStatus};
-use mesh_control::genesis::{Alarm, Replication};
-use mesh_control::monitor::{Monitor, Varz};
+use mesh_bus::cluster::{Cluster, MemberState, MemberStatus};
+use mesh_bus::genesis::{Alarm, Replication};
+use mesh_bus::monitor::{Monitor, Varz};
 use mesh_core::text::Printable;
 use serde::Serialize;
 

@@ -4,9 +4,9 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::{fmt, fs};
 
-use mesh_control::cluster::Cluster;
-use mesh_control::secrets::SecretStore;
-use mesh_control::supervisor::BusDir;
+use mesh_bus::cluster::Cluster;
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::SecretStore;
 use mesh_core::name::InstanceName;
 use mesh_core::text::Printable;
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mesh_control::maintenance::Maintenance;
+use mesh_bus::maintenance::Maintenance;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::message::Message;

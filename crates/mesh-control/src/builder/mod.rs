@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use async_trait::async_trait;
+use mesh_bus::atomic_write;
 use mesh_core::manifest::{Artefact, DiagnosticKind};
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, NodeName};
@@ -19,7 +20,6 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
-use crate::atomic_write;
 use crate::messages::{BuildOutcome, BuildRequest, MAX_LOG_BYTES, SdkCheck, SdkUsage, Signed as _};
 use crate::signed::{SigningKey, VerifyingKey};
 

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use super::PortError;
 use crate::messages::{BuildOutcome, BuildRequest, Digest, ModuleState, SdkUsage};
-use crate::serde_text;
 
 /// The reason why a request failed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +30,6 @@ pub struct NewToken {
     /// The digest of the token's secret.
     pub proof: Digest,
     /// The time at which an unused token expires.
-    #[serde(with = "serde_text")]
     pub expires: Timestamp,
 }
 
@@ -64,7 +62,6 @@ pub struct Build {
     /// The request.
     pub request: BuildRequest,
     /// The time of submission.
-    #[serde(with = "serde_text")]
     pub submitted: Timestamp,
     /// The first valid outcome, or `None` while the build is outstanding.
     pub outcome: Option<BuildOutcome>,

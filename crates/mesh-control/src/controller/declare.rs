@@ -1,12 +1,12 @@
 //! The construction of a node's next declaration.
 
+use mesh_bus::secrets::CryptoError;
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
 
 use super::plan::NodePlan;
 use super::records::{Declared, HostRecord, NodeRecord};
 use crate::messages::{ModuleSpec, NodeSpec, Sealed, UserCredentials};
-use crate::secrets::CryptoError;
 
 /// Declares `plan` with a revision of at least `fresh`, which no earlier declaration has had.
 /// If the content exceeds `max_bytes`, records the failure and keeps the previous declaration.

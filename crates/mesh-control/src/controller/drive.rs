@@ -16,9 +16,9 @@ use metrics::{counter, gauge};
 use tokio::sync::Semaphore;
 
 use super::declare::declare;
-use super::reconcile::{Change, Task, reconcile};
+use super::reconcile::{Change, reconcile};
 use super::records::{Side, Write};
-use super::state::State;
+use super::state::{State, Task};
 use super::{Controller, ERRORS, GrantDisposal, POLL_INTERVAL, QUIET};
 
 /// The maximum number of nodes in one commit.

@@ -23,7 +23,6 @@ mod ports;
 mod receive;
 mod reconcile;
 mod records;
-#[cfg(feature = "sqlite")]
 mod sqlite;
 mod state;
 mod status;
@@ -46,7 +45,6 @@ pub use self::api::*;
 pub use self::memory::MemoryStore;
 pub use self::ports::*;
 use self::records::{BuildRecord, ControllerRecord, NodeRecord, Token, Write};
-#[cfg(feature = "sqlite")]
 pub use self::sqlite::*;
 use self::state::{Now, State};
 use crate::messages::{BuildRequest, Membership, NodeKeys};

@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use mesh_core::name::{NodeName, TokenId};
+use mesh_core::name::NodeName;
 use mesh_core::time::Timestamp;
 
 use super::plan::NodePlan;
-use super::records::{Grant, GrantKey, NodeRecord, Side};
-use super::state::{Now, State};
+use super::records::{Grant, GrantKey, NodeRecord};
+use super::state::{Now, State, Task};
 
 /// The next steps towards the desired state.
 #[derive(Default)]
@@ -23,16 +23,6 @@ pub(super) enum Change {
     Forget,
     Declare,
     SetGrant(GrantKey, Grant),
-}
-
-/// An idempotent side effect. Equal tasks never run concurrently.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Task {
-    PublishDeclaration(NodeName, Side),
-    PublishBuild(u64, Side),
-    /// Requests or withdraws the grant, according to its record.
-    CallProvider(NodeName, GrantKey),
-    RemoveToken(NodeName, TokenId),
 }
 
 pub(super) fn reconcile(state: &State, now: Now) -> Actions {

@@ -5,19 +5,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::declaration::DeclarationRevision;
-use mesh_core::name::NodeName;
+use mesh_core::name::{NodeName, TokenId};
 use mesh_core::port::Clock;
 use mesh_core::time::{Backoff, Timestamp};
 
 use super::plan::{NodePlan, plan_nodes};
-use super::reconcile::Task;
-use super::records::{BuildRecord, HostRecord, NodeRecord, Side, Write};
+use super::records::{BuildRecord, GrantKey, HostRecord, NodeRecord, Side, Write};
 use super::{Desired, Routing};
 use crate::messages::{Heartbeat, QUIET_AFTER};
 
 const RESEND: Backoff = Backoff { min: Duration::from_secs(15), max: Duration::from_secs(300) };
 /// The time without a delivery after which CONTROL is taken to be empty.
 const IDLE_AFTER: Duration = Duration::from_secs(2);
+
+/// An idempotent side effect. Equal tasks never run concurrently.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Task {
+    PublishDeclaration(NodeName, Side),
+    PublishBuild(u64, Side),
+    /// Requests or withdraws the grant, according to its record.
+    CallProvider(NodeName, GrantKey),
+    RemoveToken(NodeName, TokenId),
+}
 
 #[derive(Clone, Copy)]
 pub(super) struct Now {

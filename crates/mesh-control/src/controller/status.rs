@@ -3,9 +3,8 @@
 use mesh_core::name::NodeName;
 
 use super::plan::NodePlan;
-use super::reconcile::Task;
 use super::records::{Grant, GrantKey, HostRecord, NodeRecord};
-use super::state::{Now, State};
+use super::state::{Now, State, Task};
 use super::{ModuleStatus, NodeStatus, Rollout, Status};
 use crate::messages::{DeclarationResult, ModuleState, run_digest};
 

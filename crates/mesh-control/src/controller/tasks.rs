@@ -14,8 +14,8 @@ use mesh_sdk::provision::{ProvisioningClient, ProvisioningError};
 use mesh_sdk::{Broker, RequestError, RequestOnly};
 use metrics::counter;
 
-use super::reconcile::Task;
 use super::records::{BuildRecord, Grant, GrantKey, NodeRecord, Side, Write};
+use super::state::Task;
 use super::{Controller, DECLARATIONS, Link, PortError, Routing};
 use crate::messages::{Sealed, Signed as _};
 use crate::signed::Declaration;

@@ -14,7 +14,7 @@ use mesh_core::port::{
 use mesh_core::time::Backoff;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
-use super::files::Declared;
+use super::dir::Declared;
 use super::{Host, HostDir, HostError, LastError, RETRY_DELAY, Status};
 use crate::messages::{
     ASK_DECLARE, DeclarationResult, HEARTBEAT_INTERVAL, Heartbeat, ModuleState, Report, Signed,

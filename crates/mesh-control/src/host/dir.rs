@@ -4,7 +4,9 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mesh_core::credential::{EnrolmentToken, Secret};
+use mesh_bus::secrets::{Identity, Overwrite, StoreError, write_private};
+use mesh_core::credential::{Credential, EnrolmentToken, Secret};
+use mesh_core::declaration::DeclarationRevision;
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, TokenId};
 use parking_lot::Mutex;
@@ -12,9 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::HostError;
-use super::files::{Declared, open_credential};
-use crate::messages::{Membership, NodeKeys};
-use crate::secrets::{Identity, Overwrite, StoreError, write_private};
+use crate::messages::{Membership, NodeKeys, NodeSpec, Sealed};
 use crate::signed::{SigningKey, VerifyingKey};
 
 const KEYS: &str = "keys.json";
@@ -37,6 +37,13 @@ pub(super) struct Record {
     pub(super) token: Option<TokenId>,
     pub(super) declared: Option<Declared>,
     pub(super) counter: u64,
+}
+
+/// A verified declaration. Its secrets stay sealed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Declared {
+    pub(super) revision: DeclarationRevision,
+    pub(super) spec: NodeSpec,
 }
 
 impl HostDir {
@@ -181,4 +188,20 @@ pub(super) fn write(path: &Path, document: &Secret) -> Result<(), HostError> {
 
 pub(super) fn create_dir(path: &Path) -> Result<(), HostError> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(HostError::io(path))
+}
+
+/// Decrypts a credential and checks that it belongs to `user`.
+pub(super) fn open_credential(
+    sealed: &Sealed,
+    key: &Identity,
+    user: &Principal,
+) -> Result<Secret, HostError> {
+    let invalid =
+        |cause| HostError::Invalid(format!("cannot use the credential of {user}: {cause}"));
+    let document = sealed.open(key).map_err(|error| invalid(error.to_string()))?;
+    match Credential::parse(document.expose()) {
+        Ok(credential) if credential.principal() == user => Ok(document),
+        Ok(credential) => Err(invalid(format!("it is for {}", credential.principal()))),
+        Err(error) => Err(invalid(error.to_string())),
+    }
 }

@@ -3,16 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mesh_core::credential::{Credential, Secret};
-use mesh_core::declaration::DeclarationRevision;
+use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::name::NodeName;
-use serde::{Deserialize, Serialize};
 
-use super::dir::{create_dir, write};
+use super::dir::{Declared, create_dir, open_credential, write};
 use super::{HostDir, HostError};
-use crate::messages::{NodeSpec, Sealed};
-use crate::secrets::Identity;
 
 pub(super) const MODULES: &str = "modules";
 pub(super) const CREDENTIAL: &str = "credential.json";
@@ -20,28 +16,6 @@ pub(super) const PROVISIONS: &str = "provisions";
 pub(super) const STATE: &str = "state";
 
 type Files = Vec<(PathBuf, Secret)>;
-
-/// A verified declaration. Its secrets stay sealed.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Declared {
-    pub(super) revision: DeclarationRevision,
-    pub(super) spec: NodeSpec,
-}
-
-/// Decrypts a credential and checks that it belongs to `user`.
-pub(super) fn open_credential(
-    sealed: &Sealed,
-    key: &Identity,
-    user: &Principal,
-) -> Result<Secret, HostError> {
-    let invalid = |why| HostError::Invalid(format!("cannot use the credential of {user}: {why}"));
-    let document = sealed.open(key).map_err(|error| invalid(error.to_string()))?;
-    match Credential::parse(document.expose()) {
-        Ok(credential) if credential.principal() == user => Ok(document),
-        Ok(credential) => Err(invalid(format!("it is for {}", credential.principal()))),
-        Err(error) => Err(invalid(error.to_string())),
-    }
-}
 
 impl Declared {
     /// Decrypts and checks the declared files.

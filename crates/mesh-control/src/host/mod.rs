@@ -32,20 +32,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, future::join_all};
+pub use dir::HostDir;
+pub use enrol::enrol;
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use mesh_bus::secrets::StoreError;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Clock, Connection, TransportError, timeout};
 use mesh_core::subject::SubjectError;
 use parking_lot::Mutex;
+pub use runtime::{Process, Runtime, RuntimeError};
 use tokio::sync::watch;
 
-pub use dir::HostDir;
-pub use enrol::enrol;
-pub use runtime::{Process, Runtime, RuntimeError};
-
 use crate::messages::{DeclarationResult, ModuleReport, ModuleState, Report};
-use crate::secrets::StoreError;
 use crate::signed::VerifyingKey;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -99,7 +99,7 @@ pub struct Host {
     node: NodeName,
     controller_key: VerifyingKey,
     connection: Mutex<Option<Connection>>,
-    declared: watch::Sender<Option<files::Declared>>,
+    declared: watch::Sender<Option<dir::Declared>>,
     status: watch::Sender<Status>,
     /// The last report that the broker confirmed.
     confirmed: watch::Sender<Option<Report>>,

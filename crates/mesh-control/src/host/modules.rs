@@ -12,7 +12,8 @@ use mesh_core::name::ModuleName;
 use mesh_core::port::Reason;
 use mesh_core::time::Backoff;
 
-use super::files::{CREDENTIAL, Declared, MODULES, PROVISIONS, STATE};
+use super::dir::Declared;
+use super::files::{CREDENTIAL, MODULES, PROVISIONS, STATE};
 use super::{Host, LastError, Process, RETRY_DELAY};
 use crate::messages::{ModuleReport, ModuleState, run_digest};
 

@@ -29,7 +29,7 @@ pub(super) async fn install(artefact: &Artefact, path: PathBuf) -> Result<bool, 
     if spawn_blocking(move || verify(&installed, &digest)).await?.is_ok() {
         return Ok(false);
     }
-    let dir = crate::atomic_write::parent_dir(&path);
+    let dir = path.parent().ok_or("the artefact's path has no directory")?;
     fs::create_dir_all(dir)?;
     let (url, mut file) = (Url::parse(artefact.url())?, NamedTempFile::new_in(dir)?);
     if url.scheme() != "file" {

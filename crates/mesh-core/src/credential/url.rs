@@ -247,6 +247,16 @@ impl BrokerUrl {
         }
     }
 
+    /// Returns whether the server's host is `localhost` or a loopback address.
+    #[must_use]
+    pub fn is_loopback(&self) -> bool {
+        let Some(server) = self.server() else { return false };
+        match server.host().address() {
+            Some(address) => address.is_loopback(),
+            None => server.host().to_string() == "localhost",
+        }
+    }
+
     /// Replaces the login. Has no effect on an in-process broker.
     #[must_use]
     pub fn with_login(mut self, login: Login) -> Self {

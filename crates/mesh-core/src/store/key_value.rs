@@ -17,7 +17,7 @@ use crate::text::impl_text;
 ///
 /// Anyone with access to the bucket can write any entry, so readers must validate values.
 ///
-/// Each bullet names a case of the test kit's store conformance suite.
+/// Each bullet names a case of the store suite in `mesh-conformance`.
 #[async_trait]
 pub trait KeyValue: Send + Sync + fmt::Debug {
     /// Returns the entry for `key` unless it is absent or expired.

@@ -9,12 +9,11 @@ use std::time::Duration;
 use mesh_core::credential::{BrokerUrl, Credential, Protocol};
 use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
 use mesh_transport_amqp::AmqpOptions;
-use mesh_transport_util::{
-    CredentialProvider, CutoverConnection, Endpoint, credential_error, read_credential_file,
-};
+use mesh_transport_util::{CredentialProvider, Endpoint, credential_error, read_credential_file};
 use metrics::gauge;
 use parking_lot::Mutex;
 
+use crate::CutoverConnection;
 use crate::observe::{CUTOVER_CONNECTED, CUTOVER_ERROR, CUTOVER_PUBLISHING};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! Rules of the connection decorator that a complete cutover does not exercise.
 
 use mesh_testkit::fixtures::permissions;
-use mesh_transport_util::CutoverConnection;
 
 use super::*;
+use crate::CutoverConnection;
 
 /// Returns a module that starts on a source without ack waits, and a second broker as the target.
 async fn start(name: &str) -> (Fixture, Fixture, CutoverConnection, Broker) {

@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use mesh_control::cutover::{Credentials, Cutover, MemoryJournal, Ports, StorageError};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Clock, Connection, TransportError};
 use mesh_core::store::DedupStore;
-use mesh_sdk::MemoryDedupStore;
+use mesh_cutover::{Credentials, Cutover, MemoryJournal, Ports, StorageError};
+use mesh_sdk::{CutoverConnection, MemoryDedupStore};
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
-use mesh_transport_util::CutoverConnection;
 use parking_lot::Mutex;
 
 use crate::faults::{Faults, Plan};

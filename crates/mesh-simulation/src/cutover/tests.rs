@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_control::cutover::Command::{self, Arm, Finish, Rollback, Switch};
-use mesh_control::cutover::{Cutover, Phase, Ports};
 use mesh_core::identity::Principal;
 use mesh_core::port::{
     Activity, Binding, BrokerAccounts, Clock, Inventory, Processes, Publisher, QueueInfo,
     Restrictions, TransportError, timeout,
 };
 use mesh_core::topology::ConsumerRef;
+use mesh_cutover::Command::{self, Arm, Finish, Rollback, Switch};
+use mesh_cutover::{Cutover, Phase, Ports};
 use mesh_sdk::MemoryDedupStore;
 use parking_lot::Mutex;
 

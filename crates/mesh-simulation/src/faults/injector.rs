@@ -379,7 +379,6 @@ impl Link {
     }
 
     /// Waits for a crash.
-    #[cfg(feature = "simulator")]
     pub(crate) async fn crashed(&self) {
         while let Outage { crashed: false, number, .. } = self.outage() {
             self.outage_after(number).await;

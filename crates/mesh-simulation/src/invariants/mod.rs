@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
-use mesh_control::compose::Composition;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, ToolRef};
@@ -15,6 +14,7 @@ use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{AckKind, ErrorKind};
 use mesh_core::subject::Subject;
 use mesh_core::topology::{MeshSubject, StreamName};
+use mesh_policy::compose::Composition;
 
 use crate::expiring_set::ExpiringSet;
 use crate::faults::{Fault, InjectionPoint};

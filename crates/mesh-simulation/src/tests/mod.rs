@@ -6,16 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_control::compose::{ComposeOptions, Composition, Source};
+use defects::{Defect, NoopStore, inject};
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::json::JsonText;
+use mesh_policy::compose::{ComposeOptions, Composition, Source};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use crate::faults::{Fault, InjectionPoint, Plan, Rule};
 use crate::trace::TraceKind;
 use crate::*;
-use defects::{Defect, NoopStore, inject};
 
 /// Returns a mesh in which `mail` consumes `shop.sold` and serves `mail.send`.
 pub(crate) fn mesh() -> Composition {

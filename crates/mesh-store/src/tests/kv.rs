@@ -4,12 +4,12 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
 
 use async_trait::async_trait;
+use mesh_conformance::adapter::kv::{self, StoreHarness, StoreHook, TestStore};
+use mesh_conformance::adapter::suite::StartError;
 use mesh_core::store::{
     BucketName, KeyValue, Precondition, RemoveOutcome, Revision, StoreErrorKind, StoreKey,
     WriteOutcome,
 };
-use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
-use mesh_testkit::suite::StartError;
 use mesh_transport_util::SystemClock;
 
 use super::*;

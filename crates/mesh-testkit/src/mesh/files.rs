@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use mesh_control::compose::{self, ComposeOptions, Composition, RejectedManifest, Source};
 use mesh_core::manifest::{Diagnostic, Diagnostics, MeshFile};
 use mesh_core::port::TransportError;
 use mesh_core::topology::Account;
+use mesh_policy::compose::{self, ComposeOptions, Composition, RejectedManifest, Source};
 use mesh_transport_mem::User;
 
 /// An error from creating a [`TestMesh`](super::TestMesh). Validation errors include the file, line

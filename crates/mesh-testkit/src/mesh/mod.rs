@@ -75,15 +75,13 @@
 //! tokio's timers, so replace external services with fakes. A handler that never returns times out on
 //! every attempt, and its event is dead-lettered.
 
-pub mod harnesses;
-
 mod files;
 mod history;
 mod test_mesh;
 
 pub use files::{SetupError, in_memory_user};
 pub use history::{EventTrace, History};
-pub use mesh_control::compose::Source;
-pub use mesh_control::cutover::Phase;
+pub use mesh_cutover::Phase;
+pub use mesh_policy::compose::Source;
 pub use mesh_simulation::cutover::Rehearsal;
 pub use test_mesh::TestMesh;

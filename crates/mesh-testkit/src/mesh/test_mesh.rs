@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use mesh_control::compose::{Composition, Source};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::AssignedModule;
 use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, Position, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_policy::compose::{Composition, Source};
 use mesh_sdk::Broker;
 use mesh_simulation::cutover::Rehearsal;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};

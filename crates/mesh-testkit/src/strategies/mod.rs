@@ -15,7 +15,6 @@ mod meshes;
 mod messages;
 mod mutations;
 mod names;
-mod operations;
 mod permissions;
 mod plans;
 mod provisions;
@@ -43,7 +42,6 @@ pub use names::{
     module_name, node_name, person_name, principal, provision_name, queue_group, realm_name,
     token_id, tool_name,
 };
-pub use operations::{core_operations, durable_operations, expiring_operations, model_operations};
 pub use permissions::{permissions, rules};
 pub use plans::fault_plan;
 pub use provisions::{

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_control::compose::{ComposeOptions, Composition};
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::Mesh;
 use mesh_core::message::Message;
 use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{ErrorKind, QueueGroup, SubscribeOptions};
 use mesh_core::subject::{Filter, Subject};
+use mesh_policy::compose::{ComposeOptions, Composition};
 use mesh_sdk::Broker;
 use mesh_testkit::fixtures::{filter, module, subject};
 use mesh_testkit::mesh::TestMesh;

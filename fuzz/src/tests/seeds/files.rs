@@ -1,11 +1,12 @@
 //! Seeds for configuration and state files.
 
-use mesh_control::adoption::Claim;
-use mesh_control::compose::rabbit::PasswordHash;
-use mesh_control::compose::{ComposeOptions, Composition};
-use mesh_control::supervisor::{Digest, Outcome, ReloadReport};
+use mesh_bus::adoption::Claim;
+use mesh_bus::digest::Digest;
+use mesh_bus::dir::{Outcome, ReloadReport};
 use mesh_core::identity::Instance;
 use mesh_core::time::Timestamp;
+use mesh_policy::compose::rabbit::PasswordHash;
+use mesh_policy::compose::{ComposeOptions, Composition};
 use mesh_testkit::strategies as any;
 use serde_json::json;
 

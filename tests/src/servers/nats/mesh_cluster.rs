@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use mesh_control::cluster;
-use mesh_control::compose::{ComposeOptions, Composition, ServerOverrides, Source};
-use mesh_control::supervisor::BusDir;
+use mesh_bus::cluster;
+use mesh_bus::dir::BusDir;
 use mesh_core::credential::Credential;
+use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Source};
 use tempfile::TempDir;
 
 use super::{Cluster, Layout, NatsConfig, ServerPaths, User};

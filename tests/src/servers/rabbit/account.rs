@@ -2,9 +2,9 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use mesh_control::compose::rabbit::{DeclarePolicy, Definitions, PasswordHash, UserPermissions};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
+use mesh_policy::compose::rabbit::{DeclarePolicy, Definitions, PasswordHash, UserPermissions};
 use ring::digest::{Context, SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::Value;

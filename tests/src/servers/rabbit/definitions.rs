@@ -1,13 +1,13 @@
 use std::ops::Deref;
 
-use mesh_control::compose::rabbit as composed;
+use mesh_policy::compose::rabbit as composed;
 use serde_json::Value;
 
 use super::Account;
 use crate::servers::ServerError;
 
 /// The contents of a definitions file: users, virtual hosts, permissions, policies, queues,
-/// exchanges and bindings. Wraps the `mesh-control` type and adds support for accounts with
+/// exchanges and bindings. Wraps the `mesh-policy` type and adds support for accounts with
 /// plaintext passwords.
 ///
 /// A row is one entry in a section of the file, such as one user or one queue. RabbitMQ stops

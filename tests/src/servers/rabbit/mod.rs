@@ -15,5 +15,5 @@ pub use config::RabbitConfig;
 pub use definitions::Definitions;
 pub use hosts::VirtualHost;
 pub use management::Management;
-pub use mesh_control::compose::rabbit::DeclarePolicy;
+pub use mesh_policy::compose::rabbit::DeclarePolicy;
 pub use server::{RabbitServer, SHARED_NODE_VARIABLE, shared};

@@ -7,7 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 use std::{env, fmt, fs};
 
-use mesh_control::compose::rabbit as composed;
+use mesh_policy::compose::rabbit as composed;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::net::TcpStream;

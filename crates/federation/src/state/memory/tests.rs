@@ -1,9 +1,9 @@
 use std::collections::HashMap;
 
+use mesh_conformance::adapter::kv::{self, StoreHarness, StoreHook, TestStore};
+use mesh_conformance::adapter::suite::StartError;
 use mesh_core::store::BucketName;
 use mesh_testkit::clock::ManualClock;
-use mesh_testkit::kv::{self, StoreHarness, StoreHook, TestStore};
-use mesh_testkit::suite::StartError;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! `mesh bus adopt` on real servers.
 
-use mesh_control::compose::Account;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
+use mesh_policy::compose::Account;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
 use serde_json::json;
 

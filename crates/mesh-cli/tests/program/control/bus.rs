@@ -1,6 +1,6 @@
 //! `mesh bus certificate`, `mesh bus genesis` and `mesh status`.
 
-use mesh_control::secrets::certificate_fingerprint;
+use mesh_bus::secrets::certificate_fingerprint;
 use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;

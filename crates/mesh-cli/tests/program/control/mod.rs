@@ -23,8 +23,8 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use mesh_control::secrets::{SecretStore, State};
-use mesh_control::supervisor::BusDir;
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::{SecretStore, State};
 use mesh_core::credential::{Credential, Login};
 use mesh_core::port::{Connection, ErrorKind, TransportError};
 use mesh_tests::servers::nats::find_program;

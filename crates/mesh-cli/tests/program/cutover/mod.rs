@@ -4,7 +4,7 @@ mod full_tier;
 
 use std::fs;
 
-use mesh_control::cutover::FileJournal;
+use mesh_cutover::FileJournal;
 use mesh_tests::amqp::{assert_contains, wait_until};
 use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, run_module};
 

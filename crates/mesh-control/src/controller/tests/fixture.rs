@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use async_trait::async_trait;
+use mesh_bus::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::name::TokenId;
@@ -16,7 +17,6 @@ use mesh_testkit::fixtures;
 use mesh_transport_mem::InMemoryMesh;
 
 use super::*;
-use crate::secrets::Identity;
 use crate::signed::Declaration;
 
 pub(super) const NEEDS_DB: &str = "requires = [{ provision = 'sql' }]";

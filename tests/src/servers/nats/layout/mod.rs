@@ -2,24 +2,23 @@
 
 mod user;
 
-use mesh_control::compose::{Accounts, ComposeOptions, Composition};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Bus, Isolation, Mesh};
 use mesh_core::name::InstanceName;
 use mesh_core::permissions::Permissions;
 use mesh_core::store::BucketName;
+pub use mesh_policy::compose::Account;
+use mesh_policy::compose::{Accounts, ComposeOptions, Composition};
+pub use user::User;
 
 use crate::servers::ServerError;
-
-pub use mesh_control::compose::Account;
-pub use user::User;
 
 /// The accounts, users and permissions of a mesh's server (protocol §4).
 ///
 /// In the split layout, the streams and the controller are in the account BUS, all other users are
 /// in the account EDGE, and explicit exports connect the two. There is a system account without
 /// users, and the server's default account `$G` is unused. Passwords have 128 random bits, and the
-/// configuration contains only their hashes. `mesh-control` composes the configuration, as it does
+/// configuration contains only their hashes. `mesh-policy` composes the configuration, as it does
 /// in production.
 ///
 /// ```

@@ -1,7 +1,7 @@
-use mesh_control::compose::{Account, Verifier};
 use mesh_core::credential::{Credential, Fingerprint, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
+use mesh_policy::compose::{Account, Verifier};
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::servers::ServerError;

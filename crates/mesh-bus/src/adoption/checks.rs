@@ -1,0 +1,438 @@
+//! Preflight and verification checks. Each returns its findings, so an empty result is a pass.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use mesh_core::manifest::{Bus, Isolation};
+use mesh_core::name::SeatName;
+use mesh_core::topology::{Export, SeatAddress};
+use mesh_policy::compose::{Account, User};
+use serde::Serialize;
+
+use crate::Version;
+use crate::atomic_write::{self, Symlinks};
+use crate::dir::STREAMS_LOCK;
+use crate::monitor::{ConnectionInfo, ConsumerInfo, Snapshot, StreamInfo};
+
+/// A failed check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    /// A stable identifier, such as `port-in-use`.
+    pub code: &'static str,
+    /// A description of the failure. It may contain text from the server.
+    pub message: String,
+    /// The operator's next step.
+    pub hint: &'static str,
+}
+
+impl Finding {
+    /// Creates a finding.
+    #[must_use]
+    pub fn new(code: &'static str, message: impl Into<String>, hint: &'static str) -> Self {
+        Self { code, message: message.into(), hint }
+    }
+}
+
+/// The accounts of a server that belong to the mesh.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ManagedAccounts {
+    /// The account names, including the prefix.
+    pub names: BTreeSet<String>,
+    /// The account that holds the streams.
+    pub streams: String,
+    /// The account of the modules.
+    pub modules: String,
+}
+
+impl ManagedAccounts {
+    /// Returns the accounts of the bus, plus the realm accounts that `users` belong to.
+    #[must_use]
+    pub fn new(bus: &Bus, users: &[User]) -> Self {
+        let name = |account: Account| format!("{}{account}", bus.account_prefix.as_str());
+        let own = match bus.isolation {
+            Isolation::Split => [Account::Bus, Account::Edge],
+            Isolation::OneAccount => [Account::Mesh; 2],
+        };
+        Self {
+            names: own.into_iter().chain(users.iter().map(User::account)).map(name).collect(),
+            streams: name(own[0]),
+            modules: name(own[1]),
+        }
+    }
+
+    /// Returns whether all the accounts exist on the server.
+    #[must_use]
+    pub fn exist_in(&self, snapshot: &Snapshot) -> bool {
+        self.names.iter().all(|name| snapshot.accounts.contains(name))
+    }
+}
+
+/// The limits that a shared server must support.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ServerRequirements {
+    /// The largest message, in bytes.
+    pub max_payload: u64,
+    /// The combined size limit of the streams, in bytes.
+    pub storage: u64,
+    /// The longest deduplication window of a stream.
+    pub duplicate_window: Duration,
+    /// The largest number of unacknowledged deliveries of a consumer.
+    pub max_ack_pending: u64,
+}
+
+/// Checks that a new server can start on this machine. Relative paths are resolved against `dir`.
+///
+/// Each port is tested by binding it briefly.
+#[must_use]
+pub fn check_new_server(bus: &Bus, dir: &Path) -> Vec<Finding> {
+    let inaccessible = |field: &str, error: io::Error| {
+        Finding::new(
+            "inaccessible",
+            format!("{field}: {error}"),
+            "check that it exists and is accessible to this user",
+        )
+    };
+    let mut findings = Vec::new();
+    for (field, address) in [("bus.listen", bus.listen), ("bus.monitor", bus.monitor)] {
+        findings.extend(TcpListener::bind(address).err().map(|error| match error.kind() {
+            io::ErrorKind::AddrInUse => Finding::new(
+                "port-in-use",
+                format!("{field}: {address} is in use"),
+                "choose a free port under `[bus]`, unless this bus is already running",
+            ),
+            _ => inaccessible(field, error),
+        }));
+    }
+    let store = dir.join(bus.store_dir.as_str());
+    match fs::read_dir(&store).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(entries) if entries.iter().any(|entry| entry.file_name() != STREAMS_LOCK) => {
+            let message = format!("bus.store_dir: {} is not empty", store.display());
+            findings.push(Finding::new(
+                "store-not-empty",
+                message,
+                "use an empty directory: two servers would corrupt a shared one",
+            ));
+        }
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            findings.push(inaccessible("bus.store_dir", error));
+        }
+        _ => {}
+    }
+    for (field, path) in [("bus.tls.cert", &bus.tls.cert), ("bus.tls.key", &bus.tls.key)] {
+        let opened = atomic_write::open(
+            &dir.join(path.as_str()),
+            File::options().read(true),
+            Symlinks::Follow,
+        );
+        findings.extend(opened.err().map(|error| inaccessible(field, error)));
+    }
+    findings
+}
+
+/// Checks that the mesh's accounts can be added to a server that does not have them yet.
+#[must_use]
+pub fn check_shared_server(
+    snapshot: &Snapshot,
+    accounts: &ManagedAccounts,
+    required: ServerRequirements,
+) -> Vec<Finding> {
+    const OWN_SERVER: &str = "run a separate server for the mesh";
+    let server = &snapshot.server;
+    let mut findings = Vec::new();
+    let mut fail_if = |failed: bool, code, message: &str, hint| {
+        findings.extend(failed.then(|| Finding::new(code, message, hint)));
+    };
+
+    let unparsable = || Some(format!("cannot parse server version {:?}", server.version));
+    let too_old = Version::parse(&server.version)
+        .map_or_else(unparsable, |version| version.unsupported_reason());
+    fail_if(too_old.is_some(), "version", &too_old.unwrap_or_default(), "upgrade the server");
+
+    let global = snapshot.streams.get("$G").map_or(&[][..], Vec::as_slice);
+    let messages: u64 = global.iter().map(|stream| stream.state.messages).sum();
+    let message =
+        format!("the global account $G has {} streams with {messages} messages", global.len());
+    fail_if(
+        !global.is_empty(),
+        "global-data",
+        &message,
+        "move those streams to a named account, or they will be lost at the next restart",
+    );
+    let clients =
+        snapshot.connections.iter().filter(|client| matches!(&*client.account, "$G" | "")).count();
+    let hint = "create users for these clients in a named account, or they will lose access";
+    fail_if(
+        clients > 0,
+        "global-clients",
+        &format!("the global account $G has {clients} clients"),
+        hint,
+    );
+    fail_if(!server.auth_required, "anonymous", "authentication is not required", hint);
+    fail_if(!server.tls_required, "no-tls", "TLS is not required", "enable TLS on the server");
+    let has_operators =
+        !server.trusted_operators_jwt.is_empty() || !server.trusted_operators_claim.is_empty();
+    fail_if(has_operators, "operator-mode", "the server runs in operator mode", OWN_SERVER);
+    let is_clustered = server.cluster.as_object().is_some_and(|cluster| !cluster.is_empty());
+    fail_if(is_clustered, "clustered", "the server is part of a cluster", OWN_SERVER);
+
+    let used = ["storage", "reserved_storage"]
+        .map(|key| server.jetstream["stats"][key].as_u64().unwrap_or(0));
+    match server.jetstream["config"]["max_storage"].as_u64() {
+        None => fail_if(true, "no-jetstream", "JetStream is disabled", "enable JetStream"),
+        Some(total) => {
+            let free = total.saturating_sub(used[0].max(used[1]));
+            let message =
+                format!("the streams need {} bytes, but {free} are free", required.storage);
+            fail_if(
+                free < required.storage,
+                "insufficient-storage",
+                &message,
+                "raise JetStream's storage limit",
+            );
+        }
+    }
+    let message = "client certificates are required, but credentials contain none";
+    fail_if(server.tls_verify, "client-certificates", message, OWN_SERVER);
+
+    for name in accounts.names.iter().filter(|name| snapshot.accounts.contains(name)) {
+        fail_if(
+            true,
+            "account-exists",
+            &format!("account {name} already exists"),
+            "choose another `account_prefix` under `[bus]`",
+        );
+    }
+    for (account, claim) in seat_claims(snapshot) {
+        fail_if(
+            true,
+            "seat-taken",
+            &format!("account {account} already hosts a mesh's bus: {claim}"),
+            OWN_SERVER,
+        );
+    }
+    findings.extend(check_limits(snapshot, required));
+    findings
+}
+
+/// Checks the server's limits on messages, streams and consumers, except for storage.
+#[must_use]
+pub fn check_limits(snapshot: &Snapshot, required: ServerRequirements) -> Vec<Finding> {
+    let server = &snapshot.server;
+    let limit = |key: &str| server.jetstream["limits"][key].as_u64().filter(|limit| *limit > 0);
+    let exceeded = |code, name: &str, actual: String, needed: String| {
+        let message = format!("{name} is {actual}, but the mesh needs {needed}");
+        Finding::new(code, message, "raise this limit in the server's configuration")
+    };
+    let mut findings = Vec::new();
+    for (code, name, actual, needed) in [
+        ("max-payload", "max_payload", Some(server.max_payload), required.max_payload),
+        ("max-ack-pending", "max_ack_pending", limit("max_ack_pending"), required.max_ack_pending),
+    ] {
+        let too_low = actual.filter(|actual| *actual < needed);
+        findings.extend(too_low.map(|it| exceeded(code, name, it.to_string(), needed.to_string())));
+    }
+    let (window, needed) = (limit("max_duplicate_window"), required.duplicate_window);
+    findings.extend(window.map(Duration::from_nanos).filter(|it| *it < needed).map(|actual| {
+        exceeded(
+            "duplicate-window",
+            "duplicate_window",
+            format!("{actual:?}"),
+            format!("{needed:?}"),
+        )
+    }));
+    findings
+}
+
+/// Checks the settings that only the greeting on the client port reveals, if that port is reachable
+/// at `host`. Blocks until the greeting arrives or the server's TLS timeout closes the connection.
+#[must_use]
+pub fn check_greeting(snapshot: &Snapshot, host: IpAddr) -> Option<Finding> {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    let stream = TcpStream::connect_timeout(&(host, snapshot.server.port).into(), TIMEOUT).ok()?;
+    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+    let mut line = String::new();
+    // An error leaves the line empty.
+    let _ = BufReader::new(stream.take(64 * 1024)).read_line(&mut line);
+    if !line.starts_with("INFO") {
+        let hint = "set `handshake_first` to \"auto\", which also accepts other clients";
+        return Some(Finding::new("tls-first", "the server accepts only TLS-first clients", hint));
+    }
+    let finding = Finding::new("no-headers", "headers are disabled", "remove `no_header_support`");
+    line.contains(r#""headers":false"#).then_some(finding)
+}
+
+/// Returns a warning if the server confirms messages before they are on disk.
+#[must_use]
+pub fn sync_warning(snapshot: &Snapshot) -> Option<&'static str> {
+    (snapshot.server.jetstream["config"]["sync_always"] != true)
+        .then_some("sync_interval is not `always`, so a power failure can lose confirmed events")
+}
+
+/// Checks that the modules' messages reach the streams, given the
+/// [subscriptions](crate::monitor::Monitor::subscriptions) of the modules' account.
+///
+/// A reload that creates an account lists its service imports but does not activate them.
+#[must_use]
+pub fn check_imports(subscriptions: &[String], accounts: &ManagedAccounts) -> Option<Finding> {
+    let ManagedAccounts { modules, streams, .. } = accounts;
+    let inactive = Export::all().into_iter().find_map(|export| match export {
+        Export::Service(filter) if !subscriptions.contains(&filter.to_string()) => Some(filter),
+        _ => None,
+    });
+    let subject = inactive.filter(|_| modules != streams)?;
+    let message =
+        format!("modules cannot publish: {subject} is not routed from {modules} to {streams}");
+    Some(Finding::new("imports-inactive", message, "reload the server again"))
+}
+
+/// Checks that rewriting the accounts file would not take over another application's account.
+///
+/// An existing account belongs to another application if it is in the `before` snapshot, or if it
+/// is missing from `written`, the [names in the current accounts
+/// file](super::AdoptionDir::account_names).
+#[must_use]
+pub fn check_new_accounts(
+    now: &Snapshot,
+    before: &Snapshot,
+    written: Option<&BTreeSet<String>>,
+    accounts: &ManagedAccounts,
+) -> Vec<Finding> {
+    let is_foreign = |name: &&String| {
+        now.accounts.contains(name)
+            && (before.accounts.contains(name)
+                || written.is_some_and(|written| !written.contains(*name)))
+    };
+    let hint = "rename that account or, if it is one that the mesh no longer uses, reload the server and retry";
+    let finding = |name| {
+        Finding::new(
+            "account-exists",
+            format!("account {name} already exists and does not belong to the mesh"),
+            hint,
+        )
+    };
+    accounts.names.iter().filter(is_foreign).map(finding).collect()
+}
+
+/// Returns each account that holds the broker seat, with its stored claim.
+pub fn seat_claims(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &str)> {
+    let seat = SeatAddress::new(SeatName::broker()).stream();
+    streams(snapshot).filter(move |(_, stream)| stream.name == seat).map(|(account, stream)| {
+        (account, stream.config["description"].as_str().unwrap_or("unknown"))
+    })
+}
+
+/// Checks that the mesh's accounts exist, have no client except the controller, and have never
+/// stored or delivered a message.
+#[must_use]
+pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Finding> {
+    let missing = accounts.names.iter().filter(|name| !snapshot.accounts.contains(name));
+    let hint = "include the mesh's accounts and reload the server";
+    let mut findings: Vec<_> = missing
+        .map(|name| Finding::new("account-missing", format!("account {name} does not exist"), hint))
+        .collect();
+    let mut report_traffic = |message| {
+        findings.push(Finding::new(
+            "not-idle",
+            message,
+            "keep the mesh on its current broker for now",
+        ));
+    };
+    for ConnectionInfo { cid, authorized_user: user, account, .. } in &snapshot.connections {
+        let is_controller = matches!(user.as_str(), "controller" | "controller-edge");
+        if accounts.names.contains(account) && !is_controller {
+            report_traffic(format!("user {user:?} is connected to {account} (connection {cid})"));
+        }
+    }
+    for (account, StreamInfo { name, state, consumer_detail, .. }) in streams(snapshot) {
+        if !accounts.names.contains(account) || SeatAddress::from_stream_name(name).is_some() {
+            continue;
+        }
+        for consumer in
+            consumer_detail.iter().filter(|consumer| consumer.delivered.consumer_seq > 0)
+        {
+            report_traffic(format!(
+                "{account}/{name}/{} has delivered {} messages",
+                consumer.name, consumer.delivered.consumer_seq
+            ));
+        }
+        if state.last_seq > 0 {
+            report_traffic(format!("{account}/{name} has received {} messages", state.last_seq));
+        }
+    }
+    findings
+}
+
+/// Checks that no account, stream, consumer or connection of another application was recreated,
+/// reconfigured, rewound or closed by the server. Ordinary traffic and clients that disconnect are
+/// allowed.
+#[must_use]
+pub fn check_unchanged(
+    before: &Snapshot,
+    after: &Snapshot,
+    accounts: &ManagedAccounts,
+) -> Vec<Finding> {
+    const CLOSED_BY_CLIENT: [&str; 4] =
+        ["Client Closed", "Read Error", "Write Error", "Stale Connection"];
+    let is_foreign = |account: &str| !accounts.names.contains(account);
+    let mut changes = Vec::new();
+    if before.server.server_id != after.server.server_id {
+        changes.push("the server was restarted".to_owned());
+    }
+    let removed =
+        before.accounts.iter().filter(|name| is_foreign(name) && !after.accounts.contains(name));
+    changes.extend(removed.map(|name| format!("account {name} was removed")));
+
+    let current: HashMap<_, _> = streams(after)
+        .map(|(account, stream)| ((account, &stream.name, &stream.created), stream))
+        .collect();
+    for (account, old) in streams(before).filter(|(account, _)| is_foreign(account)) {
+        let name = format!("{account}/{}", old.name);
+        let Some(new) = current.get(&(account, &old.name, &old.created)) else {
+            changes.push(format!("stream {name} was removed or recreated"));
+            continue;
+        };
+        if new.config != old.config {
+            changes.push(format!("stream {name} was reconfigured"));
+        }
+        if new.state.last_seq < old.state.last_seq {
+            changes.push(format!("stream {name} was rewound"));
+        }
+        for old in &old.consumer_detail {
+            let continues = |new: &ConsumerInfo| {
+                (&new.name, &new.created) == (&old.name, &old.created)
+                    && new.delivered.consumer_seq >= old.delivered.consumer_seq
+                    && new.ack_floor.consumer_seq >= old.ack_floor.consumer_seq
+            };
+            if !new.consumer_detail.iter().any(continues) {
+                changes.push(format!(
+                    "consumer {name}/{} was removed, recreated or rewound",
+                    old.name
+                ));
+            }
+        }
+    }
+
+    let open: HashSet<u64> = after.connections.iter().map(|client| client.cid).collect();
+    let reasons: HashMap<u64, &str> =
+        after.closed.iter().map(|client| (client.cid, &*client.reason)).collect();
+    for ConnectionInfo { cid, authorized_user: user, account, .. } in &before.connections {
+        let reason = reasons.get(cid).copied().unwrap_or("unknown reason");
+        if is_foreign(account) && !open.contains(cid) && !CLOSED_BY_CLIENT.contains(&reason) {
+            changes.push(format!("connection {cid} of {user:?} was closed: {reason}"));
+        }
+    }
+    let hint = "find out what caused this change; the mesh's users cannot access other accounts";
+    changes.into_iter().map(|message| Finding::new("foreign-change", message, hint)).collect()
+}
+
+fn streams(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &StreamInfo)> {
+    snapshot
+        .streams
+        .iter()
+        .flat_map(|(account, streams)| streams.iter().map(move |stream| (account.as_str(), stream)))
+}

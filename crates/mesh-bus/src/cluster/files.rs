@@ -1,0 +1,127 @@
+//! The two files that the operator distributes, and their conditional replacement.
+//!
+//! A writer reads the member's digest first and the operator's file second, and replaces the
+//! member's file only if that digest is still current. A slow writer therefore cannot overwrite a
+//! newer file, which would restore a revoked user.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use mesh_core::manifest::ClusterMember;
+
+use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
+use super::{Cluster, ROUTE_DENY, read_member};
+use crate::digest::Digest;
+use crate::dir::{BusDir, FileError, read_file, read_required, try_lock, write_private};
+
+/// Locked in a member's directory while a file is compared and replaced.
+const UPDATE_LOCK: &str = ".update.lock";
+/// Each attempt waits about 50 ms for the lock.
+const UPDATE_ATTEMPTS: usize = 40;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MemberFile {
+    Config,
+    Certificate,
+}
+
+impl MemberFile {
+    pub(super) const ALL: [Self; 2] = [Self::Certificate, Self::Config];
+
+    pub(super) fn url_path(self) -> &'static str {
+        match self {
+            Self::Config => "/config",
+            Self::Certificate => "/certificate",
+        }
+    }
+
+    fn path(self, dir: &BusDir) -> PathBuf {
+        match self {
+            Self::Config => dir.composed_file(),
+            Self::Certificate => dir.certificate_file(),
+        }
+    }
+
+    pub(super) fn digest(self, dir: &BusDir) -> Result<Option<Digest>, FileError> {
+        Ok(read_file(&self.path(dir))?.map(Digest::compute))
+    }
+
+    /// Replaces the file if it has the digest `expected` and no other writer is active. Returns
+    /// whether it did.
+    pub(super) fn replace(
+        self,
+        dir: &BusDir,
+        expected: Option<Digest>,
+        bytes: &[u8],
+    ) -> Result<bool, FileError> {
+        let Some(_lock) = try_lock(&dir.path().join(UPDATE_LOCK))? else { return Ok(false) };
+        if self.digest(dir)? != expected {
+            return Ok(false);
+        }
+        write_private(&self.path(dir), bytes).map(|()| true)
+    }
+}
+
+impl Cluster {
+    /// Returns the content that a member's file should have.
+    pub(super) fn content(
+        &self,
+        member: &ClusterMember,
+        file: MemberFile,
+    ) -> Result<Vec<u8>, FileError> {
+        let path = file.path(&self.dir);
+        let shared = read_required(&path)?;
+        let MemberFile::Config = file else { return Ok(shared) };
+        // Without a revision, adding and then revoking a user would lead back to an earlier digest,
+        // for which a slow writer may still hold the file with that user.
+        let metadata = fs::metadata(&path).map_err(FileError::with_path(&path))?;
+        let revision = format!("# Revision {}.{:09}\n", metadata.mtime(), metadata.mtime_nsec());
+        Ok([revision.into_bytes(), self.header(member).into_bytes(), shared].concat())
+    }
+
+    /// Renders a member's own settings. Names and addresses contain nothing that needs escaping.
+    ///
+    /// The route permissions keep message traces away from the JetStream API, where one could purge
+    /// a stream (`docs/security.md`). API requests still cross routes, under the wider `$JS.API.>`.
+    fn header(&self, member: &ClusterMember) -> String {
+        let ClusterMember { name, monitor, .. } = member;
+        let [client, route] = [&member.client, &member.route].map(ClusterMember::bind_address);
+        let routes = self.members.iter().map(|peer| format!("\"nats-route://{}\"", peer.route));
+        let routes = routes.collect::<Vec<_>>().join(", ");
+        format!(
+            r#"server_name: "{name}"
+listen: "{client}"
+http: "{monitor}"
+cluster {{
+  name: "mesh"
+  listen: "{route}"
+  routes: [{routes}]
+  no_advertise: true
+  permissions {{ import {{ deny: {ROUTE_DENY:?} }} }}
+  tls {{ cert_file: "{MEMBER}", key_file: "{MEMBER_KEY}", ca_file: "{ROOT}", verify: true, timeout: 5 }}
+}}
+"#
+        )
+    }
+
+    /// Updates `members/<name>`, unless the operator has moved it away.
+    pub(super) fn update_directory(&self, member: &ClusterMember) -> Result<(), FileError> {
+        if read_member(&self.member_dir(member))?.is_none() {
+            return Ok(());
+        }
+        MemberFile::ALL.into_iter().try_for_each(|file| self.update_file(member, file))
+    }
+
+    fn update_file(&self, member: &ClusterMember, file: MemberFile) -> Result<(), FileError> {
+        let dir = self.member_dir(member);
+        for _ in 0..UPDATE_ATTEMPTS {
+            let current = file.digest(&dir)?;
+            let bytes = self.content(member, file)?;
+            if current == Some(Digest::compute(&bytes)) || file.replace(&dir, current, &bytes)? {
+                return Ok(());
+            }
+        }
+        Err(FileError::invalid(&file.path(&dir), "another process is replacing the file"))
+    }
+}

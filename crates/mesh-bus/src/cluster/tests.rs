@@ -1,0 +1,72 @@
+use std::fs;
+
+use mesh_core::manifest::MeshFile;
+use mesh_core::time::Timestamp;
+use tokio::time::Duration;
+
+use super::MemberState::{Confirmed, Failed, NeedsRestart, Pending, Unreachable};
+use super::files::MemberFile::{Certificate, Config};
+use super::*;
+use crate::dir::{Outcome, ReloadReport};
+
+/// Creates a cluster, moves the directory of member `a` away, and serves its admin endpoint.
+async fn start(root: &Path) -> (Cluster, BusDir) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let admin = listener.local_addr().unwrap();
+    let text = format!(
+        "nodes = []\nbus.servers = [
+        {{ name = 'a', client = 'a:1', route = 'a:2', admin = '{admin}' }},
+        {{ name = 'b', client = 'b:1', route = 'b:2', admin = '127.0.0.1:1' }},
+        {{ name = 'c', client = 'c:1', route = 'c:2', admin = '127.0.0.1:2' }}]"
+    );
+    let (dir, remote) = (BusDir::new(root.join("bus")), BusDir::new(root.join("a")));
+    dir.write("user: revoked\n").unwrap();
+    fs::write(dir.certificate_file(), "first").unwrap();
+    Cluster::create(&MeshFile::parse("mesh.toml", &text).unwrap().bus, &dir).unwrap();
+    fs::rename(dir.path().join("members/a"), remote.path()).unwrap();
+    let member = read_member(&remote).unwrap().unwrap();
+    tokio::spawn(AdminListener::new(listener, &remote, &member).unwrap().serve());
+    (Cluster::open(&dir).unwrap().unwrap(), remote)
+}
+
+#[tokio::test]
+async fn member_is_confirmed_once_it_reports_both_current_files() {
+    let root = tempfile::tempdir().unwrap();
+    let (cluster, remote) = start(root.path()).await;
+    let sync =
+        async || Vec::from_iter(cluster.sync(Duration::ZERO).await.iter().map(|it| it.state));
+    let report = |outcome| {
+        let mut report =
+            ReloadReport::new(Timestamp::UNIX_EPOCH, outcome, Config.digest(&remote).unwrap());
+        report.certificate = Certificate.digest(&remote).unwrap();
+        remote.write_report(&report).unwrap();
+    };
+    for path in [cluster.dir.composed_file(), cluster.dir.certificate_file()] {
+        report(Outcome::Live);
+        assert_eq!(sync().await, [Confirmed, Unreachable, Unreachable]);
+        fs::write(path, "second").unwrap();
+        assert_eq!([sync().await[0], sync().await[0]], [Pending; 2]);
+    }
+    for dir in [&remote, &cluster.member_dir(&cluster.members[1])] {
+        assert!(dir.read().unwrap().unwrap().ends_with(b"}\nsecond"));
+        assert_eq!(fs::read(dir.certificate_file()).unwrap(), b"second");
+    }
+    report(Outcome::NeedsRestart);
+    assert_eq!(sync().await[0], NeedsRestart);
+    report(Outcome::Refused);
+    assert_eq!(sync().await[0], Failed);
+}
+
+#[tokio::test]
+async fn slow_writer_cannot_restore_an_earlier_file() {
+    let root = tempfile::tempdir().unwrap();
+    let (cluster, remote) = start(root.path()).await;
+    let (client, stale) = (cluster.client(&cluster.members[0]), Config.digest(&remote).unwrap());
+    // The content is the same again, as after a user has been added and revoked.
+    let shared = fs::File::open(cluster.dir.composed_file()).unwrap();
+    shared.set_modified(std::time::UNIX_EPOCH).unwrap();
+    cluster.sync(Duration::ZERO).await;
+    let current = remote.read().unwrap();
+    client.replace(Config, stale, b"stale".into()).await.unwrap();
+    assert_eq!(remote.read().unwrap(), current);
+}

@@ -1,0 +1,241 @@
+//! Lists, replays and removes dead letters on the controller's connection (protocol §2).
+//!
+//! Each function visits the dead letters that exist when it starts, oldest first, so a replayed
+//! event that fails again is not replayed twice. Cancelling a call loses no dead letter.
+//!
+//! RabbitMQ cannot read a queue without consuming from it. A call therefore holds the dead letters
+//! until it returns, and a concurrent call waits for it.
+
+mod cursor;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, ReplayError};
+use mesh_core::message::{Message, PublishId};
+use mesh_core::name::ConsumerName;
+use mesh_core::port::{AppendOptions, Capability, Connection, DriftMode, Resource, TransportError};
+use mesh_core::subject::Subject;
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{ConsumerSpec, StreamName, Topology};
+
+pub use self::cursor::{Cursor, content_id};
+
+/// A stored dead letter.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Entry {
+    /// The sequence number in EVENTS_DEAD. On RabbitMQ, a hash of the consumer and the event, which
+    /// identical copies share.
+    pub id: String,
+    /// The metadata, or the reason why it is unreadable.
+    pub letter: Result<DeadLetter, DeadLetterError>,
+    /// The event's body and headers, with the `x-dead-*` headers.
+    pub message: Message,
+}
+
+/// Selects the dead letters that meet all of its conditions. The default selects all.
+///
+/// An unreadable dead letter can meet only the condition on IDs.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// The [IDs](Entry::id), or an empty set for any ID.
+    pub ids: BTreeSet<String>,
+    /// A consumer such as `n1_stock`, or a module such as `stock` for its consumers on all nodes.
+    pub consumer: Option<ConsumerName>,
+    /// The reason for dead-lettering.
+    pub reason: Option<DeadLetterReason>,
+    /// The earliest time of dead-lettering, inclusive.
+    pub since: Option<Timestamp>,
+    /// The latest time of dead-lettering, exclusive.
+    pub before: Option<Timestamp>,
+}
+
+impl Selection {
+    fn matches(&self, entry: &Entry) -> bool {
+        let letter = entry.letter.as_ref();
+        let is_consumer = |name: &ConsumerName, consumer: &ConsumerName| {
+            let module = consumer.module().map(|(_, module)| module);
+            name == consumer || module.is_some_and(|module| module.as_str() == name.as_str())
+        };
+        (self.ids.is_empty() || self.ids.contains(&entry.id))
+            && self.consumer.as_ref().is_none_or(|name| {
+                letter.is_ok_and(|letter| is_consumer(name, &letter.consumer.consumer))
+            })
+            && self.reason.is_none_or(|reason| letter.is_ok_and(|letter| letter.reason == reason))
+            && self.since.is_none_or(|since| letter.is_ok_and(|letter| letter.time >= since))
+            && self.before.is_none_or(|before| letter.is_ok_and(|letter| letter.time < before))
+    }
+}
+
+/// An error that ends a call before it has visited every dead letter.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum ScanError {
+    /// The broker has no dead-letter stream or queue.
+    #[error("EVENTS_DEAD does not exist")]
+    Missing,
+    /// Another client stayed subscribed to RabbitMQ's dead-letter queue for 10 s.
+    #[error("another client is reading the dead letters")]
+    Busy,
+    /// RabbitMQ stopped delivering, because another client took dead letters or some expired.
+    #[error("received only {received} of {expected} dead letters")]
+    Incomplete {
+        /// The number of dead letters that were received.
+        received: u64,
+        /// The number of dead letters at the start.
+        expected: u64,
+    },
+    /// A request to the broker failed.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+}
+
+/// The reason why a dead letter was kept instead of replayed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Refusal {
+    /// The dead letter is unreadable, or does not contain an event.
+    #[error(transparent)]
+    NoEvent(#[from] ReplayError),
+    /// The topology has no such consumer.
+    #[error("consumer {0} is not declared in the mesh files")]
+    Undeclared(ConsumerName),
+    /// The consumer may not read the event. A module can report a failure for any event.
+    #[error("the manifest of {consumer} does not consume {subject}")]
+    NotConsumed {
+        /// The consumer that failed.
+        consumer: ConsumerName,
+        /// The subject of the event.
+        subject: Subject,
+    },
+    /// On AMQP, the consumer's module is marked as legacy.
+    #[error("{0} is a legacy module, which cannot receive replays")]
+    Legacy(ConsumerName),
+    /// The broker would not deliver the replay.
+    #[error("consumer {0} is missing on the broker or has no filter for replays")]
+    Unreachable(ConsumerName),
+}
+
+/// Calls `visit` for each selected dead letter.
+///
+/// # Errors
+/// Returns [`ScanError`] if the listing is incomplete.
+pub async fn list(
+    controller: &Connection,
+    selection: &Selection,
+    mut visit: impl FnMut(Entry) + Send,
+) -> Result<(), ScanError> {
+    let mut cursor = Cursor::open(controller, selection).await?;
+    while let Some(entry) = cursor.next().await? {
+        visit(entry);
+    }
+    cursor.close().await
+}
+
+/// Deletes each selected dead letter, and then calls `visit` for it.
+///
+/// # Errors
+/// Returns [`ScanError`] if selected dead letters may remain.
+pub async fn remove(
+    controller: &Connection,
+    selection: &Selection,
+    mut visit: impl FnMut(Entry) + Send,
+) -> Result<(), ScanError> {
+    let mut cursor = Cursor::open(controller, selection).await?;
+    while let Some(entry) = cursor.next().await? {
+        cursor.remove().await?;
+        visit(entry);
+    }
+    cursor.close().await
+}
+
+/// Sends each selected dead letter to the consumer that failed, and calls `visit` with the result.
+///
+/// A dead letter is deleted only after the broker has confirmed its replay. A refused one is kept.
+///
+/// # Errors
+/// Returns [`ScanError`] if selected dead letters may remain. The last one may have been replayed.
+pub async fn replay(
+    controller: &Connection,
+    topology: &Topology,
+    selection: &Selection,
+    mut visit: impl FnMut(Entry, Result<(), Refusal>) + Send,
+) -> Result<(), ScanError> {
+    let mut cursor = Cursor::open(controller, selection).await?;
+    let mut routed = BTreeSet::new();
+    while let Some(entry) = cursor.next().await? {
+        let replay_id = rand::random();
+        let (spec, message) = match prepare(&entry, topology, replay_id) {
+            Ok(replay) => replay,
+            Err(refusal) => {
+                visit(entry, Err(refusal));
+                continue;
+            }
+        };
+        let consumer = &spec.reference.consumer;
+        if spec.legacy && !controller.transport().capabilities().has(Capability::Sequences) {
+            visit(entry, Err(Refusal::Legacy(consumer.clone())));
+            continue;
+        }
+        if !routed.contains(consumer) && !route(controller, topology, spec, &message).await? {
+            visit(entry, Err(Refusal::Unreachable(consumer.clone())));
+            continue;
+        }
+        routed.insert(consumer);
+        let id = PublishId::new(format!("replay.{replay_id}")).ok();
+        controller.streams()?.append(message, AppendOptions { id, ..Default::default() }).await?;
+        cursor.remove().await?;
+        visit(entry, Ok(()));
+    }
+    cursor.close().await
+}
+
+/// Returns the consumer that failed and the message that replays the event to it.
+fn prepare<'a>(
+    entry: &Entry,
+    topology: &'a Topology,
+    replay_id: u64,
+) -> Result<(&'a ConsumerSpec, Message), Refusal> {
+    let message = DeadLetter::replay(&entry.message, replay_id)?;
+    let DeadLetter { consumer, subject, .. } = entry.letter.clone().map_err(ReplayError::from)?;
+    let subject = subject.ok_or(ReplayError::Reference)?;
+    let Some(spec) = topology.consumer(&consumer) else {
+        return Err(Refusal::Undeclared(consumer.consumer));
+    };
+    if !spec.filters.iter().any(|filter| filter.matches(&subject)) {
+        return Err(Refusal::NotConsumed { consumer: consumer.consumer, subject });
+    }
+    Ok((spec, message))
+}
+
+/// Returns whether the broker delivers `replay` to the consumer. A confirmed append does not prove
+/// this: NATS stores a message without consumers, and RabbitMQ may route it to a wildcard binding.
+async fn route(
+    controller: &Connection,
+    topology: &Topology,
+    spec: &ConsumerSpec,
+    replay: &Message,
+) -> Result<bool, TransportError> {
+    let (admin, subject) = (controller.administration()?, replay.subject());
+    if admin.inspect_consumer(&spec.reference).await?.is_none() {
+        return Ok(false);
+    }
+    if controller.transport().capabilities().has(Capability::Sequences) {
+        let floors = admin.ack_floors(StreamName::Events).await?;
+        let consumer = Resource::Consumer(spec.reference.clone());
+        let floor = floors.iter().find(|floor| floor.consumer == consumer);
+        return Ok(floor.is_some_and(|floor| floor.filters.iter().any(|f| f.matches(subject))));
+    }
+    // AMQP cannot list bindings, so declare the one for replays again, and nothing else.
+    let mut spec = spec.clone();
+    spec.filters.retain(|filter| filter.matches(subject));
+    let Some(events) = topology.stream(StreamName::Events).filter(|_| !spec.filters.is_empty())
+    else {
+        return Ok(false);
+    };
+    let empty = StreamName::ALL.into_iter().fold(Topology::new(), Topology::without_stream);
+    admin.assert(&empty.with_stream(events.clone()).with_consumer(spec), DriftMode::Report).await?;
+    Ok(true)
+}

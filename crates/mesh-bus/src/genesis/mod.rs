@@ -1,0 +1,36 @@
+//! Creation, reconciliation and inspection of a mesh's streams and consumers on any broker.
+//!
+//! [`Genesis`] creates the missing resources in an order that loses no message if it is
+//! interrupted, and reports drift according to each setting's [`DriftPolicy`]. [`Status`] is a
+//! read-only health report. A [`FloorFile`] lets genesis recreate a deleted event consumer where it
+//! left off.
+//!
+//! The epoch of the controller's declarations (protocol §2) is the creation time of the NODES
+//! stream. It needs no separate storage, and it increases when the stream is recreated.
+
+mod alarms;
+mod drift;
+mod fence;
+pub(crate) mod floors;
+mod plan;
+mod replication;
+mod resources;
+mod run;
+mod serde_text;
+mod status;
+
+pub use alarms::Alarm;
+pub use drift::{
+    Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
+};
+pub use fence::{events_fenced, set_events_fenced};
+pub use floors::{FloorFile, Unsettled, oldest_unsettled};
+pub use replication::Replication;
+pub use resources::{ConsumerStatus, DeadLetterGroup, DeadLetters, StreamStatus};
+pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged};
+pub use status::Status;
+
+/// The warning for a mesh whose users share one account (protocol §4).
+pub const ONE_ACCOUNT_WARNING: &str = "all users share one account: any user who can acknowledge \
+    a message can delete any stream by setting the reply subject to \
+    $JS.API.STREAM.DELETE.<stream>. Only `isolation = \"split\"` prevents this";

@@ -1,0 +1,213 @@
+//! The observed state of streams, consumers and dead letters.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, stream};
+use mesh_core::dead_letter::DeadLetter;
+use mesh_core::port::{AckFloor, Administration, ErrorKind, Position, TransportError};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec};
+use serde::Serialize;
+
+use super::floors::oldest_unsettled;
+use super::run::if_supported;
+use super::serde_text;
+
+pub(super) const CONCURRENT_REQUESTS: usize = 32;
+const MAX_DEAD_LETTERS: u64 = 10_000;
+
+pub(super) fn percent(part: u64, limit: u64) -> u64 {
+    part.saturating_mul(100) / limit.max(1)
+}
+
+/// The state of a stream. A value is `None` if the broker does not report it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct StreamStatus {
+    /// The stream.
+    #[serde(serialize_with = "serde_text::serialize")]
+    pub stream: StreamName,
+    /// Whether the stream exists.
+    pub exists: bool,
+    /// The number of stored messages.
+    pub messages: Option<u64>,
+    /// The number of stored bytes.
+    pub bytes: Option<u64>,
+    /// The stored bytes as a percentage of the limit.
+    pub bytes_percent: Option<u64>,
+    /// The number of consumers.
+    pub consumers: Option<u64>,
+    /// The consumers as a percentage of the limit, unless the limit is one.
+    pub consumers_percent: Option<u64>,
+}
+
+impl StreamStatus {
+    pub(super) async fn inspect(
+        admin: &dyn Administration,
+        spec: &StreamSpec,
+        exists: bool,
+    ) -> Result<Self, TransportError> {
+        let state = if_supported(admin.inspect(spec.name).await)?.flatten();
+        let consumers = state.map(|state| state.consumers);
+        Ok(Self {
+            stream: spec.name,
+            exists,
+            messages: state.map(|state| state.messages),
+            bytes: state.and_then(|state| state.bytes),
+            bytes_percent: state.and_then(|state| Some(percent(state.bytes?, state.max_bytes?))),
+            consumers,
+            consumers_percent: consumers
+                .filter(|_| spec.max_consumers > 1)
+                .map(|count| percent(count, spec.max_consumers.into())),
+        })
+    }
+}
+
+/// The state of a consumer. A value is `None` if the broker does not report it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ConsumerStatus {
+    /// The consumer.
+    #[serde(serialize_with = "serde_text::serialize")]
+    pub consumer: ConsumerRef,
+    /// Whether the consumer exists or is not needed on this broker.
+    pub exists: bool,
+    /// The number of undelivered or unacknowledged messages.
+    pub pending: Option<u64>,
+    /// The number of delivered but unacknowledged messages.
+    pub in_flight: Option<u64>,
+    /// The number of messages that were delivered more than once.
+    pub redelivered: Option<u64>,
+    /// Whether the consumer has a subscriber and is not paused.
+    pub has_subscriber: Option<bool>,
+    /// Whether the consumer is paused, as it is during a cutover until its handover.
+    pub paused: bool,
+    /// For an event consumer, the number of its dead letters among those that were read.
+    pub dead_letters: Option<u64>,
+    /// For an event consumer with a backlog, the age in seconds of its oldest unsettled event.
+    pub oldest_unsettled_seconds: Option<u64>,
+}
+
+impl ConsumerStatus {
+    pub(super) async fn inspect(
+        admin: &dyn Administration,
+        consumer: &ConsumerRef,
+        exists: bool,
+        floor: Option<&AckFloor>,
+        now: Timestamp,
+    ) -> Result<Self, TransportError> {
+        let state = if exists {
+            if_supported(admin.inspect_consumer(consumer).await)?.flatten()
+        } else {
+            None
+        };
+        let oldest = match floor.filter(|_| state.is_some_and(|state| state.backlog() > 0)) {
+            Some(floor) => oldest_unsettled(admin, floor).await?,
+            None => None,
+        };
+        Ok(Self {
+            consumer: consumer.clone(),
+            exists,
+            pending: state.map(|state| state.backlog()),
+            in_flight: state.and_then(|state| state.in_flight),
+            redelivered: state.and_then(|state| state.redelivered),
+            has_subscriber: state.and_then(|state| state.has_subscriber),
+            paused: state.is_some_and(|state| state.paused),
+            dead_letters: None,
+            oldest_unsettled_seconds: oldest
+                .map(|event| now.saturating_since(event.time).as_secs()),
+        })
+    }
+}
+
+/// A summary of the newest 10,000 dead letters.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DeadLetters {
+    /// The total number of dead letters, if the broker reports it.
+    pub count: Option<u64>,
+    /// The number that were read, if the broker can read messages back.
+    pub read: Option<u64>,
+    /// The number that could not be parsed.
+    pub unreadable: u64,
+    /// The number that raise an alarm: all except those that are old enough to be ignored.
+    pub new: u64,
+    /// The dead letters that were read, by consumer and reason.
+    pub groups: Vec<DeadLetterGroup>,
+}
+
+/// Dead letters with the same consumer and reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct DeadLetterGroup {
+    /// The consumer's name.
+    pub consumer: String,
+    /// The reason, such as `max-deliver`.
+    pub reason: &'static str,
+    /// The number of dead letters.
+    pub count: u64,
+    /// The number that are not old enough to be ignored.
+    pub new: u64,
+    /// The time of the oldest one.
+    pub oldest: Timestamp,
+}
+
+impl DeadLetters {
+    pub(super) fn count_for(&self, consumer: &ConsumerRef) -> Option<u64> {
+        let groups =
+            self.groups.iter().filter(|group| group.consumer == consumer.consumer.as_str());
+        let is_known = self.read.is_some() && consumer.stream == StreamName::Events;
+        is_known.then(|| groups.map(|group| group.count).sum())
+    }
+
+    pub(super) async fn inspect(
+        admin: &dyn Administration,
+        ignore_before: Option<Timestamp>,
+    ) -> Result<Self, TransportError> {
+        let state = if_supported(admin.inspect(StreamName::EventsDead).await)?.flatten();
+        let Some(state) = state else { return Ok(Self::default()) };
+        let mut summary = Self { count: Some(state.messages), ..Self::default() };
+        let (Some(first), Some(last)) = (state.first_sequence, state.last_sequence) else {
+            return Ok(Self { new: state.messages, ..summary });
+        };
+        let mut messages =
+            stream::iter(first.max((last + 1).saturating_sub(MAX_DEAD_LETTERS))..=last)
+                .map(|sequence| admin.read(StreamName::EventsDead, Position::Sequence(sequence)))
+                .buffered(CONCURRENT_REQUESTS);
+        let (mut groups, mut read) = (BTreeMap::new(), 0);
+        while let Some(message) = messages.next().await {
+            let letter = match if_supported(message) {
+                Ok(None) => return Ok(summary),
+                Ok(Some(None)) => continue,
+                Ok(Some(Some(stored))) => DeadLetter::parse(&stored.message).ok(),
+                // The message exists but is not a valid mesh message.
+                Err(error) if error.kind() == ErrorKind::Broker => None,
+                Err(error) => return Err(error),
+            };
+            read += 1;
+            let Some(DeadLetter { consumer, reason, time, .. }) = letter else {
+                summary.unreadable += 1;
+                summary.new += 1;
+                continue;
+            };
+            let new = u64::from(ignore_before.is_none_or(|limit| time >= limit));
+            summary.new += new;
+            let (consumer, reason) = (consumer.consumer.to_string(), reason.as_str());
+            let group = groups.entry((consumer.clone(), reason));
+            let group = group.or_insert(DeadLetterGroup {
+                consumer,
+                reason,
+                count: 0,
+                new: 0,
+                oldest: time,
+            });
+            group.count += 1;
+            group.new += new;
+            group.oldest = group.oldest.min(time);
+        }
+        if ignore_before.is_none() {
+            summary.new += state.messages.saturating_sub(read);
+        }
+        Ok(Self { read: Some(read), groups: groups.into_values().collect(), ..summary })
+    }
+}

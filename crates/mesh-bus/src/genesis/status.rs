@@ -1,0 +1,111 @@
+//! A read-only health report of a mesh's streams and consumers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::port::{AckFloor, Connection, Resource};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::StreamName;
+use serde::Serialize;
+
+use super::alarms::{self, Alarm, Progress};
+use super::replication::Replication;
+use super::resources::{CONCURRENT_REQUESTS, ConsumerStatus, DeadLetters, StreamStatus};
+use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
+
+/// The state of a bus. It is gathered by separate requests and is not an atomic snapshot.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Status {
+    /// The product and version that the broker reports.
+    pub broker: Option<String>,
+    /// The streams, in topology order.
+    pub streams: Vec<StreamStatus>,
+    /// The consumers, in topology order.
+    pub consumers: Vec<ConsumerStatus>,
+    /// The leaders and lagging replicas, if the broker is a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Replication>,
+    /// A summary of the dead letters.
+    pub dead_letters: DeadLetters,
+    /// The result of a genesis dry run.
+    pub genesis: Report,
+    /// The conditions that need an operator. Empty if the bus is healthy.
+    pub alarms: Vec<Alarm>,
+}
+
+impl Status {
+    /// Inspects the bus on the controller's connection. Dead letters from before
+    /// `ignore_dead_letters_before` raise no alarm.
+    ///
+    /// # Errors
+    /// Fails if a request to the broker fails.
+    pub async fn inspect(
+        genesis: &Genesis<'_>,
+        connection: &Connection,
+        ignore_dead_letters_before: Option<Timestamp>,
+    ) -> Result<Self, GenesisError> {
+        let mut report = genesis.run(connection, Mode::DryRun).await;
+        if let Some(error) = report.error {
+            return Err(error);
+        }
+        let admin = &**connection.administration()?;
+        let missing: BTreeSet<&Resource> = report.missing.iter().collect();
+        let mut streams = Vec::new();
+        for spec in genesis.topology.streams() {
+            let exists = !missing.contains(&Resource::Stream(spec.name));
+            streams.push(StreamStatus::inspect(admin, spec, exists).await?);
+        }
+        let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
+        let has_events =
+            streams.iter().any(|stream| stream.stream == StreamName::Events && stream.exists);
+        let listed = if has_events {
+            if_supported(admin.ack_floors(StreamName::Events).await)?
+        } else {
+            None
+        };
+        let floors: BTreeMap<&Resource, &AckFloor> =
+            listed.iter().flatten().map(|floor| (&floor.consumer, floor)).collect();
+        let now = connection.clock().now();
+        let mut requests = Vec::new();
+        for spec in genesis.topology.consumers() {
+            let resource = Resource::Consumer(spec.reference.clone());
+            let (exists, floor) = (!missing.contains(&resource), floors.get(&resource).copied());
+            requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists, floor, now));
+        }
+        let mut consumers: Vec<ConsumerStatus> =
+            stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        for status in &mut consumers {
+            status.dead_letters = dead_letters.count_for(&status.consumer);
+        }
+
+        let missing_alarm =
+            |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
+        let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
+        let replication = Replication::inspect(admin, genesis.topology).await?;
+        alarms.extend(replication.iter().flat_map(Replication::alarms));
+        alarms.extend(streams.iter().filter_map(alarms::stream_usage));
+        let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
+        for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
+            let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
+            let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
+            alarms.extend(Progress { status, config: spec.config, since_ack }.alarm());
+            alarms.extend(alarms::expiry(status, max_age));
+        }
+        if let Some(listed) = listed {
+            alarms.extend(alarms::trimming(genesis, connection, listed).await?);
+        }
+        alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
+        alarms.extend(alarms::dead_letters(&dead_letters));
+        alarms.extend(alarms::dead_letter_exchanges(admin, genesis.topology, &mut report).await?);
+        for drift in &report.drift {
+            let message = format!(
+                "{}: {} is {}, expected {}",
+                drift.object, drift.field, drift.found, drift.expected
+            );
+            alarms.push(Alarm::new(message, drift.hint.clone().unwrap_or_default()));
+        }
+        let broker = connection.broker().map(str::to_owned);
+        Ok(Self { broker, streams, consumers, replication, dead_letters, genesis: report, alarms })
+    }
+}

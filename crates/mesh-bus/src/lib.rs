@@ -1,0 +1,35 @@
+#![doc = include_str!("../README.md")]
+
+pub mod dead_letters;
+pub mod genesis;
+pub mod maintenance;
+
+#[cfg(all(any(feature = "secrets", feature = "supervisor"), unix))]
+pub mod atomic_write;
+#[cfg(all(any(feature = "secrets", feature = "supervisor"), unix))]
+pub mod digest;
+
+#[cfg(all(feature = "secrets", unix))]
+pub mod secrets;
+
+#[cfg(all(feature = "supervisor", unix))]
+pub mod adoption;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod cluster;
+// Public only for the fuzz targets and the tests against a real server.
+#[cfg(all(feature = "supervisor", unix))]
+#[doc(hidden)]
+pub mod conf;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod dir;
+#[cfg(all(feature = "supervisor", unix))]
+mod http;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod monitor;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod supervisor;
+#[cfg(feature = "supervisor")]
+mod version;
+
+#[cfg(feature = "supervisor")]
+pub use version::Version;

@@ -1,0 +1,321 @@
+//! A client for nats-server's HTTP monitoring port.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::future::try_join_all;
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::header::HOST;
+use hyper::{Request, StatusCode};
+use mesh_core::identity::Principal;
+use mesh_core::port::{ClientDirectory, ErrorKind, Operation, TransportError};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::net::TcpStream;
+
+use crate::digest::Digest;
+use crate::http::{BoxError, HttpsClient, exchange};
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECTIONS_PER_PAGE: usize = 4096;
+
+/// The monitoring port of a nats-server.
+#[derive(Clone, Debug)]
+pub struct Monitor {
+    target: Target,
+    timeout: Duration,
+}
+
+#[derive(Clone, Debug)]
+enum Target {
+    Direct(SocketAddr),
+    /// Through the admin endpoint of a cluster member.
+    Relayed(Box<HttpsClient>),
+}
+
+/// A failed request to the monitoring port.
+#[derive(Debug, thiserror::Error)]
+#[error("GET {url}: {source}")]
+pub struct MonitorError {
+    url: String,
+    source: BoxError,
+}
+
+/// The result of `/healthz`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Health {
+    /// The server accepts clients and has recovered all streams.
+    Healthy,
+    /// The server runs without a stream that it could not recover, until that stream is recreated.
+    Unrecovered(String),
+    /// The server is not ready.
+    Unhealthy(String),
+}
+
+impl Monitor {
+    /// Creates a client with a request timeout of 10 seconds.
+    #[must_use]
+    pub fn new(address: SocketAddr) -> Self {
+        Self { target: Target::Direct(address), timeout: DEFAULT_TIMEOUT }
+    }
+
+    pub(crate) fn relayed(admin: HttpsClient) -> Self {
+        Self { target: Target::Relayed(Box::new(admin)), timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// Sets the request timeout.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Fetches `/varz`.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn varz(&self) -> Result<Varz, MonitorError> {
+        self.get("/varz").await
+    }
+
+    /// Fetches `/healthz`.
+    ///
+    /// # Errors
+    /// Fails if the port is unreachable.
+    pub async fn health(&self) -> Result<Health, MonitorError> {
+        self.health_at("/healthz").await
+    }
+
+    pub(crate) async fn health_at(&self, path: &str) -> Result<Health, MonitorError> {
+        let (status, body) = self.request(path).await?;
+        let body: Value = mesh_core::json::from_slice(&body).unwrap_or_default();
+        Ok(match body["error"].as_str().map_or_else(|| status.to_string(), str::to_owned) {
+            _ if status == StatusCode::OK => Health::Healthy,
+            error if error.contains("could not be recovered") => Health::Unrecovered(error),
+            error => Health::Unhealthy(error),
+        })
+    }
+
+    /// Fetches the server's accounts, streams and connections.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn snapshot(&self) -> Result<Snapshot, MonitorError> {
+        #[derive(Deserialize)]
+        struct Accountz {
+            accounts: Vec<String>,
+        }
+        #[derive(Deserialize)]
+        struct Jsz {
+            #[serde(default)]
+            account_details: Vec<JetStreamAccount>,
+        }
+        #[derive(Deserialize)]
+        struct JetStreamAccount {
+            name: String,
+            #[serde(default)]
+            stream_detail: Vec<StreamInfo>,
+        }
+
+        let server = self.varz().await?;
+        let Accountz { accounts } = self.get("/accountz").await?;
+        let jsz: Jsz = self
+            .get("/jsz?accounts=true&streams=true&consumers=true&config=true&limit=1000000")
+            .await?;
+        let streams =
+            jsz.account_details.into_iter().map(|account| (account.name, account.stream_detail));
+        let connections = self.connections().await?;
+        let closed = self.get::<Connz>("/connz?state=closed&limit=100000").await?.connections;
+        Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
+    }
+
+    async fn connections(&self) -> Result<Vec<ConnectionInfo>, MonitorError> {
+        let mut connections = Vec::new();
+        loop {
+            let offset = connections.len();
+            let path = format!("/connz?auth=true&limit={CONNECTIONS_PER_PAGE}&offset={offset}");
+            connections.extend(self.get::<Connz>(&path).await?.connections);
+            if connections.len() < offset + CONNECTIONS_PER_PAGE {
+                return Ok(connections);
+            }
+        }
+    }
+
+    /// Fetches the subjects that have a subscription in `account`, including its service imports.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn subscriptions(&self, account: &str) -> Result<Vec<String>, MonitorError> {
+        let subsz: Value =
+            self.get(&format!("/subsz?subs=true&acc={account}&limit=100000")).await?;
+        let list = subsz["subscriptions_list"].as_array().into_iter().flatten();
+        Ok(list.filter_map(|entry| Some(entry["subject"].as_str()?.to_owned())).collect())
+    }
+
+    /// Fetches and parses a JSON document, such as `/jsz?accounts=true`.
+    ///
+    /// # Errors
+    /// Fails if the port is unreachable, the status is not 200, or the body is invalid.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, MonitorError> {
+        match self.request(path).await? {
+            (StatusCode::OK, body) => mesh_core::json::from_slice(&body)
+                .map_err(|error| self.error(path, error.to_string())),
+            (status, _) => Err(self.error(path, status.to_string())),
+        }
+    }
+
+    pub(crate) async fn request(&self, path: &str) -> Result<(StatusCode, Bytes), MonitorError> {
+        let response = tokio::time::timeout(self.timeout, self.send(path)).await;
+        response.map_err(|error| self.error(path, error))?.map_err(|error| self.error(path, error))
+    }
+
+    async fn send(&self, path: &str) -> Result<(StatusCode, Bytes), BoxError> {
+        match &self.target {
+            Target::Direct(address) => {
+                let request = Request::get(path).header(HOST, address.to_string());
+                exchange(TcpStream::connect(address).await?, request.body(Full::default())?).await
+            }
+            Target::Relayed(admin) => {
+                admin.send(Request::get(format!("/monitor{path}")), Vec::new()).await
+            }
+        }
+    }
+
+    fn error(&self, path: &str, source: impl Into<BoxError>) -> MonitorError {
+        let url = match &self.target {
+            Target::Direct(address) => format!("http://{address}{path}"),
+            Target::Relayed(admin) => format!("https://{}/monitor{path}", admin.address),
+        };
+        MonitorError { url, source: source.into() }
+    }
+}
+
+/// The [`ClientDirectory`] of a nats-server, which counts each connection as one process.
+#[derive(Clone, Debug)]
+pub struct Clients {
+    monitors: Vec<Monitor>,
+    logins: BTreeMap<String, Principal>,
+}
+
+impl Clients {
+    /// Creates a directory of the clients of one server, or of all members of a cluster. Listing
+    /// them fails while a member is unreachable, because that member may still have clients.
+    ///
+    /// `logins` maps each user name to its principal. Connections with other logins are ignored.
+    #[must_use]
+    pub fn new(monitors: Vec<Monitor>, logins: BTreeMap<String, Principal>) -> Self {
+        Self { monitors, logins }
+    }
+}
+
+#[async_trait]
+impl ClientDirectory for Clients {
+    async fn clients(&self) -> Result<BTreeMap<Principal, usize>, TransportError> {
+        let connections = try_join_all(self.monitors.iter().map(Monitor::connections)).await;
+        let connections = connections.map_err(|error| {
+            TransportError::new(ErrorKind::Disconnected, Operation::Inspect)
+                .with_detail(error.to_string())
+        })?;
+        let mut clients = BTreeMap::new();
+        for connection in connections.into_iter().flatten() {
+            if let Some(principal) = self.logins.get(&connection.authorized_user) {
+                *clients.entry(principal.clone()).or_default() += 1;
+            }
+        }
+        Ok(clients)
+    }
+}
+
+#[derive(Deserialize)]
+struct Connz {
+    connections: Vec<ConnectionInfo>,
+}
+
+/// The fields of `/varz` that this crate uses.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Varz {
+    /// The server's ID, which changes at every start.
+    pub server_id: String,
+    /// The configured name.
+    pub server_name: String,
+    /// The version of nats-server.
+    pub version: String,
+    /// The uptime, such as `1d2h3m4s`.
+    pub uptime: String,
+    /// The time of the last configuration load, in RFC 3339.
+    pub config_load_time: String,
+    /// The digest of the parsed configuration.
+    pub config_digest: Option<Digest>,
+    /// The number of connected clients.
+    pub connections: u64,
+    pub(crate) auth_required: bool,
+    pub(crate) tls_required: bool,
+    pub(crate) tls_verify: bool,
+    pub(crate) port: u16,
+    pub(crate) max_payload: u64,
+    pub(crate) trusted_operators_jwt: Vec<Value>,
+    pub(crate) trusted_operators_claim: Vec<Value>,
+    pub(crate) cluster: Value,
+    pub(crate) jetstream: Value,
+}
+
+/// A server's accounts, streams and connections at one point in time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The server's `/varz`.
+    pub server: Varz,
+    pub(crate) accounts: Vec<String>,
+    /// Streams by account.
+    pub(crate) streams: BTreeMap<String, Vec<StreamInfo>>,
+    pub(crate) connections: Vec<ConnectionInfo>,
+    /// The closed connections that the server remembers.
+    pub(crate) closed: Vec<ConnectionInfo>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamInfo {
+    pub(crate) name: String,
+    pub(crate) created: String,
+    #[serde(default)]
+    pub(crate) config: Value,
+    pub(crate) state: StreamState,
+    #[serde(default)]
+    pub(crate) consumer_detail: Vec<ConsumerInfo>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamState {
+    pub(crate) messages: u64,
+    pub(crate) last_seq: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConsumerInfo {
+    pub(crate) name: String,
+    pub(crate) created: String,
+    pub(crate) delivered: Sequence,
+    pub(crate) ack_floor: Sequence,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sequence {
+    pub(crate) consumer_seq: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ConnectionInfo {
+    pub(crate) cid: u64,
+    #[serde(default)]
+    pub(crate) authorized_user: String,
+    #[serde(default)]
+    pub(crate) account: String,
+    /// Why the connection was closed.
+    #[serde(default)]
+    pub(crate) reason: String,
+}

@@ -1,0 +1,13 @@
+#![doc = include_str!("README.md")]
+
+mod cases;
+mod context;
+pub mod differential;
+mod harness;
+pub mod kv;
+pub mod memory;
+pub mod strategies;
+pub mod suite;
+
+#[doc(inline)]
+pub use differential::model;

@@ -1,0 +1,227 @@
+//! Runs each claimed case with a new driver.
+
+use std::ffi::OsString;
+use std::time::Duration;
+use std::{fs, future, io};
+
+use futures_util::FutureExt as _;
+use mesh_core::credential::{Credential, Login};
+use mesh_core::manifest::SdkCapability;
+use mesh_core::name::SdkName;
+use serde::Deserialize as _;
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use crate::sdk::compare::{Comparer, show};
+use crate::sdk::driver::Driver;
+use crate::sdk::fixture::{Case, Fixture, Variables, remove_nulls, substitute};
+use crate::sdk::protocol::{MANIFEST_ENV_VAR, Output, VERSION};
+use crate::sdk::report::{CapabilityReport, CaseReport, Report, Status};
+use crate::sdk::steps::Interpreter;
+use crate::sdk::test_mesh::{Environment, SAMPLE_MANIFEST};
+use crate::sdk::wire::{Wire, WireError};
+
+/// The suggested time limit for each step of a case.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The first case, which only connects. If it fails, the others are skipped.
+const CONNECT_CASE: &str = "connects-with-credential";
+
+/// An error that prevents a [`Report`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RunError {
+    /// The driver did not start, or did not print a valid `hello`. The text is escaped.
+    #[error("{0}")]
+    Driver(String),
+    /// The runner's own files or broker connection failed.
+    #[error("cannot prepare a case: {0}")]
+    Setup(#[from] WireError),
+}
+
+/// Runs the cases of each capability that the driver claims. `command` is the driver's program and
+/// arguments, and `timeout` limits each step. Dropping the future kills the driver.
+///
+/// # Errors
+/// Returns a [`RunError`] if the cases cannot run. A failed case is part of the [`Report`].
+pub async fn run(
+    command: &[OsString],
+    environment: &Environment,
+    wire: &mut dyn Wire,
+    timeout: Duration,
+) -> Result<Report, RunError> {
+    let runner = Runner::new(command, environment, timeout)?;
+    let (sdk, claimed) = runner.read_claims().await?;
+    let mut can_connect = claimed.contains(&SdkCapability::Connection);
+    let mut capabilities = Vec::new();
+    for capability in SdkCapability::ALL {
+        let fixture = Fixture::load(capability).map_err(WireError::from)?;
+        let (is_claimed, mut cases) = (claimed.contains(&capability), Vec::new());
+        for case in &fixture.cases {
+            if !is_claimed || !can_connect {
+                break;
+            }
+            let failure = runner.run_case(&fixture, case, wire).await?.err();
+            if case.name == CONNECT_CASE {
+                can_connect = failure.is_none();
+            }
+            cases.push(CaseReport { name: case.name.clone(), rule: case.rule.clone(), failure });
+        }
+        let status = match is_claimed {
+            false => Status::NotClaimed,
+            true if can_connect && cases.iter().all(|case| case.failure.is_none()) => {
+                Status::Passed
+            }
+            true => Status::Failed,
+        };
+        capabilities.push(CapabilityReport { capability, status, cases });
+    }
+    Ok(Report { sdk, capabilities })
+}
+
+struct Runner<'a> {
+    command: &'a [OsString],
+    environment: &'a Environment,
+    timeout: Duration,
+    /// The driver's credential document, and the login in its URL.
+    credential: Value,
+    login: Login,
+    variables: Variables,
+}
+
+impl<'a> Runner<'a> {
+    fn new(
+        command: &'a [OsString],
+        environment: &'a Environment,
+        timeout: Duration,
+    ) -> Result<Self, WireError> {
+        let read_login = |path| -> Result<Login, WireError> {
+            let credential = Credential::parse(fs::read(path)?)?;
+            let login = credential.url().server().and_then(|server| server.login());
+            Ok(login.ok_or("a credential has no login")?.clone())
+        };
+        let (document, login) = (fs::read(&environment.sample)?, read_login(&environment.sample)?);
+        let pins = Credential::parse(&document)?.fingerprints().clone();
+        let pin = pins.iter().take(1).flat_map(|pin| pin.as_bytes());
+        let pin: Vec<_> = pin.map(|byte| format!("{byte:02X}")).collect();
+        let variables = [
+            ("node", environment.node.as_str()),
+            ("fingerprint-with-colons", &pin.join(":")),
+            ("sample-user", login.user()),
+            ("peer-user", read_login(&environment.peer)?.user()),
+            ("controller-user", read_login(&environment.controller_edge)?.user()),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.into()))
+        .into();
+        let credential = serde_json::from_slice(&document)?;
+        Ok(Self { command, environment, timeout, credential, login, variables })
+    }
+
+    /// Starts a driver only to read its `hello`.
+    async fn read_claims(&self) -> Result<(SdkName, Vec<SdkCapability>), RunError> {
+        let (_files, mut driver) = self.start(&Case::default(), None)?;
+        let error = match timeout(self.timeout, driver.receive()).await {
+            Ok(Ok(line)) => match Output::deserialize(&line) {
+                Ok(Output::Hello { protocol: VERSION, sdk, capabilities }) => match sdk.parse() {
+                    Ok(sdk) => return Ok((sdk, capabilities)),
+                    Err(error) => format!("invalid `sdk` in {}: {error}", show(&line)),
+                },
+                _ => format!("expected `hello` with protocol {VERSION}, found {}", show(&line)),
+            },
+            Ok(Err(error)) => error,
+            Err(_) => {
+                format!("timed out after {:?} waiting for the driver's `hello`", self.timeout)
+            }
+        };
+        Err(RunError::Driver(self.explain(driver, error).await))
+    }
+
+    /// Returns the case's own result, unless it cannot run.
+    async fn run_case(
+        &self,
+        fixture: &Fixture,
+        case: &Case,
+        wire: &mut dyn Wire,
+    ) -> Result<Result<(), String>, RunError> {
+        let broker = self.environment.broker;
+        timeout(self.timeout.max(DEFAULT_TIMEOUT), wire.reset())
+            .await
+            .map_err(WireError::from)??;
+        let (url, password_received) = if let Some(impostor) = case.impostor {
+            let (url, server) = impostor.start(broker, self.login.user()).await?;
+            (Some(url), server.left_future())
+        } else {
+            (None, future::pending().right_future())
+        };
+        let (_files, mut driver) = self.start(case, url)?;
+        let mut interpreter = Interpreter {
+            driver: &mut driver,
+            wire,
+            fixture,
+            broker,
+            timeout: self.timeout.saturating_add(Duration::from_secs(case.extra_seconds)),
+            variables: self.variables.clone(),
+            comparer: Comparer::default(),
+            awaited: String::new(),
+        };
+        let result = tokio::select! {
+            biased;
+            () = password_received => {
+                Err("the driver sent its password to a server without the pinned certificate".to_owned())
+            }
+            result = interpreter.run(&case.steps) => result,
+        };
+        let Err(failure) = result else { return Ok(Ok(())) };
+        Ok(Err(self.explain(driver, failure).await))
+    }
+
+    /// Starts a driver with its own directory. `url` replaces the credential's. The caller must drop
+    /// the driver first, or it could recreate the directory.
+    fn start(&self, case: &Case, url: Option<String>) -> Result<(TempDir, Driver), RunError> {
+        let files = self.write_files(case, url).map_err(WireError::from)?;
+        let paths = [
+            ("MESH_CREDENTIAL", "credential.json"),
+            (MANIFEST_ENV_VAR, "sample.toml"),
+            ("MESH_STATE", "state"),
+            ("MESH_PROVISIONS", "provisions"),
+        ];
+        let paths = paths.map(|(name, path)| (name.to_owned(), files.path().join(path).into()));
+        let extra = case.env.iter().map(|(name, value)| (name.clone(), value.into()));
+        let driver = Driver::spawn(self.command, extra.chain(paths).collect())
+            .map_err(|error| RunError::Driver(format!("cannot start the driver: {error}")))?;
+        Ok((files, driver))
+    }
+
+    fn write_files(&self, case: &Case, url: Option<String>) -> io::Result<TempDir> {
+        let files = TempDir::new()?;
+        // A `NamedTempFile` is readable only by its owner.
+        let write = |name: &str, text: String| -> io::Result<()> {
+            let file = tempfile::NamedTempFile::new_in(&files)?;
+            fs::write(&file, text)?;
+            Ok(file.into_temp_path().persist(files.path().join(name))?)
+        };
+        fs::create_dir(files.path().join("state"))?;
+        fs::create_dir(files.path().join("provisions"))?;
+
+        let mut credential = self.credential.clone();
+        for (name, value) in &case.credential {
+            credential[name] = substitute(value, &self.variables);
+        }
+        if let Some(url) = url {
+            credential["url"] = url.into();
+        }
+        remove_nulls(&mut credential);
+        write("credential.json", credential.to_string())?;
+        let replace = |text: String, (old, new): (&String, &String)| text.replace(old, new);
+        write("sample.toml", case.manifest.iter().fold(SAMPLE_MANIFEST.to_owned(), replace))?;
+        for (provision, grant) in &case.grants {
+            let grant = substitute(grant, &self.variables);
+            write(&format!("provisions/{provision}.json"), grant.to_string())?;
+        }
+        Ok(files)
+    }
+
+    async fn explain(&self, driver: Driver, failure: String) -> String {
+        driver.explain(failure).await.replace(self.login.password().expose(), "[redacted]")
+    }
+}

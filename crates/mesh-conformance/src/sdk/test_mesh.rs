@@ -1,0 +1,50 @@
+//! The mesh in which the cases run. The driver is the module `sample`, and the runner is the module
+//! `peer` and the controller.
+
+use std::path::PathBuf;
+
+use mesh_core::name::NodeName;
+use serde::{Deserialize, Serialize};
+
+/// The manifest of the driver's module.
+pub(crate) const SAMPLE_MANIFEST: &str = include_str!("../../fixtures/mesh/sample.toml");
+
+/// Returns the name and text of each file of the test mesh, starting with `mesh.toml`.
+#[must_use]
+pub fn files(node: &NodeName) -> [(&'static str, String); 3] {
+    let mesh = include_str!("../../fixtures/mesh/mesh.toml");
+    [
+        ("mesh.toml", mesh.replace("\"n1\"", &format!("\"{node}\""))),
+        ("sample.toml", SAMPLE_MANIFEST.to_owned()),
+        ("peer.toml", include_str!("../../fixtures/mesh/peer.toml").to_owned()),
+    ]
+}
+
+/// The protocol of a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BrokerKind {
+    /// nats-server.
+    Nats,
+    /// RabbitMQ.
+    Amqp,
+}
+
+/// A broker that has the users, streams and queues of the test mesh. No controller or maintenance
+/// may be running, because they would consume the messages that the cases observe.
+#[derive(Debug, Clone)]
+pub struct Environment {
+    /// The broker's protocol.
+    pub broker: BrokerKind,
+    /// The node that was passed to [`files`].
+    pub node: NodeName,
+    /// The credential file of the module `sample`.
+    pub sample: PathBuf,
+    /// The credential file of the module `peer`.
+    pub peer: PathBuf,
+    /// The credential file of the controller that manages the streams or queues.
+    pub controller: PathBuf,
+    /// The credential file of the controller that calls the provisioning tools. On NATS, this is the
+    /// user in the outer account. On RabbitMQ, it is the same as `controller`.
+    pub controller_edge: PathBuf,
+}

@@ -1,0 +1,56 @@
+//! Waiting for the controller's builds and rollouts.
+
+use std::fmt;
+
+use async_trait::async_trait;
+use mesh_core::identity::Principal;
+use mesh_core::name::NodeName;
+
+use crate::{Cutover, Phase, Record, StorageError, Waiting, WaitingKind};
+
+/// The controller of a mesh whose hosts receive their credentials in declarations.
+#[async_trait]
+pub trait Hosts: Send + Sync + fmt::Debug {
+    /// Returns the number of builds that have no outcome yet.
+    async fn outstanding_builds(&self) -> Result<usize, StorageError>;
+    /// Returns the enrolled nodes that have not reported on the target that they have applied the
+    /// credentials as they are at the time of the call.
+    async fn lagging_nodes(&self) -> Result<Vec<NodeName>, StorageError>;
+}
+
+impl Cutover {
+    /// Returns what the cutover needs from the controller in this phase.
+    pub(crate) async fn host_conditions(&self, record: &Record) -> Vec<Waiting> {
+        let Some(hosts) = &self.hosts else { return Vec::new() };
+        let conditions = match record.phase {
+            Phase::Idle => hosts.outstanding_builds().await.map(|count| {
+                let message = format!(
+                    "outstanding builds: {count}; see `mesh build list`. To fail them, start a \
+                     builder's host with `--build-command false`"
+                );
+                Vec::from_iter((count > 0).then(|| waiting(None, message)))
+            }),
+            Phase::Switched | Phase::Finishing if record.left_behind.is_none() => {
+                hosts.lagging_nodes().await.map(|lagging| nodes(lagging, record))
+            }
+            _ => return Vec::new(),
+        };
+        conditions.unwrap_or_else(|error| vec![waiting(None, format!("controller: {error}"))])
+    }
+}
+
+fn nodes(lagging: Vec<NodeName>, record: &Record) -> Vec<Waiting> {
+    let users = lagging.into_iter().map(|node| Principal::Host { node }.amqp_user());
+    let conditions = users.filter(|user| !record.abandoned.contains(user)).map(|user| {
+        let message = format!(
+            "{user} has not confirmed its credentials on the target yet; if the node is gone, use \
+             `finish --abandon {user}`"
+        );
+        waiting(Some(user), message)
+    });
+    conditions.collect()
+}
+
+fn waiting(user: Option<String>, message: String) -> Waiting {
+    Waiting { kind: WaitingKind::Controller, user, message }
+}

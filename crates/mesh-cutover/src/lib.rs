@@ -1,0 +1,313 @@
+#![doc = include_str!("../README.md")]
+
+#[cfg(all(feature = "files", unix))]
+mod files;
+mod finish;
+mod hosts;
+mod journal;
+mod plan;
+mod report;
+mod retire;
+mod rollback;
+mod status;
+mod switch;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+#[cfg(all(feature = "files", unix))]
+pub use files::{FileCredentials, FileJournal};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+pub use hosts::Hosts;
+use journal::Record;
+pub use journal::{Journal, JournalError, MemoryJournal, Phase};
+use mesh_core::identity::Principal;
+use mesh_core::manifest::Mesh;
+use mesh_core::port::{
+    Administration, BrokerAccounts, ClientDirectory, Clock, Connection, TransportError,
+};
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+pub use report::*;
+pub use retire::retire;
+
+/// The maximum number of concurrent requests.
+const CONCURRENCY: usize = 32;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum age of the source's statistics.
+const STATISTICS_LAG: Duration = Duration::from_secs(10);
+
+// The steps that errors name.
+const ACCOUNTS: &str = "a request to the source broker's management API";
+const SOURCE: &str = "a request to the source broker";
+const TARGET: &str = "a request to the target broker";
+
+type Result<T, E = CutoverError> = std::result::Result<T, E>;
+
+/// The error of a [`Journal`], of [`Credentials`] or of [`Hosts`].
+pub type StorageError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Distributes credentials to the mesh's processes. Every method is idempotent.
+#[async_trait]
+pub trait Credentials: Send + Sync + fmt::Debug {
+    /// Returns the reason why [`stage`](Self::stage) would fail, if there is one. Changes nothing.
+    async fn check(&self, user: &Principal) -> Option<String>;
+    /// Gives the user its target credential in addition to the source credential.
+    async fn stage(&self, user: &Principal) -> Result<(), StorageError>;
+    /// Makes the target credential the user's only credential.
+    async fn promote(&self, user: &Principal) -> Result<(), StorageError>;
+    /// Makes the source credential the user's only credential, also after `promote`.
+    async fn restore(&self, user: &Principal) -> Result<(), StorageError>;
+}
+
+/// Everything that the orchestrator reads and changes.
+#[derive(Debug, Clone)]
+#[expect(clippy::exhaustive_structs, reason = "callers set every field")]
+pub struct Ports {
+    /// The controller's connection to the source broker, or the reason why there is none. Only a
+    /// step that needs the connection fails with that error.
+    pub source: Result<Connection, TransportError>,
+    /// The source broker's users.
+    pub accounts: Arc<dyn BrokerAccounts>,
+    /// The controller's connection to the target broker, or the reason why there is none.
+    pub target: Result<Connection, TransportError>,
+    /// The target broker's clients.
+    pub clients: Arc<dyn ClientDirectory>,
+    /// The distribution of credentials.
+    pub credentials: Arc<dyn Credentials>,
+    /// The record of completed steps.
+    pub journal: Arc<dyn Journal>,
+    /// The clock for all delays and timeouts.
+    pub clock: Arc<dyn Clock>,
+}
+
+/// A cutover of one mesh. Run only one command at a time for each journal.
+///
+/// ```
+/// use std::collections::BTreeSet;
+///
+/// use mesh_cutover::{Cutover, CutoverError};
+///
+/// async fn migrate(cutover: &Cutover) -> Result<bool, CutoverError> {
+///     let nobody = BTreeSet::new();
+///     cutover.arm().await?;
+///     Ok(cutover.switch(&nobody).await?.complete && cutover.finish(&nobody).await?.complete)
+/// }
+/// ```
+pub struct Cutover {
+    mesh: Mesh,
+    ports: Ports,
+    hosts: Option<Arc<dyn Hosts>>,
+    users: Vec<User>,
+    timeout: Duration,
+    observer: Box<dyn Fn(&Progress) + Send + Sync>,
+}
+
+/// A user of the source, other than the controller.
+struct User {
+    principal: Principal,
+    name: String,
+    appends: bool,
+    consumer: Option<ConsumerRef>,
+}
+
+impl User {
+    fn is_module(&self) -> bool {
+        matches!(self.principal, Principal::Module { .. })
+    }
+}
+
+impl Cutover {
+    /// Creates an orchestrator. It makes no request.
+    #[must_use]
+    pub fn new(mesh: Mesh, ports: Ports) -> Self {
+        let mut users = Vec::new();
+        let mut add = |principal: Principal, appends, consumer| {
+            users.push(User { name: principal.amqp_user(), principal, appends, consumer });
+        };
+        for instance in mesh.instances() {
+            let Some(module) = mesh.module(&instance.module) else { continue };
+            let consumer = ConsumerRef::new(StreamName::Events, instance.consumer());
+            let consumer = (!module.manifest.consumes.is_empty()).then_some(consumer);
+            add(instance.into(), !module.manifest.emits.is_empty(), consumer);
+        }
+        for node in mesh.nodes() {
+            add(Principal::Host { node: node.clone() }, true, None);
+            if mesh.builders().contains(node) {
+                add(Principal::Builder { node: node.clone() }, true, None);
+            }
+        }
+        for (name, _) in mesh.people() {
+            add(Principal::Person { name: name.clone() }, false, None);
+        }
+        let timeout = Duration::from_secs(60);
+        Self { mesh, ports, hosts: None, users, timeout, observer: Box::new(|_| {}) }
+    }
+
+    /// Makes `arm` wait for outstanding builds, and `finish` for every node. Default: `None`.
+    #[must_use]
+    pub fn with_hosts(self, hosts: Option<Arc<dyn Hosts>>) -> Self {
+        Self { hosts, ..self }
+    }
+
+    /// Sets how long a command waits before it returns an incomplete [`Status`]. Default: 60 s.
+    ///
+    /// `switch` waits this long for users to arm, and then again for the handovers.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Calls `observer` after each completed step.
+    #[must_use]
+    pub fn with_progress(self, observer: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+        Self { observer: Box::new(observer), ..self }
+    }
+
+    /// Loads the journal, and checks that `command` is valid in its phase and for these mesh files.
+    async fn begin(&self, command: Command, phases: &[Phase]) -> Result<Record> {
+        let record = self.load().await?;
+        let phase = record.phase;
+        if !phases.contains(&phase) {
+            return Err(CutoverError::OutOfOrder { command, phase, next: Some(phase.next()) });
+        }
+        if phase.is_active() && record.modules != self.modules()? {
+            let message = "modules or their consumed events have changed since `arm`; restore the \
+                mesh files until the cutover is finished or rolled back";
+            return Err(blocked("mesh-changed", message));
+        }
+        Ok(record)
+    }
+
+    async fn load(&self) -> Result<Record> {
+        Record::load(&*self.ports.journal).await.map_err(storage("reading the journal"))
+    }
+
+    async fn save(&self, record: &Record) -> Result<()> {
+        record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))
+    }
+
+    /// Returns the filters of each module's consumer.
+    fn modules(&self) -> Result<BTreeMap<String, Vec<String>>> {
+        let topology = self.topology()?;
+        let modules = self.users.iter().filter(|user| user.is_module()).map(|user| {
+            let spec = user.consumer.as_ref().and_then(|consumer| topology.consumer(consumer));
+            let filters = spec.iter().flat_map(|spec| &spec.filters).map(ToString::to_string);
+            (user.name.clone(), filters.collect())
+        });
+        Ok(modules.collect())
+    }
+
+    fn topology(&self) -> Result<Topology> {
+        self.mesh.topology().map_err(|error| blocked("invalid-mesh", error.to_string()))
+    }
+
+    fn consumers(&self) -> impl Iterator<Item = (&User, &ConsumerRef)> {
+        self.users.iter().filter_map(|user| Some((user, user.consumer.as_ref()?)))
+    }
+
+    fn source(&self) -> Result<&Connection> {
+        self.ports.source.as_ref().map_err(|error| broker(SOURCE)(error.clone()))
+    }
+
+    fn target(&self) -> Result<&Connection> {
+        self.ports.target.as_ref().map_err(|error| broker(TARGET)(error.clone()))
+    }
+
+    fn target_admin(&self) -> Result<&dyn Administration> {
+        Ok(&**self.target()?.administration().map_err(broker(TARGET))?)
+    }
+
+    fn deadline(&self) -> Duration {
+        self.ports.clock.monotonic().saturating_add(self.timeout)
+    }
+
+    /// Waits for the next poll. Returns `false` at once if `deadline` has passed.
+    async fn tick(&self, deadline: Duration) -> bool {
+        let has_time = self.ports.clock.monotonic() < deadline;
+        if has_time {
+            self.ports.clock.sleep(POLL_INTERVAL).await;
+        }
+        has_time
+    }
+
+    fn report(&self, step: &'static str, user: Option<&User>, message: impl Into<String>) {
+        let user = user.map(|user| user.name.clone());
+        (self.observer)(&Progress { step, user, message: message.into() });
+    }
+}
+
+impl fmt::Debug for Cutover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cutover").field("ports", &self.ports).finish_non_exhaustive()
+    }
+}
+
+/// Runs `futures` concurrently, and returns their outputs in order or the first error.
+fn all<T: Send, E: Send, F: Future<Output = Result<T, E>> + Send>(
+    futures: impl Iterator<Item = F>,
+) -> stream::TryCollect<stream::Buffered<stream::Iter<std::vec::IntoIter<F>>>, Vec<T>> {
+    // Without the iterator's closures in its type, the compiler can prove that the future is `Send`.
+    stream::iter(futures.collect::<Vec<_>>()).buffered(CONCURRENCY).try_collect()
+}
+
+/// The reason why a command failed.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CutoverError {
+    /// The command is not valid in this phase. Nothing was changed.
+    #[error("cannot {command} while the cutover is {phase}: {}", advice(*command, *phase))]
+    OutOfOrder {
+        /// The command that was refused.
+        command: Command,
+        /// The phase in the journal.
+        phase: Phase,
+        /// The command that continues the cutover.
+        next: Option<Command>,
+    },
+    /// A precondition does not hold.
+    #[error("{}", .0.iter().map(|finding| &*finding.message).collect::<Vec<_>>().join("\n"))]
+    Blocked(Vec<Finding>),
+    /// A broker failed.
+    #[error("{step} failed (the command can be repeated)")]
+    Broker {
+        /// The operation that failed.
+        step: String,
+        /// The cause.
+        source: TransportError,
+    },
+    /// The journal or a credential could not be read or written.
+    #[error("{step} failed (the command can be repeated)")]
+    Storage {
+        /// The operation that failed.
+        step: String,
+        /// The cause.
+        source: StorageError,
+    },
+}
+
+fn advice(command: Command, phase: Phase) -> String {
+    match (command, phase) {
+        (Command::Rollback, Phase::Switching) => {
+            "complete `switch` first to keep events in order, or use `rollback --unordered`".into()
+        }
+        (Command::Rollback, _) => {
+            format!("`finish` replaces the source credentials permanently; run `{}`", phase.next())
+        }
+        _ => format!("run `{}`", phase.next()),
+    }
+}
+
+fn blocked(code: &'static str, message: impl Into<String>) -> CutoverError {
+    CutoverError::Blocked(vec![Finding::new(code, message)])
+}
+
+fn broker(step: &'static str) -> impl Fn(TransportError) -> CutoverError {
+    move |source| CutoverError::Broker { step: step.to_owned(), source }
+}
+
+fn storage(step: impl Into<String>) -> impl FnOnce(StorageError) -> CutoverError {
+    move |source| CutoverError::Storage { step: step.into(), source }
+}

@@ -1,0 +1,216 @@
+//! What the orchestrator reports. Users are named as on AMQP, such as `n1.mail`, and all text is
+//! safe to print.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::Phase;
+
+/// A command that changes the state of a cutover, or follows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "each variant is named after a command")]
+pub enum Command {
+    Arm,
+    Switch,
+    Finish,
+    Rollback,
+    Retire,
+}
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Arm => "arm",
+            Self::Switch => "switch",
+            Self::Finish => "finish",
+            Self::Rollback => "rollback",
+            Self::Retire => "retire",
+        })
+    }
+}
+
+/// A blocker, a warning or a change in behaviour.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Finding {
+    /// A stable identifier, such as `legacy-module`.
+    pub code: &'static str,
+    /// The description, including the remedy if there is one.
+    pub message: String,
+}
+
+impl Finding {
+    pub(crate) fn new(code: &'static str, message: impl Into<String>) -> Self {
+        Self { code, message: message.into() }
+    }
+}
+
+/// The result of [`Cutover::plan`](crate::Cutover::plan).
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The mesh's users, without the controller.
+    pub users: Vec<UserStatus>,
+    /// The event consumers.
+    pub consumers: Vec<ConsumerStatus>,
+    /// `arm` fails unless this is empty.
+    pub blockers: Vec<Finding>,
+    /// The risks that do not prevent a cutover.
+    pub warnings: Vec<Finding>,
+    /// The limits and guarantees that differ on the target.
+    pub changes: Vec<Finding>,
+}
+
+/// The state of a cutover, as read from the journal and both brokers.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Status {
+    /// Whether the command that returned this status completed. If not, repeat it. For
+    /// [`status`](crate::Cutover::status), whether there is nothing to wait for.
+    pub complete: bool,
+    /// The phase in the journal.
+    pub phase: Phase,
+    /// The mesh's users, without the controller.
+    pub users: Vec<UserStatus>,
+    /// The event consumers.
+    pub consumers: Vec<ConsumerStatus>,
+    /// What must happen before `next` can complete.
+    pub waiting_for: Vec<Waiting>,
+    /// The risks, such as a backlog that will expire.
+    pub warnings: Vec<Finding>,
+    /// The brokers that could not be read.
+    pub errors: Vec<Finding>,
+    /// The command to run next.
+    pub next: Option<Command>,
+}
+
+/// The state of one user.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct UserStatus {
+    /// The user's name.
+    pub user: String,
+    /// The user's connections.
+    pub state: UserState,
+    /// Whether the source refuses the user's appends.
+    pub fenced: bool,
+}
+
+/// The brokers to which a user's processes are connected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum UserState {
+    /// Connected to neither broker.
+    Offline,
+    /// At least one process is connected only to the source, and can switch live.
+    Source,
+    /// At least one process is connected to the source and must be restarted to switch.
+    RestartOnly,
+    /// Every process is connected to both brokers.
+    Armed,
+    /// Connected only to the target.
+    Target,
+    /// A broker could not be read.
+    Unknown,
+}
+
+/// The state of one event consumer.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct ConsumerStatus {
+    /// The module that reads the consumer.
+    pub user: String,
+    /// The broker that delivers its events.
+    pub state: ConsumerPhase,
+    /// The number of ready messages on the source, if known.
+    pub source_backlog: Option<u64>,
+    /// The number of pending and unacknowledged messages on the target, if known.
+    pub target_backlog: Option<u64>,
+}
+
+/// The broker that delivers a consumer's events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum ConsumerPhase {
+    /// The source delivers all events.
+    Source,
+    /// The source delivers its backlog, while the target stores new events.
+    DrainingSource,
+    /// The consumer has been handed over.
+    Target,
+    /// In a rollback, the target delivers its backlog, while the source stores new events.
+    DrainingTarget,
+}
+
+/// One condition that a command is waiting for.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Waiting {
+    /// The kind of condition.
+    pub kind: WaitingKind,
+    /// The user that it concerns.
+    pub user: Option<String>,
+    /// The condition, and what the operator can do about it.
+    pub message: String,
+}
+
+/// The kinds of [`Waiting`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum WaitingKind {
+    /// The user must connect to the target, or be named in `--without`.
+    Arming,
+    /// The user's connections must end.
+    Disconnection,
+    /// A queue or consumer must become empty.
+    Backlog,
+    /// The operator must stop this restart-only module.
+    Stop,
+    /// The operator must start this module, with its current credential.
+    Start,
+    /// The user has regained its permissions on the source, so `switch` must be repeated.
+    Fence,
+    /// A broker must become reachable.
+    Broker,
+    /// The controller must answer, a build must end, or a node must apply its declaration.
+    Controller,
+}
+
+/// A completed step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Progress {
+    /// A stable identifier, such as `fenced` or `handed-over`.
+    pub step: &'static str,
+    /// The user that it concerns.
+    pub user: Option<String>,
+    /// The description.
+    pub message: String,
+}
+
+/// The result of [`retire`](crate::retire).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case", tag = "result")]
+#[non_exhaustive]
+pub enum Retirement {
+    /// The broker had no clients throughout the period.
+    Proven,
+    /// The broker had clients.
+    Disproven {
+        /// The users that were seen.
+        users: Vec<String>,
+        /// The number of connections that were opened during the observation.
+        connections_created: u64,
+    },
+    /// The observation had gaps.
+    Unknown {
+        /// The cause of the last gap.
+        reason: String,
+    },
+}

@@ -1,0 +1,50 @@
+//! Diagrams of a mesh: its events, tool calls and provisions, including those that lack a provider
+//! or a user.
+//!
+//! [`Graph::new`] builds the graph from a [`Composition`](crate::compose::Composition) without
+//! contacting a server. It can be rendered as [SVG](Graph::to_svg), [Mermaid](Graph::to_mermaid) or
+//! [Graphviz](Graph::to_dot).
+//!
+//! The SVG is a matrix. Each module or person is a row, and modules are grouped by the nodes that
+//! run them. Each event, tool or provision is a *link*, drawn as one vertical line. The line has a
+//! filled marker on its provider's row and an open marker on each user's row, so labels never
+//! overlap however many consumers an event has. A large mesh is split into panels by group, with an
+//! overview of the links between nodes.
+//!
+//! The output does not depend on the order of files or lists, and all text from the files is
+//! escaped.
+//!
+//! ```
+//! use mesh_policy::compose::{Composition, ComposeOptions, Source};
+//! use mesh_policy::graph::Graph;
+//!
+//! let mesh = Source { file: "mesh.toml", text: "
+//!     nodes = [{ name = 'n1' }]
+//!     assignments = [{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'] }]
+//! " };
+//! let mail = Source { file: "mail.toml", text: "
+//!     name = 'mail'
+//!     version = '1'
+//!     emits = ['sent']
+//! " };
+//! let graph = Graph::new(&Composition::new(mesh, &[mail], &ComposeOptions::default())?);
+//! assert!(graph.to_svg().contains(">mail.sent: no consumers<"));
+//! assert!(graph.to_mermaid().starts_with("flowchart LR\n"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+mod build;
+mod dot;
+mod font;
+mod layout;
+mod mermaid;
+mod model;
+mod overview;
+mod panel;
+mod picture;
+mod svg;
+#[cfg(test)]
+mod tests;
+
+pub use model::Graph;
+pub use picture::{Label, Picture};
