@@ -12,8 +12,8 @@ HOME, PEER = "acme.com", "été.example"
 ENVELOPES = {
     "command with all fields": {
         "profile": mx.MXENV1, "kind": "Cmd", "toRealm": HOME, "toPath": "shop/desk.accepts.greet",
-        "fromRealm": PEER, "fromPath": "desk.accepts.answer", "replyRealm": PEER,
-        "replyPath": "desk.accepts.answer", "msgId": "m-1", "correlationId": "c-1", "ttl": 8,
+        "fromRealm": PEER, "fromPath": "desk.accepts.reply", "replyRealm": PEER,
+        "replyPath": "desk.accepts.reply", "msgId": "m-1", "correlationId": "c-1", "ttl": 8,
         "timestamp": TIME, "traceId": "t-1", "principal": '{"iss":"https://id.example","sub":"ada"}',
         "body": BODY,
     },
@@ -27,29 +27,29 @@ ENVELOPES = {
     },
     "subscribe": {
         "profile": mx.MXENV1, "kind": "Sub", "toRealm": HOME, "toPath": "_federation.accepts.subscribe",
-        "fromRealm": PEER, "replyRealm": PEER, "replyPath": "desk.accepts.answer", "msgId": "m-4",
+        "fromRealm": PEER, "replyRealm": PEER, "replyPath": "desk.accepts.reply", "msgId": "m-4",
         "correlationId": "c-4",
-        "body": '{"sourcePath":"desk.emits.greeted","sinkPath":"desk.emits.heard","leaseMs":30000}',
+        "body": '{"sourcePath":"desk.emits.greeted","sinkPath":"desk.emits.received","leaseMs":30000}',
     },
     "unsubscribe": {
         "profile": mx.MXENV1, "kind": "Unsub", "toRealm": HOME,
         "toPath": "_federation.accepts.unsubscribe", "fromRealm": PEER, "replyRealm": PEER,
-        "replyPath": "desk.accepts.answer", "msgId": "m-5", "correlationId": "c-5", "body": '{"id":"l-1"}',
+        "replyPath": "desk.accepts.reply", "msgId": "m-5", "correlationId": "c-5", "body": '{"id":"l-1"}',
     },
     "result": {
-        "profile": mx.MXENV1, "kind": "Result", "toRealm": PEER, "toPath": "desk.accepts.answer",
+        "profile": mx.MXENV1, "kind": "Result", "toRealm": PEER, "toPath": "desk.accepts.reply",
         "fromRealm": HOME, "fromPath": "desk.accepts.greet", "msgId": "m-6", "correlationId": "c-1",
         "timestamp": TIME, "body": BODY,
     },
     "nack": {
-        "profile": mx.MXENV1, "kind": "Nack", "toRealm": PEER, "toPath": "desk.accepts.answer",
+        "profile": mx.MXENV1, "kind": "Nack", "toRealm": PEER, "toPath": "desk.accepts.reply",
         "fromRealm": HOME, "fromPath": "desk.accepts.greet", "msgId": "m-7", "correlationId": "c-1",
         "error": {"code": "MX.EDGE.RATE_LIMITED", "message": "too many", "details": '{"retryMs": 250}'},
     },
     "legacy command with all fields": {
         "profile": mx.MATRIX3, "kind": "Cmd", "fromRealm": PEER, "toRealm": HOME,
-        "fromPath": "desk.accepts.answer", "toPath": "shop/desk.accepts.greet", "replyRealm": PEER,
-        "replyPath": "desk.accepts.answer", "correlationId": "c-8", "timestamp": TIME, "ttlMs": 5000,
+        "fromPath": "desk.accepts.reply", "toPath": "shop/desk.accepts.greet", "replyRealm": PEER,
+        "replyPath": "desk.accepts.reply", "correlationId": "c-8", "timestamp": TIME, "ttlMs": 5000,
         "msgId": "m-8", "principal": '"ada"', "body": BODY,
     },
     "legacy command with required fields only": {

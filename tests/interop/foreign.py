@@ -95,7 +95,7 @@ class Realm:
         envelope.setdefault("correlationId", self.next_id("c"))
         if envelope["kind"] != "Evt":
             envelope.setdefault("replyRealm", self.name)
-            envelope.setdefault("replyPath", "desk.accepts.answer")
+            envelope.setdefault("replyPath", "desk.accepts.reply")
         to = command.get("mailboxOf", envelope["toRealm"])
         await self.nats.publish(mx.mailbox(to, envelope["profile"]), mx.write(envelope))
         await self.nats.flush(10)
@@ -105,10 +105,10 @@ class Realm:
         verb = command["do"]
         if verb == "send":
             return await self.send(command)
-        if verb == "answer":
+        if verb == "await_reply":
             queue = self.replies.setdefault(command["correlationId"], asyncio.Queue())
             return await queue.get()
-        if verb == "answered":  # Counts the unread replies by correlation ID.
+        if verb == "count_replies":  # Counts the unread replies by correlation ID.
             return {key: queue.qsize() for key, queue in self.replies.items() if queue.qsize()}
         if verb == "inbound":
             return await self.inbound.get()

@@ -127,7 +127,7 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 ///
 /// # Errors
 /// Returns a [`ConnectError`] if the credential is unusable, the connection fails, `MESH_STATE` is
-/// not writable, or the store is corrupt or from a newer version.
+/// not writable, or the store is corrupt or has another schema version.
 pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError> {
     #[cfg_attr(not(any(feature = "nats", feature = "amqp")), expect(unused_variables))]
     let (connection, credential) = open(path.as_ref()).await?;

@@ -190,8 +190,7 @@ impl Simulation {
     }
 
     /// Returns the number of scheduled inputs that have not been processed yet.
-    #[must_use]
-    pub fn queued_inputs(&self) -> usize {
+    fn queued_inputs(&self) -> usize {
         self.modules.values().map(|module| module.schedule.len()).sum()
     }
 

@@ -46,7 +46,7 @@ fn is_word(text: &str) -> bool {
 }
 
 /// Names that are reserved because they would make subjects ambiguous (protocol §1).
-const RESERVED_MODULES: &str = "person enrol host builder controller dead answer ack echo js replay events gateway gateway-state";
+const RESERVED_MODULES: &str = "person enrol host builder controller dead reply ack echo js replay events gateway gateway-state";
 const RESERVED_NODES: &str =
     "enrol built person host builder controller serve reply node mesh replay gateway";
 

@@ -74,7 +74,7 @@ impl PythonRealm {
     async fn request(&mut self, profile: &str, uri: &str, body: &str) -> Value {
         let options = json!({ "profile": profile, "body": body });
         let sent = self.run(json!({ "do": "send", "uri": uri, "say": options })).await;
-        self.run(json!({ "do": "answer", "correlationId": sent["correlationId"] })).await
+        self.run(json!({ "do": "await_reply", "correlationId": sent["correlationId"] })).await
     }
 
     async fn read_line(&mut self) -> Value {
@@ -150,7 +150,7 @@ async fn guards_drop_invalid_python_messages() {
         let first = send(once.clone(), json!({})).await;
         duplicates.push(send(once, json!({})).await["correlationId"].clone());
         gateway.wait_refused("replay", number).await;
-        let reply = json!({ "do": "answer", "correlationId": first["correlationId"] });
+        let reply = json!({ "do": "await_reply", "correlationId": first["correlationId"] });
         assert_eq!(python_realm.run(reply).await["kind"], "Result");
     }
     let old = json!({ "profile": "matrix3", "timestamp": 1, "ttlMs": 5000 });
@@ -162,7 +162,7 @@ async fn guards_drop_invalid_python_messages() {
         for profile in ["matrix3", "mxenv1"] {
             assert_eq!(realm.request(profile, GREET, "1").await["body"], "1");
         }
-        let unread = realm.run(json!({ "do": "answered" })).await;
+        let unread = realm.run(json!({ "do": "count_replies" })).await;
         let mut ids = unread.as_object().unwrap().keys();
         assert!(ids.all(|id| duplicates.contains(&json!(id))), "{unread}");
     }
@@ -202,7 +202,7 @@ async fn python_leases_events_and_receives_notices() {
         let options = json!({ "profile": profile, "kind": kind, "body": sink.to_string() });
         let uri = "matrix://acme.com/_federation.accepts.subscribe";
         let sent = python_realm.run(json!({ "do": "send", "uri": uri, "say": options })).await;
-        let reply = json!({ "do": "answer", "correlationId": sent["correlationId"] });
+        let reply = json!({ "do": "await_reply", "correlationId": sent["correlationId"] });
         let reply = python_realm.run(reply).await;
         let lease: Value = serde_json::from_str(reply["body"].as_str().unwrap()).unwrap();
         let id = lease["id"].as_str().unwrap();

@@ -14,7 +14,8 @@
 //! 5. waits until the monitoring port reports the new digest, or restores the previous file;
 //! 6. writes a [`ReloadReport`] to `reload.json`.
 //!
-//! `running.conf` names a [copy](crate::dir::BusDir::certificate_file) of the configured certificate and key.
+//! `running.conf` names a [copy](crate::dir::BusDir::certificate_file) of the configured
+//! certificate and key.
 //!
 //! In the directory of a [cluster](crate::cluster) member, the supervisor also serves the admin
 //! endpoint through which these files arrive.

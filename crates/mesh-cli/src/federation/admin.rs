@@ -517,52 +517,9 @@ impl fmt::Display for Total {
 }
 
 /// The output of `mesh federation guards`.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
 struct StatusOutput(GatewayStatus);
-
-// The command's JSON keys differ from the field names of the admin API, so they are listed here.
-impl Serialize for StatusOutput {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let status = &self.0;
-        let guards = status.guards.iter().map(|guard| {
-            serde_json::json!({
-                "guard": guard.guard,
-                "stage": guard.stage,
-                "mode": guard.mode,
-                "passed": guard.passed,
-                "refused": guard.refused,
-                "shadow_refused": guard.shadow_refused,
-                "counters": guard.counters,
-            })
-        });
-        let subscriptions = status.subscriptions.iter().map(|subscription| {
-            serde_json::json!({
-                "topic": subscription.topic,
-                "side": subscription.side,
-                "active": subscription.active,
-                "received": subscription.received,
-                "lost": subscription.lost,
-                "interrupted": subscription.interrupted,
-                "ended": subscription.ended,
-                "last_error": subscription.last_error,
-            })
-        });
-        serde_json::json!({
-            "realm": status.realm,
-            "healthy": status.healthy,
-            "checked": status.checked,
-            "undecodable": status.undecodable,
-            "guards": serde_json::Value::from_iter(guards),
-            "counters": status.counters,
-            "leases": status.leases,
-            "subscriptions": serde_json::Value::from_iter(subscriptions),
-            "pending": status.pending,
-            "in_flight": status.in_flight,
-            "waiting": status.waiting,
-        })
-        .serialize(serializer)
-    }
-}
 
 impl CommandOutput for StatusOutput {
     const SCHEMA: &'static str = "mesh.federation.guards/1";

@@ -21,7 +21,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// A user's credential is named after its RabbitMQ user, as in `n1.mail.json`. While the user is
 /// armed, its NATS credential lies beside it in `n1.mail.json.move`. Both files keep the owner and
-/// mode of the original.
+/// mode of the original. Each credential must log in with its user's name and a password.
 #[derive(Debug)]
 pub struct FileCredentials {
     from: PathBuf,

@@ -253,11 +253,11 @@ fn event_with_lost_confirmation_is_stored_once_and_delivered() {
 
 #[test]
 fn permanently_down_module_ends_run_with_unprocessed_inputs() {
-    // The first sale partitions `shop` permanently, so it cannot restart after the crash.
-    let rule = "[[rule]]\nfault = 'partition'\nprincipal = 'shop.*'\nto = '800000h'";
+    // The first sale partitions `mail` permanently, so it cannot subscribe again after the crash.
+    let rule = "[[rule]]\nfault = 'partition'\nprincipal = 'mail.*'\nto = '800000h'";
     let mut simulation = sale_with_faults(rule);
     simulation.schedule(seconds(1), MeshAction::CrashNode { node: "n1".parse().unwrap() }).unwrap();
-    simulation.publish(sale(9, 1)).unwrap();
+    simulation.publish(ScheduledEvent { module: "mail".parse().unwrap(), ..sale(9, 1) }).unwrap();
     let report = simulation.finish().to_string();
     assert!(report.contains("1 inputs were never processed"), "{report}");
 }

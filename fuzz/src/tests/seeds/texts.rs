@@ -51,6 +51,7 @@ pub(super) fn names() -> Vec<Vec<u8>> {
     .concat();
     let handwritten = [
         "substrate",
+        "reply",
         "mail.send",
         "n1.mail.events",
         "reply.n1.mail",

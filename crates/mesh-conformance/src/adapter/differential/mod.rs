@@ -6,8 +6,8 @@
 //! document.
 //!
 //! After each operation, both brokers are polled until they are idle and equal, or until the
-//! harness's [timeout](crate::adapter::suite::Harness::operation_timeout) expires. The contract leaves the
-//! following open, so it is not compared:
+//! harness's [timeout](crate::adapter::suite::Harness::operation_timeout) expires. The contract
+//! leaves the following open, so it is not compared:
 //!
 //! - which reader of a consumer or member of a queue group gets a message;
 //! - whether a core subscriber receives a message that the stream rejects or discards as a
