@@ -45,7 +45,7 @@ fn password_hash(principal: &Principal) -> PasswordHash {
     rabbit::user_hash(&user, &password(&user))
 }
 
-/// Composes the virtual host `mesh` as `mesh perm compose` does, with each user's [`password`].
+/// Composes the virtual host `mesh` as `mesh apply` does, with each user's [`password`].
 pub fn definitions_for(mesh: &Mesh) -> Definitions {
     let composition = Composition::from_mesh(mesh, mesh.bus(), &Default::default()).unwrap();
     let hash = |user: &str| Some(password_hash(composition.user(user)?.principal()));

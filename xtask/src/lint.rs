@@ -17,6 +17,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("mesh-bus", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-cutover", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),
+    ("mesh-deploy", &["clap", "anstream", "mesh-simulation"]),
     ("mesh-control", &["async-nats", "lapin", "mesh-transport-mem"]),
     ("mesh-federation", &["async-nats", "lapin", "mesh-transport-mem"]),
     ("mesh-transport-mem", &["async-nats", "lapin"]),

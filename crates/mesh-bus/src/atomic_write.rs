@@ -34,6 +34,21 @@ pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     sync_parent(path)
 }
 
+/// Gives a file the owner and mode of the one that it replaces, which another user may need to read.
+///
+/// # Errors
+/// Fails if this process may not set that owner.
+pub fn copy_access(original: &fs::Metadata, path: &Path) -> io::Result<()> {
+    // Anyone who can write to the directory could replace the path with a symbolic link.
+    let file = open(path, File::options().read(true), Symlinks::Reject)?;
+    let written = file.metadata()?;
+    let group_reads = original.mode() & 0o040 != 0;
+    if written.uid() != original.uid() || group_reads && written.gid() != original.gid() {
+        std::os::unix::fs::fchown(&file, Some(original.uid()), Some(original.gid()))?;
+    }
+    file.set_permissions(original.permissions())
+}
+
 /// Renames a file durably.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;

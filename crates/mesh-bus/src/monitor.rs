@@ -106,10 +106,6 @@ impl Monitor {
     /// The errors of [`get`](Self::get).
     pub async fn snapshot(&self) -> Result<Snapshot, MonitorError> {
         #[derive(Deserialize)]
-        struct Accountz {
-            accounts: Vec<String>,
-        }
-        #[derive(Deserialize)]
         struct Jsz {
             #[serde(default)]
             account_details: Vec<JetStreamAccount>,
@@ -122,7 +118,7 @@ impl Monitor {
         }
 
         let server = self.varz().await?;
-        let Accountz { accounts } = self.get("/accountz").await?;
+        let accounts = self.accounts().await?;
         let jsz: Jsz = self
             .get("/jsz?accounts=true&streams=true&consumers=true&config=true&limit=1000000")
             .await?;
@@ -131,6 +127,18 @@ impl Monitor {
         let connections = self.connections().await?;
         let closed = self.get::<Connz>("/connz?state=closed&limit=100000").await?.connections;
         Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
+    }
+
+    /// Fetches the names of the server's accounts.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn accounts(&self) -> Result<Vec<String>, MonitorError> {
+        #[derive(Deserialize)]
+        struct Accountz {
+            accounts: Vec<String>,
+        }
+        Ok(self.get::<Accountz>("/accountz").await?.accounts)
     }
 
     async fn connections(&self) -> Result<Vec<ConnectionInfo>, MonitorError> {

@@ -1,14 +1,51 @@
-//! The top-level arguments and subcommands.
+//! The top-level arguments and the layout of `--help`.
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
+use crate::commands::Command;
 use crate::shell::{EXIT_CODES, OutputOptions};
-#[cfg(unix)]
-use crate::{
-    apply, build, conformance, context, controller, credential, cutover, event, mcp, node, status,
-    tool, up,
-};
-use crate::{bus, check, demo, dlq, explain, federation, graph, init, manual, perm};
+
+/// The headings of `mesh --help`, with their commands.
+const GROUPS: [(&str, &[&str]); 6] = [
+    ("Getting started", &["demo", "init", "check"]),
+    ("Running a mesh", &["up", "apply", "status", "dlq", "credential", "node", "cutover"]),
+    ("Using a mesh", &["tool", "event", "mcp", "context"]),
+    ("Inspecting files and messages", &["perm", "graph", "explain"]),
+    ("Administration", &["operator", "build", "bus", "controller", "federation"]),
+    ("Other", &["conformance", "completions", "man"]),
+];
+
+/// Each example appears in the help of its command and of its subcommand.
+const EXAMPLES: &[&str] = &[
+    "init shop",
+    "check",
+    "check modules/shop.toml",
+    "up",
+    "up --join --token-file n2.token",
+    "apply --dry-run",
+    "apply --yes --prune",
+    "status --watch",
+    "dlq list --since 2h",
+    "dlq replay --consumer stock",
+    "credential rotate n1.shop",
+    "credential revoke person.ada",
+    "node token n2",
+    "node list",
+    "cutover plan",
+    "cutover switch --without n1.mail",
+    "tool list",
+    r#"tool call stock.count '{"article":"nut"}'"#,
+    "event tail shop.order.placed",
+    r#"event publish order.placed '{"id":7}' --credential .mesh/credentials/n1.shop.json"#,
+    "mcp --context work",
+    "context add work --credential person.ada.json.age --identity ada.key",
+    "perm can-i shop publish shop.order.placed",
+    "perm who stock.count",
+    "graph",
+    "explain topic mesh.events.shop.order.placed",
+    "operator issue ada --plain",
+    "bus export definitions.json",
+];
 
 /// Validate, inspect and operate a mesh: modules that exchange messages over NATS or
 /// RabbitMQ.
@@ -21,49 +58,56 @@ pub(crate) struct Cli {
     pub(crate) command: Command,
 }
 
-// Each subcommand takes its help text from the doc comment of its argument type. The help lists
-// them in this order, with the everyday commands first.
-#[derive(Debug, Subcommand)]
-pub(crate) enum Command {
-    Init(init::Init),
-    #[cfg(unix)]
-    Up(up::Up),
-    Check(check::Check),
-    #[cfg(unix)]
-    Apply(apply::Apply),
-    #[cfg(unix)]
-    Status(status::StatusArgs),
-    #[cfg(unix)]
-    Tool(tool::ToolArgs),
-    #[cfg(unix)]
-    Event(event::EventArgs),
-    Dlq(dlq::Dlq),
-    #[cfg(unix)]
-    Node(node::NodeArgs),
-    #[cfg(unix)]
-    Cutover(cutover::CutoverArgs),
-    Demo(demo::Demo),
-    #[cfg(unix)]
-    Context(context::ContextArgs),
-    #[cfg(unix)]
-    Mcp(mcp::McpArgs),
-    #[cfg(unix)]
-    Build(build::BuildArgs),
-    #[cfg(unix)]
-    Operator(credential::Operator),
-    #[cfg(unix)]
-    Credential(credential::Credential),
-    Perm(perm::Perm),
-    Graph(graph::GraphArgs),
-    Federation(federation::Federation),
-    Bus(bus::Bus),
-    #[cfg(unix)]
-    Controller(controller::ControllerCommand),
-    #[cfg(unix)]
-    Conformance(conformance::ConformanceArgs),
-    Uri(explain::uri::Uri),
-    Topic(explain::topic::Topic),
-    Envelope(explain::envelope::Envelope),
-    Completions(manual::Completions),
-    Man(manual::Man),
+impl Cli {
+    /// Parses the arguments of this process.
+    pub(crate) fn read() -> Result<Self, clap::Error> {
+        Self::from_arg_matches(&definition().try_get_matches()?)
+    }
+}
+
+/// Returns the commands with their complete help.
+pub(crate) fn definition() -> clap::Command {
+    let cli = Cli::command().mut_subcommands(|command| with_examples(command, ""));
+    let header = *cli.get_styles().get_header();
+    let literal = *cli.get_styles().get_literal();
+    // clap lists subcommands under a single heading, so the list is part of the template.
+    let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        template += &format!("\n{header}{heading}:{header:#}\n");
+        for command in names.iter().filter_map(|name| cli.find_subcommand(name)) {
+            let about = command.get_about().cloned().unwrap_or_default();
+            template += &format!("  {literal}{:12}{literal:#} {about}\n", command.get_name());
+        }
+    }
+    cli.help_template(format!("{template}\n{header}Options:{header:#}\n{{options}}{{after-help}}"))
+}
+
+fn with_examples(command: clap::Command, parents: &str) -> clap::Command {
+    let path = format!("{parents}{} ", command.get_name());
+    let examples = EXAMPLES.iter().filter(|example| format!("{example} ").starts_with(&path));
+    let examples: Vec<_> = examples.map(|example| format!("  mesh {example}")).collect();
+    if examples.is_empty() {
+        return command;
+    }
+    let rest = command.get_after_help().map(|text| format!("\n\n{text}")).unwrap_or_default();
+    let command = command.after_help(format!("Examples:\n{}{rest}", examples.join("\n")));
+    command.mut_subcommands(|subcommand| with_examples(subcommand, &path))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_command_has_a_heading_and_every_example_parses() {
+        let cli = Cli::command();
+        let listed =
+            BTreeSet::from_iter(GROUPS.iter().flat_map(|(_, names)| names.iter().copied()));
+        assert_eq!(listed, cli.get_subcommands().map(clap::Command::get_name).collect());
+        for example in EXAMPLES {
+            Cli::try_parse_from(format!("mesh {example}").split(' ')).expect(example);
+        }
+    }
 }

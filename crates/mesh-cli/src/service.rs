@@ -1,7 +1,6 @@
-//! Logging, health endpoints and broker startup for long-running commands.
+//! Logging and health endpoints for long-running commands.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -10,24 +9,15 @@ use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::routing::get;
 use clap::Args;
-use mesh_core::port::{Connection, TransportError};
-use mesh_core::text::Printable;
-use mesh_core::time::Backoff;
-use mesh_sdk::ConnectError;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::log;
-use crate::runtime::{connect_failure, error_chain};
-use crate::shell::{Failure, secret_file};
-
-const CONNECT_BACKOFF: Backoff =
-    Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
+use crate::shell::Failure;
 
 /// How often histogram samples are aggregated, which bounds their memory between scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-
 /// The histogram buckets that OpenTelemetry recommends for messaging, in seconds.
 const BUCKETS: [f64; 14] =
     [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0];
@@ -108,38 +98,4 @@ fn routes(ready: Arc<AtomicBool>, metrics: PrometheusHandle) -> Router {
         .route("/livez", get(|| async { "live\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(move || async move { (content_type, metrics.render()) }))
-}
-
-/// Connects with a credential file, and waits for a broker that is not up yet. An unusable file or
-/// a refused login fails at once.
-///
-/// There is no timeout, so callers select between this future and the shutdown signals.
-pub(crate) async fn connect_when_available(credential: &Path) -> Result<Connection, Failure> {
-    secret_file::warn_if_exposed(credential);
-    let connect = || async move {
-        match mesh_sdk::connect(credential).await {
-            Err(ConnectError::Transport(error)) => Err(error),
-            other => Ok(other),
-        }
-    };
-    let result = retry_connect(connect).await.unwrap_or_else(|error| Err(error.into()));
-    result.map_err(|error| connect_failure(&error, credential))
-}
-
-/// Calls `connect` with exponential backoff until the result is not a retryable error.
-pub(crate) async fn retry_connect<T, F>(connect: impl Fn() -> F) -> Result<T, TransportError>
-where
-    F: Future<Output = Result<T, TransportError>>,
-{
-    let mut attempt = 0;
-    loop {
-        let error = match connect().await {
-            Err(error) if error.is_retryable() => error_chain(&error),
-            result => return result,
-        };
-        let delay = CONNECT_BACKOFF.max_delay(attempt);
-        tracing::warn!(error = %Printable(&error), retry_in = ?delay, "waiting for the broker");
-        tokio::time::sleep(delay).await;
-        attempt = attempt.saturating_add(1);
-    }
 }

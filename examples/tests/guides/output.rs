@@ -11,8 +11,8 @@ use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
 
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
-/// This example starts a private RabbitMQ node.
-const SLOW_EXAMPLE: &str = "on_amqp";
+/// These examples start a private RabbitMQ node.
+const SLOW_EXAMPLES: [&str; 2] = ["on_amqp", "deploy"];
 /// This example takes the URL of a broker.
 const URL_EXAMPLE: &str = "any_broker";
 
@@ -47,7 +47,9 @@ fn assert_output(name: &str, args: &[&str]) {
 fn examples_print_the_expected_output() {
     let examples = file_stems("examples");
     assert_eq!(examples, file_stems("expected"));
-    for name in examples.iter().filter(|name| ![SLOW_EXAMPLE, URL_EXAMPLE].contains(&name.as_str()))
+    for name in examples
+        .iter()
+        .filter(|name| *name != URL_EXAMPLE && !SLOW_EXAMPLES.contains(&name.as_str()))
     {
         assert_output(name, &[]);
     }
@@ -70,6 +72,6 @@ async fn full_tier_url_example_runs_on_an_unconfigured_rabbitmq() {
 }
 
 #[test]
-fn full_tier_amqp_example_prints_the_expected_output() {
-    assert_output(SLOW_EXAMPLE, &[]);
+fn full_tier_amqp_examples_print_the_expected_output() {
+    SLOW_EXAMPLES.iter().for_each(|name| assert_output(name, &[]));
 }

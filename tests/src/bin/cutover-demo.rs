@@ -50,17 +50,16 @@ async fn run() -> Result<ExitCode> {
     let setup = Setup { mesh, module_arguments: &[], modules, rate, restart_only: None };
     let mut rig = Rig::start(setup).await;
 
-    let paths = " --from credentials --management management.json";
     let (start, mut marks) = (now(), Vec::new());
     sleep(steady).await;
-    for (verb, flags, backend) in [
-        ("plan", paths, Backend::RabbitMq),
-        ("arm", paths, Backend::RabbitMq),
-        ("status", "", Backend::RabbitMq),
-        ("switch", "", Backend::Nats),
-        ("finish", "", Backend::Nats),
+    for (verb, backend) in [
+        ("plan", Backend::RabbitMq),
+        ("arm", Backend::RabbitMq),
+        ("status", Backend::RabbitMq),
+        ("switch", Backend::Nats),
+        ("finish", Backend::Nats),
     ] {
-        let line = format!("mesh cutover {verb}{flags}");
+        let line = format!("mesh cutover {verb}");
         println!("\n$ {line}");
         let started = now();
         print!("{}", rig.complete(&line).await);

@@ -102,7 +102,6 @@ impl Rig {
             members: members.collect(),
         };
         rig.write_project();
-        rig.compose_rabbitmq().await;
         rig.start_nats().await;
         rig.modules.clone().iter().for_each(|module| rig.start_module(&module.name));
         rig.wait_for_each(0, |record| matches!(record, Record::Idle)).await;
@@ -112,11 +111,16 @@ impl Rig {
     }
 
     fn write_project(&mut self) {
-        for name in ["logs", "modules", "rabbit-secrets"] {
+        for name in ["logs", "modules", ".mesh"] {
             DirBuilder::new().mode(0o700).create(self.dir.path().join(name)).unwrap();
         }
         let [listen, monitor, _] = self.ports.each_ref().map(Port::address);
-        let mut mesh = "nodes = [{ name = 'n1' }]\n".to_owned();
+        let mut mesh = format!(
+            "credentials = 'credentials'\nnodes = [{{ name = 'n1' }}]\n\
+             [bus.amqp]\nurl = 'amqps://{}/mesh'\nfingerprint = '{}'\n",
+            self.rabbit.address(),
+            self.rabbit.fingerprint()
+        );
         if self.members.is_empty() {
             mesh += &format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n");
         }
@@ -135,19 +139,7 @@ impl Rig {
         }
         self.write("mesh.toml", &mesh);
         let management = json!({ "url": self.rabbit.management().url() });
-        self.write("management.json", &management.to_string());
-    }
-
-    async fn compose_rabbitmq(&self) {
-        self.write("rabbit.pem", self.rabbit.certificate().cert_pem());
-        let compose = format!(
-            "mesh perm compose --format rabbit --store rabbit-secrets --out rabbit \
-             --credentials credentials --url amqps://{}/mesh --certificate rabbit.pem",
-            self.rabbit.address()
-        );
-        self.expect(0, &compose).await;
-        let file = self.dir.path().join("rabbit/rabbitmq-definitions.json");
-        self.rabbit.control(&["import_definitions", file.to_str().unwrap()]).await.unwrap();
+        self.write(".mesh/management.json", &management.to_string());
     }
 
     pub fn read(&self, name: &str) -> String {

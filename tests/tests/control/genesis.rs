@@ -115,15 +115,12 @@ async fn unmanaged_resources_are_reported_and_retired_only_on_request() {
     publish(&bus.connect("shop.n1").await, "1").await.unwrap();
     eventually(async || (bus.info("EVENTS/n1_old").await["num_pending"] == 1).then_some(())).await;
 
-    let genesis = Genesis::new(&topology).with_invalid_modules(["old".parse().unwrap()]);
+    let genesis = Genesis::new(&topology);
     let report = genesis.run(&bus.controller, Mode::Reconcile).await;
-    let found = report
-        .unmanaged
-        .iter()
-        .map(|found| (found.object.to_string(), found.pending, found.manifest_invalid));
+    let found = report.unmanaged.iter().map(|found| (found.object.to_string(), found.pending));
     assert_eq!(
         found.collect::<Vec<_>>(),
-        [("EVENTS/n1_old".into(), Some(1), true), ("ORDERS".into(), None, false)]
+        [("EVENTS/n1_old".into(), Some(1)), ("ORDERS".into(), None)]
     );
     assert!(report.is_converged());
 

@@ -177,7 +177,7 @@ async fn genuine_records_become_dead_letters_and_forged_ones_are_deleted() {
     }
     bus.fail("n1_log", 3).await;
     bus.fail("n1_unknown", 3).await;
-    assert!(bus.alarm("9 failure records").await.unwrap().contains("mesh bus maintain"));
+    assert!(bus.alarm("9 failure records").await.unwrap().contains("mesh up"));
 
     let task = bus.start();
     bus.wait(1).await;

@@ -1,27 +1,23 @@
 //! Preflight and verification checks. Each returns its findings, so an empty result is a pass.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader, Read as _};
-use std::net::{IpAddr, TcpListener, TcpStream};
-use std::path::Path;
+use std::io::{BufRead as _, BufReader, Read as _};
+use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use mesh_core::manifest::{Bus, Isolation};
 use mesh_core::name::SeatName;
-use mesh_core::topology::{Export, SeatAddress};
+use mesh_core::topology::{Export, SeatAddress, StreamName};
 use mesh_policy::compose::{Account, User};
 use serde::Serialize;
 
 use crate::Version;
-use crate::atomic_write::{self, Symlinks};
-use crate::dir::STREAMS_LOCK;
 use crate::monitor::{ConnectionInfo, ConsumerInfo, Snapshot, StreamInfo};
 
 /// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
-    /// A stable identifier, such as `port-in-use`.
+    /// A stable identifier, such as `no-tls`.
     pub code: &'static str,
     /// A description of the failure. It may contain text from the server.
     pub message: String,
@@ -47,6 +43,7 @@ pub struct ManagedAccounts {
     pub streams: String,
     /// The account of the modules.
     pub modules: String,
+    controllers: [String; 2],
 }
 
 impl ManagedAccounts {
@@ -62,6 +59,7 @@ impl ManagedAccounts {
             names: own.into_iter().chain(users.iter().map(User::account)).map(name).collect(),
             streams: name(own[0]),
             modules: name(own[1]),
+            controllers: [bus.controller_user(), bus.controller_edge_user()],
         }
     }
 
@@ -83,55 +81,6 @@ pub struct ServerRequirements {
     pub duplicate_window: Duration,
     /// The largest number of unacknowledged deliveries of a consumer.
     pub max_ack_pending: u64,
-}
-
-/// Checks that a new server can start on this machine. Relative paths are resolved against `dir`.
-///
-/// Each port is tested by binding it briefly.
-#[must_use]
-pub fn check_new_server(bus: &Bus, dir: &Path) -> Vec<Finding> {
-    let inaccessible = |field: &str, error: io::Error| {
-        Finding::new(
-            "inaccessible",
-            format!("{field}: {error}"),
-            "check that it exists and is accessible to this user",
-        )
-    };
-    let mut findings = Vec::new();
-    for (field, address) in [("bus.listen", bus.listen), ("bus.monitor", bus.monitor)] {
-        findings.extend(TcpListener::bind(address).err().map(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => Finding::new(
-                "port-in-use",
-                format!("{field}: {address} is in use"),
-                "choose a free port under `[bus]`, unless this bus is already running",
-            ),
-            _ => inaccessible(field, error),
-        }));
-    }
-    let store = dir.join(bus.store_dir.as_str());
-    match fs::read_dir(&store).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-        Ok(entries) if entries.iter().any(|entry| entry.file_name() != STREAMS_LOCK) => {
-            let message = format!("bus.store_dir: {} is not empty", store.display());
-            findings.push(Finding::new(
-                "store-not-empty",
-                message,
-                "use an empty directory: two servers would corrupt a shared one",
-            ));
-        }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            findings.push(inaccessible("bus.store_dir", error));
-        }
-        _ => {}
-    }
-    for (field, path) in [("bus.tls.cert", &bus.tls.cert), ("bus.tls.key", &bus.tls.key)] {
-        let opened = atomic_write::open(
-            &dir.join(path.as_str()),
-            File::options().read(true),
-            Symlinks::Follow,
-        );
-        findings.extend(opened.err().map(|error| inaccessible(field, error)));
-    }
-    findings
 }
 
 /// Checks that the mesh's accounts can be added to a server that does not have them yet.
@@ -292,21 +241,14 @@ pub fn check_imports(subscriptions: &[String], accounts: &ManagedAccounts) -> Op
 
 /// Checks that rewriting the accounts file would not take over another application's account.
 ///
-/// An existing account belongs to another application if it is in the `before` snapshot, or if it
-/// is missing from `written`, the [names in the current accounts
-/// file](super::AdoptionDir::account_names).
+/// `written` has the names of the accounts that the mesh has written so far.
 #[must_use]
 pub fn check_new_accounts(
     now: &Snapshot,
-    before: &Snapshot,
-    written: Option<&BTreeSet<String>>,
+    written: &BTreeSet<String>,
     accounts: &ManagedAccounts,
 ) -> Vec<Finding> {
-    let is_foreign = |name: &&String| {
-        now.accounts.contains(name)
-            && (before.accounts.contains(name)
-                || written.is_some_and(|written| !written.contains(*name)))
-    };
+    let is_foreign = |name: &&String| now.accounts.contains(name) && !written.contains(*name);
     let hint = "rename that account or, if it is one that the mesh no longer uses, reload the server and retry";
     let finding = |name| {
         Finding::new(
@@ -319,7 +261,7 @@ pub fn check_new_accounts(
 }
 
 /// Returns each account that holds the broker seat, with its stored claim.
-pub fn seat_claims(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &str)> {
+fn seat_claims(snapshot: &Snapshot) -> impl Iterator<Item = (&str, &str)> {
     let seat = SeatAddress::new(SeatName::broker()).stream();
     streams(snapshot).filter(move |(_, stream)| stream.name == seat).map(|(account, stream)| {
         (account, stream.config["description"].as_str().unwrap_or("unknown"))
@@ -343,13 +285,16 @@ pub fn check_idle(snapshot: &Snapshot, accounts: &ManagedAccounts) -> Vec<Findin
         ));
     };
     for ConnectionInfo { cid, authorized_user: user, account, .. } in &snapshot.connections {
-        let is_controller = matches!(user.as_str(), "controller" | "controller-edge");
+        let is_controller = accounts.controllers.contains(user);
         if accounts.names.contains(account) && !is_controller {
             report_traffic(format!("user {user:?} is connected to {account} (connection {cid})"));
         }
     }
     for (account, StreamInfo { name, state, consumer_detail, .. }) in streams(snapshot) {
-        if !accounts.names.contains(account) || SeatAddress::from_stream_name(name).is_some() {
+        // The controller keeps its declarations on both brokers.
+        let is_prepared =
+            name == StreamName::Nodes.as_str() || SeatAddress::from_stream_name(name).is_some();
+        if !accounts.names.contains(account) || is_prepared {
             continue;
         }
         for consumer in

@@ -1,5 +1,4 @@
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
@@ -136,27 +135,19 @@ fn idle_check_allows_only_the_controller_and_unused_streams() {
 }
 
 #[test]
-fn new_server_check_reports_used_ports_used_storage_and_missing_keys() {
+fn shared_config_lists_the_users_of_the_owner_but_not_of_the_mesh() {
     let dir = tempfile::tempdir().unwrap();
-    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let [listen, monitor] = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
-    fs::create_dir_all(dir.path().join("js/jetstream")).unwrap();
-    fs::write(dir.path().join("cert"), "").unwrap();
-    let table = format!("listen = '{listen}'\nmonitor = '{monitor}'\nstore_dir = 'js'\n");
-    let findings =
-        check_new_server(&bus(&(table + "tls = { cert = 'cert', key = 'key' }")), dir.path());
-    let codes: Vec<_> = findings.iter().map(|finding| finding.code).collect();
-    assert_eq!(codes, ["port-in-use", "port-in-use", "store-not-empty", "inaccessible"]);
-}
+    let config = SharedConfig::new(dir.path().join("main.conf"));
+    let main = "# user: old\naccounts { include 'a.conf'\ninclude mesh-accounts.conf }";
+    fs::write(config.path(), main).unwrap();
+    fs::set_permissions(config.path(), fs::Permissions::from_mode(0o640)).unwrap();
+    let included = "A { users = [{user: ann}, {\"User\": \"bo.b\"}] }\ninclude ./main.conf";
+    fs::write(dir.path().join("a.conf"), included).unwrap();
+    config.write_accounts("M { users: [{ user: \"own\" }] }\n").unwrap();
+    assert_eq!(Vec::from_iter(config.values(&["user"]).unwrap()), ["ann", "bo.b"]);
+    assert_eq!(fs::metadata(config.accounts_file()).unwrap().permissions().mode() & 0o777, 0o640);
 
-#[test]
-fn adoption_dir_stores_the_snapshot_and_private_accounts() {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = AdoptionDir::new(temp.path());
-    assert_eq!(dir.load_snapshot().unwrap(), None);
-    dir.save_snapshot(&snapshot(&[])).unwrap();
-    assert_eq!(dir.load_snapshot().unwrap(), Some(snapshot(&[])));
-    dir.write_accounts("M_BUS {}\n").unwrap();
-    assert_eq!(dir.account_names(), Some(["M_BUS".to_owned()].into()));
-    assert_eq!(fs::metadata(dir.accounts_file()).unwrap().permissions().mode() & 0o777, 0o600);
+    let before = config.account_names();
+    config.write_accounts("M {}\n").unwrap();
+    assert_eq!(Vec::from_iter(config.account_names().intersection(&before)), ["M"]);
 }

@@ -45,11 +45,11 @@ pub(super) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
     if let Some(percent) = status.bytes_percent.filter(|percent| *percent >= ALARM_PERCENT) {
         let hint = match stream {
             StreamName::Events => {
-                "check that `mesh up` or `mesh bus maintain` is running, or raise `max_bytes` \
+                "check that `mesh up` is running, or raise `max_bytes` \
                  in `[bus.events]`"
             }
             StreamName::EventsDead => "run `mesh dlq list`, then replay or drop dead letters",
-            StreamName::Advisories => "check that `mesh up` or `mesh bus maintain` is running",
+            StreamName::Advisories => "check that `mesh up` is running",
             _ => "check that the stream's consumers are running",
         };
         let message = format!("{stream} is {percent}% full; a full stream rejects publishers");
@@ -169,7 +169,7 @@ pub(super) async fn trimming(
         if percent >= ALARM_PERCENT {
             alarms.push(Alarm::new(
                 format!("{subject} is at {percent}% of its message limit"),
-                "check that `mesh up` or `mesh bus maintain` is running, or raise the per-subject \
+                "check that `mesh up` is running, or raise the per-subject \
                  limit in `[bus.events]`",
             ));
         }
@@ -235,7 +235,7 @@ pub(super) async fn waiting_records(
         format!(
             "{count} failure records are waiting to become dead letters, for up to {seconds} s"
         ),
-        "if maintenance is not running, start `mesh up` or `mesh bus maintain`; if EVENTS_DEAD is \
+        "if maintenance is not running, start `mesh up`; if EVENTS_DEAD is \
          over half full, run `mesh dlq list`, then replay or drop dead letters",
     )))
 }

@@ -56,9 +56,9 @@ const PURGE_DENIED: DriftPolicy = Immutable(
     "purging cannot be allowed again, and EVENTS cannot be trimmed without it",
     RECREATE_STREAM,
 );
-const RECREATE_CONSUMER: &str = "let the consumer drain, remove it with `mesh bus genesis --retire` \
-    and run genesis again; the new consumer starts at the default position for its stream";
-const STOP_SUBSCRIBERS: &str = "stop the consumer's subscribers and run genesis again";
+const RECREATE_CONSUMER: &str = "let the consumer drain, remove it with `nats consumer rm` \
+    and run `mesh apply`; the new consumer starts at the default position for its stream";
+const STOP_SUBSCRIBERS: &str = "stop the consumer's subscribers and run `mesh apply`";
 
 const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
     (
@@ -92,7 +92,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
     (
         "max_messages_per_subject",
         Safe(
-            "a subject holds more messages than the new limit: wait until it holds fewer and run genesis again",
+            "a subject holds more messages than the new limit: wait until it holds fewer and run `mesh apply`",
         ),
     ),
     // The mesh sets no limit here, so reconciling can only raise it.
@@ -176,7 +176,7 @@ impl ResourceKind {
             None if is_amqp => Immutable(
                 "RabbitMQ cannot update an existing queue",
                 "stop the publishers, let the queue drain, delete it with \
-                 `rabbitmqctl delete_queue -p <vhost> <queue>` and run genesis again",
+                 `rabbitmqctl delete_queue -p <vhost> <queue>` and run `mesh apply`",
             ),
             None => Immutable("the effect of changing this setting is unknown", INSPECT),
         }
@@ -263,9 +263,8 @@ impl DriftReport {
     /// Applies the policy to a drifted setting without changing anything.
     pub(super) async fn assess(drift: &Drift, approved: bool, usage: &Usage<'_>) -> Self {
         let Drift { object, field, expected, found, .. } = drift.clone();
-        let approve = |preparation: &str| {
-            format!("{preparation} run genesis with `--reconcile --accept {object}.{field}`")
-        };
+        let approve =
+            |preparation: &str| format!("{preparation} run `mesh apply --accept {object}.{field}`");
         let safe = (DriftStatus::Reconcilable, None, "run `mesh apply`".to_owned());
         let policy = match (field, found.as_str()) {
             ("deny_purge", "true") => PURGE_DENIED,

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::name::ModuleName;
 use mesh_core::port::{
     Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
     TransportError,
@@ -63,7 +62,10 @@ impl Report {
         "drift: this broker cannot check it without declaring resources";
     /// The entry of [`unsupported`](Self::unsupported) for a status that could not check policies.
     pub const POLICIES_UNSUPPORTED: &str =
-        "dead-letter exchanges of legacy modules: AMQP cannot read policies; pass `--management`";
+        "dead-letter exchanges of legacy modules: AMQP cannot read policies";
+
+    /// The entry of [`unsupported`](Self::unsupported) for a broker that cannot list its resources.
+    pub const LISTING_UNSUPPORTED: &str = "unmanaged resources: this broker cannot list them";
 
     /// Returns whether the broker now matches the topology.
     #[must_use]
@@ -108,8 +110,6 @@ pub struct Unmanaged {
     pub pending: Option<u64>,
     /// For a consumer, whether it has a subscriber.
     pub has_subscriber: Option<bool>,
-    /// Whether it belongs to a module that is in the mesh file but whose manifest is invalid.
-    pub manifest_invalid: bool,
 }
 
 /// Brings a broker in line with a topology.
@@ -141,7 +141,6 @@ pub struct Genesis<'a> {
     pub(super) topology: &'a Topology,
     floors: Option<FloorFile>,
     approvals: Vec<Approval>,
-    invalid_modules: BTreeSet<ModuleName>,
     fenced: bool,
 }
 
@@ -149,8 +148,7 @@ impl<'a> Genesis<'a> {
     /// Creates a genesis for a topology.
     #[must_use]
     pub fn new(topology: &'a Topology) -> Self {
-        let (approvals, invalid_modules) = (Vec::new(), BTreeSet::new());
-        Self { topology, floors: None, approvals, invalid_modules, fenced: false }
+        Self { topology, floors: None, approvals: Vec::new(), fenced: false }
     }
 
     /// Records the event consumers in `floors`, and recreates a recorded consumer after its ack
@@ -166,12 +164,6 @@ impl<'a> Genesis<'a> {
     #[must_use]
     pub fn with_approvals(self, approvals: impl IntoIterator<Item = Approval>) -> Self {
         Self { approvals: approvals.into_iter().collect(), ..self }
-    }
-
-    /// Sets the modules whose manifests are invalid: see [`Unmanaged::manifest_invalid`].
-    #[must_use]
-    pub fn with_invalid_modules(self, modules: impl IntoIterator<Item = ModuleName>) -> Self {
-        Self { invalid_modules: modules.into_iter().collect(), ..self }
     }
 
     /// Sets whether a cutover may have [fenced](super::set_events_fenced) EVENTS. If so, genesis
@@ -272,7 +264,7 @@ impl<'a> Genesis<'a> {
         if let Some(listed) = if_supported(admin.list().await)? {
             return Ok(listed.into_iter().collect());
         }
-        report.unsupported.push("unmanaged resources: this broker cannot list them");
+        report.unsupported.push(Report::LISTING_UNSUPPORTED);
         let mut existing = BTreeSet::new();
         for resource in resources(self.topology) {
             if exists(admin, &resource).await? {
@@ -340,10 +332,7 @@ impl<'a> Genesis<'a> {
             known.insert(&spec.reference.consumer);
         }
         floors.record(&listed);
-        floors.consumers.retain(|name, _| {
-            known.contains(name)
-                || name.module().is_some_and(|(_, module)| self.invalid_modules.contains(&module))
-        });
+        floors.consumers.retain(|name, _| known.contains(name));
         lock.write(&floors)?;
         Ok(Some(floors))
     }
@@ -412,21 +401,17 @@ impl<'a> Genesis<'a> {
         let managed = resources(self.topology).collect();
         let mut unmanaged = Vec::new();
         for object in existing.difference(&managed) {
-            let (state, module) = match object {
+            let state = match object {
                 // This stream records which module holds a seat. Adoption creates it, so it is not
                 // reported.
                 Resource::Other(name) if SeatAddress::from_stream_name(name).is_some() => continue,
-                Resource::Consumer(consumer) => {
-                    (admin.inspect_consumer(consumer).await?, consumer.consumer.module())
-                }
-                Resource::Stream(_) | Resource::Other(_) => (None, None),
+                Resource::Consumer(consumer) => admin.inspect_consumer(consumer).await?,
+                Resource::Stream(_) | Resource::Other(_) => None,
             };
             unmanaged.push(Unmanaged {
                 object: object.clone(),
                 pending: state.map(|state| state.backlog()),
                 has_subscriber: state.and_then(|state| state.has_subscriber),
-                manifest_invalid: module
-                    .is_some_and(|(_, name)| self.invalid_modules.contains(&name)),
             });
         }
         Ok(unmanaged)

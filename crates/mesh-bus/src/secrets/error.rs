@@ -24,17 +24,6 @@ pub enum StoreError {
     /// A user's record or the mesh ID is corrupt. No secret is generated.
     #[error("{}: {}", .0.display(), .1)]
     Corrupt(PathBuf, String),
-    /// The mesh file describes a different mesh from the one that the store belongs to, so applying
-    /// it would deactivate every user.
-    #[error("the store belongs to {stored}, but {file} describes {actual}")]
-    MeshMismatch {
-        /// The bus name and nodes that the store is bound to.
-        stored: String,
-        /// The name of the mesh file.
-        file: String,
-        /// The bus name and nodes in the mesh file.
-        actual: String,
-    },
     /// The user already has a secret.
     #[error("{0} already has a credential")]
     AlreadyIssued(UserName),

@@ -1,4 +1,4 @@
-//! Files that only their owner may access, and the names of credential files.
+//! Files that only their owner may access.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read as _};
@@ -6,7 +6,6 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 
 use mesh_core::credential::{Credential, InsecureFileMode, MAX_DOCUMENT_BYTES, Secret};
-use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use rustix::io::Errno;
 
@@ -127,16 +126,6 @@ pub(super) fn write_error(path: &Path, error: io::Error) -> StoreError {
         io::ErrorKind::AlreadyExists => StoreError::FileExists(path.to_owned()),
         _ => StoreError::Io(path.to_owned(), error),
     }
-}
-
-/// Returns the name of a credential file, such as `n1.mail.json` or `person.ada.json.age`.
-#[must_use]
-pub fn credential_file_name(user: &UserName, principal: &Principal, encrypted: bool) -> String {
-    let (kind, name) = principal.inbox_tokens();
-    // A principal with users in several accounts needs one file per user.
-    let is_primary = user.as_str() == format!("{kind}.{name}");
-    let stem = if is_primary { principal.amqp_user() } else { user.to_string() };
-    format!("{stem}.json{}", if encrypted { ".age" } else { "" })
 }
 
 /// Creates a directory of mode 700 if it is missing, and removes stale temporary files from it.

@@ -39,6 +39,26 @@ impl Method {
         Self::Bcrypt { cost: bus.bcrypt_cost.into() }
     }
 
+    /// Hashes a password with a new salt.
+    ///
+    /// # Errors
+    /// Fails if the cost is invalid or the system's random number generator fails.
+    pub fn hash(self, password: &str) -> Result<StoredVerifier, CryptoError> {
+        Ok(match self {
+            Self::Bcrypt { cost } => {
+                let hash = bcrypt::hash_with_salt(password, cost, random()?);
+                let hash = hash.map_err(|_| CryptoError::InvalidCost(cost))?;
+                StoredVerifier::Bcrypt(hash.to_string())
+            }
+            Self::Rabbit => {
+                let salt: [u8; 4] = random()?;
+                let hash = Sha256::new().chain_update(salt).chain_update(password).finalize();
+                let encoded = BASE64_STANDARD.encode([&salt[..], &hash[..]].concat());
+                StoredVerifier::Rabbit(encoded)
+            }
+        })
+    }
+
     /// Returns whether `verifier` was generated with this method and cost.
     #[must_use]
     pub fn matches(&self, verifier: &StoredVerifier) -> bool {
@@ -126,19 +146,7 @@ pub(super) fn mint(
 ) -> Result<(Minted, StoredVerifier), CryptoError> {
     // 256 bits in 43 URL-safe characters, which is below bcrypt's limit of 72 bytes.
     let password = BASE64_URL_SAFE_NO_PAD.encode(random::<32>()?);
-    let verifier = match method {
-        Method::Bcrypt { cost } => {
-            let hash = bcrypt::hash_with_salt(&password, cost, random()?);
-            let hash = hash.map_err(|_| CryptoError::InvalidCost(cost))?;
-            StoredVerifier::Bcrypt(hash.to_string())
-        }
-        Method::Rabbit => {
-            let salt: [u8; 4] = random()?;
-            let hash = Sha256::new().chain_update(salt).chain_update(&password).finalize();
-            let encoded = BASE64_STANDARD.encode([&salt[..], &hash[..]].concat());
-            StoredVerifier::Rabbit(encoded)
-        }
-    };
+    let verifier = method.hash(&password)?;
     // Cannot fail: neither part is empty or contains a control character.
     let login =
         Login::new(user.to_string(), Secret::new(password)).map_err(|_| CryptoError::Rng)?;

@@ -46,10 +46,9 @@ mod tests;
 pub use encryption::{Identity, Recipient, decrypt, encrypt};
 pub use error::{CryptoError, ReadError, StoreError};
 pub use files::{
-    Overwrite, check_writable, credential_file_name, prepare_dir, read_credential,
-    remove_stale_files, write_private,
+    Overwrite, check_writable, prepare_dir, read_credential, remove_stale_files, write_private,
 };
 pub use mint::{Endpoint, Method, Minted, certificate_fingerprint};
 pub use record::{Record, State, StoredVerifier};
-pub use rotation::{Issued, Rotation, RotationOptions, RotationTarget};
+pub use rotation::{Rotation, RotationOptions, RotationTarget};
 pub use store::{CorruptFile, SecretStore};

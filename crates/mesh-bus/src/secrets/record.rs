@@ -53,7 +53,9 @@ impl StoredVerifier {
         Some(hash.parse::<bcrypt::HashParts>().ok()?.get_cost())
     }
 
-    pub(super) fn to_nats(&self) -> Option<Verifier> {
+    /// Returns the hash for a NATS configuration, unless it is of another kind.
+    #[must_use]
+    pub fn to_nats(&self) -> Option<Verifier> {
         match self {
             Self::Bcrypt(hash) => Verifier::bcrypt(hash).ok(),
             Self::Rabbit(_) | Self::None => None,

@@ -1,21 +1,17 @@
 //! Crash-safe replacement of secrets.
 
-use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use mesh_core::credential::{Fingerprint, MAX_DOCUMENT_BYTES, Secret};
+use mesh_core::credential::{Fingerprint, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::time::Timestamp;
-use mesh_policy::compose::{Verifier, Verifiers};
+use mesh_policy::compose::Verifiers;
 use sha2::{Digest as _, Sha256};
 
 use super::encryption::Recipient;
 use super::error::StoreError;
-use super::files::{
-    Entry, Overwrite, PRIVATE_MODE, check_writable, read_private, write_error, write_private,
-};
+use super::files::{Entry, Overwrite, check_writable, read_private, write_private};
 use super::mint::{Endpoint, Method, mint};
 use super::record::{Record, State};
 use super::store::SecretStore;
@@ -28,8 +24,8 @@ pub struct RotationTarget {
     pub user: UserName,
     /// The principal in the credential.
     pub principal: Principal,
-    /// The credential file, or `None` if the caller prints the encrypted document.
-    pub file: Option<PathBuf>,
+    /// The credential file.
+    pub file: PathBuf,
 }
 
 /// Settings for all targets of a [`Rotation`].
@@ -43,27 +39,13 @@ pub struct RotationOptions<'a> {
     pub recipients: &'a [Recipient],
     /// Whether users who have a live or revoked secret may get a new one.
     pub replace_secret: bool,
-    /// Whether existing credential files may be replaced.
-    pub overwrite: Overwrite,
-}
-
-/// A credential that [`Rotation::commit`] has activated.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct Issued {
-    /// The user and the credential file.
-    pub target: RotationTarget,
-    /// The credential document.
-    pub document: Secret,
-    /// The copy of the previous credential file, if one was kept.
-    pub previous: Option<PathBuf>,
 }
 
 /// A rotation in progress.
 ///
 /// 1. [`stage`](Self::stage) generates the secrets and writes each credential to `FILE.next`. The
 ///    old secrets remain active.
-/// 2. The caller composes with [`verifiers`](Self::verifiers) and waits for the server to reload.
+/// 2. The caller composes with each target's [next verifier](Record::next), and waits for the broker.
 /// 3. [`commit`](Self::commit) activates the new secrets and moves the files into place.
 /// 4. The caller reports the result and calls [`finish`](Self::finish).
 ///
@@ -79,7 +61,6 @@ pub struct Rotation<'a> {
 #[derive(Debug)]
 struct Staged {
     target: RotationTarget,
-    document: Secret,
     state: RotationState,
 }
 
@@ -106,50 +87,38 @@ impl<'a> Rotation<'a> {
         now: Timestamp,
     ) -> Result<Self, StoreError> {
         let mut rotation = Self { options, staged: Vec::new() };
-        let resumed: Vec<_> = targets.iter().map(|target| rotation.resume(store, target)).collect();
-        for (target, resumed) in targets.iter().zip(&resumed) {
-            let in_place = matches!(resumed, Some((_, RotationState::Unreported)));
-            if let Some(file) = target.file.as_ref().filter(|_| !in_place) {
-                check_writable(file, options.overwrite)?;
-                check_writable(&target.staged_path(store), Overwrite::Replace)?;
-            }
+        for target in &targets {
+            check_writable(&target.file, Overwrite::Replace)?;
+            check_writable(&target.staged_path(), Overwrite::Replace)?;
         }
-        for (target, resumed) in targets.into_iter().zip(resumed) {
-            let (document, state) = match resumed {
-                Some(resumed) => resumed,
-                None => (rotation.stage_one(store, &target, now)?, RotationState::Staged),
+        for target in targets {
+            let state = match rotation.resume(store, &target) {
+                Some(state) => state,
+                None => rotation.stage_one(store, &target, now)?,
             };
-            rotation.staged.push(Staged { target, document, state });
+            rotation.staged.push(Staged { target, state });
         }
         Ok(rotation)
     }
 
     /// Finds the credential document that an interrupted rotation with the same options left
     /// behind, and how far that rotation got.
-    fn resume(
-        &self,
-        store: &SecretStore,
-        target: &RotationTarget,
-    ) -> Option<(Secret, RotationState)> {
+    fn resume(&self, store: &SecretStore, target: &RotationTarget) -> Option<RotationState> {
         let record = store.record(target.user.as_str())?;
         let digest = record.document?;
         if !self.options.method.matches(record.next.as_ref().unwrap_or(&record.verifier)) {
             return None;
         }
         // An armored document with many recipients is larger than a plain one.
-        let read = |path: &Path| match read_private(path, 4 * MAX_DOCUMENT_BYTES) {
-            Ok(Entry::File(bytes)) if self.digest(&bytes) == digest => {
-                String::from_utf8(bytes).ok().map(Secret::new)
-            }
-            _ => None,
+        let has_document = |path: &Path| {
+            let entry = read_private(path, 4 * MAX_DOCUMENT_BYTES);
+            matches!(entry, Ok(Entry::File(bytes)) if self.digest(&bytes) == digest)
         };
         let committed = record.next.is_none() && record.state != State::Minted;
-        match read(&target.staged_path(store)) {
-            Some(document) if committed => Some((document, RotationState::Committed)),
-            Some(document) => Some((document, RotationState::Staged)),
-            None if committed => Some((read(target.file.as_ref()?)?, RotationState::Unreported)),
-            None => None,
+        if has_document(&target.staged_path()) {
+            return Some(if committed { RotationState::Committed } else { RotationState::Staged });
         }
+        (committed && has_document(&target.file)).then_some(RotationState::Unreported)
     }
 
     fn stage_one(
@@ -157,8 +126,8 @@ impl<'a> Rotation<'a> {
         store: &mut SecretStore,
         target: &RotationTarget,
         now: Timestamp,
-    ) -> Result<Secret, StoreError> {
-        let RotationOptions { method, endpoint, recipients, replace_secret, .. } = self.options;
+    ) -> Result<RotationState, StoreError> {
+        let RotationOptions { method, endpoint, recipients, replace_secret } = self.options;
         let user = &target.user;
         let minted = match store.record(user.as_str()) {
             Some(record) if replace_secret && record.state != State::Minted => {
@@ -169,10 +138,10 @@ impl<'a> Rotation<'a> {
             _ => store.mint(user, method, now)?,
         };
         let document = minted.document(&target.principal, endpoint, recipients)?;
-        write_private(&target.staged_path(store), &document, Overwrite::Replace)?;
+        write_private(&target.staged_path(), &document, Overwrite::Replace)?;
         let digest = Some(self.digest(document.expose().as_bytes()));
         store.put(user, Record { document: digest, ..store.require(user)?.clone() })?;
-        Ok(document)
+        Ok(RotationState::Staged)
     }
 
     /// Hashes a document together with the endpoint and recipients that it was created for.
@@ -191,30 +160,11 @@ impl<'a> Rotation<'a> {
         Fingerprint::from_bytes(hash.finalize().into())
     }
 
-    /// Returns the store's verifiers as they will be after [`commit`](Self::commit).
-    #[must_use]
-    pub fn verifiers(&self, store: &SecretStore) -> impl Verifiers + use<> {
-        let verifier = |(user, record): (&UserName, &Record)| {
-            let is_target = self.staged.iter().any(|staged| staged.target.user == *user);
-            let next = record.next.as_ref().filter(|_| is_target);
-            Some((user.to_string(), next.or(store.active(user.as_str()))?.to_nats()?))
-        };
-        store.records().filter_map(verifier).collect::<BTreeMap<String, Verifier>>()
-    }
-
     /// Activates the new secrets, including those of revoked users, and moves the files into place.
-    ///
-    /// Set `keep_previous` if the server has not confirmed the reload. Each replaced file is then
-    /// kept as `FILE.before`.
     ///
     /// # Errors
     /// Fails if a record or file cannot be written. The rotation can then be resumed.
-    pub fn commit(
-        &mut self,
-        store: &mut SecretStore,
-        keep_previous: bool,
-        now: Timestamp,
-    ) -> Result<Vec<Issued>, StoreError> {
+    pub fn commit(&mut self, store: &mut SecretStore, now: Timestamp) -> Result<(), StoreError> {
         for staged in self.staged.iter_mut().filter(|staged| staged.state == RotationState::Staged)
         {
             let old = store.require(&staged.target.user)?;
@@ -229,23 +179,14 @@ impl<'a> Rotation<'a> {
             store.put(&staged.target.user, record)?;
             staged.state = RotationState::Committed;
         }
-        let mut issued = Vec::new();
-        for Staged { target, document, state } in &mut self.staged {
-            let mut previous = None;
-            if let Some(file) = target.file.as_ref().filter(|_| *state == RotationState::Committed)
-            {
-                previous = (keep_previous && file.exists()).then(|| with_suffix(file, ".before"));
-                install(
-                    &target.staged_path(store),
-                    file,
-                    self.options.overwrite,
-                    previous.as_deref(),
-                )?;
+        for Staged { target, state } in &mut self.staged {
+            if *state == RotationState::Committed {
+                atomic_write::rename(&target.staged_path(), &target.file)
+                    .map_err(StoreError::io(&target.file))?;
             }
             *state = RotationState::Unreported;
-            issued.push(Issued { target: target.clone(), document: document.clone(), previous });
         }
-        Ok(issued)
+        Ok(())
     }
 
     /// Records that the result was reported, so that the next rotation generates new secrets.
@@ -258,46 +199,13 @@ impl<'a> Rotation<'a> {
                 &target.user,
                 Record { document: None, ..store.require(&target.user)?.clone() },
             )?;
-            if target.file.is_none() {
-                // The document is encrypted, so a leftover copy is harmless.
-                let _ = fs::remove_file(target.staged_path(store));
-            }
         }
         Ok(())
     }
 }
 
 impl RotationTarget {
-    fn staged_path(&self, store: &SecretStore) -> PathBuf {
-        self.file
-            .as_ref()
-            .map_or_else(|| store.staged_path(&self.user), |file| with_suffix(file, ".next"))
+    fn staged_path(&self) -> PathBuf {
+        self.file.with_added_extension("next")
     }
-}
-
-/// Moves `staged` to `path`, first copying the existing file to `backup`.
-pub(super) fn install(
-    staged: &Path,
-    path: &Path,
-    overwrite: Overwrite,
-    backup: Option<&Path>,
-) -> Result<(), StoreError> {
-    if let Some(backup) = backup {
-        check_writable(path, Overwrite::Replace)?;
-        check_writable(backup, Overwrite::Replace)?;
-        let previous = fs::read(path).map_err(StoreError::io(path))?;
-        atomic_write::write(backup, &previous, PRIVATE_MODE).map_err(StoreError::io(backup))?;
-    }
-    let moved = match overwrite {
-        Overwrite::Replace => atomic_write::rename(staged, path),
-        // Linking fails if the file has appeared since it was checked.
-        Overwrite::Never => fs::hard_link(staged, path).and_then(|()| fs::remove_file(staged)),
-    };
-    moved.map_err(|error| write_error(path, error))
-}
-
-fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
 }

@@ -1,12 +1,12 @@
 //! The on-disk store of verifiers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fmt, thread};
 
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::identity::Principal;
@@ -16,23 +16,17 @@ use mesh_core::time::Timestamp;
 use mesh_policy::compose::{
     ComposeOptions, REALM_SUFFIX, STATE_KIND, Verifier, Verifiers, realm_user_names, user_names,
 };
-use serde::{Deserialize, Serialize};
 
 use super::encryption::Recipient;
 use super::error::StoreError;
 use super::files::{Entry, PRIVATE_MODE, read_private};
 use super::mint::{Method, Minted, mint, random_mesh_id};
-use super::record::{Record, State, StoredVerifier};
+use super::record::{MAX_RECORD_BYTES, Record, State, StoredVerifier};
 use crate::atomic_write::{self, Symlinks};
 
 const LOCK_FILE: &str = ".lock";
-const ID_FILE: &str = ".mesh";
 /// Holds the random ID that goes into module credentials.
 const MESH_ID_FILE: &str = ".mesh-id";
-/// The suffix of a staged document that is printed rather than written to a file.
-const STAGED_SUFFIX: &str = ".next.age";
-/// Enough for the ID file of 10,000 nodes with the longest names.
-const MAX_FILE_BYTES: usize = 1024 * 1024;
 /// How long to retry the lock by default. If the previous holder forked a child process, that child
 /// keeps the lock until it calls `exec`.
 const LOCK_GRACE: Duration = Duration::from_millis(50);
@@ -45,7 +39,6 @@ pub struct SecretStore {
     path: PathBuf,
     records: BTreeMap<UserName, Record>,
     corrupt: Vec<CorruptFile>,
-    id: Option<StoreId>,
     _lock: File,
 }
 
@@ -97,21 +90,14 @@ impl SecretStore {
         let path = path.into();
         check_directory(&path)?;
         let lock = lock(&path, purpose, timeout, on_wait)?;
-        let mut store =
-            Self { path, records: BTreeMap::new(), corrupt: Vec::new(), id: None, _lock: lock };
+        let mut store = Self { path, records: BTreeMap::new(), corrupt: Vec::new(), _lock: lock };
         store.load()?;
         Ok(store)
     }
 
     fn load(&mut self) -> Result<(), StoreError> {
         let user_of = |name: &str| UserName::new(name.strip_suffix(".json")?).ok();
-        let is_staged = |name: &str| {
-            let user = name.strip_prefix('.').and_then(|name| name.strip_suffix(STAGED_SUFFIX));
-            user.is_some_and(|user| UserName::new(user).is_ok())
-        };
-        let is_store_file = |name: &str| {
-            user_of(name).is_some() || [ID_FILE, MESH_ID_FILE].contains(&name) || is_staged(name)
-        };
+        let is_store_file = |name: &str| user_of(name).is_some() || name == MESH_ID_FILE;
         atomic_write::remove_stale(&self.path, is_store_file);
 
         let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
@@ -120,12 +106,11 @@ impl SecretStore {
         for entry in entries {
             let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
             let is_temporary = atomic_write::temp_file_target(&name).is_some_and(is_store_file);
-            if name == LOCK_FILE || name == MESH_ID_FILE || is_staged(&name) || is_temporary {
+            if name == LOCK_FILE || name == MESH_ID_FILE || is_temporary {
                 continue;
             }
             let user = user_of(&name);
-            let loaded = match read_private(&path, MAX_FILE_BYTES) {
-                Err(error) if name == ID_FILE => Err(error.to_string()),
+            let loaded = match read_private(&path, MAX_RECORD_BYTES) {
                 Err(error) => return Err(StoreError::Io(path, error)),
                 Ok(Entry::Missing) => continue,
                 Ok(Entry::NotAFile) => Err("not a regular file".to_owned()),
@@ -135,7 +120,6 @@ impl SecretStore {
                 Ok(Entry::File(bytes)) => match &user {
                     Some(user) => Record::parse(user, &bytes)
                         .map(|record| drop(self.records.insert(user.clone(), record))),
-                    None if name == ID_FILE => StoreId::parse(&bytes).map(|id| self.id = Some(id)),
                     None => Err("not a store file".to_owned()),
                 },
             };
@@ -251,6 +235,19 @@ impl SecretStore {
         let in_realm = self.records.get(user).and_then(|record| record.in_realm);
         self.put(user, Record { in_realm, ..Record::new(verifier, now) })?;
         Ok(minted)
+    }
+
+    /// Records the hash of a password that a user already has, replacing any earlier record.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written.
+    pub fn import(
+        &mut self,
+        user: &UserName,
+        verifier: StoredVerifier,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        self.put(user, Record::new(verifier, now).with_state(State::Live))
     }
 
     /// Records that a secret reached its owner, encrypted to `recipients` or plain if there are none.
@@ -377,9 +374,8 @@ impl SecretStore {
     /// Deactivates and returns the [absent](Self::absent) users.
     ///
     /// # Errors
-    /// Fails without a change if the file describes a [different mesh](Self::check_mesh).
+    /// Fails if a record cannot be written.
     pub fn deactivate_absent(&mut self, file: &MeshFile) -> Result<Vec<UserName>, StoreError> {
-        self.check_mesh(file)?;
         if !self.is_rabbitmq() {
             // A name such as `stock-local.n1` may belong to a realm component or to a module.
             // Record which it is now, because that cannot be determined once the mesh file stops
@@ -401,49 +397,7 @@ impl SecretStore {
         for user in &absent {
             self.put(user, self.require(user)?.with_state(State::Deactivated))?;
         }
-        self.bind(file)?;
         Ok(absent)
-    }
-
-    /// Checks that a mesh file describes the mesh that this store belongs to: the bus name must
-    /// match, and they must have at least one node in common.
-    ///
-    /// # Errors
-    /// [`StoreError::MeshMismatch`].
-    pub fn check_mesh(&self, file: &MeshFile) -> Result<(), StoreError> {
-        let actual = StoreId::new(file, false);
-        // If the store has not recorded its mesh yet, infer the nodes from its `host.*` users.
-        let stored = self.id.clone().unwrap_or_else(|| {
-            let users = self.records().filter(|(_, record)| record.state != State::Deactivated);
-            let nodes =
-                users.filter_map(|(user, _)| user.as_str().strip_prefix("host.")?.parse().ok());
-            StoreId { name: None, nodes: nodes.collect(), ..actual }
-        });
-        // The name alone is weak evidence because most buses keep the default name.
-        let shares_node = stored.nodes.is_empty()
-            || actual.nodes.is_empty()
-            || !stored.nodes.is_disjoint(&actual.nodes);
-        if shares_node && (stored.name.is_none() || stored.name == actual.name) {
-            return Ok(());
-        }
-        Err(StoreError::MeshMismatch {
-            stored: stored.to_string(),
-            file: file.file().to_owned(),
-            actual: actual.to_string(),
-        })
-    }
-
-    /// Records that the store belongs to this mesh, replacing any mesh that was recorded earlier.
-    ///
-    /// # Errors
-    /// Fails if the ID file cannot be written.
-    pub fn bind(&mut self, file: &MeshFile) -> Result<(), StoreError> {
-        let id = StoreId::new(file, self.is_rabbitmq());
-        if self.id.as_ref() != Some(&id) {
-            self.write(ID_FILE, serde_json::to_string(&id))?;
-            self.id = Some(id);
-        }
-        Ok(())
     }
 
     /// Returns whether the store is for RabbitMQ, whose user names differ from those on NATS.
@@ -451,8 +405,7 @@ impl SecretStore {
     pub fn is_rabbitmq(&self) -> bool {
         let mut verifiers =
             self.records.values().flat_map(|record| record.next.iter().chain([&record.verifier]));
-        self.id.as_ref().is_some_and(|id| id.rabbit)
-            || verifiers.any(|verifier| matches!(verifier, StoredVerifier::Rabbit(_)))
+        verifiers.any(|verifier| matches!(verifier, StoredVerifier::Rabbit(_)))
     }
 
     /// Returns the principal that a user name stands for, or `None` for the controller's users.
@@ -487,7 +440,7 @@ impl SecretStore {
     /// because modules find their state by this ID.
     pub(super) fn mesh_id(&self) -> Result<InstanceName, StoreError> {
         let path = self.path.join(MESH_ID_FILE);
-        let stored = match read_private(&path, MAX_FILE_BYTES).map_err(StoreError::io(&path))? {
+        let stored = match read_private(&path, MAX_RECORD_BYTES).map_err(StoreError::io(&path))? {
             Entry::Missing => {
                 let id = random_mesh_id()?;
                 return self.write(MESH_ID_FILE, serde_json::to_string(&id)).map(|()| id);
@@ -507,10 +460,6 @@ impl SecretStore {
     /// Fails if the file cannot be written.
     pub fn set_mesh_id(&mut self, id: &InstanceName) -> Result<(), StoreError> {
         self.write(MESH_ID_FILE, serde_json::to_string(id))
-    }
-
-    pub(super) fn staged_path(&self, user: &UserName) -> PathBuf {
-        self.path.join(format!(".{user}{STAGED_SUFFIX}"))
     }
 
     pub(super) fn require(&self, user: &UserName) -> Result<&Record, StoreError> {
@@ -543,39 +492,6 @@ fn token_id(user: &UserName) -> Option<TokenId> {
 
 fn has_realm_suffix(user: &UserName) -> bool {
     user.as_str().split_once('.').is_some_and(|(kind, _)| kind.ends_with(REALM_SUFFIX))
-}
-
-/// Identifies the mesh that a store belongs to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StoreId {
-    format: u32,
-    name: Option<String>,
-    nodes: BTreeSet<NodeName>,
-    rabbit: bool,
-}
-
-impl StoreId {
-    const FORMAT: u32 = 1;
-
-    fn new(file: &MeshFile, rabbit: bool) -> Self {
-        let nodes = file.nodes.iter().cloned().collect();
-        Self { format: Self::FORMAT, name: Some(file.bus.name.to_string()), nodes, rabbit }
-    }
-
-    fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let id = serde_json::from_slice(bytes).ok().filter(|id: &Self| id.format == Self::FORMAT);
-        id.ok_or_else(|| "invalid store ID file: remove it, and it will be recreated".to_owned())
-    }
-}
-
-impl fmt::Display for StoreId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes: Vec<&str> = self.nodes.iter().take(3).map(NodeName::as_str).collect();
-        let more = if self.nodes.len() > nodes.len() { ", …" } else { "" };
-        let name = self.name.as_deref().unwrap_or("?");
-        write!(f, "bus `{name}` (nodes {}{more})", nodes.join(", "))
-    }
 }
 
 fn check_directory(path: &Path) -> Result<(), StoreError> {

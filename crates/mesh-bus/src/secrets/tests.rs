@@ -67,20 +67,14 @@ fn reopen(store: SecretStore) -> SecretStore {
 }
 
 fn options(endpoint: &Endpoint) -> RotationOptions<'_> {
-    RotationOptions {
-        method: BCRYPT,
-        endpoint,
-        recipients: &[],
-        replace_secret: true,
-        overwrite: Overwrite::Replace,
-    }
+    RotationOptions { method: BCRYPT, endpoint, recipients: &[], replace_secret: true }
 }
 
 /// Stages a rotation of `host.n1`, whose credential file is `host.json` next to the store.
 fn stage<'a>(store: &mut SecretStore, options: RotationOptions<'a>) -> Rotation<'a> {
     let (principal, file) =
         (Principal::Host { node: node("n1") }, store.path().with_file_name("host.json"));
-    let target = RotationTarget { user: user("host.n1"), principal, file: Some(file) };
+    let target = RotationTarget { user: user("host.n1"), principal, file };
     Rotation::stage(store, vec![target], options, NOW).unwrap()
 }
 
@@ -146,13 +140,10 @@ fn module_credentials_carry_the_id_of_their_store() {
     let mut store = reopen(store);
     assert_eq!(store.corrupt_files(), []);
     let file = dir.path().join("mail.json");
-    let target = RotationTarget {
-        user: user("mail.n1"),
-        principal: principal.clone(),
-        file: Some(file.clone()),
-    };
+    let target =
+        RotationTarget { user: user("mail.n1"), principal: principal.clone(), file: file.clone() };
     let mut rotation = Rotation::stage(&mut store, vec![target], options(&endpoint), NOW).unwrap();
-    rotation.commit(&mut store, false, NOW).unwrap();
+    rotation.commit(&mut store, NOW).unwrap();
     assert_eq!(mesh_id(&fs::read_to_string(file).unwrap()), id);
 
     fs::write(other.path().join(".mesh-id"), "{").unwrap();
@@ -371,32 +362,7 @@ fn rabbitmq_store_uses_amqp_user_names() {
     let (_dir, mut store) = store_with(&names, Method::Rabbit);
     let smaller = mesh(&MESH.replace("['n1', 'n2']", "['n1']"));
     assert_eq!(store.deactivate_absent(&smaller).unwrap(), [user("n2.mail")]);
-    // The ID file records that the store uses RabbitMQ names, even when no verifier is left to show
-    // it.
-    for name in names {
-        store.force_revoke(&user(name), NOW).unwrap();
-    }
     assert_eq!(reopen(store).node(&user("n1.mail")), Some(node("n1")));
-}
-
-#[test]
-fn file_of_a_different_mesh_deactivates_no_user() {
-    let (_dir, mut store) = store_with(&["host.n1", "host.n2", "person.ada"], BCRYPT);
-    let other = mesh(&MESH.replace("'n1'", "'m1'").replace("'n2'", "'m2'"));
-    // In the first round the store infers its mesh from its `host.*` users, and in the second it
-    // reads its ID file.
-    for _ in 0..2 {
-        let error = store.deactivate_absent(&other).unwrap_err().to_string();
-        assert!(error.contains("n1, n2") && error.contains("m1, m2"), "{error}");
-        assert_eq!(store.inactive().count(), 0);
-        assert_eq!(store.deactivate_absent(&mesh(MESH)).unwrap(), []);
-        store = reopen(store);
-    }
-    store.check_mesh(&mesh(&MESH.replace("'n2'", "'n3'"))).unwrap();
-    let renamed = mesh(&format!("{MESH}[bus]\nname = 'staging'\n"));
-    assert!(matches!(store.check_mesh(&renamed), Err(StoreError::MeshMismatch { .. })));
-    store.bind(&renamed).unwrap();
-    reopen(store).check_mesh(&renamed).unwrap();
 }
 
 #[test]
@@ -406,7 +372,7 @@ fn rotation_resumes_after_a_crash_at_each_step() {
         (dir.path().join("host.json"), dir.path().join("host.json.next"), endpoint());
     let complete = |store: &mut SecretStore, now| {
         let mut rotation = stage(store, options(&endpoint));
-        rotation.commit(store, false, now).unwrap();
+        rotation.commit(store, now).unwrap();
         rotation.finish(store).unwrap();
     };
     complete(&mut store, NOW);
@@ -416,7 +382,7 @@ fn rotation_resumes_after_a_crash_at_each_step() {
         let staged = fs::read(&next).unwrap();
         assert!(accepts(&store, &file) && staged != old);
         if crash_after != "stage" {
-            rotation.commit(&mut store, false, NOW).unwrap();
+            rotation.commit(&mut store, NOW).unwrap();
         }
         if crash_after == "commit" {
             fs::rename(&file, &next).unwrap();
@@ -466,22 +432,6 @@ fn rotation_with_different_options_does_not_resume() {
         assert_eq!(staged(same), first);
         assert_ne!(staged(other), first);
     }
-}
-
-#[test]
-fn install_respects_overwrite_and_follows_no_link() {
-    let dir = tempfile::tempdir().unwrap();
-    let [next, path, backup, link] =
-        ["next", "file", "backup", "link"].map(|name| dir.path().join(name));
-    fs::write(&path, "old").unwrap();
-    fs::write(&next, "new").unwrap();
-    symlink(&path, &link).unwrap();
-    let install = |overwrite, backup| rotation::install(&next, &path, overwrite, backup);
-    assert!(matches!(install(Overwrite::Never, None), Err(StoreError::FileExists(_))));
-    assert!(matches!(install(Overwrite::Replace, Some(&link)), Err(StoreError::NotAFile(_))));
-    install(Overwrite::Replace, Some(&backup)).unwrap();
-    assert_eq!([&path, &backup].map(|file| fs::read_to_string(file).unwrap()), ["new", "old"]);
-    assert_eq!(mode(&backup), 0o600);
 }
 
 #[test]

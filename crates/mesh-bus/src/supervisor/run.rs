@@ -362,7 +362,7 @@ impl<'a> Supervisor<'a> {
             Server::spawn(&settings.program, &dir, locks, monitor, &reaper, log).map_err(failed)?;
         let ready = server.ready(running.digest, listener.is_some()).await;
         if let Some(unrecovered) = ready.map_err(StartError::Server)? {
-            let hint = "save its directory if it held data, then run `mesh bus genesis`";
+            let hint = "save its directory if it held data, then run `mesh apply`";
             running.warnings.push(format!("{unrecovered}: {hint}"));
         }
         let mut supervisor = Self {

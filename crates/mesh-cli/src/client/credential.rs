@@ -1,102 +1,21 @@
-//! Selects a credential, decrypts it if it is sealed, and connects with it.
+//! Reads a credential, decrypts it if it is sealed, and connects with it.
 
+use std::io;
 use std::path::{self, Path, PathBuf};
-use std::{env, io};
 
-use clap::Args;
 use mesh_bus::secrets::{Identity, decrypt};
 use mesh_core::credential::Credential;
-use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
+use mesh_deploy::connect;
 use mesh_sdk::{CredentialProvider, Endpoint};
 use mesh_transport_util::{credential_error, read_credential_file};
 use serde::{Deserialize, Serialize};
 
-use crate::context::Contexts;
-use crate::credential::read_identity;
-use crate::runtime::connect_failure;
-use crate::shell::{Failure, input, secret_file};
+use crate::shell::secret_file::read_identity;
+use crate::shell::{Failure, input};
 
 /// How an armoured and a binary age file start.
 const AGE_PREFIXES: [&[u8]; 2] = [b"-----BEGIN AGE ", b"age-encryption.org/"];
-
-/// The kind of credential that a command needs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    Person,
-    Module,
-}
-
-impl Role {
-    fn accepts(self, principal: &Principal) -> bool {
-        match self {
-            Self::Person => matches!(principal, Principal::Person { .. }),
-            Self::Module => matches!(principal, Principal::Module { .. }),
-        }
-    }
-
-    fn description(self) -> &'static str {
-        match self {
-            Self::Person => "a person's credential (from `mesh operator issue`)",
-            Self::Module => "a module's credential (.mesh/credentials/NODE.MODULE.json)",
-        }
-    }
-
-    pub(super) fn mismatch(self, found: &Principal) -> Failure {
-        let message = format!("this command cannot use the credential of {found}");
-        Failure::new(message, format!("use {}", self.description()))
-    }
-}
-
-// The options that select a credential.
-#[derive(Debug, Args)]
-pub(crate) struct ClientArgs {
-    /// A context from `mesh context add`. Default: MESH_CONTEXT, then the credential in
-    /// MESH_CREDENTIAL if it suits this command, then the current context.
-    #[arg(long, value_name = "NAME")]
-    context: Option<String>,
-    /// A sealed or plain credential file, which overrides any context.
-    #[arg(long, value_name = "FILE")]
-    credential: Option<PathBuf>,
-    /// The key file from `mesh operator keygen`, for a sealed credential.
-    #[arg(long, value_name = "FILE", requires = "credential")]
-    identity: Option<PathBuf>,
-}
-
-impl ClientArgs {
-    /// Selects the files, and checks that they hold a usable credential for `role`.
-    pub(crate) fn resolve(&self, role: Role) -> Result<CredentialFiles, Failure> {
-        let files = self.select(role)?;
-        let principal = files.read()?.principal().clone();
-        if !role.accepts(&principal) {
-            return Err(role.mismatch(&principal).with_location(files.credential.display()));
-        }
-        if !files.is_sealed() {
-            secret_file::warn_if_exposed(&files.credential);
-        }
-        Ok(files)
-    }
-
-    fn select(&self, role: Role) -> Result<CredentialFiles, Failure> {
-        if let Some(credential) = &self.credential {
-            return CredentialFiles::absolute(credential, self.identity.as_deref());
-        }
-        let from_env = || env::var("MESH_CONTEXT").ok().filter(|name| !name.is_empty());
-        if let Some(name) = self.context.clone().or_else(from_env) {
-            return Contexts::load()?.get(&name).cloned();
-        }
-        if let Ok(credential) = mesh_sdk::credential_path() {
-            let files = CredentialFiles { credential, identity: None };
-            // An unreadable file is reported, because the current context may be another mesh.
-            if files.read().ok().is_none_or(|found| role.accepts(found.principal())) {
-                return Ok(files);
-            }
-        }
-        let hint = format!("pass {} to --credential or `mesh context add`", role.description());
-        let missing = Failure::new("no credential and no current context", hint);
-        Contexts::load()?.current().cloned().ok_or(missing)
-    }
-}
 
 /// The paths of a credential and its key. Both files are read again for every connection attempt.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -122,7 +41,7 @@ impl CredentialFiles {
             Failure::new(message, hint).with_location(self.credential.display())
         };
         let bytes = read_credential_file(&self.credential)
-            .map_err(|error| connect_failure(&error.into(), &self.credential))?;
+            .map_err(|error| connect::explain(&error.into(), &self.credential))?;
         if str::from_utf8(&bytes).is_ok_and(|text| Identity::parse(text).is_ok()) {
             let hint = "pass it to --identity, and the sealed credential to --credential";
             return Err(invalid("the file is a key, not a credential".to_owned(), hint));
@@ -155,10 +74,10 @@ impl CredentialFiles {
         } else {
             mesh_sdk::connect_without_store(&self.credential).await
         };
-        connection.map_err(|error| connect_failure(&error, &self.credential))
+        connection.map_err(|error| connect::explain(&error, &self.credential).into())
     }
 
-    fn is_sealed(&self) -> bool {
+    pub(super) fn is_sealed(&self) -> bool {
         read_credential_file(&self.credential).is_ok_and(|bytes| is_age_file(&bytes))
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use mesh_core::catalog;
 use mesh_core::manifest::ToolRef;
 use mesh_core::tool::ToolFailure;
+use mesh_deploy::error_chain;
 use mesh_sdk::RequestError;
 use serde::Serialize;
 
-use crate::runtime::error_chain;
 use crate::shell::Failure;
 
 /// The five failures of protocol §6, and two that do not depend on the tool.

@@ -1,5 +1,6 @@
 //! JSON from an argument, a file or stdin.
 
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -13,7 +14,7 @@ const MAX_BYTES: usize = 64 * 1024 * 1024;
 
 #[derive(Debug, Args)]
 pub(crate) struct JsonInput {
-    /// The JSON text, or `-` for stdin. Default: {}.
+    /// The JSON text, or `-` for stdin. Default: stdin if it is a pipe or a file, or else {}.
     #[arg(id = "json_text", value_name = "JSON", allow_negative_numbers = true)]
     text: Option<String>,
     /// Read the JSON from this file.
@@ -27,7 +28,12 @@ impl JsonInput {
         let bytes = match (&self.file, self.text.as_deref()) {
             (Some(file), _) => input::read(file, MAX_BYTES)?,
             (None, Some(input::STDIN)) => input::read(Path::new(input::STDIN), MAX_BYTES)?,
-            (None, text) => text.unwrap_or("{}").into(),
+            (None, Some(text)) => text.into(),
+            (None, None) if io::stdin().is_terminal() => "{}".into(),
+            (None, None) => {
+                let piped = input::read(Path::new(input::STDIN), MAX_BYTES)?;
+                if piped.is_empty() { "{}".into() } else { piped }
+            }
         };
         serde_json::from_slice(&bytes).map_err(|error| {
             let hint = r#"pass one JSON value, quoted for the shell, such as '{"name": "nut"}'"#;

@@ -1,12 +1,15 @@
 //! The client that `mesh tool`, `mesh mcp` and `mesh event publish` share.
 
+mod contexts;
 mod credential;
 mod error;
 mod input;
+mod select;
 
 use std::time::Duration;
 
-pub(crate) use credential::{ClientArgs, CredentialFiles, Role};
+pub(crate) use contexts::Contexts;
+pub(crate) use credential::CredentialFiles;
 pub(crate) use error::{CallError, CallErrorKind};
 pub(crate) use input::JsonInput;
 use mesh_core::catalog::{self, CatalogEntry, CatalogPage, CatalogRequest};
@@ -14,6 +17,7 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::PersonName;
 use mesh_sdk::{Broker, RequestOnly, ToolRequest};
+pub(crate) use select::{ClientArgs, Role};
 use serde_json::value::RawValue;
 
 /// The timeout of a call to a tool whose catalogue entry is unknown.

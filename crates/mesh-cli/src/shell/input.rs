@@ -1,8 +1,9 @@
 //! Size-limited reading of files and stdin.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self};
 use std::path::Path;
+
+use mesh_deploy::read::{at_most, open};
 
 use super::Failure;
 
@@ -18,7 +19,7 @@ pub(crate) fn display_name(path: &Path) -> String {
 /// endless.
 pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
     let bytes = if path.as_os_str() == STDIN {
-        read_at_most(io::stdin().lock(), max_bytes)
+        at_most(io::stdin().lock(), max_bytes)
     } else {
         read_truncated(path, max_bytes)
     };
@@ -42,43 +43,7 @@ pub(super) fn check_size(
 
 /// Reads up to `max_bytes + 1` bytes of a file, so that the caller can detect an oversized file.
 pub(crate) fn read_truncated(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
-    read_at_most(open(path)?, max_bytes)
-}
-
-/// Like [`read_truncated`], but rejects pipes and devices. Use it for paths that come from another
-/// file, where a blocking read would be unexpected.
-pub(crate) fn read_regular(path: &Path, max_bytes: usize) -> io::Result<Vec<u8>> {
-    let file = open(path)?;
-    if !file.metadata()?.is_file() {
-        return Err(io::Error::other("not a regular file"));
-    }
-    read_at_most(file, max_bytes)
-}
-
-/// Opens a file for reading. Opening a named pipe does not block waiting for a writer.
-pub(super) fn open(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options.read(true);
-    #[cfg(unix)]
-    {
-        use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-        use std::os::unix::fs::OpenOptionsExt as _;
-        let file = options.custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)?;
-        // Restore blocking mode, so that reads wait for data from an existing writer.
-        fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::NONBLOCK)?;
-        Ok(file)
-    }
-    #[cfg(not(unix))]
-    options.open(path)
-}
-
-/// Reads up to `max_bytes + 1` bytes from `reader`.
-pub(crate) fn read_at_most(reader: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    reader
-        .take(u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1))
-        .read_to_end(&mut bytes)?;
-    Ok(bytes)
+    at_most(open(path)?, max_bytes)
 }
 
 /// Converts a read error into a [`Failure`] with a hint for its kind.

@@ -18,7 +18,6 @@ use clap::Args;
 use mesh_core::credential::redact_url;
 use mesh_core::text::Printable;
 use serde::Serialize;
-
 use style::{ERROR, HINT};
 
 pub(crate) const EXIT_CODES: &str = "\
@@ -45,6 +44,13 @@ pub(crate) enum Exit {
     /// The exit code of a child process.
     #[cfg_attr(not(unix), expect(dead_code, reason = "child processes are started only on Unix"))]
     Code(u8),
+}
+
+impl Exit {
+    /// Returns [`Success`](Self::Success) or [`Failed`](Self::Failed).
+    pub(crate) fn success_if(is_ok: bool) -> Self {
+        if is_ok { Self::Success } else { Self::Failed }
+    }
 }
 
 impl From<Exit> for ExitCode {
@@ -104,6 +110,19 @@ impl Failure {
     pub(crate) fn from_write_error(error: io::Error) -> Self {
         let hint = "check that the destination is writable and has free space";
         Self::new(format!("cannot write the output: {error}"), hint)
+    }
+}
+
+impl From<mesh_deploy::Error> for Failure {
+    fn from(error: mesh_deploy::Error) -> Self {
+        Self { error: error.message, at: error.location, hints: vec![error.hint] }
+    }
+}
+
+#[cfg(unix)]
+impl From<mesh_bus::secrets::StoreError> for Failure {
+    fn from(error: mesh_bus::secrets::StoreError) -> Self {
+        mesh_deploy::Error::from(error).into()
     }
 }
 

@@ -7,6 +7,8 @@
 use std::io::{self, Write as _};
 use std::path::Path;
 
+#[cfg(unix)]
+use mesh_bus::secrets::Identity;
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::text::Printable;
 
@@ -24,7 +26,7 @@ pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
     let read_error = |error| input::read_error(&name, &error);
     // Check the open file instead of the path, which could be replaced between the check and the
     // read.
-    let file = input::open(path).map_err(read_error)?;
+    let file = mesh_deploy::read::open(path).map_err(read_error)?;
     if let Some(insecure) = insecure_mode(&file.metadata().map_err(read_error)?) {
         let hint = format!(
             "run `chmod {:03o} {name}`; if other users could read the key, generate a new one \
@@ -33,7 +35,17 @@ pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
         );
         return Err(Failure::new(insecure.to_string(), hint).with_location(name));
     }
-    input::check_size(input::read_at_most(file, max_bytes), &name, max_bytes)
+    input::check_size(mesh_deploy::read::at_most(file, max_bytes), &name, max_bytes)
+}
+
+/// Reads a key file, which only its owner may have access to.
+#[cfg(unix)]
+pub(crate) fn read_identity(path: &Path) -> Result<Identity, Failure> {
+    let key = read(path, mesh_core::credential::MAX_DOCUMENT_BYTES)?;
+    Identity::parse(&String::from_utf8_lossy(&key)).map_err(|error| {
+        Failure::new(error.to_string(), "use the file from `mesh operator keygen`")
+            .with_location(input::display_name(path))
+    })
 }
 
 /// Prints a warning to stderr if other users can access the file.

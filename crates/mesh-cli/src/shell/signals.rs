@@ -1,7 +1,12 @@
 //! Signal handling for long-running commands.
 
 #[cfg(unix)]
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use mesh_bus::supervisor::{Command, Shutdown};
+#[cfg(unix)]
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    sync::mpsc,
+};
 
 use super::{Exit, Failure};
 
@@ -24,7 +29,7 @@ pub(crate) enum SignalEvent {
 
 /// Installs a handler for a signal, which replaces the signal's default action.
 #[cfg(unix)]
-pub(crate) fn register(kind: SignalKind) -> Result<Signal, Failure> {
+fn register(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| {
         let hint = "check the limit on open files";
         Failure::new(format!("cannot install a signal handler: {error}"), hint)
@@ -66,6 +71,57 @@ impl Signals {
         match self.next().await {
             SignalEvent::Shutdown(exit) => exit,
             SignalEvent::HangUp => Exit::Success,
+        }
+    }
+}
+
+/// Turns signals into commands for a nats-server's supervisor.
+#[cfg(unix)]
+pub(crate) struct ServerSignals {
+    pub(crate) signals: Signals,
+    lame_duck: Signal,
+    /// The exit code for the last signal that asked to stop.
+    requested: Exit,
+}
+
+#[cfg(unix)]
+impl ServerSignals {
+    /// Call this before the server starts, so that no signal is lost.
+    pub(crate) fn new() -> Result<Self, Failure> {
+        let lame_duck = register(SignalKind::user_defined2())?;
+        Ok(Self { signals: Signals::new()?, lame_duck, requested: Exit::Success })
+    }
+
+    /// Sends commands until `server` completes.
+    pub(crate) async fn forward<T>(
+        &mut self,
+        commands: &mpsc::Sender<Command>,
+        server: impl Future<Output = T>,
+    ) -> T {
+        let mut server = std::pin::pin!(server);
+        loop {
+            let command = tokio::select! {
+                output = &mut server => return output,
+                _ = self.lame_duck.recv() => Command::LameDuck,
+                signal = self.signals.next() => match signal {
+                    SignalEvent::HangUp => Command::Reload,
+                    SignalEvent::Shutdown(exit) => {
+                        self.requested = exit;
+                        Command::Stop
+                    }
+                },
+            };
+            // The channel is full only while earlier signals are still being handled.
+            let _ = commands.try_send(command);
+        }
+    }
+
+    /// Returns the exit code for the way in which the server, if there was one, has ended.
+    pub(crate) fn exit(&self, shutdown: Option<Shutdown>) -> Exit {
+        match shutdown {
+            Some(shutdown) if !shutdown.requested => Exit::Code(shutdown.status.code()),
+            Some(shutdown) if shutdown.killed => Exit::Failed,
+            _ => self.requested,
         }
     }
 }

@@ -21,3 +21,9 @@ pub(crate) fn write<const N: usize>(
     writeln!(f, "{STRONG}{}{STRONG:#}", line(&header))?;
     rows.iter().try_for_each(|row| writeln!(f, "{}", line(row)))
 }
+
+/// Returns the text of a cell, which is `-` for an unknown value.
+#[cfg(unix)]
+pub(crate) fn cell(value: Option<impl fmt::Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}

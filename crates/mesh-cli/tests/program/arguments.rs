@@ -1,7 +1,5 @@
 //! Arguments that several commands share: the mesh file, the credential and the server executable.
 
-use std::os::unix::fs::PermissionsExt as _;
-
 use super::{TestDir, mesh, program, text};
 
 const MODULE: &str = "name = 'a'\nversion = '1'\nemits = ['x']\n";
@@ -13,20 +11,15 @@ fn mesh_dir(name: &str) -> TestDir {
     dir.write("a.toml", MODULE);
     dir.write("mesh.toml", MESH);
     dir.write("bus/.keep", "");
-    let store = dir.0.join("store");
-    std::fs::create_dir(&store).unwrap();
-    std::fs::set_permissions(&store, std::fs::Permissions::from_mode(0o700)).unwrap();
     dir
 }
 
 /// Each command that reads a mesh, and the error that it prints after reading it successfully.
-const COMMANDS: [(&str, &str); 6] = [
-    ("bus genesis", "no controller credential"),
-    ("status", "no controller credential"),
-    ("bus adopt --prepare --dir bus", "no assigned module claims the broker seat"),
-    ("operator issue ada --plain --out ada.json --store store --bus bus", "tls/cert.pem"),
-    ("perm explain b.n1", "no user b.n1"),
-    ("perm compose --store store --out bus", "no secret for"),
+const COMMANDS: [(&str, &str); 4] = [
+    ("status", "never been started"),
+    ("cutover plan", "never been started"),
+    ("operator issue ada --plain", "never been started"),
+    ("perm explain n1.b", "no user n1.b"),
 ];
 
 #[test]
@@ -67,14 +60,13 @@ fn url_in_place_of_a_path_never_prints_its_password() {
         ("status --credential URL", 2),
         ("--json dlq list --credential=URL", 2),
         ("perm who x --mesh URL", 2),
-        ("perm compose --out URL", 2),
+        ("bus export URL", 2),
         ("check URL", 2),
         ("status --url URL", 2),
         ("URL", 2),
         // These read the URL from `MESH_CREDENTIAL`.
-        ("status", 2),
-        ("--json dlq list", 2),
-        ("bus genesis", 2),
+        ("tool list", 2),
+        ("--json event publish x", 2),
         ("federation call matrix://b.com/x.accepts.y --realm a.com", 2),
         ("status --help", 0),
     ] {
@@ -91,38 +83,16 @@ fn url_in_place_of_a_path_never_prints_its_password() {
 }
 
 #[test]
-fn conflicting_seat_claims_are_not_applied_or_adopted() {
+fn conflicting_seat_claims_are_not_applied() {
     let dir = mesh_dir("arguments-seats");
     dir.write("a.toml", format!("{MODULE}claims = ['mesh-broker']"));
     dir.write("b.toml", "name = 'b'\nversion = '1'\nclaims = ['mesh-broker']");
     let assignment = "[[assignments]]\nmodule = 'b'\nmanifest = 'b.toml'\nnodes = ['n1']";
     dir.write("mesh.toml", format!("{MESH}{assignment}"));
-    for command in ["apply --yes", "bus adopt --prepare --dir bus"] {
+    for command in ["apply --yes", "up"] {
         let (code, _, stderr) = dir.run(command);
         assert!(code == 2 && stderr.contains("also claimed by a on n1"), "{command}: {stderr}");
     }
-}
-
-#[test]
-fn adopt_reads_credential_path_from_environment() {
-    let dir = mesh_dir("arguments-credential");
-    dir.write("a.toml", format!("{MODULE}claims = ['mesh-broker']\n"));
-    let adopt = |variable: Option<&str>| {
-        let mut run = program();
-        run.current_dir(&dir.0).args(["bus", "adopt", "--dir", "bus"]);
-        match variable {
-            Some(file) => run.env("MESH_CREDENTIAL", file),
-            None => run.env_remove("MESH_CREDENTIAL"),
-        };
-        text(&run.output().unwrap().stderr)
-    };
-    let stderr = adopt(None);
-    assert!(
-        stderr.contains("no controller credential") && stderr.contains("--credential"),
-        "{stderr}"
-    );
-    let stderr = adopt(Some("controller.json"));
-    assert!(stderr.contains("cannot inspect the server"), "{stderr}");
 }
 
 #[test]
@@ -144,7 +114,7 @@ fn oversized_manifest_is_reported_by_perm_queries() {
     let dir = mesh_dir("arguments-large");
     dir.write("a.toml", format!("{MODULE}# {}\n", "x".repeat(1 << 20)));
     let file = dir.0.join("mesh.toml").display().to_string();
-    for command in ["perm explain a.n1", "perm can-i a.n1 publish mesh.events.a.x"] {
+    for command in ["perm explain n1.a", "perm can-i n1.a publish mesh.events.a.x"] {
         let arguments: Vec<&str> = command.split(' ').chain(["--mesh", &file]).collect();
         let run = mesh(&arguments);
         assert_eq!(run.status.code(), Some(2));

@@ -1,7 +1,6 @@
-//! Starts a NATS server with a configuration from `mesh perm compose`.
+//! Starts a NATS server with a configuration from `mesh bus export`.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{self};
 use std::path::Path;
 
 use mesh_tests::servers::Certificate;
@@ -23,16 +22,7 @@ fn bus_table(paths: &ServerPaths) -> String {
 /// configuration.
 pub(super) fn compose(dir: &Path, bus: &str, mesh: &str) -> String {
     fs::write(dir.join("mesh.toml"), format!("{mesh}\n{bus}")).unwrap();
-    let store = dir.join("store");
-    if !store.exists() {
-        DirBuilder::new().mode(0o700).create(&store).unwrap();
-    }
-    let run = program()
-        .current_dir(dir)
-        .args(["perm", "compose", "--store", "store", "--out", "server.conf"])
-        .args(["--credentials", "credentials"])
-        .output()
-        .unwrap();
+    let run = program().current_dir(dir).args(["bus", "export", "server.conf"]).output().unwrap();
     assert_eq!(run.status.code(), Some(0), "{}", text(&run.stderr));
     fs::read_to_string(dir.join("server.conf")).unwrap()
 }
@@ -46,7 +36,7 @@ pub(super) async fn launch(dir: &TestDir, mesh: &str) -> (NatsServer, String) {
         let bus = bus_table(paths);
         drop(sender.send(bus.clone()));
         // The launch is retried if a port was taken, so remove the files of an earlier attempt.
-        for old in ["store", "credentials"] {
+        for old in [".mesh", "credentials"] {
             drop(fs::remove_dir_all(root.join(old)));
         }
         compose(&root, &bus, &mesh)

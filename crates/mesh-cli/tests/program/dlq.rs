@@ -68,7 +68,7 @@ impl Project {
 
     /// Creates the streams and consumers, and returns the controller's connection.
     pub(crate) async fn provision(&self) -> Connection {
-        let controller = self.connect("controller").await;
+        let controller = mesh_deploy::Project::open(&self.dir.0).unwrap().connect().await.unwrap();
         let admin = controller.administration().unwrap();
         admin.assert(&self.topology(), DriftMode::Report).await.unwrap();
         controller
@@ -97,7 +97,12 @@ impl Project {
         let controller =
             account(&Principal::Controller { name: self.node.as_str().parse().unwrap() });
         let document = json!({ "kind": "controller", "name": self.node });
-        add("controller", controller.all_permissions(), document).await;
+        add("substrate", controller.all_permissions(), document).await;
+        let file = std::fs::read_to_string(self.dir.0.join("mesh.toml")).unwrap();
+        let url = format!("amqps://{}/{}", server.address(), host.name());
+        let bus =
+            format!("bus.amqp = {{ url = '{url}', fingerprint = '{}' }}\n", server.fingerprint());
+        self.dir.write("mesh.toml", bus + &file);
         self.provision().await;
         for (name, _) in MODULES {
             let module =
@@ -165,16 +170,17 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
         shop.publish(OutgoingEvent::new("placed".parse().unwrap()), &order).await.unwrap();
     };
     assert_eq!(project.dlq(0, "list"), "no dead letters\n");
+    assert!(project.dlq(2, "list --consumer stock.dlq").contains("did you mean dlq.stock?"));
     place(7).await;
     expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
-    let (first, audit_id) = (project.wait_for("stock"), project.wait_for("dlq_audit"));
+    let (first, audit_id) = (project.wait_for("stock"), project.wait_for("dlq.audit"));
     let (code, status, errors) = project.dir.run("status");
     assert!(code == 1 && status.contains("dead letters: 2\n"), "{status}{errors}");
 
     let table = project.dlq(0, "list --consumer stock --since 1h");
     let (heading, row) = table.split_once('\n').unwrap();
     let cells: Vec<_> = row.split_whitespace().collect();
-    assert_eq!((cells[0], &cells[2..4]), (&*first, &["dlq_stock", "shop.placed"][..]), "{table}");
+    assert_eq!((cells[0], &cells[2..4]), (&*first, &["dlq.stock", "shop.placed"][..]), "{table}");
     assert_eq!((&cells[4..], heading.find("EVENT")), (&columns[..], row.find("shop.placed")));
     assert!(project.list("--before 1h").is_empty() && project.list("--reason crashed").is_empty());
     let shown = project.dlq(0, &format!("show {first}"));
@@ -182,11 +188,11 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
 
     // The replay fails again, and the new dead letter can also be replayed.
     let replayed = project.dlq(0, &format!("replay {first}"));
-    assert_eq!(replayed, format!("replayed {first}: shop.placed for dlq_stock\n"));
+    assert_eq!(replayed, format!("replayed {first}: shop.placed for dlq.stock\n"));
     expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
     assert_ne!(project.wait_for("stock"), first);
     assert!(project.dlq(2, &format!("replay {first}")).contains("no dead letter with ID"));
-    project.dlq(0, "replay --consumer stock.dlq");
+    project.dlq(0, "replay --consumer dlq.stock");
     expect_runs(&mut stock_runs, &[(7, 1)]).await;
     place(8).await;
     expect_runs(&mut audit_runs, &[(7, 1), (8, 1)]).await;
@@ -202,7 +208,7 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     assert!(project.dlq(2, "drop").contains("--all"));
     assert_eq!(
         project.dlq(0, "drop --all"),
-        format!("dropped {audit_id}: shop.placed for dlq_audit\n")
+        format!("dropped {audit_id}: shop.placed for dlq.audit\n")
     );
     assert!(project.list("").is_empty());
 }
@@ -243,8 +249,10 @@ async fn commands_work_on_rabbitmq() {
     let queue = ["queues", host.name(), "dlq.audit.events"];
     host.management().delete(&queue).await.unwrap();
     host.management().put(&queue, &json!({ "durable": true })).await.unwrap();
-    project.dir.write("api.json", json!({ "url": host.management().url() }).to_string());
-    let (_, status, errors) = project.dir.run("status --management api.json");
+    project
+        .dir
+        .write(".mesh/management.json", json!({ "url": host.management().url() }).to_string());
+    let (_, status, errors) = project.dir.run("status");
     assert!(status.contains("dlq_audit has no dead-letter exchange"), "{status}{errors}");
     assert_eq!(project.list("").len(), 1);
 }
@@ -254,7 +262,7 @@ async fn commands_work_on_rabbitmq() {
 async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
     const COUNT: usize = 5_000;
     let project = Project::new("dlq-many", "dlq");
-    let (_host, controller) = (project.on_rabbitmq().await, project.connect("controller").await);
+    let (_host, controller) = (project.on_rabbitmq().await, project.connect("substrate").await);
     let (streams, mut appends) = (controller.streams().unwrap(), tokio::task::JoinSet::new());
     for number in 0..COUNT {
         let letter = Message::new("mesh.events.dead".parse().unwrap(), number.to_string());

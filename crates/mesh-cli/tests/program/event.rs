@@ -81,12 +81,6 @@ async fn tail_on_nats_creates_nothing_and_reports_a_gap_after_a_restart() {
 async fn tail_on_rabbitmq_uses_a_bounded_queue_that_ends_with_the_process() {
     let project = Project::new("event-rabbitmq", "event");
     let host = project.on_rabbitmq().await;
-    // A finished cutover from another RabbitMQ must not stop `tail`.
-    let journal = r#"{"version": 1, "state": {"phase": "finished", "controller": "", "modules": {},
-        "staged": [], "without": [], "restart_only": [], "stopped": false, "switched_at": 0,
-        "closing": {}, "retry_at": {}, "unordered": false}}"#;
-    project.dir.write(".mesh/cutover/journal.json", journal);
-    project.dir.write(".mesh/cutover/paths.json", r#"["/from", "/to", "/management.json"]"#);
     let path = ["queues", host.name()];
     let queues = async || host.management().get(&path).await.unwrap().to_string();
     let tail = start_tail(&project.dir.0, "", Stdio::null()).await;

@@ -1,4 +1,4 @@
-//! `mesh uri|topic|envelope explain`.
+//! `mesh uri|topic|explain envelope`.
 
 use super::TestDir;
 use super::snapshots::transcript;
@@ -6,17 +6,17 @@ use super::snapshots::transcript;
 #[test]
 fn uris_and_topics() {
     let commands = [
-        "uri explain MaTrIx://acme.com/project/x.y/-/daemon/project/emits/scanned",
-        "uri explain matrix://shop/a.emits.b --json",
-        "uri explain matrix://ann:secret@acme.com/mail.accepts.send",
-        "uri explain matrix://acme.com/mail.send --json",
-        "topic explain mesh.events.mail.letter.sent",
-        "topic explain $JS.ACK.EVENTS.n1_mail.2.17.9.1700000000000000000.0",
-        "topic explain mx/1/acme.com/project/daemon.accepts.scan",
-        "topic explain serve.mail.send --exchange mesh.rpc",
-        "topic explain mail.>",
-        "topic explain a.#.b",
-        "topic explain mesh.events.Mail.sent",
+        "explain uri MaTrIx://acme.com/project/x.y/-/daemon/project/emits/scanned",
+        "explain uri matrix://shop/a.emits.b --json",
+        "explain uri matrix://ann:secret@acme.com/mail.accepts.send",
+        "explain uri matrix://acme.com/mail.send --json",
+        "explain topic mesh.events.mail.letter.sent",
+        "explain topic $JS.ACK.EVENTS.n1_mail.2.17.9.1700000000000000000.0",
+        "explain topic mx/1/acme.com/project/daemon.accepts.scan",
+        "explain topic serve.mail.send --exchange mesh.rpc",
+        "explain topic mail.>",
+        "explain topic a.#.b",
+        "explain topic mesh.events.Mail.sent",
     ];
     insta::assert_snapshot!(transcript(&TestDir::new("explain-names"), &commands));
 }
@@ -56,9 +56,9 @@ fn captures() {
     dir.write("envelopes", ENVELOPES);
     dir.write("nats", NATS_SUB);
     let commands = [
-        "envelope explain envelopes --realm acme.com --deny admin --at 2023-11-14T22:13:21Z",
-        "envelope explain nats",
-        "envelope explain nats --json",
+        "explain envelope envelopes --realm acme.com --deny admin --at 2023-11-14T22:13:21Z",
+        "explain envelope nats",
+        "explain envelope nats --json",
     ];
     insta::assert_snapshot!(transcript(&dir, &commands));
 }

@@ -1,12 +1,10 @@
 //! Commands must not block on a named pipe that has no writer.
 
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs::{self, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
-
-use mesh_tests::servers::Certificate;
 
 use super::{TestDir, program, text};
 
@@ -18,14 +16,12 @@ assignments = [
 ]
 ";
 
-/// Creates a directory with a mesh, a secret store and a certificate.
+/// Creates a directory with a mesh.
 fn mesh_dir(name: &str) -> TestDir {
     let dir = TestDir::new(name);
     dir.write("mesh.toml", MESH);
     dir.write("mail.toml", "name = 'mail'\nversion = '1'\n");
     dir.write("shop.toml", "name = 'shop'\nversion = '1'\n");
-    dir.write("tls/cert.pem", Certificate::local().unwrap().cert_pem());
-    DirBuilder::new().mode(0o700).create(dir.0.join("store")).unwrap();
     dir
 }
 
@@ -51,20 +47,14 @@ fn run_with_timeout(dir: &TestDir, command: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// A manifest that is a named pipe must not block, or its author could stop `mesh perm compose` for
-/// all other modules.
+/// A manifest that is a named pipe must not block, or its author could stop every command.
 #[test]
 fn fifo_manifest_is_rejected_without_affecting_other_modules() {
     let dir = mesh_dir("pipe-manifest");
     make_fifo(&dir, "mail.toml");
-    let compose =
-        "perm compose --mesh mesh.toml --store store --out server.conf --credentials creds";
-    let run = run_with_timeout(&dir, compose);
-    assert_eq!(run.status.code(), Some(1), "{}", text(&run.stderr));
-    let stdout = text(&run.stdout);
-    assert!(stdout.contains("mail.toml: not a regular file"), "{stdout}");
-    let composed = fs::read_to_string(dir.0.join("server.conf")).unwrap();
-    assert!(composed.contains("\"shop.n1\"") && !composed.contains("\"mail.n1\""));
+    let run = run_with_timeout(&dir, "perm explain n1.shop");
+    assert_eq!(run.status.code(), Some(0), "{}", text(&run.stderr));
+    assert!(text(&run.stdout).contains("mail.toml: not a regular file"));
 }
 
 #[test]
@@ -74,12 +64,10 @@ fn fifo_without_writer_fails_for_every_file_argument() {
     make_fifo(&dir, "out.conf");
     fs::set_permissions(dir.0.join("pipe"), Permissions::from_mode(0o600)).unwrap();
     for command in [
-        "perm compose --mesh pipe --store store --out bus",
-        "perm compose --mesh mesh.toml --store store --out out.conf --check",
-        "perm compose --mesh mesh.toml --store store --out bus --credentials creds --certificate pipe",
-        "bus genesis --mesh pipe --credential pipe",
-        "bus genesis --mesh mesh.toml --credential pipe",
-        "bus adopt --prepare --mesh pipe --dir bus",
+        "apply --mesh pipe",
+        "status --mesh pipe",
+        "bus export out.conf",
+        "tool list --credential pipe",
         "credential open pipe --identity pipe --out opened.json",
     ] {
         let run = run_with_timeout(&dir, command);

@@ -1,4 +1,4 @@
-//! `mesh envelope explain` recognises all traffic of a mesh on a real NATS server.
+//! `mesh explain envelope` recognises all traffic of a mesh on a real NATS server.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -133,7 +133,7 @@ async fn captured_traffic_is_explained() {
     let dir = TestDir::new("captured");
     let capture = traffic.iter().zip(1..).map(|(message, number)| nats_sub_output(number, message));
     dir.write("capture", capture.collect::<String>());
-    let (code, stdout, _) = dir.run("envelope explain capture --json");
+    let (code, stdout, _) = dir.run("explain envelope capture --json");
     assert_eq!((code, stdout.lines().count()), (0, traffic.len()), "{stdout}");
     let kind = |line| serde_json::from_str::<Value>(line).unwrap()["kind"].take();
     let kinds: Vec<_> = stdout.lines().map(kind).collect();

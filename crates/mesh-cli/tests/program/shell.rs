@@ -17,24 +17,24 @@ fn failures_exit_2_with_a_hint_in_text_and_json() {
         "--color sometimes demo",
         "check no/such.toml",
         "check empty",
-        "uri explain",
-        "envelope explain empty",
-        "envelope explain blank",
-        "envelope explain blank --at soon",
-        "envelope explain blank --deny admin",
-        "topic explain a.b --exchange mesh.event",
+        "explain uri",
+        "explain envelope empty",
+        "explain envelope blank",
+        "explain envelope blank --at soon",
+        "explain envelope blank --deny admin",
+        "explain topic a.b --exchange mesh.event",
         "federation serve no/such.toml",
         "federation guards",
         "federation call not-a-uri --realm x --credential none",
         "federation call matrix://a/b.accepts.c --timeout 5",
         "operator keygen no/such/key",
-        "credential list --store blank",
+        "credential list",
         "operator issue ada",
         "credential open blank --identity blank --out x",
         "perm can-i a.n1 publish a.*",
         "perm who a..b",
         "perm diff mesh.toml invalid.toml",
-        "perm compose --store no/such --out bus",
+        "bus export no/such/file",
         "completions tcsh",
     ] {
         let (code, _, stderr) = dir.run(command);
@@ -59,7 +59,7 @@ fn invalid_log_filter_exits_2() {
 
 #[test]
 fn help_completions_and_manual_list_the_commands() {
-    assert!(text(&mesh(&[]).stderr).contains("Commands:"));
+    assert!(text(&mesh(&[]).stderr).contains("Running a mesh:"));
     for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
         assert!(text(&mesh(&["completions", shell]).stdout).contains("deny-warnings"), "{shell}");
     }
@@ -132,7 +132,7 @@ fn closed_stdout_does_not_change_the_exit_code() {
 #[cfg(target_os = "linux")]
 #[test]
 fn full_disk_exits_2() {
-    for arguments in [&["demo"][..], &["topic", "explain", "a.>"], &["--help"]] {
+    for arguments in [&["demo"][..], &["explain", "topic", "a.>"], &["--help"]] {
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let run = program().args(arguments).stdout(full).output().unwrap();
         assert_eq!(run.status.code(), Some(2), "{arguments:?}");

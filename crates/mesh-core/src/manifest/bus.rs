@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use super::external::{AdoptedServer, AmqpBroker, read_adopted, read_amqp};
 use super::field::Field;
 use super::servers::{ClusterMember, read_servers};
 use super::{DiagnosticKind, MAX_TIMEOUT};
@@ -17,7 +18,7 @@ use crate::topology::Topology;
 pub const ONE_ACCOUNT_SENTENCE: &str =
     "any user who may acknowledge a message can delete every stream of this mesh";
 
-/// The configuration of the mesh's NATS server and its accounts (protocol §4). All keys are
+/// The configuration of the mesh's broker and its accounts (protocol §4). All keys are
 /// optional.
 ///
 /// ```
@@ -69,6 +70,16 @@ pub struct Bus {
     pub authorization_timeout: Duration,
     /// Whether every module is [legacy](super::Assignment::legacy). Default: `false`.
     pub legacy: bool,
+    /// The AMQP broker that the mesh runs on, or is leaving. Default: none.
+    pub amqp: Option<AmqpBroker>,
+    /// A NATS server to use instead of running one. Default: none.
+    pub adopted: Option<AdoptedServer>,
+    /// Whether the mesh has a NATS server. A mesh on AMQP has none until `listen`, `servers` or
+    /// `adopted` names the target of its cutover.
+    pub has_nats: bool,
+    /// Distinguishes the controller's users from others on a shared broker. With `shop`, they are
+    /// `controller.shop` and `controller.shop-edge`. Default: none.
+    pub controller: Option<InstanceName>,
 }
 
 /// How the users and streams are divided among NATS accounts (protocol §4).
@@ -148,6 +159,28 @@ pub struct ServerLimits {
 }
 
 impl Bus {
+    /// Returns the controller's NATS user in the account of the streams. Default: `controller`.
+    #[must_use]
+    pub fn controller_user(&self) -> String {
+        self.controller_user_or("controller")
+    }
+
+    /// Returns the controller's NATS user in the modules' account. Default: `controller-edge`.
+    #[must_use]
+    pub fn controller_edge_user(&self) -> String {
+        self.controller_user() + "-edge"
+    }
+
+    /// Returns the controller's AMQP user. Default: `substrate`.
+    #[must_use]
+    pub fn controller_amqp_user(&self) -> String {
+        self.controller_user_or("substrate")
+    }
+
+    fn controller_user_or(&self, default: &str) -> String {
+        self.controller.as_ref().map_or(default.to_owned(), |name| format!("controller.{name}"))
+    }
+
     /// Returns `true` for a loopback address with a port. Other addresses are not allowed, because
     /// the monitoring endpoint is unauthenticated.
     #[must_use]
@@ -176,6 +209,10 @@ impl Default for Bus {
             limits: ServerLimits::default(),
             authorization_timeout: Duration::from_secs(30),
             legacy: false,
+            amqp: None,
+            adopted: None,
+            has_nats: true,
+            controller: None,
         }
     }
 }
@@ -286,6 +323,9 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             "limits",
             "authorization_timeout",
             "legacy",
+            "amqp",
+            "adopted",
+            "controller",
         ],
     );
     let tls = table.get("tls");
@@ -293,6 +333,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
 
     let default = Bus::default();
     let events = read_events(&table.get("events"));
+    let has = |key| table.get(key).value.is_some();
     let mut bus = Bus {
         name: table.get("name").convert(parse_server_name).unwrap_or(default.name),
         account_prefix: table
@@ -321,6 +362,10 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
             .duration(SECOND..=Duration::from_secs(120))
             .unwrap_or(default.authorization_timeout),
         legacy: table.get("legacy").bool().unwrap_or_default(),
+        amqp: read_amqp(&table.get("amqp")),
+        adopted: read_adopted(table),
+        has_nats: !has("amqp") || has("listen") || has("servers") || has("adopted"),
+        controller: table.get("controller").convert(parse_controller),
     };
     read_servers(table, &mut bus);
     if bus.servers.is_empty() && bus.listen.port() == bus.monitor.port() {
@@ -457,6 +502,11 @@ fn parse_server_name(text: &str) -> Result<ConfigText, DiagnosticKind> {
         Ok(_) => ConfigText::read(text),
         Err(error) => Err(DiagnosticKind::Name { found: text.to_owned(), error }),
     }
+}
+
+fn parse_controller(text: &str) -> Result<InstanceName, DiagnosticKind> {
+    let name = InstanceName::new(text).ok().filter(|_| text.len() <= 32);
+    name.ok_or(DiagnosticKind::Expected("up to 32 lowercase letters, digits and `-`"))
 }
 
 fn parse_account_prefix(text: &str) -> Result<ConfigText, DiagnosticKind> {

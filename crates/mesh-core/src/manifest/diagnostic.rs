@@ -312,6 +312,12 @@ diagnostic_kinds! {
     /// An invalid address for clients.
     #[error("{} is not a host name or IP address", quoted(.0))]
     Host(String) => "bad-host", "write it as `bus.example` or `10.0.0.1`, without a port";
+    /// A value does not have the expected form. It is not quoted, because it may hold a password.
+    #[error("expected {0}")]
+    Expected(&'static str) => "bad-value", "correct the value; secrets never go into the mesh file";
+    /// A setting of the mesh's own server is given for an adopted server.
+    #[error("the key has no effect on an adopted server")]
+    SetByOwner => "set-by-owner", "remove it; the server's own configuration decides this";
     /// A value is empty.
     #[error("must not be empty")]
     Empty => "empty", "set a value, or remove the key if it is optional";

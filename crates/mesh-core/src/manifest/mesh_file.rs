@@ -30,6 +30,9 @@ pub struct MeshFile {
     pub realms: Vec<Realm>,
     /// The server configuration.
     pub bus: Bus,
+    /// The directory from which modules read their credentials, relative to the mesh file. Default:
+    /// `.mesh/credentials`.
+    pub credentials: Option<String>,
     pub(super) source: Source,
 }
 
@@ -114,7 +117,10 @@ impl MeshFile {
 }
 
 fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
-    root.expect_keys(&["nodes"], &["assignments", "people", "sdks", "realms", "bus"]);
+    root.expect_keys(
+        &["nodes"],
+        &["assignments", "people", "sdks", "realms", "bus", "credentials"],
+    );
     let nodes = root.get("nodes").tables(&["name"], &["builder"]);
     let builders = nodes.iter().filter(|table| table.get("builder").bool() == Some(true));
     let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &["legacy"]);
@@ -135,6 +141,7 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
         sdks: read_sdks(&root.get("sdks")),
         realms: read_realms(&root.get("realms")),
         bus: read_bus(&root.get("bus")),
+        credentials: root.get("credentials").text(),
         source: root.source(),
     })
 }

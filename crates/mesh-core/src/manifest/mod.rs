@@ -36,6 +36,7 @@ mod bus;
 mod delivery;
 mod diagnostic;
 mod document;
+mod external;
 mod field;
 mod mesh;
 mod mesh_file;
@@ -57,6 +58,7 @@ pub use bus::{
 pub use delivery::{DeliverySettings, RetryPolicy};
 pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 pub use document::{FileKind, from_toml};
+pub use external::{AdoptedServer, AmqpBroker};
 pub use mesh::{AssignedModule, Mesh};
 pub use mesh_file::{Access, Assignment, MeshFile, Person};
 pub use module::{

@@ -1,7 +1,7 @@
 //! Distributes credentials as files: `n1.mail.json.move` beside `n1.mail.json`.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt as _, chown};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -83,14 +83,9 @@ impl FileCredentials {
     fn write_staged(&self, user: &Principal, credential: &Credential) -> Result<(), StorageError> {
         let (path, original) = (staged(&self.from, user), fs::metadata(file(&self.from, user))?);
         write(&path, credential)?;
-        let written = fs::metadata(&path)?;
-        let group_reads = original.mode() & 0o040 != 0;
-        if written.uid() != original.uid() || group_reads && written.gid() != original.gid() {
-            chown(&path, Some(original.uid()), Some(original.gid())).map_err(|error| {
-                format!("cannot give {} the owner of the credential: {error}", path.display())
-            })?;
-        }
-        Ok(fs::set_permissions(&path, original.permissions())?)
+        mesh_bus::atomic_write::copy_access(&original, &path).map_err(|error| {
+            format!("cannot give {} the owner of the credential: {error}", path.display()).into()
+        })
     }
 
     /// Replaces the user's credential atomically, and thereby removes its `.move` file.

@@ -100,11 +100,19 @@ impl Composition {
 
     /// Reports users inside realms that have the same name as a module's user.
     fn duplicate_users(&self, file: &MeshFile) -> Option<Diagnostics> {
-        let duplicates = self.users.windows(2).filter(|pair| pair[0].name() == pair[1].name());
-        let diagnostics = duplicates.filter_map(|pair| {
-            let mut locations = [pair[0].location()?, pair[1].location()?];
+        // A login name identifies a user on the server, and a display name its credential file.
+        let mut logins = HashMap::new();
+        let mut display_names = HashMap::new();
+        let diagnostics = self.users.iter().filter_map(|current| {
+            let same_login = logins.insert(current.name(), current);
+            let same_display_name = display_names.insert(current.display_name(), current);
+            let (other, user) = match same_login {
+                Some(other) => (other, current.name().to_owned()),
+                None => (same_display_name?, current.display_name()),
+            };
+            let mut locations = [other.location()?, current.location()?];
             locations.sort_by_key(|location| (location.line, location.column));
-            let (user, earlier) = (pair[0].name().to_owned(), locations[0].field.clone());
+            let earlier = locations[0].field.clone();
             let kind = DiagnosticKind::DuplicateUser { user, earlier };
             Some(Diagnostics::from(file.diagnostic(Severity::Error, &locations[1].field, kind)))
         });
@@ -186,10 +194,25 @@ impl Composition {
         nats::build_accounts(&self.bus, &self.users, verifiers)?.render_entries()
     }
 
+    /// Returns a user's login name on AMQP, or `None` if the user exists only on NATS.
+    #[must_use]
+    pub fn amqp_login(&self, user: &User) -> Option<String> {
+        match user.principal() {
+            // Realms have their own virtual hosts.
+            _ if user.account().is_federation() => None,
+            Principal::Enrolment { .. } => None,
+            // The controller needs only one user.
+            Principal::Controller { .. } => {
+                (user.name() == self.bus.controller_user()).then(|| self.bus.controller_amqp_user())
+            }
+            principal => Some(principal.amqp_user()),
+        }
+    }
+
     /// Returns the RabbitMQ users and durable queues for a virtual host (protocol §7).
     ///
-    /// `hash` is called with NATS user names such as `mail.n1`. On AMQP, users log in as
-    /// [`Principal::amqp_user`], and the controller as `substrate`.
+    /// `hash` is called with NATS user names such as `mail.n1`. On AMQP, users log in with
+    /// their [`amqp_login`](Self::amqp_login).
     ///
     /// # Errors
     /// Returns a [`RabbitError`] that lists the users without a hash.
@@ -201,22 +224,15 @@ impl Composition {
         let legacy = self.mesh.file().legacy_modules();
         let mut builder = VhostBuilder::new(vhost)?.describe(&legacy);
         let mut missing = Vec::new();
-        // Realms have their own virtual hosts, enrolment tokens work only on NATS, and the
-        // controller needs only one user.
-        let local_users = self.users.iter().filter(|user| {
-            let is_controller = matches!(user.principal(), Principal::Controller { .. });
-            let is_excluded = user.account().is_federation()
-                || matches!(user.principal(), Principal::Enrolment { .. });
-            !is_excluded && (!is_controller || user.name() == "controller")
-        });
-        for user in local_users {
+        for user in &self.users {
+            let Some(login) = self.amqp_login(user) else { continue };
             let Some(hash) = hash(user.name()) else {
                 missing.push(user.name().to_owned());
                 continue;
             };
             let principal = user.principal().clone();
             builder = builder.user(match principal {
-                Principal::Controller { .. } => VhostUser::controller(principal, hash),
+                Principal::Controller { .. } => VhostUser::controller(principal, hash).named(login),
                 _ => VhostUser::new(principal, user.permissions(), hash)
                     .with_legacy(&self.mesh, &legacy),
             })?;

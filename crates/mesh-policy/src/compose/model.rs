@@ -124,6 +124,16 @@ impl User {
         &self.name
     }
 
+    /// Returns the name that commands and credential files use on every broker: `n1.mail` for a
+    /// module, and otherwise the login name.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        match self.principal {
+            Principal::Module { .. } if !self.account.is_federation() => self.principal.amqp_user(),
+            _ => self.name.clone(),
+        }
+    }
+
     /// Returns the user's nats-server account.
     #[must_use]
     pub fn account(&self) -> Account {

@@ -27,7 +27,7 @@ pub(super) fn compose_users(
         Isolation::Split => Account::Edge,
         Isolation::OneAccount => Account::Mesh,
     };
-    let mut users = controller_users(bus.isolation, &locator);
+    let mut users = controller_users(bus, &locator);
     for (index, node) in mesh.nodes().iter().enumerate() {
         let mut add = |principal, rules: AnnotatedPermissions, key: &str| {
             let location = locator.locate(format!("nodes[{index}].{key}"));
@@ -65,24 +65,29 @@ pub(super) fn compose_users(
 }
 
 /// Returns the controller's one or two users.
-fn controller_users(isolation: Isolation, locator: &Locator<'_>) -> Vec<User> {
-    let controller_user = |name: &str, account, rules: AnnotatedPermissions| {
-        let principal = Principal::Controller { name: InstanceName::default_name() };
+fn controller_users(bus: &Bus, locator: &Locator<'_>) -> Vec<User> {
+    let controller_user = |name, account, rules: AnnotatedPermissions| {
+        let instance = bus.controller.clone().unwrap_or_else(InstanceName::default_name);
+        let principal = Principal::Controller { name: instance };
         let controller = user(account, principal, &rules, None, |field| locator.locate(field));
-        User { name: name.to_owned(), ..controller }
+        User { name, ..controller }
     };
-    match isolation {
+    match bus.isolation {
         Isolation::Split => vec![
-            controller_user("controller", Account::Bus, AnnotatedPermissions::for_controller_bus()),
             controller_user(
-                "controller-edge",
+                bus.controller_user(),
+                Account::Bus,
+                AnnotatedPermissions::for_controller_bus(),
+            ),
+            controller_user(
+                bus.controller_edge_user(),
                 Account::Edge,
                 AnnotatedPermissions::for_controller_edge(),
             ),
         ],
         Isolation::OneAccount => {
             vec![controller_user(
-                "controller",
+                bus.controller_user(),
                 Account::Mesh,
                 AnnotatedPermissions::for_controller(),
             )]
@@ -413,7 +418,7 @@ fn peer_mailbox_kinds(realms: &[Realm], peer: &RealmName) -> Vec<MailboxKind> {
 /// Returns the names of all NATS users that the file defines, even if their manifests are invalid.
 #[must_use]
 pub fn user_names(file: &MeshFile) -> HashSet<String> {
-    let mut names = HashSet::from(["controller", "controller-edge"].map(str::to_owned));
+    let mut names = HashSet::from([file.bus.controller_user(), file.bus.controller_edge_user()]);
     names.extend(file.nodes.iter().map(|node| format!("host.{node}")));
     names.extend(file.builders.iter().map(|node| format!("builder.{node}")));
     for assignment in &file.assignments {

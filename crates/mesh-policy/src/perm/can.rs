@@ -516,7 +516,7 @@ fn recipients(mesh: &Composition, user: &User, subject: &Subject) -> Recipients 
     let mut streams = mesh.topology().streams().iter().filter(|_| has_streams);
     let server = ["$JS.API.", "$JS.ACK."].iter().any(|prefix| subject.as_str().starts_with(prefix));
     Recipients {
-        users: others.into_iter().map(|user| user.name().to_owned()).collect(),
+        users: others.into_iter().map(User::display_name).collect(),
         stream: streams.find(|stream| captures(&stream.subjects)).map(|stream| stream.name),
         server: server && has_streams,
         sender: !own.is_empty(),
@@ -543,7 +543,7 @@ fn publishers(mesh: &Composition, user: &User, filter: &Filter) -> Vec<String> {
     };
     let mut names: Vec<String> = (mesh.users().iter())
         .filter(|other| is_visible(other.account()) && may_publish(&other.permissions(), filter))
-        .map(|other| other.name().to_owned())
+        .map(User::display_name)
         .collect();
     let delivers = has_streams(user.account()) || user.account() == Account::Edge;
     for consumer in mesh.topology().consumers().iter().filter(|_| delivers) {

@@ -48,6 +48,7 @@ const CURRENT: Option<&str> = Some("disable_stats=true");
 pub struct ManagementApi {
     http: Http,
     vhost: String,
+    controller: String,
 }
 
 /// A user's resource permissions, or its topic permissions for `exchange`.
@@ -79,7 +80,24 @@ impl ManagementApi {
     /// `Invalid` if the file is unreadable or malformed, or uses `http://` for a host that is not a
     /// loopback address.
     pub fn from_file(path: &Path, vhost: &str) -> Result<Self, TransportError> {
-        Ok(Self { http: Http::from_file(path)?, vhost: vhost.to_owned() })
+        Ok(Self {
+            http: Http::from_file(path)?,
+            vhost: vhost.to_owned(),
+            controller: "substrate".to_owned(),
+        })
+    }
+
+    /// Sets the login name of the mesh's controller. Default: `substrate`.
+    #[must_use]
+    pub fn with_controller(self, controller: String) -> Self {
+        Self { controller, ..self }
+    }
+
+    fn user_name(&self, user: &Principal) -> String {
+        match user {
+            Principal::Controller { .. } => self.controller.clone(),
+            _ => user.amqp_user(),
+        }
     }
 
     /// Exports the definitions of the whole broker, including its password hashes.
@@ -97,6 +115,34 @@ impl ManagementApi {
     /// The errors of [`definitions`](Self::definitions), and `Broker` if a row is invalid.
     pub async fn import(&self, definitions: &Value) -> Result<(), TransportError> {
         self.http.post(&["definitions"], definitions).await
+    }
+
+    /// Deletes a queue with its messages, if it exists.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn delete_queue(&self, queue: &str) -> Result<(), TransportError> {
+        self.http.delete(&["queues", &self.vhost, queue]).await
+    }
+
+    /// Removes a queue's bindings to `exchange` with this routing key. Queued messages stay.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn unbind(
+        &self,
+        exchange: &str,
+        queue: &str,
+        key: &str,
+    ) -> Result<(), TransportError> {
+        let path = ["bindings", &self.vhost, "e", exchange, "q", queue];
+        for binding in self.list::<Value>(&path).await? {
+            if binding["routing_key"] == key {
+                let id = text(&binding["properties_key"]);
+                self.http.delete(&[&path[..], &[&id]].concat()).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the virtual host with all its messages, and then these users from the whole broker.
@@ -164,7 +210,7 @@ impl ManagementApi {
 #[async_trait]
 impl BrokerAccounts for ManagementApi {
     async fn restrictions(&self, user: &Principal) -> Result<Option<Restrictions>, TransportError> {
-        let name = user_name(user);
+        let name = self.user_name(user);
         let (append, consume) = exclusions(&name);
         Ok(self.permissions(&name).await?.map(|permissions| Restrictions {
             deny_append: append.original(&permissions.write).is_some(),
@@ -177,7 +223,7 @@ impl BrokerAccounts for ManagementApi {
         user: &Principal,
         restrictions: Restrictions,
     ) -> Result<(), TransportError> {
-        let name = user_name(user);
+        let name = self.user_name(user);
         if matches!(user, Principal::Controller { .. }) && restrictions != Restrictions::default() {
             let detail = format!("the controller's user {name} cannot be restricted");
             return Err(self.http.error(ErrorKind::Invalid, detail));
@@ -201,14 +247,14 @@ impl BrokerAccounts for ManagementApi {
 
     async fn connections(&self, user: &Principal) -> Result<Vec<String>, TransportError> {
         let all: Vec<Connection> =
-            self.http.get(&["connections", "username", &user_name(user)], None).await?;
+            self.http.get(&["connections", "username", &self.user_name(user)], None).await?;
         Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
     }
 
     /// Closes by user, because closing by name fails until a connection appears in the statistics.
     async fn disconnect(&self, user: &Principal) -> Result<(), TransportError> {
         let open = self.connections(user).await?;
-        let result = self.http.delete(&["connections", "username", &user_name(user)]).await;
+        let result = self.http.delete(&["connections", "username", &self.user_name(user)]).await;
         // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
         // second one does. Repeating it would also close the client's new connections.
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
@@ -223,7 +269,7 @@ impl BrokerAccounts for ManagementApi {
     }
 
     async fn remove_user(&self, user: &Principal) -> Result<(), TransportError> {
-        let name = user_name(user);
+        let name = self.user_name(user);
         let Some(account) = self.find::<Value>(&["users", &name], None).await? else {
             return Ok(());
         };
@@ -296,13 +342,6 @@ impl BrokerAccounts for ManagementApi {
         let connections: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
         let connections = connections.into_iter().map(|connection| connection.user).collect();
         Ok(Activity { connections, connections_created, uptime: Duration::from_millis(uptime) })
-    }
-}
-
-fn user_name(user: &Principal) -> String {
-    match user {
-        Principal::Controller { .. } => "substrate".to_owned(),
-        _ => user.amqp_user(),
     }
 }
 

@@ -28,12 +28,15 @@ async fn guide_works_as_written() {
     let mut terminals = follow(&project, start);
     // This copy of the credential can reach only member c.
     let [a, b, c] = [0, 1, 2].map(|member| ports[member].address().to_string());
-    project.write("ada-on-c.json", project.read("guide/ada.json").replace(&a, &c).replace(&b, &c));
+    project.write(
+        "ada-on-c.json",
+        project.read("guide/.mesh/credentials/person.ada.json").replace(&a, &c).replace(&b, &c),
+    );
     project.connect("ada-on-c.json").await.unwrap();
 
     terminals.remove("c");
     follow(&project, revoke);
-    project.assert_denied("guide/ada.json").await;
+    project.assert_denied("guide/.mesh/credentials/person.ada.json").await;
     check_commands_without_member_c(&project);
 
     terminals.extend(follow(&project, restart));
@@ -43,7 +46,7 @@ async fn guide_works_as_written() {
 
     project.edit("guide/mesh.toml", "[] }]\n", "[] }]\n[bus]\nsync_interval = 'always'\n");
     assert_contains!(project.run(1, &["apply --mesh guide"]), "restart");
-    let revoke = "credential revoke person.ada --store guide/.mesh/secrets --bus guide/.mesh/bus";
+    let revoke = "credential revoke person.ada --mesh guide";
     assert_contains!(project.run(1, &[revoke]), "member a needs a restart", "one at a time");
     assert_contains!(project.run(1, &["status --mesh guide"]), "needs restart");
     terminals.remove("up");
@@ -55,17 +58,17 @@ fn revocation_fails_until_a_lost_member_list_is_recreated() {
     let guide = guide_with(&ports);
     let mesh = guide.split("```").find_map(|block| block.strip_prefix("toml mesh.toml"));
     project.write("mesh.toml", mesh.unwrap());
-    project.ok(&[COMPOSE, "--credentials creds"]);
-    fs::remove_file(project.path("bus/cluster.json")).unwrap();
-    fs::remove_file(project.path("bus/nats-server.conf")).unwrap();
-    assert_contains!(project.fails(&[REVOKE, "host.n1"]), "cluster.json", "mesh perm compose");
+    project.ok(&[APPLY]);
+    fs::remove_file(project.path(".mesh/bus/cluster.json")).unwrap();
+    fs::remove_file(project.path(".mesh/bus/nats-server.conf")).unwrap();
+    assert_contains!(project.fails(&[REVOKE, "host.n1"]), "cluster.json", "mesh up");
     // This file shows that the bus has streams.
     project.write(".mesh/floors.json", "");
     project.write("mesh.toml", "nodes = [{ name = 'n1' }, { name = 'n2' }]");
-    assert_contains!(project.fails(&[COMPOSE]), "cannot change the servers");
+    assert_contains!(project.fails(&[APPLY]), "cannot change the servers");
     project.write("mesh.toml", mesh.unwrap());
     // No member is running.
-    project.run(1, &[COMPOSE]);
+    Supervisor::spawn(project.command(&["up"])).wait_for_line("waiting");
     assert_contains!(project.run(1, &[REVOKE, "host.n1"]), "member a is unreachable");
 }
 
@@ -77,8 +80,6 @@ fn check_commands_without_member_c(project: &Project) {
     assert_eq!(EnrolmentToken::parse(token.lines().next().unwrap()).unwrap().servers().len(), 3);
     assert_contains!(run(1, "node token n2 --replace"), "the token is valid", "on member c");
     assert_contains!(run(1, "node remove n2"), "member c is unreachable");
-    let on_member = "credential revoke person.ada --store guide/.mesh/secrets --bus guide/c";
-    assert_contains!(project.fails(&[on_member]), "directory of member c");
 
     project.edit("guide/mesh.toml", "people = [", "people = [{ name = 'bob', tools = [] }, ");
     assert_contains!(run(0, "apply --yes"), "member c is unreachable");

@@ -1,4 +1,4 @@
-//! Tests of `mesh bus`, `mesh credential`, `mesh operator` and `mesh perm`, and their fixture.
+//! Tests of the commands that operate a mesh, and their fixture.
 #![allow(clippy::panic, clippy::future_not_send, reason = "test helpers")]
 
 mod adoption;
@@ -11,6 +11,7 @@ mod first_mesh;
 mod perm;
 mod plane;
 mod python;
+mod rabbitmq;
 mod running_server;
 mod supervisor;
 mod up;
@@ -42,14 +43,13 @@ const MAIL: &str =
     "name = 'mail'\nversion = '1'\nemits = ['sent', 'lost']\nconsumes = ['mail.sent']\n";
 const MAIL_FILE: &str = "creds/n1.mail.json";
 
-const COMPOSE: &str = "perm compose --store store --out bus";
-const ISSUE: &str = "operator issue --store store --bus bus";
-const ROTATE: &str = "credential rotate --store store --bus bus --credentials creds";
-const REVOKE: &str = "credential revoke --store store --bus bus";
-const RESTORE: &str = "credential restore --store store --bus bus";
-const LIST: &str = "credential list --store store";
-const GENESIS: &str = "bus genesis --credential creds/controller.json";
-const STATUS: &str = "status --credential creds/controller.json --dir bus";
+const ADA_FILE: &str = "creds/person.ada.json";
+const APPLY: &str = "apply --yes";
+const ISSUE: &str = "operator issue";
+const ROTATE: &str = "credential rotate";
+const REVOKE: &str = "credential revoke";
+const RESTORE: &str = "credential restore";
+const LIST: &str = "credential list";
 
 /// Asserts that a text contains every given substring.
 macro_rules! assert_contains {
@@ -60,7 +60,7 @@ macro_rules! assert_contains {
 }
 use assert_contains;
 
-/// A temporary directory with the files of a one-module mesh, a certificate and a secret store.
+/// A temporary directory with the files of a one-module mesh and a certificate.
 struct Project {
     dir: tempfile::TempDir,
     certificate: Certificate,
@@ -86,24 +86,22 @@ impl Project {
         project.write(
             "mesh.toml",
             format!(
-                "nodes = [{{ name = 'n1', builder = true }}]\n\
+                "credentials = 'creds'\nnodes = [{{ name = 'n1', builder = true }}]\n\
              people = [{ADA}{{ name = 'bob', tools = [] }}]\n\
              assignments = [{MAIL_ASSIGNMENT}]\n\
              [bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n{extra}\n"
             ),
         );
         project.write("mail.toml", MAIL);
-        project.write("bus/tls/cert.pem", project.certificate.cert_pem());
-        project.write("bus/tls/key.pem", project.certificate.key_pem());
-        fs::create_dir(project.path("store")).unwrap();
-        project.chmod("store", 0o700);
+        project.write(".mesh/bus/tls/cert.pem", project.certificate.cert_pem());
+        project.write(".mesh/bus/tls/key.pem", project.certificate.key_pem());
         project
     }
 
-    /// Creates the files and composes them, with the credentials in `creds`.
+    /// Creates the files and applies them, with the credentials in `creds`.
     fn composed(extra: &str) -> Self {
         let project = Self::new(extra);
-        project.ok(&[COMPOSE, "--credentials creds"]);
+        project.ok(&[APPLY]);
         project
     }
 
@@ -171,16 +169,25 @@ impl Project {
         serde_json::from_str(output.lines().next().unwrap()).unwrap()
     }
 
+    /// Runs `mesh apply --yes`, and returns its result.
+    #[track_caller]
+    fn apply(&self, code: i32) -> Value {
+        let output = self.run(code, &[APPLY, "--json"]);
+        serde_json::from_str(output.lines().find(|line| line.contains("mesh.apply/1")).unwrap())
+            .unwrap()
+    }
+
     fn bus(&self) -> BusDir {
-        BusDir::new(self.path("bus"))
+        BusDir::new(self.path(".mesh/bus"))
     }
 
     fn config(&self) -> String {
-        self.read("bus/nats-server.conf")
+        self.read(".mesh/bus/nats-server.conf")
     }
 
     fn store(&self) -> SecretStore {
-        SecretStore::open_with_timeout(self.path("store"), "test", TIMEOUT, |_| {}).unwrap()
+        SecretStore::open_with_timeout(self.path(".mesh/secrets/nats"), "test", TIMEOUT, |_| {})
+            .unwrap()
     }
 
     fn state(&self, user: &str) -> Option<State> {
@@ -192,7 +199,7 @@ impl Project {
     }
 
     fn supervisor_command(&self, extra: &str) -> Command {
-        let mut command = self.command(&["bus run --dir bus --interval 50ms", extra]);
+        let mut command = self.command(&["bus run --dir .mesh/bus --interval 50ms", extra]);
         command.env("MESH_NATS_SERVER", find_program().unwrap());
         command
     }
@@ -225,7 +232,7 @@ impl Project {
 
     /// Locks the bus directory, imitating a supervisor that never reports a reload.
     fn silent_supervisor(&self) -> File {
-        let lock = File::create(self.path("bus/.supervisor.lock")).unwrap();
+        let lock = File::create(self.path(".mesh/bus/.supervisor.lock")).unwrap();
         lock.lock().unwrap();
         lock
     }

@@ -20,7 +20,7 @@ fn guide_project() -> Project {
 fn guide_shows_the_actual_output() {
     let project = guide_project();
     let blocks: Vec<_> = GUIDE.split("```console\n$ mesh ").skip(1).collect();
-    assert!(blocks.len() >= 7);
+    assert!(blocks.len() >= 6);
     for block in blocks {
         let (command, expected) = block.split("```").next().unwrap().split_once('\n').unwrap();
         let (command, code) = command.split_once("   # exit ").unwrap_or((command, "0"));
@@ -33,19 +33,27 @@ fn queries_have_stable_exit_codes_and_hints() {
     let project = guide_project();
     for (args, code, expected) in [
         ("can-i person.ada publish mesh.tools.vault.provision_grant", 1, "(denied)"),
-        ("can-i mail.n1 publish mesh.events.mail.letter.sent --reply _R_.a", 1, "reserved reply"),
-        ("can-i vault.n1 subscribe mesh.tools.vault.open --group serve --mesh .", 0, "yes"),
-        ("can-i vault.n1 subscribe mesh.tools.vault.open", 1, "only in queue group serve"),
-        ("can-i mail.n1 publish mesh.events.*", 2, "wildcards"),
-        ("can-i mail.n1 publish a --group g", 2, "invalid option"),
-        ("can-i mail.n1 subscribe a --group g.g", 2, "invalid queue group"),
-        ("can-i mail.n1 publish a --mesh mail.toml", 2, "hint"),
-        ("explain bob", 2, "did you mean person.bob?"),
-        ("explain n1.mail", 2, "did you mean mail.n1?"),
-        ("explain mail.n2", 2, "did you mean mail.n1?"),
-        ("explain controller-edge --json", 0, r#""schema":"mesh.perm.permissions/2""#),
+        ("can-i n1.mail publish mesh.events.mail.letter.sent --reply _R_.a", 1, "reserved reply"),
+        ("can-i n1.vault subscribe mesh.tools.vault.open --group serve --mesh .", 0, "yes"),
+        ("can-i n1.vault subscribe mesh.tools.vault.open", 1, "only in queue group serve"),
+        ("can-i n1.mail publish mesh.events.*", 2, "wildcards"),
+        ("can-i n1.mail publish mesh.a --group g", 2, "invalid option"),
+        ("can-i n1.mail subscribe mesh.a --group g.g", 2, "invalid queue group"),
+        ("can-i n1.mail publish mesh.a --mesh mail.toml", 2, "hint"),
+        ("can-i mail publish mail.letter.sent", 0, "yes: n1.mail"),
+        ("can-i mail subscribe vault.opened", 0, "may consume vault.opened"),
+        ("can-i bob subscribe vault.opened", 1, "may not consume"),
+        ("can-i bob publish vault.open", 0, "calls the tool"),
+        ("can-i n2.vault subscribe vault.open", 0, "serves the tool"),
+        ("can-i mail publish mail.letter.snet", 2, "no event or tool"),
+        ("who vault.opened", 0, "n1.mail may consume"),
+        ("who vault.closed", 2, "no event or tool"),
+        ("explain vault", 2, "n1.vault or n2.vault"),
+        ("explain mail.n1", 2, "did you mean n1.mail?"),
+        ("explain n2.mail", 2, "did you mean n1.mail?"),
+        ("explain controller-edge --json", 0, r#""schema":"mesh.perm.permissions/1""#),
         ("who _INBOX.>", 0, "no user may"),
-        ("who mesh.tools.vault.open --json", 0, r#""user":"vault.n2""#),
+        ("who mesh.tools.vault.open --json", 0, r#""user":"n2.vault""#),
         ("diff . mesh.toml", 0, "unchanged"),
         ("diff next.toml mesh.toml", 0, "not widened"),
         ("diff mesh.toml store", 2, "hint"),
@@ -59,7 +67,7 @@ fn invalid_manifest_affects_only_its_module() {
     let project = Project::new("");
     project.edit("mail.toml", "'sent'", "'s e n t'");
     assert_contains!(
-        project.fails(&["perm explain mail.n1"]),
+        project.fails(&["perm explain n1.mail"]),
         "its manifest is invalid",
         "mail.toml:3:10"
     );
@@ -67,13 +75,13 @@ fn invalid_manifest_affects_only_its_module() {
 }
 
 #[test]
-fn diff_reports_consumers_that_need_genesis() {
+fn diff_reports_changed_consumers() {
     let (old, new) = (Project::new(""), Project::new(""));
     let diff = |code| new.json(code, &["perm diff", old.dir.path().to_str().unwrap(), "."]);
     old.edit("mail.toml", "'mail.sent'", "'mail.sent', 'mail.lost'");
-    assert_eq!(diff(0)["needs_genesis"], json!(["EVENTS/n1_mail"]));
+    assert_eq!(diff(0)["changed_consumers"], json!(["EVENTS/n1_mail"]));
     new.edit("mail.toml", "'mail.sent'", "'mail.lost', 'mail.sent'");
-    assert_eq!(diff(0)["needs_genesis"], json!([]));
+    assert_eq!(diff(0)["changed_consumers"], json!([]));
     new.edit("mail.toml", "['sent'", "['bounced', 'sent'");
     assert_eq!(diff(1)["users"][0]["granted"][0]["affects"], "mesh.events.mail.bounced");
     old.edit("mesh.toml", ADA, "");
@@ -82,16 +90,16 @@ fn diff_reports_consumers_that_need_genesis() {
 }
 
 #[test]
-fn compose_issues_missing_credentials_once() {
+fn apply_issues_missing_credentials_once() {
     let project = Project::new("");
-    assert_contains!(project.fails(&[COMPOSE]), "no secret for builder.n1", "--credentials");
     project.write(MAIL_FILE, "other content");
-    assert_contains!(project.fails(&[COMPOSE, "--credentials creds"]), "--replace");
+    assert_contains!(project.fails(&[APPLY]), "did not issue");
+    fs::remove_file(project.path(MAIL_FILE)).unwrap();
     assert_eq!(project.store().records().len(), 0);
 
-    let report = project.json(0, &[COMPOSE, "--credentials creds --replace"]);
+    let report = project.apply(0);
     let (issued, config) = (report["issued"].as_array().unwrap(), project.config());
-    assert_eq!((issued.len(), &report["applied"]), (5, &json!("no-server")));
+    assert_eq!((issued.len(), &report["activation"]), (5, &json!("no-server")));
     for file in issued.iter().map(|issued| issued["file"].as_str().unwrap()) {
         let login = project.login(file);
         assert!(
@@ -100,32 +108,25 @@ fn compose_issues_missing_credentials_once() {
         );
         assert_eq!(project.mode(file), 0o600);
     }
-    assert_eq!(project.ok(&[COMPOSE, "--credentials creds"]).matches("warning: ").count(), 1);
+    assert_eq!(project.ok(&[APPLY]).matches("warning: ").count(), 1);
     assert_eq!(project.config(), config);
 }
 
 #[test]
-fn compose_check_detects_each_difference() {
-    let project = Project::new("");
-    assert_contains!(
-        project.run(1, &[COMPOSE, "--check"]),
-        "missing: ",
-        "no secret for builder.n1"
-    );
-    project.ok(&[COMPOSE, "--credentials creds"]);
-    assert_contains!(project.ok(&[COMPOSE, "--check"]), "up to date");
-    project.edit("mail.toml", "'lost'", "'bounced'");
-    assert_contains!(project.run(1, &[COMPOSE, "--check"]), "out of date");
+fn export_is_private_and_follows_no_link() {
+    let project = Project::composed("");
+    project.ok(&["bus export own.conf"]);
+    assert_eq!((project.mode("own.conf"), project.read("own.conf")), (0o600, project.config()));
+    std::os::unix::fs::symlink("own.conf", project.path("link.conf")).unwrap();
+    assert_contains!(project.fails(&["bus export link.conf"]), "not a regular file");
 }
 
 #[test]
-fn compose_to_a_named_file_is_private_and_follows_no_link() {
-    let project = Project::composed("");
-    project.ok(&["perm compose --store store --out own.conf"]);
-    assert_eq!((project.mode("own.conf"), project.read("own.conf")), (0o600, project.config()));
-    std::os::unix::fs::symlink("own.conf", project.path("link.conf")).unwrap();
-    assert_contains!(
-        project.fails(&["perm compose --store store --out link.conf"]),
-        "not a regular file"
+fn users_cannot_share_a_credential_file() {
+    let project = Project::new(
+        "[[realms]]\nname = 'r'\ngateways = ['g']\ncomponents = [{ module = 'cc', nodes = ['mail'] }]",
     );
+    project.ok(&["check"]);
+    project.edit("mesh.toml", "'n1'", "'cc-local'");
+    assert_contains!(project.run(1, &["check"]), "user cc-local.mail is already defined");
 }

@@ -33,13 +33,13 @@ async fn rotated_client_reconnects_and_others_stay_connected() {
     let project = Project::composed("");
     let _supervisor = project.start();
     let mail = project.connect(MAIL_FILE).await.unwrap();
-    let controller = project.connect("creds/controller.json").await.unwrap();
+    let controller = project.connect(".mesh/credentials/controller.json").await.unwrap();
     let _host = project.connect("creds/host.n1.json").await.unwrap();
     let (mail_id, host_id) =
         (connection_id(&project, "mail").await, connection_id(&project, "host").await);
     project.write("old.json", project.read(MAIL_FILE));
 
-    assert_eq!(project.json(0, &[ROTATE, "mail.n1 controller controller-edge"])["applied"], "live");
+    assert_eq!(project.json(0, &[ROTATE, "mail controller controller-edge"])["activation"], "live");
     project.assert_denied("old.json").await;
     wait_for_reconnect(&mail).await;
     wait_for_reconnect(&controller).await;
@@ -52,18 +52,19 @@ async fn rotated_client_reconnects_and_others_stay_connected() {
 async fn issue_revoke_and_restore_take_effect_at_once() {
     let project = Project::composed("");
     let _supervisor = project.start();
-    assert_eq!(project.json(0, &[ISSUE, "ada --plain --out ada.json"])["applied"], "live");
-    let ada = project.connect("ada.json").await.unwrap();
+    assert_eq!(project.json(0, &[ISSUE, "ada --plain"])["activation"], "live");
+    let ada = project.connect(ADA_FILE).await.unwrap();
     let mut states = ada.transport().states();
 
-    assert_eq!(project.json(0, &[REVOKE, "person.ada"])["applied"], "live");
+    assert_eq!(project.json(0, &[REVOKE, "person.ada"])["activation"], "live");
     let disconnected = async { while states.next().await.unwrap().is_connected() {} };
     tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
-    project.assert_denied("ada.json").await;
-    assert_eq!(project.json(0, &[COMPOSE])["changed"], false);
+    project.assert_denied(ADA_FILE).await;
+    project.ok(&[APPLY]);
+    project.assert_denied(ADA_FILE).await;
 
     project.ok(&[RESTORE, "person.ada"]);
-    project.connect("ada.json").await.unwrap();
+    project.connect(ADA_FILE).await.unwrap();
     wait_for_reconnect(&ada).await;
 }
 
@@ -73,8 +74,8 @@ async fn revocation_applies_while_the_composed_file_needs_a_restart() {
     let project = Project::composed("");
     let _supervisor = project.start();
     project.edit("mesh.toml", "[bus]", "[bus]\nstore_dir = 'elsewhere'");
-    assert_contains!(project.fails(&[COMPOSE]), "needs-restart");
-    assert_contains!(project.ok(&[REVOKE, "mail.n1"]), "was reverted", "the change is live");
+    assert_contains!(project.run(1, &[APPLY]), "needs-restart");
+    assert_contains!(project.ok(&[REVOKE, "n1.mail"]), "was reverted", "the change is live");
     project.assert_denied(MAIL_FILE).await;
     project.connect("creds/host.n1.json").await.unwrap();
 }
@@ -86,8 +87,8 @@ async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
     let (user, method) = (format!("enrol.{id}").parse().unwrap(), Method::Bcrypt { cost: 4 });
     let minted = project.store().mint(&user, method, Timestamp::UNIX_EPOCH).unwrap();
     // Other commands keep the token's user and its secret.
-    project.ok(&[COMPOSE, "--credentials creds"]);
-    project.ok(&[ROTATE, "mail.n1"]);
+    project.ok(&[APPLY]);
+    project.ok(&[ROTATE, "n1.mail"]);
     let _supervisor = project.start();
     let mail = Credential::parse(project.read(MAIL_FILE)).unwrap();
     let token = EnrolmentToken::new(
@@ -122,7 +123,7 @@ async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
         assert_eq!(subscribe(filter).await.unwrap_err().kind(), ErrorKind::Denied, "{filter}");
     }
 
-    assert_contains!(project.fails(&[ROTATE, &format!("enrol.{id}")]), "single-use token");
+    assert_contains!(project.fails(&[ROTATE, &format!("enrol.{id}")]), "no user");
     project.ok(&[REVOKE, "--node n3"]);
     assert_eq!(enrol().await.unwrap_err().kind(), ErrorKind::Denied);
 }
@@ -136,8 +137,7 @@ fn orphaned_server_blocks_confirmation_and_a_second_server() {
     supervisor.child.kill().unwrap();
     supervisor.child.wait().unwrap();
     let hint = format!("stop process {}", orphan.0);
-    assert_eq!(project.json(0, &[COMPOSE])["applied"], "live");
-    assert_contains!(project.fails(&[REVOKE, "mail.n1"]), "supervisor was killed", &hint);
+    assert_contains!(project.fails(&[REVOKE, "n1.mail"]), "supervisor was killed", &hint);
 
     // The server's lock file reveals it even if the ports have changed, reload.json is missing or
     // the server does not respond.
@@ -145,16 +145,16 @@ fn orphaned_server_blocks_confirmation_and_a_second_server() {
     for (old, new) in project.ports.iter().zip(&ports) {
         project.edit("mesh.toml", &old.address().to_string(), &new.address().to_string());
     }
-    project.fails(&[COMPOSE]);
+    project.fails(&[APPLY]);
     let start = || text(&project.supervisor_command("").output().unwrap().stderr);
     assert_contains!(start(), &hint);
     fs::remove_file(project.bus().report_file()).unwrap();
     signal(orphan.0, Signal::STOP);
-    assert_contains!(project.fails(&[COMPOSE]), "supervisor was killed");
+    assert_contains!(project.fails(&[REVOKE, "mail"]), "supervisor was killed");
     assert_contains!(start(), "still running");
 
     drop(orphan);
     wait_until(|| !project.bus().has_server().unwrap());
-    assert_eq!(project.json(0, &[COMPOSE])["applied"], "no-server");
+    assert_eq!(project.apply(0)["activation"], "no-server");
     project.start();
 }

@@ -34,7 +34,7 @@ fn exit_code_reflects_how_the_server_stopped() {
 fn sighup_reloads_and_reports_are_printed_as_json() {
     let project = Project::composed("");
     let mut supervisor = Supervisor::spawn(project.supervisor_command("--json"));
-    assert_contains!(supervisor.wait_for_line("report"), "mesh.bus.run/2", r#""outcome":"live""#);
+    assert_contains!(supervisor.wait_for_line("report"), "mesh.bus.run/1", r#""outcome":"live""#);
     signal(supervisor.child.id(), Signal::HUP);
     assert_contains!(supervisor.wait_for_line("report"), r#""outcome":"live""#);
     project.bus().write("{").unwrap();
@@ -60,19 +60,19 @@ fn second_sigterm_ends_the_lame_duck_period() {
 #[ignore = "requires a broker"]
 fn startup_errors_have_hints() {
     let project = Project::composed("");
-    let server = format!("bus run --dir bus --server {}", find_program().unwrap().display());
+    let server = format!("bus run --dir .mesh/bus --server {}", find_program().unwrap().display());
     assert_contains!(
-        project.fails(&["bus run --dir bus --server missing/nats-server"]),
+        project.fails(&["bus run --dir .mesh/bus --server missing/nats-server"]),
         "install version"
     );
     assert_contains!(project.fails(&[&server, "--interval 0s"]), "--interval");
-    fs::create_dir(project.path("bus/.candidate.conf")).unwrap();
+    fs::create_dir(project.path(".mesh/bus/.candidate.conf")).unwrap();
     assert_contains!(project.fails(&[&server]), "cannot validate", "disk space");
     project.bus().write("accounts { M { users: [] } }\n").unwrap();
     assert_contains!(project.run(1, &[&server]), "line 1: account M has an empty list of users");
     fs::remove_file(project.bus().composed_file()).unwrap();
-    assert_contains!(project.fails(&[&server]), "no composed file", "mesh perm compose");
-    fs::remove_dir_all(project.path("bus")).unwrap();
+    assert_contains!(project.fails(&[&server]), "no composed file", "mesh apply");
+    fs::remove_dir_all(project.path(".mesh/bus")).unwrap();
     assert_contains!(project.fails(&[&server]), "copy its directory from .mesh/bus/members");
 }
 
@@ -81,7 +81,7 @@ fn startup_errors_have_hints() {
 fn validation_is_retried_after_a_transient_failure() {
     let project = Project::composed("");
     drop(project.start());
-    project.ok(&[ROTATE, "mail.n1"]);
+    project.ok(&[ROTATE, "n1.mail"]);
     let kill_first_check = "[ $1 = -t ] && [ ! -e killed ] && touch killed && kill -9 $$";
     project.write(
         "wrapper",
@@ -98,7 +98,7 @@ fn validation_is_retried_after_a_transient_failure() {
 fn two_buses_cannot_share_a_store_directory() {
     // The store may be the bus directory itself.
     let first = Project::composed("store_dir = '.'");
-    let second = Project::composed(&format!("store_dir = {:?}", first.path("bus")));
+    let second = Project::composed(&format!("store_dir = {:?}", first.path(".mesh/bus")));
     let _supervisor = first.start();
     assert_contains!(
         text(&second.supervisor_command("").output().unwrap().stderr),
@@ -147,12 +147,12 @@ fn pid_1_handles_signals_and_reaps_orphans() {
     let mut command = unshare(flags);
     command
         .args([env!("CARGO_BIN_EXE_mesh"), "bus", "run", "--interval", "50ms", "--dir"])
-        .arg(project.path("bus"));
+        .arg(project.path(".mesh/bus"));
     command.arg("--server").arg(find_program().unwrap());
     let mut supervisor = Supervisor::spawn(command);
     supervisor.wait_for_line("live");
     let init = children(supervisor.child.id())[0];
-    project.ok(&[ROTATE, "mail.n1"]);
+    project.ok(&[ROTATE, "n1.mail"]);
 
     let mut nsenter = Command::new("nsenter");
     if !flags.is_empty() {

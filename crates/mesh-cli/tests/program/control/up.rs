@@ -1,4 +1,4 @@
-//! `mesh init`, `mesh up`, `mesh apply` and `mesh bus maintain`, in the default layout.
+//! `mesh init`, `mesh up`, `mesh apply` and `mesh controller run`, in the default layout.
 
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
@@ -77,7 +77,7 @@ fn is_ready(port: &Port) -> bool {
 fn init_writes_a_valid_mesh_and_overwrites_nothing() {
     let project = Project::empty();
     project.write("new/.gitignore", "target\n");
-    assert_contains!(project.ok(&["init new"]), "run mesh up in new", "existing .gitignore");
+    assert_contains!(project.ok(&["init new"]), "run mesh up in new");
     assert_eq!(project.read("new/.gitignore"), "target\n");
     let mut check = project.command(&["check --deny-warnings"]);
     assert!(check.current_dir(project.path("new/modules")).output().unwrap().status.success());
@@ -92,7 +92,6 @@ fn up_without_a_server_or_with_invalid_files_creates_nothing() {
     let project = Project::initialised();
     let output = project.command(&["up"]).env_remove("MESH_NATS_SERVER").env("PATH", "").output();
     assert_contains!(text(&output.unwrap().stderr), "no usable nats-server", "install");
-    assert_contains!(project.fails(&["apply"]), "never been started");
     project.write(SHOP, "name = ");
     assert_contains!(project.fails(&["up"]), "shop.toml", "mesh check");
     assert!(!project.path(".mesh").exists());
@@ -100,15 +99,8 @@ fn up_without_a_server_or_with_invalid_files_creates_nothing() {
 
 #[test]
 #[ignore = "requires a broker"]
-fn cutover_freezes_the_mesh_and_up_keeps_rabbitmq_credentials() {
+fn cutover_freezes_the_mesh() {
     let project = Project::initialised();
-    let rabbit = format!("perm compose --format rabbit --url amqps://h/m --fingerprint {:064}", 0);
-    project.ok(&[&rabbit]);
-    assert_contains!(project.up_error(), "a mesh on RabbitMQ");
-    assert_contains!(project.read(SHOP_FILE), "amqps://");
-    fs::rename(project.path(".mesh"), project.path("old")).unwrap();
-    assert_contains!(project.fails(&["cutover plan --from old --to old"]), "same directory");
-
     drop(project.up());
     let journal = r#"{"version": 1, "state": {"phase": "armed", "controller": "", "modules": {},
         "staged": [], "without": [], "restart_only": [], "stopped": false, "switched_at": 0,
@@ -117,10 +109,8 @@ fn cutover_freezes_the_mesh_and_up_keeps_rabbitmq_credentials() {
     let original = project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     let _up = project.up();
     assert_contains!(project.ok(&["status"]), "the cutover is armed", "mesh files have changed");
-    project.write(".mesh/cutover/paths.json", r#"["old", ".mesh/credentials", "api.json"]"#);
-    assert_contains!(project.fails(&["cutover arm --to other"]), "change --to during a cutover");
-    let others = ["credential rotate shop.n1", "bus certificate --stage", "dlq replay --all"];
-    for command in others.into_iter().chain(["apply", "bus genesis --retire EVENTS/a", &rabbit]) {
+    let others = ["credential rotate n1.shop", "bus certificate stage", "dlq replay --all"];
+    for command in others.into_iter().chain(["apply", "credential restore shop"]) {
         assert_contains!(project.fails(&[command]), "during a cutover");
     }
     project.write("mesh.toml", original + "[bus.events]\nmax_age = '8d'\n");
@@ -140,7 +130,7 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     let http = Port::reserve().unwrap();
     let mut up = Supervisor::spawn(project.up_command(&format!("--http {}", http.address())));
     wait_until(|| is_ready(&http));
-    assert_contains!(project.ok(&["status"]), "n1_stock  0        0          0             no");
+    assert_contains!(project.ok(&["status"]), "n1.stock  0        0          0             no");
     up.wait_for_line(SHOP_FILE);
     assert_eq!([".mesh", SHOP_FILE].map(|name| project.mode(name)), [0o700, 0o600]);
     assert_contains!(project.up_error(), "already running");
@@ -181,9 +171,7 @@ fn only_a_confirmed_apply_widens_permissions() {
 
     let mut up = project.up();
     up.wait_for_line("run `mesh apply`");
-    for command in
-        ["perm compose", "credential rotate shop.n1", "bus genesis --reconcile", "status"]
-    {
+    for command in ["bus export out.conf", "credential rotate n1.shop", "status"] {
         assert_contains!(project.ok(&[command]), "mesh apply");
     }
     assert_contains!(project.run(1, &["apply"]), "calls the tool stock.count", "--yes");
@@ -199,11 +187,13 @@ fn only_a_confirmed_apply_widens_permissions() {
     assert!(grants() > before);
     assert_eq!(project.json(0, &["status"])["unapplied"], false);
 
-    // A restart applies a change that widens nothing.
+    // A restart deploys no edit, even if it widens nothing or is invalid.
     drop(up);
-    project.write(SHOP, narrow);
-    let _up = project.up();
-    assert_eq!(grants(), before);
+    for edit in [&narrow, "name = "] {
+        project.write(SHOP, edit);
+        project.up().wait_for_line("run `mesh apply`");
+        assert!(grants() > before);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -216,7 +206,7 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
     project.edit("mesh.toml", STOCK_ASSIGNMENT, &format!("{STOCK_ASSIGNMENT}{audit}"));
     // The stream's new size exceeds the account's old limit.
     project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_bytes = 3221225472");
-    assert_contains!(project.ok(&["apply --yes"]), "create EVENTS/n1_audit", "issued audit.n1");
+    assert_contains!(project.ok(&["apply --yes"]), "create EVENTS/n1_audit", "issued n1.audit");
     project.connect(".mesh/credentials/n1.audit.json").await.unwrap();
     project.place_order().await;
 
@@ -226,13 +216,13 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
     assert_eq!(refused.status.code(), Some(1));
     assert_contains!(text(&refused.stdout), "shop.order.placed would be dropped", "--prune");
     assert_contains!(text(&refused.stderr), "stock.toml", "warning", "restart stock");
-    assert_contains!(project.run(1, &["status"]), "n1_stock  1");
+    assert_contains!(project.run(1, &["status"]), "n1.stock  1");
     assert_contains!(project.ok(&["apply --yes --prune"]), "applied");
 
     project.edit("mesh.toml", audit, "");
-    let consumer = "EVENTS/n1_audit with a backlog of 1";
+    let consumer = "the consumer of n1.audit with a backlog of 1";
     wait_until(|| project.ok(&["apply --prune --dry-run"]).contains(&format!("delete {consumer}")));
-    assert_contains!(project.ok(&["apply"]), &format!("keep {consumer}"), "deactivated audit.n1");
+    assert_contains!(project.ok(&["apply"]), &format!("keep {consumer}"), "deactivated n1.audit");
     project.assert_denied(".mesh/credentials/n1.audit.json").await;
     assert_contains!(project.ok(&["apply --prune"]), &format!("deleted {consumer}"));
     assert!(!project.ok(&["apply"]).contains("audit"));
@@ -255,7 +245,7 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
     let _up = project.up();
     assert_eq!(project.login(SHOP_FILE), login);
     project.place_order().await;
-    wait_until(|| project.run(1, &["status"]).contains("n1_stock  2"));
+    wait_until(|| project.run(1, &["status"]).contains("n1.stock  2"));
     assert_contains!(project.ok(&["apply"]), "permissions are unchanged", "applied");
 }
 
@@ -269,10 +259,10 @@ async fn renewed_certificate_is_not_activated_as_a_side_effect() {
     up.wait_for_line("ready");
     let credential = project.read(SHOP_FILE);
     project.write(".mesh/bus/tls/cert.pem", project.certificate.cert_pem());
-    assert_contains!(project.fails(&["bus certificate --stage"]), "key.pem");
+    assert_contains!(project.fails(&["bus certificate stage"]), "key.pem");
     project.write(".mesh/bus/tls/key.pem", project.certificate.key_pem());
     signal(up.child.id(), Signal::HUP);
-    for command in ["credential revoke builder.n1", "perm compose", "credential rotate stock.n1"] {
+    for command in ["credential revoke builder.n1", "apply", "credential rotate n1.stock"] {
         project.ok(&[command]);
         project.connect(".mesh/credentials/n1.stock.json").await.unwrap();
     }
@@ -284,7 +274,7 @@ async fn renewed_certificate_is_not_activated_as_a_side_effect() {
     let _up = project.up();
     assert_eq!(project.read(SHOP_FILE), credential);
     project.place_order().await;
-    assert_contains!(project.ok(&["bus certificate --stage"]), &project.certificate.fingerprint());
+    assert_contains!(project.ok(&["bus certificate stage"]), &project.certificate.fingerprint());
 }
 
 #[test]
@@ -298,27 +288,26 @@ fn full_tier_certificate_that_the_server_has_not_loaded_never_stays_active() {
     params.custom_extensions = vec![CustomExtension::from_oid_content(&[1, 2, 3], vec![5, 0]); 2];
     project.write(".mesh/bus/tls/cert.pem", params.self_signed(&key).unwrap().pem());
     project.write(".mesh/bus/tls/key.pem", key.serialize_pem());
-    project.ok(&["bus certificate --stage"]);
-    assert_contains!(project.fails(&["bus certificate --switch"]), "x509");
+    project.ok(&["bus certificate stage"]);
+    assert_contains!(project.fails(&["bus certificate switch"]), "x509");
     project.ok(&["credential revoke host.n1"]);
-    project.ok(&["bus certificate --rollback"]);
+    project.ok(&["bus certificate rollback"]);
 
-    assert_contains!(project.fails(&["bus certificate --stage --generate"]), "unused key");
+    assert_contains!(project.fails(&["bus certificate stage --generate"]), "unused key");
     fs::remove_file(project.path(".mesh/bus/tls/key.pem")).unwrap();
-    project.ok(&["bus certificate --stage --generate"]);
+    project.ok(&["bus certificate stage --generate"]);
     project.edit("mesh.toml", "[bus]", "[bus]\nsync_interval = '2m'");
     project.run(1, &["apply --yes"]);
-    assert_contains!(project.fails(&["bus certificate --switch"]), "needs a restart");
+    assert_contains!(project.fails(&["bus certificate switch"]), "needs a restart");
     drop(up);
-    assert_contains!(project.fails(&["bus certificate --switch"]), "not running");
+    assert_contains!(project.fails(&["bus certificate switch"]), "not running");
     assert_eq!(project.read(active), original);
 
     // An interrupted switch leaves these files.
     project.write(".mesh/bus/previous.pem", original);
     project.write(active, project.read(".mesh/bus/next.pem"));
-    assert_contains!(project.fails(&["bus certificate --finish"]), "not running");
-    project.ok(&["bus certificate --rollback"]);
-    assert_contains!(project.fails(&["bus certificate --pin .mesh/bus/tls/cert.pem"]), "omits");
+    assert_contains!(project.fails(&["bus certificate finish"]), "not running");
+    project.ok(&["bus certificate rollback"]);
 
     fs::remove_file(project.path(active)).unwrap();
     let mut run = project.command(&["bus run --dir .mesh/bus"]);
@@ -332,10 +321,12 @@ fn full_tier_certificate_that_the_server_has_not_loaded_never_stays_active() {
 #[ignore = "requires a broker"]
 async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rotation() {
     let project = Project::initialised();
-    let nodes = format!("{{ name = 'n1' }}, {{ name = 'n3' }}]\npeople = [{ADA}]");
-    project.edit("mesh.toml", r#"{ name = "n1" }]"#, &nodes);
+    project.edit("mesh.toml", r#"{ name = "n1" }"#, "{ name = 'n1' }, { name = 'n3' }");
+    project.edit("mesh.toml", "# { name", "{ name");
     let mut up = project.up();
-    project.ok(&["operator issue ada --plain --out ada.json"]);
+    project.ok(&["operator issue ada --plain"]);
+    fs::rename(project.path(".mesh/credentials/person.ada.json"), project.path("ada.json"))
+        .unwrap();
     let manifest = ModuleManifest::parse("shop.toml", &project.read(SHOP)).unwrap();
     let connection = project.connect(SHOP_FILE).await.unwrap();
     let shop = Broker::builder(connection).manifest(&manifest).build().unwrap();
@@ -343,29 +334,29 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
 
     // Each step has the steps that are out of order before it, and the resulting number of pins.
     for (rejected, step, pins) in [
-        ("--switch --rollback --stage", "--stage --generate", 2),
-        ("--finish", "--switch", 2),
-        ("", "--rollback", 1),
-        ("--switch", "--stage", 2),
-        ("", "--switch", 2),
-        ("", "--finish", 1),
+        ("switch rollback stage", "stage --generate", 2),
+        ("finish", "switch", 2),
+        ("", "rollback", 1),
+        ("switch", "stage", 2),
+        ("", "switch", 2),
+        ("", "finish", 1),
     ] {
         for step in rejected.split_whitespace() {
             project.fails(&["bus certificate", step]);
         }
         let output = project.ok(&["bus certificate", step]);
-        let expected = if step == "--switch" { "--rollback" } else { SHOP_FILE };
+        let expected = if step == "switch" { "rollback" } else { SHOP_FILE };
         assert_contains!(output, expected, "not updated person.ada");
-        project.run(if step == "--rollback" { 2 } else { 0 }, &["bus certificate", step]);
-        assert_eq!(project.read(SHOP_FILE) == original, step == "--rollback");
-        project.ok(&["credential rotate stock.n1"]);
+        project.run(if step == "rollback" { 2 } else { 0 }, &["bus certificate", step]);
+        assert_eq!(project.read(SHOP_FILE) == original, step == "rollback");
+        project.ok(&["credential rotate n1.stock"]);
         let stock = project.read(".mesh/credentials/n1.stock.json");
         let token = project.ok(&["node token n3"]);
         let token = EnrolmentToken::parse(token.lines().next().unwrap()).unwrap();
         assert_eq!(token.fingerprints().iter().len(), pins, "{step}");
         assert_eq!(Credential::parse(stock).unwrap().fingerprints(), token.fingerprints());
         // Ada's credential pins only the first certificate.
-        let is_switched = ["--switch", "--finish"].contains(&step);
+        let is_switched = ["switch", "finish"].contains(&step);
         assert_eq!(project.connect("ada.json").await.is_err(), is_switched, "{step}");
 
         shop.publish("order.placed", &step).await.unwrap();
@@ -383,16 +374,16 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
 
 #[test]
 #[ignore = "requires a broker"]
-fn maintain_waits_for_the_broker_and_stops_on_sigterm() {
+fn controller_waits_for_the_broker_and_stops_on_sigterm() {
     let (project, http) = (Project::composed(""), Port::reserve().unwrap());
-    let flags = format!("--credential creds/controller.json --http {}", http.address());
-    let maintain = Supervisor::spawn(project.command(&["bus maintain", &flags]));
+    let flags = format!("--http {}", http.address());
+    let controller = Supervisor::spawn(project.command(&["controller run", &flags]));
     wait_until(|| TcpStream::connect(http.address()).is_ok());
     assert!(!is_ready(&http));
     let _supervisor = project.start();
-    project.ok(&[GENESIS]);
+    project.ok(&[APPLY]);
     wait_until(|| is_ready(&http));
     assert!(project.path(".mesh/floors.json").exists());
-    signal(maintain.child.id(), Signal::TERM);
-    assert_eq!(maintain.wait().0, Some(0));
+    signal(controller.child.id(), Signal::TERM);
+    assert_eq!(controller.wait().0, Some(0));
 }

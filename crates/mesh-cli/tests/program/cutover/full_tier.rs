@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::*;
 
-const ARM: &str = "mesh cutover arm --from credentials --management management.json";
+const ARM: &str = "mesh cutover arm";
 const STATUS: &str = "mesh cutover status";
 const SWITCH: &str = "mesh cutover switch";
 const ROLLBACK: &str = "mesh cutover rollback";

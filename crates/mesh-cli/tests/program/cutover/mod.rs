@@ -38,9 +38,14 @@ async fn runbook_moves_a_running_mesh() {
     let lines = blocks.flat_map(str::lines).filter(|line| line.starts_with("mesh cutover "));
     let printed = rig.dir.path().join("tail.log");
     let (stdout, dir) = (fs::File::create(&printed).unwrap().into(), rig.dir.path());
-    let _tail =
-        crate::event::start_tail(dir, "--credential credentials/substrate.json", stdout).await;
+    let _tail = crate::event::start_tail(dir, "", stdout).await;
     let tail_started = mesh_tests::cutover::now();
+    let mesh_id = |rig: &Rig| {
+        mesh_core::credential::Credential::parse(rig.read("credentials/n1.shop.json"))
+            .unwrap()
+            .mesh_id()
+    };
+    let original_id = mesh_id(&rig);
     let mut moves = Vec::new();
     for line in lines {
         let verb = line.split(' ').nth(2).unwrap();
@@ -78,6 +83,12 @@ async fn runbook_moves_a_running_mesh() {
     let ids: std::collections::HashSet<_> = ids.collect();
     let words = || fs::read_to_string(&printed).unwrap().split(' ').map(String::from).collect();
     wait_until(|| ids.is_subset(&words())).await;
+
+    // A rotation updates the file that the module reads, and keeps its deduplication store.
+    let file = rig.dir.path().join("credentials/n1.shop.json");
+    rig.expect(0, "mesh credential rotate shop").await;
+    assert_eq!(mesh_sdk::connect_without_store(&file).await.unwrap().system(), "nats");
+    assert_eq!(mesh_id(&rig), original_id);
 }
 
 /// Checks that neither `plan` nor an `arm` with a wrong password changes anything.
@@ -91,8 +102,9 @@ async fn check_plan(rig: &Rig, line: &str) {
     rig.expect(0, line).await;
     assert_eq!(state().await, before);
 
-    rig.write("wrong.json", &rig.read("management.json").replace('@', "wrong@"));
-    let arm = "mesh cutover arm --from credentials --management wrong.json";
-    assert_contains(&rig.expect(2, arm).await, "401");
+    let login = rig.read(".mesh/management.json");
+    rig.write(".mesh/management.json", &login.replace('@', "wrong@"));
+    assert_contains(&rig.expect(2, "mesh cutover arm").await, "401");
+    rig.write(".mesh/management.json", &login);
     assert_eq!(state().await.0, before.0);
 }

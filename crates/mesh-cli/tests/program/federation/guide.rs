@@ -68,7 +68,7 @@ async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
         ("hub", "children = ['acme.example', 'shop.example']", "peers = ['shop.example']"),
         ("shop", "parent = 'hub.example'", &format!("peers = ['hub.example']\n{gone}")),
     ];
-    let mut mesh = "nodes = []\n".to_owned();
+    let mut mesh = "credentials = 'credentials'\nnodes = []\n".to_owned();
     for (name, router, rest) in realms {
         mesh += &format!(
             "[[realms]]\nname = '{name}.example'\ngateways = ['{name}']\n{router}\n{rest}\n"

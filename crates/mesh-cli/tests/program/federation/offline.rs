@@ -69,7 +69,7 @@ fn explain_uses_the_configured_policy() {
             "capture",
             format!(r#"{{"fromRealm":"{from}","toPath":"{path}","correlationId":"c"}}"#),
         );
-        let (code, stdout, _) = dir.run("federation explain capture --config gateway.toml --json");
+        let (code, stdout, _) = dir.run("explain envelope capture --config gateway.toml --json");
         let output: Value = serde_json::from_str(&stdout).unwrap();
         assert_eq!(
             (code, output["rejected"]["by"].as_str()),

@@ -220,3 +220,25 @@ fn invalid_cluster_is_rejected() {
         assert_eq!((errors.len(), errors[0].2.as_str(), errors[0].3), (1, field, code));
     }
 }
+
+#[test]
+fn mesh_on_amqp_has_nats_only_once_it_names_a_target() {
+    let pin = format!("fingerprint = '{:064}'", 0);
+    let amqp = format!("amqp = {{ url = 'amqps://h/v', {pin} }}");
+    let adopted = format!("adopted = {{ url = 'tls://h', config = 'c', {pin} }}");
+    let parse = |keys: String| MeshFile::parse("mesh.toml", &format!("nodes = []\n[bus]\n{keys}"));
+    for (keys, has_nats) in
+        [("legacy = true", false), ("listen = '10.0.0.1:1'", true), (&adopted, true)]
+    {
+        assert_eq!(parse(format!("{amqp}\n{keys}")).unwrap().bus.has_nats, has_nats, "{keys}");
+    }
+    for (keys, expected) in [
+        (amqp.replace("//", "//u:hunter2@"), "without a user or password"),
+        (adopted.replace("tls:", "amqps:"), "expected tls://"),
+        (amqp.replace(&pin, "fingerprint = []"), "the current certificate"),
+        (format!("{adopted}\nlisten = '10.0.0.1:1'"), "no effect on an adopted server"),
+    ] {
+        let error = parse(keys).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+}

@@ -56,6 +56,10 @@ impl VhostUser {
         Self { name, principal, permissions: None, legacy: LegacyGrants::default(), hash }
     }
 
+    pub(crate) fn named(self, name: String) -> Self {
+        Self { name, ..self }
+    }
+
     /// Lets a legacy module declare its queues, and lets the modules that it calls reply to it.
     pub(crate) fn with_legacy(self, mesh: &Mesh, legacy: &LegacyModules) -> Self {
         Self {

@@ -51,7 +51,7 @@ fn event_publish_reports_source_line_and_stream() {
 #[test]
 fn tool_call_reports_recipients_and_reply_subject_errors() {
     let reply = format!("_INBOX.mail.n1.vault.{RANDOM}");
-    let yes = "yes\n  by mail.toml:5:10: calls[0]\n  vault.n1 and vault.n2 may receive it";
+    let yes = "yes\n  by mail.toml:5:10: calls[0]\n  n1.vault and n2.vault may receive it";
     assert_eq!(publishes("mail.n1", "mesh.tools.vault.open", Some(&reply)), yes);
     assert_eq!(
         publishes("mail.n1", "mesh.tools.vault.open", None),

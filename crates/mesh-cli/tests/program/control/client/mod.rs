@@ -16,8 +16,7 @@ use super::*;
 pub(super) const PEOPLE: &str = "people = [
   { name = 'ada', tools = ['stock.count', 'stock.echo', 'stock.fail', 'stock.hang', 'stock.idle'] },
   { name = 'bob', tools = ['stock.count'] },
-  { name = 'root', administrator = true },
-]";
+  { name = 'root', administrator = true },";
 
 /// The manifest of `stock`, whose tools [`Project::serve_stock`] serves.
 pub(super) const STOCK: &str = "name = 'stock'\nversion = '1'\nconsumes = ['shop.order.placed']
@@ -37,12 +36,14 @@ impl Project {
     /// `ada.age`, which is sealed to `ada.key`, and the plain `bob.json`. There are no contexts.
     fn up_with_people() -> (Self, Supervisor) {
         let project = Self::initialised();
-        project.edit("mesh.toml", "[bus]", &format!("{PEOPLE}\n[bus]"));
+        project.edit("mesh.toml", "people = [", PEOPLE);
         project.write("modules/stock.toml", STOCK);
         let up = project.up();
         let recipient = project.ok(&["operator keygen ada.key"]);
-        project.ok(&["operator issue ada --out ada.age --recipient", &recipient]);
-        project.ok(&["operator issue bob --plain --out bob.json"]);
+        project.ok(&["operator issue ada --recipient", &recipient]);
+        project.ok(&["operator issue bob --plain"]);
+        project.write("ada.age", project.read(".mesh/credentials/person.ada.json.age"));
+        project.write("bob.json", project.read(".mesh/credentials/person.bob.json"));
         (project, up)
     }
 

@@ -8,12 +8,14 @@ use crate::event::start_tail;
 async fn calls_keep_their_json_fail_distinctly_and_need_no_controller() {
     let (project, up) = Project::up_with_people();
     let _stock = project.serve_stock(STOCK_FILE).await;
+    // Without a context, the mesh's directory provides the operator's credential.
+    assert_eq!(project.ok(&["tool call stock.restock"]), "\"ordered\"\n");
     project.ok(&["context add ada --credential ada.age --identity ada.key"]);
     let exact = "{\"z\":1.50,\"a\":[12345678901234567890123,1e400]}\n";
     assert_eq!(project.ok(&["tool call stock.echo", exact]), exact);
     assert_eq!(project.ok(&["tool call stock.echo --json"]), "{}\n");
     project.write("input.json", "[\n\"\u{9b}\"]");
-    let mut piped = project.command(&["tool call stock.echo -"]);
+    let mut piped = project.command(&["tool call stock.echo"]);
     piped.stdin(File::open(project.path("input.json")).unwrap());
     assert_eq!(text(&piped.output().unwrap().stdout), "[\"\\u009b\"]\n");
     assert_contains!(project.ok(&["tool describe stock.count"]), "articles", "\"article\": {");
@@ -54,7 +56,7 @@ fn selected_credential_lists_exactly_its_tools() {
     // With these descriptions, Ada's list has three pages.
     let long = format!("description = '{}", "x".repeat(25_000));
     project.edit("modules/stock.toml", "description = '", &long);
-    assert_contains!(project.fails(&["operator issue eve --plain --out eve"]), "`mesh apply`");
+    assert_contains!(project.fails(&["operator issue eve --plain"]), "`mesh apply`");
     project.ok(&["apply"]);
     wait_until(|| project.ok(&["tool list --credential bob.json"]).len() > 25_000);
     assert_contains!(project.fails(&["context add ada --credential ada.age"]), "--identity");
@@ -75,6 +77,6 @@ fn selected_credential_lists_exactly_its_tools() {
 
     assert_eq!(project.json(0, &["context use bob"])["current"], "bob");
     project.ok(&["context remove bob"]);
-    assert_contains!(project.fails(&["tool list"]), "no current context");
+    assert_contains!(project.fails(&["mcp"]), "no current context");
     assert_contains!(project.fails(&["context use bob"]), "no context bob");
 }

@@ -68,7 +68,7 @@ async fn source_change_is_built_as_requested(mut plane: Plane) {
     plane.apply();
     let output = submit(1, "refused", &format!("sdk = 'mesh-py'\n{WEB}"));
     assert_contains!(output, "the capability `tools`, which SDK mesh-py has not passed");
-    let output = submit(0, "4f2a --reason push", "sdk = 'mesh-py'\nemits = ['tick']");
+    let output = submit(0, "4f2a --note push", "sdk = 'mesh-py'\nemits = ['tick']");
     assert_contains!(output, "artefact = {", "file:///", &digest);
     assert_contains!(plane.project.run(1, &["build submit web broken"]), "syntax error");
     assert_contains!(plane.project.ok(&["build list"]), "4f2a", "broken");

@@ -5,6 +5,9 @@ use mesh_tests::servers::rabbit::RabbitConfig;
 
 use super::*;
 
+const CALL_AS_BOB: &str =
+    "tool call web.node --credential .mesh/credentials/person.bob.json.age --identity bob.key";
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected() {
@@ -18,9 +21,13 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     plane.project.edit("mesh.toml", "[bus]", &format!("people = {people}\n[bus]"));
     plane.apply();
     call_with_a_sealed_credential(&plane);
-    let issue = "operator issue ada --store .mesh/secrets --bus .mesh/bus --plain --out";
-    plane.project.ok(&[issue, ".mesh/credentials/person.ada.json"]);
-    plane.project.ok(&["context add ada --credential .mesh/rabbitmq/credentials/person.ada.json"]);
+    plane.project.ok(&["operator issue ada --plain"]);
+    assert_contains!(plane.project.fails(&["cutover plan"]), "no NATS server");
+    plane.project.edit("mesh.toml", "# listen", "listen");
+    assert_contains!(plane.project.run(1, &[APPLY]), "restart `mesh up`");
+    plane.stop("up", Signal::TERM);
+    plane.up();
+    plane.project.ok(&["context add ada --credential .mesh/credentials/person.ada.json"]);
     for verb in ["plan", "arm", "switch", "finish"] {
         plane.project.ok(&["cutover", verb]);
         plane.expect_next("n1.web", "handled n2");
@@ -37,6 +44,7 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
         assert_eq!(plane.starts(&module), ["1"]);
         assert_eq!(plane.node(node).broker.as_deref(), Some("nats"));
     }
+    plane.project.ok(&[CALL_AS_BOB]);
     assert!(predecessor.is_connected().await);
     let retired = plane.project.run(1, &["cutover retire --quiet 1s --timeout 0s"]);
     assert_contains!(retired, "users: predecessor;");
@@ -47,10 +55,11 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
 async fn full_tier_mesh_on_amqp_can_choose_a_cluster_until_it_is_armed() {
     let mut plane = Plane::on_rabbitmq(RabbitConfig::new()).await;
     plane.assign("web", "1", NODES, WEB);
+    plane.project.edit("mesh.toml", "# listen", "listen");
     plane.start();
     let ports = [[(); 4]; 3].map(|member| member.map(|()| Port::reserve().unwrap()));
     let single = plane.project.read("mesh.toml");
-    let mut file = single.split_once("[bus]").unwrap().0.to_owned();
+    let mut file = single.split_once("listen").unwrap().0.to_owned();
     for (name, ports) in ["a", "b", "c"].into_iter().zip(&ports) {
         let [client, route, admin, monitor] = ports.each_ref().map(Port::address);
         let keys = format!("client = '{client}'\nroute = '{route}'\nadmin = '{admin}'");
@@ -59,7 +68,7 @@ async fn full_tier_mesh_on_amqp_can_choose_a_cluster_until_it_is_armed() {
     plane.project.write("mesh.toml", file);
     assert_contains!(plane.project.fails(&["apply --yes"]), "stop `mesh up`");
     plane.stop("up", Signal::TERM);
-    assert_contains!(plane.apply(), "saved");
+    assert_contains!(plane.apply(), "mesh up");
 
     plane.spawn("up", plane.project.command(&["up --no-host"]));
     plane.expect("up", "3 members must be running");
@@ -81,14 +90,11 @@ async fn full_tier_mesh_on_amqp_can_choose_a_cluster_until_it_is_armed() {
 }
 
 fn call_with_a_sealed_credential(plane: &Plane) {
-    let (project, (server, proxy)) = (&plane.project, plane.rabbit.as_ref().unwrap());
-    let issue = "operator issue bob --rotate --store .mesh/rabbitmq/secrets --store-only";
-    let url = format!("--url amqps://{}/mesh --fingerprint", proxy.address());
+    let project = &plane.project;
     let key = project.ok(&["operator keygen bob.key"]);
-    project.ok(&[issue, &url, &server.fingerprint(), "--out bob.age --recipient", &key]);
-    plane.apply();
+    project.ok(&["operator issue bob --recipient", &key]);
     plane.expect_next("n1.web", "handled n2");
-    project.ok(&["tool call web.node --credential bob.age --identity bob.key"]);
+    project.ok(&[CALL_AS_BOB]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,6 +102,7 @@ fn call_with_a_sealed_credential(plane: &Plane) {
 async fn full_tier_rollback_reaches_the_hosts_and_finish_waits_for_a_dead_node() {
     let mut plane = Plane::on_rabbitmq(RabbitConfig::new()).await;
     plane.assign("web", "1", &["n1"], WEB);
+    plane.project.edit("mesh.toml", "# listen", "listen");
     plane.start();
     for verb in ["arm", "switch", "rollback"] {
         plane.project.ok(&["cutover", verb]);

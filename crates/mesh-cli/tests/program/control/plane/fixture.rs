@@ -45,13 +45,13 @@ impl Plane {
         Self::new(None)
     }
 
-    /// Like [`on_nats`](Self::on_nats), but launches a RabbitMQ node and writes `management.json`.
+    /// Like [`on_nats`](Self::on_nats), but launches a RabbitMQ node and writes the administrator's login.
     pub(super) async fn on_rabbitmq(config: RabbitConfig) -> Self {
         let server = RabbitServer::launch(config).await.unwrap();
         let management = json!({ "url": server.management().url() });
         let proxy = Proxy::start(server.address()).await.unwrap();
         let plane = Self::new(Some((server, proxy)));
-        plane.project.write("management.json", management.to_string());
+        plane.project.write(".mesh/management.json", management.to_string());
         plane
     }
 
@@ -60,9 +60,18 @@ impl Plane {
         let assignments = self.assignments.iter().map(|(module, nodes)| {
             format!("{{ module = '{module}', manifest = '{module}.toml', nodes = {nodes:?} }}")
         });
+        // On RabbitMQ, the mesh has no NATS server until a test names one.
+        let broker = match &self.rabbit {
+            Some((server, proxy)) => format!(
+                "amqp = {{ url = 'amqps://{}/mesh', fingerprint = '{}' }}\n# ",
+                proxy.address(),
+                server.fingerprint()
+            ),
+            None => String::new(),
+        };
         let mesh = format!(
             "nodes = [{{ name = 'n1', builder = true }}, {{ name = 'n2', builder = true }}]\n\
-             assignments = [{}]\n[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n",
+             assignments = [{}]\n[bus]\n{broker}listen = '{listen}'\nmonitor = '{monitor}'\n",
             assignments.collect::<Vec<_>>().join(", ")
         );
         self.project.write("mesh.toml", mesh);
@@ -106,16 +115,6 @@ impl Plane {
     pub(super) fn up(&mut self) {
         let mut command = self.project.command(&["up --no-host"]);
         command.env("MESH_NATS_SERVER", find_program().unwrap());
-        // Later starts remember the broker.
-        if let Some((server, proxy)) = self.rabbit.as_ref().filter(|_| self.log("up").is_empty()) {
-            command.args(["--amqp", &format!("amqps://{}/mesh", proxy.address())]);
-            command.args([
-                "--management",
-                "management.json",
-                "--fingerprint",
-                &server.fingerprint(),
-            ]);
-        }
         self.spawn_until_ready("up", command);
     }
 
@@ -154,7 +153,7 @@ impl Plane {
 
     /// Returns a command that uses a host's directory, and cannot see the controller's.
     fn on_machine(&self, machine: &str, arguments: &str) -> Command {
-        let mut command = self.project.command(&[arguments, "--dir", machine]);
+        let mut command = self.project.command(&[arguments, "--host-dir", machine]);
         command.current_dir(&self.machines);
         command
     }

@@ -1,0 +1,103 @@
+//! Selects the credential that a command uses.
+
+use std::env;
+use std::path::PathBuf;
+
+use clap::Args;
+use mesh_core::identity::Principal;
+use mesh_deploy::{Project, find_mesh_file};
+
+use super::contexts::Contexts;
+use super::credential::CredentialFiles;
+use crate::shell::{Failure, secret_file};
+
+/// The kind of credential that a command needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Person,
+    /// A person, or by default the operator of the mesh in the current directory.
+    PersonOrOperator,
+    Module,
+}
+
+impl Role {
+    fn accepts(self, principal: &Principal) -> bool {
+        match self {
+            Self::Person | Self::PersonOrOperator => matches!(principal, Principal::Person { .. }),
+            Self::Module => matches!(principal, Principal::Module { .. }),
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Self::Person | Self::PersonOrOperator => {
+                "a person's credential (from `mesh operator issue`)"
+            }
+            Self::Module => "a module's credential (.mesh/credentials/NODE.MODULE.json)",
+        }
+    }
+
+    pub(super) fn mismatch(self, found: &Principal) -> Failure {
+        let message = format!("this command cannot use the credential of {found}");
+        Failure::new(message, format!("use {}", self.description()))
+    }
+}
+
+// The options that select a credential.
+#[derive(Debug, Args)]
+pub(crate) struct ClientArgs {
+    /// A context from `mesh context add`. Default: MESH_CONTEXT, then the credential in
+    /// MESH_CREDENTIAL if it suits this command, then the current context.
+    #[arg(long, value_name = "NAME")]
+    context: Option<String>,
+    /// A sealed or plain credential file, which overrides any context.
+    #[arg(long, value_name = "FILE")]
+    credential: Option<PathBuf>,
+    /// The key file from `mesh operator keygen`, for a sealed credential.
+    #[arg(long, value_name = "FILE", requires = "credential")]
+    identity: Option<PathBuf>,
+}
+
+impl ClientArgs {
+    /// Selects the files, and checks that they hold a usable credential for `role`.
+    pub(crate) fn resolve(&self, role: Role) -> Result<CredentialFiles, Failure> {
+        let files = self.select(role)?;
+        let principal = files.read()?.principal().clone();
+        if !role.accepts(&principal) {
+            return Err(role.mismatch(&principal).with_location(files.credential.display()));
+        }
+        if !files.is_sealed() {
+            secret_file::warn_if_exposed(&files.credential);
+        }
+        Ok(files)
+    }
+
+    fn select(&self, role: Role) -> Result<CredentialFiles, Failure> {
+        if let Some(credential) = &self.credential {
+            return CredentialFiles::absolute(credential, self.identity.as_deref());
+        }
+        let from_env = || env::var("MESH_CONTEXT").ok().filter(|name| !name.is_empty());
+        if let Some(name) = self.context.clone().or_else(from_env) {
+            return Contexts::load()?.get(&name).cloned();
+        }
+        if let Ok(credential) = mesh_sdk::credential_path() {
+            let files = CredentialFiles { credential, identity: None };
+            // An unreadable file is reported, because the current context may be another mesh.
+            if files.read().ok().is_none_or(|found| role.accepts(found.principal())) {
+                return Ok(files);
+            }
+        }
+        let hint = format!("pass {} to --credential or `mesh context add`", role.description());
+        let missing = Failure::new("no credential and no current context", hint);
+        let operator = || local_operator().filter(|_| role == Role::PersonOrOperator);
+        Contexts::load()?.current().cloned().or_else(operator).ok_or(missing)
+    }
+}
+
+/// Returns the credential of the person `operator`, if the current directory's mesh has one.
+fn local_operator() -> Option<CredentialFiles> {
+    let project = Project::open(find_mesh_file(None).ok()?).ok()?;
+    let credential =
+        project.credential_file(Project::OPERATOR).ok().filter(|file| file.exists())?;
+    Some(CredentialFiles { credential, identity: None })
+}

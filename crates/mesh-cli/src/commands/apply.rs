@@ -1,0 +1,199 @@
+//! `mesh apply`.
+
+use std::fmt;
+use std::io::{self, IsTerminal as _, Write as _};
+
+use clap::Args;
+use mesh_bus::genesis;
+use mesh_core::text::Printable;
+use mesh_deploy::{Applied, Approval, Change, Outcome, Plan};
+use serde::Serialize;
+
+use crate::args::{MeshArgs, TimeoutArgs};
+use crate::runtime;
+use crate::shell::style::{ERROR, GOOD, HINT, WARNING};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
+use crate::view::changes::{describe_backlog, write_change, write_issued, write_unconfirmed};
+use crate::view::permissions;
+
+const AFTER_HELP: &str = "\
+Exit codes:
+  0  the changes are live, or take effect at the next `mesh up`; with --dry-run, they were shown
+  1  an approval is missing, the server needs a restart or a reload, a setting could not be updated,
+     a cluster member may still allow what was removed, or a node failed or did not complete in time
+  2  a file is invalid, or the command failed; running it again resumes it";
+
+/// Show the changes to the mesh files and make them live.
+///
+/// Compares the files with those last applied and with the broker, and asks before widening any
+/// permission. Then updates the broker, issues credentials for new modules, and waits for the
+/// enrolled nodes. If no file has changed, it reports the state of the last rollout.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct Apply {
+    /// Widen permissions and take over existing RabbitMQ users without asking.
+    #[arg(long, short)]
+    yes: bool,
+    /// Show the changes without applying them.
+    #[arg(long)]
+    dry_run: bool,
+    /// Delete what the mesh files no longer define: consumers and queues with their backlogs, grants
+    /// and nodes. On NATS, also discard the backlog of patterns that were removed from `consumes`.
+    #[arg(long)]
+    prune: bool,
+    /// Update this setting despite the risk that the plan describes, for example EVENTS.max_age.
+    #[arg(long, value_name = "OBJECT.FIELD", value_parser = parse_setting)]
+    accept: Vec<Approval>,
+    #[command(flatten)]
+    wait: TimeoutArgs,
+    #[command(flatten)]
+    mesh: MeshArgs,
+}
+
+fn parse_setting(text: &str) -> Result<Approval, &'static str> {
+    let (object, field) =
+        text.rsplit_once('.').ok_or("expected OBJECT.FIELD, such as EVENTS.max_age")?;
+    Ok(Approval::Setting(genesis::Approval { object: object.to_owned(), field: field.to_owned() }))
+}
+
+/// Ctrl-C keeps its default action, which also interrupts the prompt.
+pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
+    let project = args.mesh.project(shell)?.with_timeout(args.wait.timeout);
+    let mut approvals = args.accept.clone();
+    approvals.extend(args.prune.then_some(Approval::Prune));
+
+    let plan = runtime::block_on(project.plan())?;
+    print_plan(&plan, &approvals, shell)?;
+    if args.dry_run {
+        return shell.print(&NotApplied::DryRun).map(|()| Exit::Success);
+    }
+    for approval in plan.required_approvals() {
+        let refusal = match approval {
+            Approval::Prune => (!args.prune).then_some(NotApplied::NeedsPrune),
+            _ if args.yes || confirm(&approval) => None,
+            _ => Some(NotApplied::Declined),
+        };
+        if let Some(refusal) = refusal {
+            return shell.print(&refusal).map(|()| Exit::Failed);
+        }
+        approvals.push(approval);
+    }
+
+    let applied = runtime::block_on(project.apply(&plan, &approvals))?;
+    shell.print(&Output(&applied))?;
+    Ok(Exit::success_if(applied.outcome.is_success()))
+}
+
+fn print_plan(plan: &Plan, approvals: &[Approval], shell: &mut Shell) -> Result<(), Failure> {
+    if let Some(old) = plan.old_files() {
+        shell.print(&permissions::compare(old, plan.new_files()))?;
+    }
+    plan.notes().iter().for_each(|note| shell.print_note(note));
+    shell.print(&Changes { changes: plan.changes(), approvals })
+}
+
+/// Asks on the terminal. Returns `false` if there is none.
+fn confirm(approval: &Approval) -> bool {
+    let question = match approval {
+        Approval::TakeOver => "Give these existing users the permissions of the mesh files?",
+        _ => "Widen these permissions?",
+    };
+    let mut answer = String::new();
+    io::stdin().is_terminal()
+        && write!(io::stderr(), "{question} [y/N] ").is_ok()
+        && io::stdin().read_line(&mut answer).is_ok()
+        && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+}
+
+#[derive(Debug, Serialize)]
+struct Changes<'a> {
+    changes: &'a [Change],
+    #[serde(skip)]
+    approvals: &'a [Approval],
+}
+
+impl CommandOutput for Changes<'_> {
+    const SCHEMA: &'static str = "mesh.apply.plan/1";
+}
+
+impl fmt::Display for Changes<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.changes.iter().try_for_each(|change| write_change(f, change, self.approvals))
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(tag = "outcome", rename_all = "kebab-case")]
+enum NotApplied {
+    DryRun,
+    Declined,
+    NeedsPrune,
+}
+
+impl CommandOutput for NotApplied {
+    const SCHEMA: &'static str = Output::SCHEMA;
+}
+
+impl fmt::Display for NotApplied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let step = match self {
+            Self::DryRun => return writeln!(f, "{HINT}dry run{HINT:#}: nothing was changed"),
+            Self::Declined => "confirm on a terminal, or pass --yes",
+            Self::NeedsPrune => "let any backlog drain, or pass --prune to accept the losses above",
+        };
+        writeln!(f, "{ERROR}not applied{ERROR:#}: {step}")
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Output<'a>(&'a Applied);
+
+impl CommandOutput for Output<'_> {
+    const SCHEMA: &'static str = "mesh.apply/1";
+}
+
+impl fmt::Display for Output<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(applied) = self;
+        write_issued(f, &applied.issued)?;
+        for user in &applied.deactivated {
+            writeln!(f, "{WARNING}deactivated{WARNING:#} {user}: no longer in the mesh files")?;
+        }
+        for change in &applied.pruned {
+            if let Change::Delete { broker, consumer, backlog } = change {
+                writeln!(f, "deleted {}", describe_backlog(*broker, consumer, *backlog))?;
+            }
+        }
+        for drift in &applied.drift {
+            write_change(f, &Change::Update(drift.clone()), &[])?;
+            drift
+                .hint
+                .iter()
+                .try_for_each(|hint| writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint)))?;
+        }
+        write_unconfirmed(f, &applied.activation)?;
+        let (style, label, detail) = match applied.outcome {
+            Outcome::Live if applied.drift.is_empty() => {
+                (GOOD, "applied", "the bus matches the mesh files")
+            }
+            Outcome::Live => (GOOD, "applied", "the existing queues keep the settings above"),
+            Outcome::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
+            Outcome::NeedsRestart => (
+                WARNING,
+                "saved",
+                "restart `mesh up`, or each member of a cluster, to make the changes live",
+            ),
+            Outcome::NeedsReload => {
+                (ERROR, "not live", "reload the server, and run `mesh apply` again")
+            }
+            Outcome::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
+            Outcome::Unconfirmed => (ERROR, "partly applied", "not every member has confirmed"),
+            Outcome::Incomplete => (
+                ERROR,
+                "partly applied",
+                "the bus is updated, but not every node; see `mesh status`",
+            ),
+        };
+        writeln!(f, "{style}{label}{style:#}: {detail}")
+    }
+}

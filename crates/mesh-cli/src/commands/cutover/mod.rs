@@ -1,0 +1,120 @@
+//! `mesh cutover`.
+
+mod output;
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use mesh_core::time::parse_duration;
+use mesh_cutover::{Phase, Retirement};
+use mesh_deploy::{Cutover, ErrorKind};
+
+use self::output::Output;
+use crate::args::{MeshArgs, TimeoutArgs};
+use crate::runtime::until_interrupted;
+use crate::shell::{Exit, Failure, Shell};
+
+const AFTER_HELP: &str = "\
+Exit codes:
+  0    done; `status` has nothing to wait for; `retire` saw no clients
+  1    blocked or still waiting; `retire` saw clients
+  2    the command failed; `retire` could not observe the whole period
+  130  interrupted by Ctrl-C; running the command again resumes it";
+
+/// Move a running mesh from RabbitMQ (the source) to NATS (the target).
+///
+/// Name the NATS server under `[bus]`, run `mesh apply`, and start `mesh up`. Then run plan, arm,
+/// switch and finish. The runbook is docs/cutover.md.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP, mut_subcommands = |verb| verb.after_help(AFTER_HELP))]
+pub(crate) struct CutoverArgs {
+    #[command(subcommand)]
+    verb: Verb,
+    #[command(flatten)]
+    wait: TimeoutArgs,
+    #[command(flatten)]
+    mesh: MeshArgs,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the blockers, backlogs and changes in behaviour. Changes nothing.
+    Plan,
+    /// Pause the NATS consumers, and write a NATS credential beside each RabbitMQ credential.
+    Arm,
+    /// Show the phase, what the cutover is waiting for, and the next command.
+    Status,
+    /// Move the publishers to NATS, then each consumer once its RabbitMQ queue is empty.
+    Switch {
+        /// Do not wait for these offline or restart-only users to arm, for example n1.mail.
+        #[arg(long, value_name = "USER", num_args = 1..)]
+        without: Vec<String>,
+    },
+    /// Move the dead letters and delete the mesh's RabbitMQ users. This cannot be rolled back.
+    Finish {
+        /// Turn the RabbitMQ backlog of these modules into dead letters instead of waiting.
+        /// For host.NODE, do not wait for that node.
+        #[arg(long, value_name = "USER", num_args = 1..)]
+        abandon: Vec<String>,
+    },
+    /// Return to RabbitMQ.
+    Rollback {
+        /// Return at once, also during a switch or with NATS down. Events can be reordered.
+        #[arg(long)]
+        unordered: bool,
+    },
+    /// Check that RabbitMQ has no clients at all. Stops nothing.
+    Retire {
+        /// How long RabbitMQ must have no clients. The period must start within --timeout.
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        quiet: Duration,
+    },
+}
+
+pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let cutover = args.mesh.project(shell)?.with_timeout(args.wait.timeout).cutover();
+    let exit = until_interrupted(execute(&args.verb, &cutover, shell))?;
+    let only_reads = matches!(args.verb, Verb::Plan | Verb::Status | Verb::Retire { .. });
+    if exit == Exit::Interrupted && !only_reads {
+        shell.print_note("interrupted; consumers may stay paused until you repeat the command");
+    }
+    Ok(exit)
+}
+
+async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Exit, Failure> {
+    let result = match verb {
+        Verb::Plan => {
+            let plan = cutover.plan().await?;
+            return shell
+                .print(&Output(&plan))
+                .map(|()| Exit::success_if(plan.blockers.is_empty()));
+        }
+        Verb::Retire { quiet } => return retire(cutover, *quiet, shell).await,
+        Verb::Arm => cutover.arm().await,
+        Verb::Status => cutover.status().await,
+        Verb::Switch { without } => cutover.switch(without).await,
+        Verb::Finish { abandon } => cutover.finish(abandon).await,
+        Verb::Rollback { unordered: false } => cutover.rollback().await,
+        Verb::Rollback { unordered: true } => cutover.rollback_unordered().await,
+    };
+    let status = match result {
+        Err(error) if error.kind == ErrorKind::Blocked => {
+            shell.print_error(&Failure::from(error));
+            return Ok(Exit::Failed);
+        }
+        status => status?,
+    };
+    // `arm` does not wait for the processes to connect.
+    let is_done = if let Verb::Arm = verb { status.phase == Phase::Armed } else { status.complete };
+    shell.print(&Output(&status)).map(|()| Exit::success_if(is_done))
+}
+
+async fn retire(cutover: &Cutover, quiet: Duration, shell: &mut Shell) -> Result<Exit, Failure> {
+    shell.print_note(&format!("waiting until RabbitMQ has had no clients for {quiet:?}"));
+    let result = cutover.retire(quiet).await?;
+    shell.print(&Output(&result)).map(|()| match result {
+        Retirement::Proven => Exit::Success,
+        Retirement::Disproven { .. } => Exit::Failed,
+        _ => Exit::Error,
+    })
+}

@@ -1,0 +1,158 @@
+//! `mesh demo`: moves a running mesh between two in-memory brokers and counts its events.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::fmt;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use clap::Args;
+use mesh_core::port::Clock as _;
+use mesh_core::topology::StreamName;
+use mesh_cutover::{Command, Progress};
+use mesh_deploy::error_chain;
+use mesh_simulation::Executor;
+use mesh_simulation::clock::ManualClock;
+use mesh_simulation::cutover::{Rehearsal, Totals, Traffic, TrafficTotals};
+use mesh_transport_mem::InMemoryMesh;
+use serde::Serialize;
+
+use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
+use crate::shell::{CommandOutput, Exit, Failure, Shell};
+
+const INTRODUCTION: &str = "\
+Four modules move from RabbitMQ (the source) to NATS (the target) while they run.
+Here, both brokers are in-memory models and time is simulated.
+shop publishes 50 orders a second and calls stock. billing publishes an invoice for each
+order, and mail handles both kinds of event.";
+
+const NEXT_STEPS: &str = "\
+Next: `cargo xtask demo` runs a cutover on real brokers, and docs/cutover.md explains
+how to move your own mesh.";
+
+const STEPS: [(Option<Command>, &str); 4] = [
+    (None, "every module uses RabbitMQ"),
+    (Some(Command::Arm), "every module also connects to NATS, where its consumer is paused"),
+    (Some(Command::Switch), "publishers move first, then each consumer once its queue is empty"),
+    (Some(Command::Finish), "the modules leave RabbitMQ"),
+];
+
+/// The simulated time for which the traffic is measured after each step.
+const OBSERVATION: Duration = Duration::from_secs(3);
+
+/// Move a running mesh between two in-memory brokers, and count lost, duplicated and reordered
+/// events.
+#[derive(Debug, Args)]
+pub(crate) struct Demo {}
+
+#[derive(Debug, Serialize)]
+struct Report {
+    steps: Vec<Step>,
+    totals: TrafficTotals,
+}
+
+#[derive(Debug, Serialize)]
+struct Step {
+    command: Option<Command>,
+    description: &'static str,
+    progress: Vec<Progress>,
+    /// The number of events that each broker stored during [`OBSERVATION`].
+    source_events: u64,
+    target_events: u64,
+}
+
+impl Report {
+    fn is_clean(&self) -> bool {
+        let TrafficTotals { events, failed_publishes, failed_calls, .. } = self.totals;
+        events.lost + events.duplicated + events.reordered + failed_publishes + failed_calls == 0
+    }
+}
+
+impl CommandOutput for Report {
+    const SCHEMA: &'static str = "mesh.demo/1";
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{INTRODUCTION}\n")?;
+        for Step { command, description, progress, source_events, target_events } in &self.steps {
+            let name = command.map_or("start".to_owned(), |command| command.to_string());
+            writeln!(f, "{STRONG}{name}{STRONG:#}: {description}")?;
+            for Progress { user, message, .. } in progress {
+                // Hosts and builders have credentials too, but do not run in the demo.
+                if let Some(module) = user.as_deref().and_then(|user| user.strip_prefix("n1.")) {
+                    writeln!(f, "  {FAINT}{module:7}{FAINT:#} {message}")?;
+                }
+            }
+            writeln!(
+                f,
+                "  events in the next {OBSERVATION:?}: RabbitMQ {source_events}, NATS {target_events}\n"
+            )?;
+        }
+        let TrafficTotals { events, failed_publishes, calls, failed_calls, .. } = self.totals;
+        let Totals { published, handled, lost, duplicated, reordered, .. } = events;
+        let style = if self.is_clean() { GOOD } else { ERROR };
+        writeln!(
+            f,
+            "published {published}, handled {handled} (each order has two consumers), tool calls {calls}"
+        )?;
+        writeln!(
+            f,
+            "{style}lost {lost}, duplicated {duplicated}, reordered {reordered}, \
+             failed publishes {failed_publishes}, failed calls {failed_calls}{style:#}\n\n{NEXT_STEPS}"
+        )
+    }
+}
+
+type DemoResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+pub(crate) fn run(_: &Demo, shell: &mut Shell) -> Result<Exit, Failure> {
+    let report = simulate().map_err(|error| {
+        let message = format!("the demo failed: {}", error_chain(&*error));
+        Failure::new(message, "set MESH_LOG=debug for details")
+    })?;
+    shell.print(&report)?;
+    Ok(if report.is_clean() { Exit::Success } else { Exit::Failed })
+}
+
+/// Runs the cutover on a clock that advances whenever every task is idle.
+fn simulate() -> DemoResult<Report> {
+    let clock = ManualClock::new();
+    Executor::new(clock.clone())?.run(run_steps(clock))
+}
+
+async fn run_steps(clock: ManualClock) -> DemoResult<Report> {
+    let rehearsal = Rehearsal::start(Traffic::mesh()?, Arc::new(clock.clone())).await?;
+    let mut traffic = Traffic::new(rehearsal.clone());
+    traffic.start().await?;
+    let (sender, progress) = mpsc::channel();
+    let cutover = rehearsal.cutover().with_progress(move |step| _ = sender.send(step.clone()));
+    let (source, target, nobody) = (rehearsal.source(), rehearsal.target(), BTreeSet::new());
+    let mut steps = Vec::new();
+    for (command, description) in STEPS {
+        let status = match command {
+            Some(Command::Arm) => cutover.arm().await?,
+            Some(Command::Switch) => cutover.switch(&nobody).await?,
+            Some(Command::Finish) => cutover.finish(&nobody).await?,
+            _ => cutover.status().await?,
+        };
+        if !status.complete && command != Some(Command::Arm) {
+            return Err(format!("the cutover is still {}", status.phase).into());
+        }
+        let before = (stored_events(source).await?, stored_events(target).await?);
+        clock.sleep(OBSERVATION).await;
+        steps.push(Step {
+            command,
+            description,
+            progress: progress.try_iter().collect(),
+            source_events: stored_events(source).await? - before.0,
+            target_events: stored_events(target).await? - before.1,
+        });
+    }
+    Ok(Report { steps, totals: traffic.finish().await })
+}
+
+async fn stored_events(mesh: &InMemoryMesh) -> DemoResult<u64> {
+    let events = mesh.controller().administration()?.inspect(StreamName::Events).await?;
+    Ok(events.and_then(|events| events.last_sequence).unwrap_or(0))
+}

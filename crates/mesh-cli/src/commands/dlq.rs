@@ -1,0 +1,380 @@
+//! `mesh dlq`: inspects, replays and drops dead letters.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Args, Subcommand};
+use mesh_bus::dead_letters::{self, Entry, Refusal, ScanError, Selection};
+use mesh_core::dead_letter::DeadLetterReason;
+use mesh_core::name::{ConsumerName, NameError};
+use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
+use mesh_core::text::Printable;
+use mesh_core::time::{Timestamp, parse_duration};
+use mesh_deploy::{MeshFiles, error_chain};
+use mesh_transport_util::SystemClock;
+use serde::Serialize;
+
+use crate::args::MeshArgs;
+use crate::runtime::until_interrupted;
+use crate::shell::style::{ERROR, GOOD, STRONG};
+use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
+use crate::view::changes::consumer_name;
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The number of characters of an error that fit into the table.
+const MAX_ERROR_CHARS: usize = 60;
+
+const AFTER_HELP: &str = "\
+Exit codes:
+  0  success
+  1  a replay was refused, and its dead letter was kept
+  2  an ID is unknown, or not every dead letter could be read";
+
+/// Inspect, replay and drop dead letters: events that a consumer failed to handle.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct Dlq {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List dead letters, oldest first.
+    List(SelectArgs),
+    /// Print the headers and bodies of dead letters.
+    Show(SelectArgs),
+    /// Send dead letters back to the consumers that failed, which handle them with fresh attempts.
+    Replay(ChangeArgs),
+    /// Delete dead letters permanently.
+    Drop(ChangeArgs),
+}
+
+#[derive(Debug, Args)]
+struct SelectArgs {
+    /// Only the dead letters with these IDs, which `mesh dlq list` prints.
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    /// Only those of this module on one node (n1.stock) or on any node (stock).
+    #[arg(long, value_name = "NAME", value_parser = parse_consumer)]
+    consumer: Option<ConsumerName>,
+    /// Only those with this reason. RabbitMQ records terminated, max-deliver or aged-out.
+    #[arg(long, value_parser = PossibleValuesParser::new(DeadLetterReason::ALL.map(DeadLetterReason::as_str))
+        .try_map(|name| parse_reason(&name)))]
+    reason: Option<DeadLetterReason>,
+    /// Only those from this time on: an RFC 3339 time, or a duration ago such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    since: Option<Timestamp>,
+    /// Only those from before this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    before: Option<Timestamp>,
+    #[command(flatten)]
+    mesh: MeshArgs,
+}
+
+#[derive(Debug, Args)]
+struct ChangeArgs {
+    #[command(flatten)]
+    select: SelectArgs,
+    /// Select all dead letters. Required if there is no ID and no filter.
+    #[arg(long, conflicts_with_all = ["ids", "consumer", "reason", "since", "before"])]
+    all: bool,
+}
+
+fn parse_consumer(text: &str) -> Result<ConsumerName, NameError> {
+    match text.split_once('.') {
+        Some((node, module)) => Ok(ConsumerName::for_module(&node.parse()?, &module.parse()?)),
+        None => text.parse(),
+    }
+}
+
+fn parse_reason(name: &str) -> Result<DeadLetterReason, &'static str> {
+    DeadLetterReason::ALL.into_iter().find(|reason| reason.as_str() == name).ok_or("unknown reason")
+}
+
+fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
+    let ago = |_| parse_duration(text).map(|ago| SystemClock::new().now().saturating_sub(ago));
+    let expected = "expected a time such as 2026-01-31T12:00:00Z, or a duration such as 2h";
+    text.parse::<Timestamp>().or_else(ago).map_err(|_| expected)
+}
+
+pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Failure> {
+    let (args, needs_selection) = match command {
+        Command::List(args) | Command::Show(args) => (args, false),
+        Command::Replay(args) | Command::Drop(args) => (&args.select, !args.all),
+    };
+    let selection = Selection {
+        ids: args.ids.iter().cloned().collect(),
+        consumer: args.consumer.clone(),
+        reason: args.reason,
+        since: args.since,
+        before: args.before,
+    };
+    if needs_selection && selection == Selection::default() {
+        let hint = "pass IDs from `mesh dlq list`, a filter such as --consumer, or --all";
+        return Err(Failure::new("no dead letters selected", hint));
+    }
+    let project = args.mesh.project(shell)?;
+    let files = project.files()?;
+    if matches!(command, Command::Replay(_)) {
+        project.check_replay()?;
+    }
+    if project.cutover_phase()?.is_active() {
+        shell.print_note("until `mesh cutover finish`, each broker has its own dead letters");
+    }
+    until_interrupted(async {
+        let controller = project.connect().await?;
+        let result = execute(command, &files, &controller, &selection, shell).await;
+        controller.transport().close(CLOSE_TIMEOUT).await;
+        result
+    })
+}
+
+async fn execute(
+    command: &Command,
+    files: &MeshFiles,
+    controller: &Connection,
+    selection: &Selection,
+    shell: &mut Shell,
+) -> Result<Exit, Failure> {
+    let mut printer = Printer { shell, unseen: selection.ids.clone(), count: 0, result: Ok(()) };
+    let mut exit = Exit::Success;
+    match command {
+        Command::List(_) => {
+            let mut rows = Vec::new();
+            let visit = |entry| rows.push(printer.record(&entry));
+            let result = dead_letters::list(controller, selection, visit).await;
+            if !rows.is_empty() || result.is_ok() && printer.shell.is_json() {
+                printer.print(&Listing { complete: result.is_ok(), dead_letters: rows });
+            }
+            result?;
+        }
+        Command::Show(_) => {
+            let visit = |entry| {
+                let summary = printer.record(&entry);
+                printer.print(&Details::new(summary, &entry));
+            };
+            dead_letters::list(controller, selection, visit).await?;
+        }
+        Command::Replay(_) => {
+            let visit = |entry, result: Result<(), Refusal>| {
+                let refusal = result.err().map(|refusal| refusal.to_string());
+                let outcome = if refusal.is_some() { "kept" } else { "replayed" };
+                exit = if refusal.is_some() { Exit::Failed } else { exit };
+                let summary = printer.record(&entry);
+                printer.print(&Change { outcome, summary, refusal });
+            };
+            dead_letters::replay(controller, files.composition().topology(), selection, visit)
+                .await?;
+        }
+        Command::Drop(_) => {
+            let visit = |entry| {
+                let summary = printer.record(&entry);
+                printer.print(&Change { outcome: "dropped", summary, refusal: None });
+            };
+            dead_letters::remove(controller, selection, visit).await?;
+        }
+    }
+    // A removed module may still have dead letters, so the name is checked only if it has none.
+    if let Some(consumer) = selection.consumer.as_ref().filter(|_| printer.count == 0)
+        && !files.mesh().modules().any(|module| module.manifest.name.as_str() == consumer.as_str())
+    {
+        files.user(&consumer.as_str().replace('_', "."))?;
+    }
+    printer.finish(selection).map(|()| exit)
+}
+
+/// Prints results as they arrive, and tracks which IDs were found.
+struct Printer<'a> {
+    shell: &'a mut Shell,
+    unseen: BTreeSet<String>,
+    count: usize,
+    /// The first failure to print.
+    result: Result<(), Failure>,
+}
+
+impl Printer<'_> {
+    fn record(&mut self, entry: &Entry) -> Summary {
+        self.unseen.remove(&entry.id);
+        self.count += 1;
+        Summary::new(entry)
+    }
+
+    fn print(&mut self, output: &impl CommandOutput) {
+        if self.result.is_ok() {
+            self.result = self.shell.print(output);
+        }
+    }
+
+    fn finish(self, selection: &Selection) -> Result<(), Failure> {
+        self.result?;
+        if !self.unseen.is_empty() {
+            let ids = Vec::from_iter(self.unseen).join(", ");
+            let hint = "`mesh dlq list` prints the IDs; a dead letter must also match the filters";
+            return Err(Failure::new(format!("no dead letter with ID {ids}"), hint));
+        }
+        if self.count == 0 && !self.shell.is_json() {
+            let suffix = if *selection == Selection::default() { "" } else { " match the filters" };
+            self.shell.print_raw(format!("no dead letters{suffix}\n").as_bytes())?;
+        }
+        Ok(())
+    }
+}
+
+impl From<ScanError> for Failure {
+    fn from(error: ScanError) -> Self {
+        let hint = match &error {
+            ScanError::Missing => "run `mesh up` or `mesh apply` first",
+            ScanError::Transport(error) => match error.kind() {
+                ErrorKind::Full => {
+                    "a replay needs space: raise the limits under `[bus.events]`, run `mesh apply`, \
+                     then run this command again"
+                }
+                _ => "check `mesh status`, then run the command again",
+            },
+            _ => "wait until other `mesh dlq` commands have ended, then run the command again",
+        };
+        Self::new(error_chain(&error), hint)
+    }
+}
+
+/// The metadata of a dead letter. An unreadable one has only an ID, a reason and an error.
+#[derive(Debug, Serialize)]
+struct Summary {
+    id: String,
+    time: Option<String>,
+    consumer: Option<String>,
+    event: Option<String>,
+    reason: &'static str,
+    attempts: Option<u32>,
+    error: Option<String>,
+}
+
+impl Summary {
+    fn new(entry: &Entry) -> Self {
+        let letter = entry.letter.as_ref().ok();
+        let reason = letter.map_or("unreadable", |letter| letter.reason.as_str());
+        let subject = letter.and_then(|letter| letter.subject.as_ref());
+        let error = letter.and_then(|letter| letter.error.as_ref());
+        let without = |prefix: &str, text: &str| text.strip_prefix(prefix).unwrap_or(text).into();
+        Self {
+            id: entry.id.clone(),
+            time: letter.map(|letter| letter.time.to_string()),
+            consumer: letter.map(|letter| consumer_name(&letter.consumer)),
+            event: subject.map(|subject| without("mesh.events.", subject.as_str())),
+            reason,
+            attempts: error.and_then(Reason::attempts),
+            error: match &entry.letter {
+                Ok(_) => error.map(|error| without(&format!("{reason}: "), error.as_str())),
+                Err(error) => Some(error.to_string()),
+            },
+        }
+    }
+
+    /// Returns the escaped text of each of [`COLUMNS`].
+    fn cells(&self) -> [String; 7] {
+        let attempts = self.attempts.map(|attempts| attempts.to_string());
+        let cells = [
+            Some(self.id.as_str()),
+            self.time.as_deref(),
+            self.consumer.as_deref(),
+            self.event.as_deref(),
+            Some(self.reason),
+            attempts.as_deref(),
+            self.error.as_deref(),
+        ];
+        cells.map(|cell| Printable(cell.unwrap_or("-")).to_string())
+    }
+}
+
+const COLUMNS: [&str; 7] = ["ID", "TIME", "CONSUMER", "EVENT", "REASON", "ATTEMPTS", "ERROR"];
+
+#[derive(Debug, Serialize)]
+struct Listing {
+    complete: bool,
+    dead_letters: Vec<Summary>,
+}
+
+impl CommandOutput for Listing {
+    const SCHEMA: &'static str = "mesh.dlq.list/1";
+}
+
+impl fmt::Display for Listing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rows = self.dead_letters.iter().map(Summary::cells).map(|mut cells| {
+            let [.., error] = &mut cells;
+            if error.chars().count() > MAX_ERROR_CHARS {
+                *error = format!("{error:.MAX_ERROR_CHARS$}…");
+            }
+            cells
+        });
+        table::write(f, COLUMNS, rows)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Details {
+    #[serde(flatten)]
+    summary: Summary,
+    headers: Vec<(String, String)>,
+    /// `utf-8`, or `hex` for any other body.
+    encoding: &'static str,
+    body: String,
+}
+
+impl Details {
+    fn new(summary: Summary, Entry { message, .. }: &Entry) -> Self {
+        let headers = message.headers().iter().map(|(name, value)| (name.into(), value.into()));
+        let (encoding, body) = match str::from_utf8(message.payload()) {
+            Ok(text) => ("utf-8", text.to_owned()),
+            Err(_) => ("hex", format!("{:x}", message.payload())),
+        };
+        Self { summary, headers: headers.collect(), encoding, body }
+    }
+}
+
+impl CommandOutput for Details {
+    const SCHEMA: &'static str = "mesh.dlq.show/1";
+}
+
+impl fmt::Display for Details {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (column, cell) in COLUMNS.iter().zip(self.summary.cells()) {
+            writeln!(f, "{STRONG}{column:8}{STRONG:#}  {cell}")?;
+        }
+        writeln!(f, "{STRONG}HEADERS{STRONG:#}")?;
+        for (name, value) in &self.headers {
+            writeln!(f, "  {}: {}", Printable(name), Printable(value))?;
+        }
+        writeln!(f, "{STRONG}BODY{STRONG:#} ({})", self.encoding)?;
+        self.body
+            .split_terminator('\n')
+            .try_for_each(|line| writeln!(f, "  {}", Printable(line)))?;
+        writeln!(f)
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Change {
+    outcome: &'static str,
+    #[serde(flatten)]
+    summary: Summary,
+    refusal: Option<String>,
+}
+
+impl CommandOutput for Change {
+    const SCHEMA: &'static str = "mesh.dlq.change/1";
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (outcome, [id, _, consumer, event, ..]) = (self.outcome, self.summary.cells());
+        match &self.refusal {
+            Some(refusal) => writeln!(f, "{ERROR}{outcome}{ERROR:#} {id}: {}", Printable(refusal)),
+            None => writeln!(f, "{GOOD}{outcome}{GOOD:#} {id}: {event} for {consumer}"),
+        }
+    }
+}

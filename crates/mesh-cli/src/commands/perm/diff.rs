@@ -1,0 +1,37 @@
+//! `mesh perm diff`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use mesh_deploy::MeshFiles;
+
+use crate::shell::{Exit, Failure, Shell};
+use crate::view::permissions::compare;
+
+const AFTER_HELP: &str = "\
+Exit codes:
+  0  no permission is widened
+  1  a permission is widened
+  2  the files cannot be read";
+
+/// Show the permissions that a change of the mesh files grants and removes.
+///
+/// Permissions are compared by the subjects they cover, not by their spelling. A permission is
+/// widened if it allows something new. New users, higher limits and weaker account isolation also
+/// count as widening.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct DiffArgs {
+    /// The old mesh file or its directory.
+    #[arg(value_name = "OLD")]
+    old: PathBuf,
+    /// The new mesh file or its directory.
+    #[arg(value_name = "NEW")]
+    new: PathBuf,
+}
+
+pub(super) fn run(args: &DiffArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let output = compare(&MeshFiles::read(&args.old)?, &MeshFiles::read(&args.new)?);
+    shell.print(&output)?;
+    Ok(Exit::success_if(!output.widens))
+}

@@ -1,0 +1,227 @@
+//! `mesh status`.
+
+use std::fmt;
+use std::io::{self, IsTerminal as _, Write as _};
+use std::time::Duration;
+
+use clap::Args;
+use mesh_bus::cluster::MemberState;
+use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, StreamStatus};
+use mesh_bus::monitor::Varz;
+use mesh_core::port::BrokerAccounts as _;
+use mesh_core::text::Printable;
+use mesh_core::time::Timestamp;
+use mesh_core::topology::StreamName;
+use mesh_deploy::{Member, Server};
+use serde::Serialize;
+
+use crate::args::MeshArgs;
+use crate::runtime::until_interrupted;
+use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG, WARNING};
+use crate::shell::table::cell;
+use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
+use crate::view::changes::{consumer_name, write_change};
+use crate::view::nodes::Nodes;
+
+const AFTER_HELP: &str = "\
+A `-` in a table is a value that the broker does not report.
+
+Exit codes:
+  0  the bus is healthy
+  1  there are warnings
+  2  the bus could not be inspected";
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
+/// Show nodes, backlogs, dead letters, stream usage and warnings.
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(crate) struct StatusArgs {
+    /// Refresh every two seconds until Ctrl-C.
+    #[arg(long, short)]
+    watch: bool,
+    #[command(flatten)]
+    mesh: MeshArgs,
+    /// Do not warn about dead letters from before this RFC 3339 time.
+    #[arg(long, value_name = "TIME")]
+    ignore_dead_letters_before: Option<Timestamp>,
+}
+
+pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let project = args.mesh.project(shell)?;
+    until_interrupted(async {
+        loop {
+            let result = project
+                .status(args.ignore_dead_letters_before)
+                .await
+                .map(Output)
+                .map_err(Failure::from);
+            if !args.watch {
+                let output = result?;
+                shell.print(&output)?;
+                return Ok(Exit::success_if(output.0.ok));
+            }
+            if !shell.is_json() {
+                let separator = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "\n" };
+                // Also fails when the reader of a pipe has gone.
+                let written =
+                    write!(io::stdout(), "{separator}").and_then(|()| io::stdout().flush());
+                written.map_err(Failure::from_write_error)?;
+            }
+            match result {
+                Ok(output) => shell.print(&output)?,
+                Err(failure) => shell.print_error(&failure),
+            }
+            tokio::time::sleep(WATCH_INTERVAL).await;
+        }
+    })
+}
+
+#[derive(Debug, Serialize)]
+struct Output(mesh_deploy::Status);
+
+impl CommandOutput for Output {
+    const SCHEMA: &'static str = "mesh.status/1";
+}
+
+impl fmt::Display for Output {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(mesh @ mesh_deploy::Status { server, bus: status, .. }) = self;
+        let description = match server.as_ref().and_then(|server| server.varz.as_ref()) {
+            Some(Varz { server_name, version, uptime, connections, .. }) => {
+                let connections = count(*connections, "connection");
+                format!("{server_name}: nats-server {version}, up {uptime}, {connections}")
+            }
+            None => status.broker.as_deref().unwrap_or("unknown").to_owned(),
+        };
+        writeln!(f, "{STRONG}server{STRONG:#} {}\n", Printable(&description))?;
+        write_members(f, &mesh.members, status.replication.as_ref())?;
+        mesh.controller.iter().try_for_each(|nodes| writeln!(f, "{}", Nodes(nodes)))?;
+
+        // The control plane's consumers are left out while they are idle or the nodes are shown.
+        let consumers = status.consumers.iter().filter(|it| match it.consumer.stream {
+            StreamName::Events => true,
+            StreamName::Nodes | StreamName::Control if mesh.controller.is_some() => !it.exists,
+            _ => !it.exists || it.pending > Some(0),
+        });
+        let header = ["CONSUMER", "BACKLOG", "IN FLIGHT", "DEAD LETTERS", "SUBSCRIBER"];
+        table::write(f, header, consumers.map(consumer_row))?;
+        writeln!(f)?;
+        let streams = status.streams.iter().map(stream_row);
+        table::write(f, ["STREAM", "MESSAGES", "SIZE", "USED", "CONSUMERS"], streams)?;
+        writeln!(f)?;
+
+        let letters = &status.dead_letters;
+        if let Some(total) = letters.count {
+            writeln!(f, "{STRONG}dead letters{STRONG:#}: {total}")?;
+        }
+        for group in &letters.groups {
+            let consumer = group.consumer.replace('_', ".");
+            let reason = group.reason;
+            writeln!(f, "  {consumer}, {reason}: {} since {}", group.count, group.oldest)?;
+        }
+        mesh.leftovers.iter().try_for_each(|change| write_change(f, change, &[]))?;
+        write_notes(f, &status.genesis, mesh.warning)?;
+        if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
+            writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
+        }
+        if mesh.unapplied {
+            writeln!(f, "{HINT}note{HINT:#}: the mesh files have changed; run `mesh apply`")?;
+        }
+        mesh.certificate.iter().try_for_each(|step| writeln!(f, "{HINT}note{HINT:#}: {step}"))?;
+        mesh.cutover.iter().try_for_each(|note| writeln!(f, "{HINT}note{HINT:#}: {note}"))?;
+        for Alarm { message, hint } in &status.alarms {
+            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(message))?;
+            writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
+        }
+        match status.alarms.len() as u64 {
+            0 => writeln!(f, "{GOOD}healthy{GOOD:#}"),
+            alarms => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {}", count(alarms, "warning")),
+        }
+    }
+}
+
+fn consumer_row(status: &ConsumerStatus) -> [String; 5] {
+    let name = consumer_name(&status.consumer);
+    let backlog = if status.exists { cell(status.pending) } else { "missing".to_owned() };
+    let subscriber = status.has_subscriber.map(|subscribed| if subscribed { "yes" } else { "no" });
+    let subscriber = if status.paused { Some("paused") } else { subscriber };
+    [name, backlog, cell(status.in_flight), cell(status.dead_letters), cell(subscriber)]
+}
+
+fn stream_row(status: &StreamStatus) -> [String; 5] {
+    [
+        status.stream.to_string(),
+        if status.exists { cell(status.messages) } else { "missing".to_owned() },
+        cell(status.bytes.map(size)),
+        cell(status.bytes_percent.map(|percent| format!("{percent}%"))),
+        cell(status.consumers),
+    ]
+}
+
+fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+fn size(bytes: u64) -> String {
+    let units = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.into_iter().find(|(_, unit)| bytes >= *unit) {
+        Some((name, unit)) => format!("{:.2} {name}", bytes as f64 / unit as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Writes the unmanaged resources, the unsupported checks and the layout warning.
+fn write_notes(f: &mut fmt::Formatter<'_>, report: &Report, warning: Option<&str>) -> fmt::Result {
+    for resource in &report.unmanaged {
+        write!(f, "{WARNING}unmanaged{WARNING:#} {}", Printable(&resource.object.to_string()))?;
+        match resource.pending {
+            Some(pending) => {
+                writeln!(f, ": {pending} pending messages; `mesh apply --prune` deletes it")?;
+            }
+            None => writeln!(f)?,
+        }
+    }
+    report
+        .unsupported
+        .iter()
+        .try_for_each(|check| writeln!(f, "{FAINT}not checked{FAINT:#}: {check}"))?;
+    warning.iter().try_for_each(|warning| writeln!(f, "{WARNING}warning{WARNING:#}: {warning}"))
+}
+
+/// Writes the table of members, and whether one of them can be restarted.
+fn write_members(
+    f: &mut fmt::Formatter<'_>,
+    members: &[Member],
+    replication: Option<&Replication>,
+) -> fmt::Result {
+    if !members.is_empty() {
+        let header = ["MEMBER", "CONFIGURATION", "UPTIME", "CONNECTIONS", "LAGGING", "LEADER OF"];
+        table::write(f, header, members.iter().map(|member| member_row(member, replication)))?;
+        writeln!(f)?;
+    }
+    if replication.is_some_and(Replication::is_current) && members.iter().all(|it| it.healthy) {
+        writeln!(f, "all replicas are current: one member can be restarted\n")?;
+    }
+    Ok(())
+}
+
+fn member_row(member: &Member, replication: Option<&Replication>) -> [String; 6] {
+    let name = member.status.name.as_str();
+    let configuration = match member.status.state {
+        MemberState::Confirmed => "loaded",
+        MemberState::Pending => "pending",
+        MemberState::NeedsRestart => "needs restart",
+        MemberState::Failed => "failed",
+        MemberState::Unreachable => "unreachable",
+    };
+    [
+        name.to_owned(),
+        configuration.to_owned(),
+        cell(member.varz.as_ref().map(|varz| Printable(&varz.uptime))),
+        cell(member.varz.as_ref().map(|varz| varz.connections)),
+        cell(replication.map(|it| it.lagging.get(name).map_or(0, Vec::len))),
+        cell(replication.and_then(|it| Some(it.leaders.get(name)?.join(", ")))),
+    ]
+}

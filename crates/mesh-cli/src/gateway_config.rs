@@ -1,0 +1,68 @@
+//! Loads a gateway's configuration file.
+
+use std::fmt;
+use std::io::Write as _;
+use std::path::Path;
+
+use mesh_core::manifest::MAX_FILE_BYTES;
+use mesh_federation::service::GatewayConfig;
+use serde::Serialize;
+
+use crate::shell::snippet::Diagnostic;
+use crate::shell::{CommandOutput, Failure, Shell, input};
+
+/// The errors in a configuration file.
+#[derive(Debug, Serialize)]
+struct ConfigErrors {
+    ok: bool,
+    file: String,
+    diagnostics: Vec<Diagnostic>,
+}
+
+impl CommandOutput for ConfigErrors {
+    const SCHEMA: &'static str = "mesh.federation.config/1";
+}
+
+impl fmt::Display for ConfigErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.diagnostics.iter().try_for_each(|diagnostic| writeln!(f, "{diagnostic}\n"))
+    }
+}
+
+/// Text that marks a line which may contain a secret, even if the line is malformed.
+const SECRET_MARKERS: [&str; 4] = ["@", "password", "token", "nkey"];
+
+/// Parses the contents of a configuration file. Prints its errors and returns `None` if it is invalid.
+pub(crate) fn parse_config(
+    path: &Path,
+    bytes: &[u8],
+    shell: &mut Shell,
+) -> Result<Option<GatewayConfig>, Failure> {
+    let file = input::display_name(path);
+    let text = std::str::from_utf8(bytes)
+        .map_err(|_| Failure::new("not UTF-8", "save the file as UTF-8").with_location(&file))?;
+    let errors = match GatewayConfig::parse(text, path.parent().unwrap_or(Path::new(""))) {
+        Ok(config) => return Ok(Some(config)),
+        Err(errors) => errors.into_iter(),
+    };
+    let diagnostics = errors
+        .map(|error| {
+            let start = text.floor_char_boundary(error.span.start);
+            let line = text.split('\n').nth(text[..start].matches('\n').count());
+            let has = |marker: &&str| line.is_some_and(|line| line.contains(*marker));
+            let diagnostic = Diagnostic::new(error.code, error.message, error.hint)
+                .with_source(&file, 1, text, error.span);
+            if SECRET_MARKERS.iter().any(has) { diagnostic.without_source() } else { diagnostic }
+        })
+        .collect();
+    shell.print(&ConfigErrors { ok: false, file, diagnostics })?;
+    Ok(None)
+}
+
+/// Reads the file of a `--config` option.
+pub(crate) fn load_config(path: &Path, shell: &mut Shell) -> Result<GatewayConfig, Failure> {
+    parse_config(path, &input::read(path, MAX_FILE_BYTES)?, shell)?.ok_or_else(|| {
+        Failure::new("invalid gateway configuration", "fix the file, or use --realm instead")
+            .with_location(path.display())
+    })
+}

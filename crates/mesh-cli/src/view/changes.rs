@@ -1,0 +1,133 @@
+//! Changes to a broker and to credentials.
+
+use std::fmt;
+
+use mesh_core::text::Printable;
+use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_deploy::{
+    Activation, Approval, BrokerKind, Change, CredentialReport, IssuedFile, SkippedUser, UserChange,
+};
+use serde::Serialize;
+
+use crate::shell::style::{ERROR, STRONG, WARNING};
+use crate::shell::{CommandOutput, Exit};
+
+/// Returns `n1.shop` for a module's consumer, and the name on the broker for any other.
+pub(crate) fn consumer_name(consumer: &ConsumerRef) -> String {
+    match consumer.consumer.module().filter(|_| consumer.stream == StreamName::Events) {
+        Some((node, module)) => format!("{node}.{module}"),
+        None => consumer.to_string(),
+    }
+}
+
+/// Describes the consumer of a [`Change::Delete`].
+pub(crate) fn describe_backlog(broker: BrokerKind, consumer: &ConsumerRef, backlog: u64) -> String {
+    let kind = if broker == BrokerKind::Amqp { "queue" } else { "consumer" };
+    format!("the {kind} of {} with a backlog of {backlog}", consumer_name(consumer))
+}
+
+/// Writes what `apply` does with a change, given these approvals.
+pub(crate) fn write_change(
+    f: &mut fmt::Formatter<'_>,
+    change: &Change,
+    approvals: &[Approval],
+) -> fmt::Result {
+    const KEPT: &str = "`mesh apply --prune` deletes it";
+    let is_approved = change.is_approved(approvals);
+    let (style, action, object) = match change {
+        Change::Create { name } => (STRONG, "create", name.clone()),
+        Change::Update(drift) => {
+            let reason = drift.reason.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();
+            let setting = format!(
+                "{}: {} from {} to {}{reason}",
+                drift.object, drift.field, drift.found, drift.expected
+            );
+            (STRONG, if is_approved { "update" } else { "cannot update" }, setting)
+        }
+        Change::TakeOver { user } => {
+            (WARNING, "take over", format!("{user}, keeping its password"))
+        }
+        Change::Bind { queue, key } => (STRONG, "bind", format!("{queue} to {key}")),
+        Change::Unbind { queue, key, .. } if is_approved => (
+            STRONG,
+            "unbind",
+            format!("{queue} from {key}; events that are already queued are still delivered"),
+        ),
+        Change::Unbind { queue, key, .. } => {
+            (WARNING, "keep", format!("the binding of {queue} to {key}; {KEPT}"))
+        }
+        Change::Delete { broker, consumer, backlog } => {
+            let consumer = describe_backlog(*broker, consumer, *backlog);
+            if is_approved {
+                (ERROR, "delete", consumer)
+            } else {
+                (WARNING, "keep", format!("{consumer}; {KEPT}"))
+            }
+        }
+        Change::Withdraw { description } => (ERROR, "loss:", description.clone()),
+    };
+    writeln!(f, "{style}{action}{style:#} {}", Printable(&object))
+}
+
+pub(crate) fn write_issued(f: &mut fmt::Formatter<'_>, files: &[IssuedFile]) -> fmt::Result {
+    files.iter().try_for_each(|it| {
+        writeln!(f, "issued {}: {}", it.user, Printable(&it.file.to_string_lossy()))
+    })
+}
+
+/// Warns about the members of a cluster that have not confirmed a change, if there are any.
+pub(crate) fn write_unconfirmed(
+    f: &mut fmt::Formatter<'_>,
+    activation: &Activation,
+) -> fmt::Result {
+    let Activation::Unconfirmed(members) = activation else { return Ok(()) };
+    let risk = "old secrets and permissions may still work on these members";
+    writeln!(f, "{WARNING}warning{WARNING:#}: the change is incomplete; {risk}:")?;
+    members.iter().try_for_each(|member| writeln!(f, "  {member}"))?;
+    if activation.needs_restart() {
+        return writeln!(f, "{}", Activation::RESTART_HINT);
+    }
+    writeln!(f, "a running controller retries; `mesh status` warns until each member has confirmed")
+}
+
+/// Returns the exit code for a change that removes access, which every member must confirm.
+pub(crate) fn removal_exit(activation: &Activation) -> Exit {
+    Exit::success_if(activation.unconfirmed().is_empty())
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct CredentialChange<'a> {
+    pub(crate) action: &'static str,
+    #[serde(flatten)]
+    pub(crate) report: &'a CredentialReport,
+}
+
+impl CommandOutput for CredentialChange<'_> {
+    const SCHEMA: &'static str = "mesh.credential.change/1";
+}
+
+impl fmt::Display for CredentialChange<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { action, report } = self;
+        for UserChange { user, changed, file, .. } in &report.users {
+            match file {
+                Some(file) => {
+                    writeln!(f, "{action} {user}: {}", Printable(&file.to_string_lossy()))?;
+                }
+                None if *changed => writeln!(f, "{action} {user}")?,
+                None => writeln!(f, "{action} {user} (unchanged)")?,
+            }
+        }
+        for SkippedUser { user, reason, .. } in &report.skipped {
+            writeln!(f, "skipped {user}: {reason}")?;
+        }
+        match &report.activation {
+            _ if report.users.is_empty() => writeln!(f, "no user was {action}"),
+            Activation::Live => writeln!(f, "the change is live"),
+            Activation::NoServer => {
+                writeln!(f, "no server is running: the change takes effect when one starts")
+            }
+            unconfirmed => write_unconfirmed(f, unconfirmed),
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The progress of a project's operations.
+
+use std::fmt;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use mesh_core::text::Printable;
+use mesh_cutover::Progress;
+use mesh_deploy::{Event, MemberDir, NodeOutcome};
+use serde::Serialize;
+
+use crate::shell::style::{GOOD, HINT, STRONG};
+use crate::shell::{CommandOutput, OutputOptions, Shell};
+
+/// The number of successful nodes that the text form lists.
+const LISTED_NODES: usize = 20;
+
+/// Returns an observer that prints events. A broken stdout does not interrupt the operation.
+pub(crate) fn printer(options: OutputOptions) -> impl Fn(Event) + Send + Sync {
+    let successful_nodes = AtomicUsize::new(0);
+    move |event| {
+        let mut shell = Shell::new(options);
+        match event {
+            Event::Note(note) => shell.print_note(&note),
+            Event::Node(node) if !node.ok || shell.is_json() => drop(shell.print(&Node(node))),
+            Event::Node(node) => match successful_nodes.fetch_add(1, Ordering::Relaxed) {
+                ..LISTED_NODES => drop(shell.print(&Node(node))),
+                LISTED_NODES => {
+                    shell.print_note("listing only failures from here; see `mesh node list`");
+                }
+                _ => {}
+            },
+            Event::WaitingForMembers { needed, members } => {
+                drop(shell.print(&Waiting { needed, members }));
+            }
+            Event::Cutover(step) => drop(shell.print(&CutoverStep(step))),
+            other => tracing::debug!("{other:?}"),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Node(NodeOutcome);
+
+impl CommandOutput for Node {
+    const SCHEMA: &'static str = "mesh.apply.node/1";
+}
+
+impl fmt::Display for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let NodeOutcome { node, state, detail, .. } = &self.0;
+        let detail = detail.as_ref().map(|detail| format!(": {}", Printable(detail)));
+        writeln!(f, "node {node}: {state}{}", detail.unwrap_or_default())
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct CutoverStep(Progress);
+
+impl CommandOutput for CutoverStep {
+    const SCHEMA: &'static str = "mesh.cutover.progress/1";
+}
+
+impl fmt::Display for CutoverStep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Progress { step, user, message, .. } = &self.0;
+        let user = user.as_ref().map(|user| format!("{user} ")).unwrap_or_default();
+        writeln!(f, "{GOOD}{step}{GOOD:#}: {user}{}", Printable(message))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Waiting {
+    needed: usize,
+    members: Vec<MemberDir>,
+}
+
+impl CommandOutput for Waiting {
+    const SCHEMA: &'static str = "mesh.up.waiting/1";
+}
+
+impl fmt::Display for Waiting {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{HINT}waiting{HINT:#}: {} members must be running\n", self.needed)?;
+        writeln!(f, "Before a member's first start, copy its directory, which contains secrets:")?;
+        for MemberDir { name, host, dir, .. } in &self.members {
+            let (dir, command) = (dir.to_string_lossy(), format!("mesh bus run --dir {name}"));
+            writeln!(
+                f,
+                "  {} to {host}, and there run {STRONG}{command}{STRONG:#}",
+                Printable(&dir)
+            )?;
+        }
+        writeln!(f)
+    }
+}

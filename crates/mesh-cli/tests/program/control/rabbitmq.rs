@@ -1,0 +1,200 @@
+//! The everyday commands on RabbitMQ. None of them needs nats-server or a controller.
+
+use mesh_core::message::Message;
+use mesh_core::port::AppendOptions;
+use mesh_tests::servers::rabbit::{self, VirtualHost};
+use serde_json::json;
+
+use super::*;
+
+/// A one-module mesh in its own virtual host of the shared broker.
+struct OnRabbit {
+    project: Project,
+    host: VirtualHost,
+    /// User names are global, so the node, the controller and a person all have this name.
+    name: &'static str,
+}
+
+impl OnRabbit {
+    async fn new(name: &'static str) -> Self {
+        let server = rabbit::shared().await.unwrap();
+        let host = server.virtual_host().await.unwrap();
+        let project = Project::empty();
+        let mesh = format!(
+            "credentials = 'creds'\nnodes = [{{ name = '{name}' }}]\n\
+             people = [{{ name = '{name}', tools = [] }}]\n\
+             assignments = [{}]\n[bus]\ncontroller = '{name}'\n\
+             [bus.amqp]\nurl = 'amqps://{}/{}'\nfingerprint = ['{}']\n",
+            MAIL_ASSIGNMENT.replace("n1", name),
+            server.address(),
+            host.name(),
+            server.fingerprint()
+        );
+        project.write("mesh.toml", mesh);
+        project.write("mail.toml", MAIL);
+        let mesh = Self { project, host, name };
+        mesh.write_login();
+        mesh
+    }
+
+    fn write_login(&self) {
+        let login = json!({ "url": self.host.management().url() });
+        self.project.write(".mesh/management.json", login.to_string());
+    }
+
+    fn mail_file(&self) -> String {
+        format!("creds/{}.mail.json", self.name)
+    }
+
+    async fn admits(&self, file: &str) -> bool {
+        mesh_sdk::connect_without_store(self.project.path(file)).await.is_ok()
+    }
+
+    async fn publish(&self, event: &str) {
+        let mail =
+            mesh_sdk::connect_without_store(self.project.path(&self.mail_file())).await.unwrap();
+        let event = Message::new(format!("mesh.events.mail.{event}").parse().unwrap(), "1");
+        mail.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
+    }
+
+    async fn queues(&self) -> String {
+        self.host.management().get(&["definitions", self.host.name()]).await.unwrap()["queues"]
+            .to_string()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
+    let mesh = OnRabbit::new("prune").await;
+    let project = &mesh.project;
+    project.edit(
+        "mail.toml",
+        "'mail.sent']",
+        "'mail.sent', 'mail.lost']\ntools = [{ name = 'a', description = 'A.' }]",
+    );
+    assert_contains!(project.ok(&["apply"]), "issued prune.mail", "the bus matches");
+    assert_contains!(project.ok(&["status"]), "prune.mail  0", "healthy");
+
+    project.write("mail.toml", MAIL);
+    assert_contains!(project.ok(&["apply"]), "unbind prune.mail.events from", "mail.lost");
+    assert!(!mesh.queues().await.contains("serve.mail.a"));
+    for event in ["lost", "sent", "sent"] {
+        mesh.publish(event).await;
+    }
+
+    let foreign = ["queues", mesh.host.name(), "other.app.events"];
+    mesh.host.management().put(&foreign, &json!({ "durable": true })).await.unwrap();
+    project.edit("mesh.toml", "nodes = ['prune']", "nodes = []");
+    let queue = "the queue of prune.mail with a backlog of 2";
+    wait_until(|| project.ok(&["apply --dry-run"]).contains(queue));
+    for command in ["apply", "status"] {
+        assert_contains!(project.ok(&[command]), &format!("keep {queue}"));
+    }
+    assert!(!mesh.admits(&mesh.mail_file()).await);
+    assert_contains!(project.ok(&["apply --prune"]), &format!("deleted {queue}"));
+    let queues = mesh.queues().await;
+    assert!(!queues.contains("prune.mail") && queues.contains("other.app"), "{queues}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn credentials_change_on_rabbitmq_and_on_a_target_that_is_named_later() {
+    let mesh = OnRabbit::new("rotate").await;
+    let project = &mesh.project;
+    let file = &mesh.mail_file();
+    project.ok(&["apply"]);
+    project.write("old.json", project.read(file));
+    project.chmod(file, 0o640);
+    assert_contains!(project.ok(&[ROTATE, "mail controller"]), "the change is live");
+    assert!(mesh.admits(file).await && !mesh.admits("old.json").await);
+    assert_eq!(project.mode(file), 0o640);
+
+    project.ok(&[ISSUE, "rotate --plain"]);
+    project.ok(&[REVOKE, "rotate.mail"]);
+    assert!(mesh.admits("creds/person.rotate.json").await && !mesh.admits(file).await);
+
+    project.edit("mesh.toml", "[bus]", "[bus]\nlisten = '127.0.0.1:1'");
+    project.ok(&[APPLY]);
+    let on_target = |login: &str| project.config().contains(&format!("user: \"{login}\""));
+    assert!(on_target("person.rotate") && !on_target("mail.rotate"));
+    project.ok(&[RESTORE, "mail"]);
+    assert!(mesh.admits(file).await && on_target("mail.rotate"));
+    project.ok(&[REVOKE, "person.rotate"]);
+    assert!(!on_target("person.rotate"));
+
+    // A pin that does not match the broker never reaches a credential.
+    let other_pin = project.certificate.fingerprint();
+    let original =
+        project.edit("mesh.toml", "fingerprint = [", &format!("fingerprint = '{other_pin}' #"));
+    assert_contains!(project.fails(&[APPLY]), "`fingerprint`");
+    assert!(mesh.admits(file).await);
+    project.write(
+        "mesh.toml",
+        original.replace("fingerprint = [", &format!("fingerprint = ['{other_pin}', ")),
+    );
+    project.ok(&[APPLY]);
+    assert_contains!(project.read(file), &other_pin);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn existing_users_are_taken_over_only_with_their_credentials() {
+    let mesh = OnRabbit::new("taken").await;
+    let project = &mesh.project;
+    project.ok(&["bus export definitions.json"]);
+    let definitions = serde_json::from_str(&project.read("definitions.json")).unwrap();
+    mesh.host.management().post(&["definitions"], &definitions).await.unwrap();
+    mesh.publish("sent").await;
+    let controller = project.read(".mesh/credentials/substrate.json");
+    let mail = project.read(&mesh.mail_file());
+    fs::remove_dir_all(project.path(".mesh")).unwrap();
+    mesh.write_login();
+
+    let second = OnRabbit::new("taken").await;
+    assert_contains!(
+        second.project.fails(&[APPLY]),
+        "controller.taken, host.taken",
+        "`controller = "
+    );
+    assert_eq!(second.queues().await, "[]");
+
+    assert_contains!(project.fails(&[APPLY]), "lose access: controller.taken\n");
+    project.write("creds/controller.taken.json", controller);
+    assert_contains!(project.run(1, &["apply"]), "take over taken.mail", "--yes");
+    assert_contains!(project.fails(&["up"]), "needs approval");
+    project.ok(&[APPLY]);
+    assert_eq!(project.read(&mesh.mail_file()), mail);
+    assert!(
+        mesh.admits(&mesh.mail_file()).await && mesh.admits("creds/controller.taken.json").await
+    );
+    assert_contains!(project.run(1, &["status"]), "taken.mail  1");
+
+    project.ok(&[ROTATE, "mail"]);
+    let mesh_id = |text| Credential::parse(text).unwrap().mesh_id();
+    assert_eq!(mesh_id(project.read(&mesh.mail_file())), mesh_id(mail));
+}
+
+#[test]
+fn export_needs_no_broker_follows_the_legacy_marks_and_stages_no_secret() {
+    let project = Project::empty();
+    project.write(".gitignore", "");
+    project.ok(&["init --amqp amqps://bus/first --fingerprint", &"0".repeat(64)]);
+    assert_contains!(project.fails(&["apply"]), ".mesh/management.json");
+    project.write(".mesh/management.json", "{}");
+    project.edit("mesh.toml", "\nnodes =", "\ncredentials = 'creds'\nnodes =");
+    let read = |file| serde_json::from_str::<Value>(&project.read(file)).unwrap();
+    project.ok(&["bus export .mesh/out.json"]);
+    assert_eq!(read(".mesh/out.json")["vhosts"][0]["name"], "first");
+    let url = read("creds/n1.stock.json")["url"].clone();
+
+    project.edit("mesh.toml", "module = \"shop\"", "legacy = true, module = 'shop'");
+    project.ok(&["bus export .mesh/out.json"]);
+    assert_eq!(read("creds/n1.stock.json")["legacy"][0], "shop");
+    assert_eq!(read("creds/n1.stock.json")["url"], url);
+
+    let mut git = Command::new("sh");
+    git.args(["-c", "git init -q && git add . && git ls-files"]).current_dir(&project.dir);
+    let staged = ".gitignore\ncreds/.gitignore\nmesh.toml\nmodules/shop.toml\nmodules/stock.toml\n";
+    assert_eq!(text(&git.output().unwrap().stdout), staged);
+}

@@ -1,0 +1,467 @@
+//! Carries out a plan.
+
+use std::time::Duration;
+
+use mesh_bus::adoption::Claim;
+use mesh_bus::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
+use mesh_core::name::SeatName;
+use mesh_core::port::Resource;
+use mesh_policy::perm::Diff;
+use mesh_transport_nats::{CredentialProvider, NatsOptions, NatsSeats};
+use serde::Serialize;
+
+use crate::accounts::{self, IssuedFile, Stores, Synced};
+use crate::broker::activation::Activation;
+use crate::broker::amqp::{Amqp, api_error};
+use crate::broker::config::amqp_layout;
+use crate::broker::queues;
+use crate::change::{self, Approval, Change};
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result};
+use crate::event::{Event, Step};
+use crate::plan::{self, Facts, Plan, changes_servers};
+use crate::project::{BrokerKind, Project, now, remove};
+use crate::{issued, rollout};
+
+/// How far a plan has been applied.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Outcome {
+    /// The broker in use and the hosts have confirmed the changes.
+    #[default]
+    Live,
+    /// The mesh's own server is not running, and loads the changes when it starts.
+    Saved,
+    /// The changes are saved, and take effect when `up` or the cluster's members are restarted.
+    NeedsRestart,
+    /// The owner of the adopted server has not reloaded it in time. Apply the files again.
+    NeedsReload,
+    /// Everything is live except for the settings in [`Applied::drift`].
+    Drifted,
+    /// A member of the cluster may still allow what the change removes.
+    Unconfirmed,
+    /// The broker is updated, but not every node.
+    Incomplete,
+}
+
+impl Outcome {
+    /// Returns `true` for [`Live`](Self::Live) and [`Saved`](Self::Saved).
+    #[must_use]
+    pub fn is_success(self) -> bool {
+        matches!(self, Self::Live | Self::Saved)
+    }
+}
+
+/// The result of [`Project::apply`].
+#[derive(Debug, Clone, Default, Serialize)]
+#[non_exhaustive]
+pub struct Applied {
+    /// How far the plan has been applied.
+    pub outcome: Outcome,
+    /// The new credentials for the broker in use.
+    pub issued: Vec<IssuedFile>,
+    /// The users that have lost access, because the mesh files no longer list them.
+    pub deactivated: Vec<String>,
+    /// The [deletions](Change::Delete), each with the backlog that was actually discarded.
+    pub pruned: Vec<Change>,
+    /// The settings that could not be updated.
+    pub drift: Vec<DriftReport>,
+    /// Whether every server has loaded the accounts.
+    pub activation: Activation,
+}
+
+impl Project {
+    /// Makes a plan live, and reads the result back from the brokers. Check [`Applied::outcome`].
+    ///
+    /// # Errors
+    /// [`Refused`](ErrorKind::Refused), without any change, if a [required
+    /// approval](Plan::required_approvals) is missing or the plan is out of date. After any other
+    /// error, planning and applying again completes the work.
+    pub async fn apply(&self, plan: &Plan, approvals: &[Approval]) -> Result<Applied> {
+        let mut applied = self.apply_to_brokers(plan, approvals).await?;
+        // The stores are unlocked by now, because the controller may need them.
+        let has_hosts =
+            plan.new.has_hosts() || plan.old.as_ref().is_some_and(Deployment::has_hosts);
+        // A change of the servers needs `up` to be stopped, so there is no controller to wait for.
+        if plan.old.as_ref().is_some_and(|old| changes_servers(old, &plan.new)) {
+            self.note("the next `mesh up` uses the new NATS settings");
+        } else if has_hosts && matches!(applied.outcome, Outcome::Live | Outcome::Drifted) {
+            self.emit(Event::Step(Step::RollOut));
+            if !rollout::follow(self).await {
+                applied.outcome = Outcome::Incomplete;
+            }
+        }
+        Ok(applied)
+    }
+
+    pub(crate) async fn apply_to_brokers(
+        &self,
+        plan: &Plan,
+        approvals: &[Approval],
+    ) -> Result<Applied> {
+        check_approvals(plan, approvals)?;
+        let stores = Stores::lock(self, "mesh apply").await?;
+        self.check_current(plan).await?;
+        let new = Deployment { project: self.clone(), ..plan.new.clone() };
+        let run = Run { plan, new: &new, approvals, stores, applied: Applied::default() };
+        Box::pin(run.update_brokers()).await
+    }
+
+    async fn check_current(&self, plan: &Plan) -> Result<()> {
+        let is_current = plan.new.project.mesh_file() == self.mesh_file()
+            && self.applied_sources()?.as_ref() == plan.old_files().map(|old| &old.sources)
+            && Deployment::new(self, plan.new.files.clone())?.primary == plan.new.primary
+            && Facts::gather(plan.old.as_ref(), &plan.new).await? == plan.facts;
+        let message = "another command has changed the bus in the meantime";
+        is_current.then_some(()).ok_or_else(|| Error::refused(message, "run this command again"))
+    }
+}
+
+fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
+    if let Some(missing) = plan.required_approvals().iter().find(|it| !approvals.contains(it)) {
+        let change = match missing {
+            Approval::TakeOver => "taking over existing users",
+            Approval::Prune => "discarding a backlog, a grant or an enrolment",
+            _ => "widening permissions",
+        };
+        return Err(Error::refused(format!("{change} needs approval"), "run `mesh apply`"));
+    }
+    for approval in approvals {
+        if let Approval::Setting(setting) = approval {
+            let hint = "`mesh apply --dry-run` lists the settings that need approval";
+            let topology = plan.new_files().composition().topology();
+            setting.validate(topology).map_err(|error| Error::invalid(error, hint))?;
+        }
+    }
+    if approvals.contains(&Approval::Prune) {
+        plan.new.project.refuse_during_cutover("delete consumers")?;
+        if !plan.new.is_on_amqp() && plan.facts.may_hold_events && !plan.facts.is_nats_running {
+            return Err(plan::not_running("consumers"));
+        }
+    }
+    Ok(())
+}
+
+/// The part of `apply` that holds the lock on the secret stores.
+struct Run<'a> {
+    plan: &'a Plan,
+    new: &'a Deployment,
+    approvals: &'a [Approval],
+    stores: Stores,
+    applied: Applied,
+}
+
+impl Run<'_> {
+    async fn update_brokers(mut self) -> Result<Applied> {
+        let facts = self.plan.facts;
+        self.prepare_state_dir().await?;
+        if self.new.is_on_amqp() && !facts.is_cutover_active {
+            self.update_amqp().await?;
+        }
+        // Consumers come first, so that they receive the first event that the new permissions allow.
+        if facts.is_nats_running {
+            self.update_consumers().await?;
+        }
+        let is_nats_live = self.new.has_nats() && self.update_accounts().await?;
+        if self.applied.outcome == Outcome::NeedsReload && !self.new.is_on_amqp() {
+            return Ok(self.applied);
+        }
+        // Saved after the accounts, so that `status` reports an interrupted run as unapplied.
+        self.new.project.save_applied(&self.new.files)?;
+        // A stream can grow only after the reload has raised the account's limit.
+        if is_nats_live {
+            self.update_streams().await?;
+        }
+        self.prune().await?;
+        Ok(self.applied)
+    }
+
+    fn begin(&self, step: Step) {
+        self.new.project.emit(Event::Step(step));
+    }
+
+    /// Records why the plan is not entirely live. The first reason is kept.
+    fn limit_to(&mut self, outcome: Outcome) {
+        if self.applied.outcome.is_success() {
+            self.applied.outcome = outcome;
+        }
+    }
+
+    fn record(&mut self, broker: BrokerKind, synced: Synced) {
+        self.applied.activation.merge(synced.activation);
+        if broker == self.new.primary {
+            self.applied.issued = synced.issued;
+            self.applied.deactivated = synced.deactivated;
+        }
+    }
+
+    fn approved_changes(&self) -> Vec<Change> {
+        self.plan.changes().iter().filter(|it| it.is_approved(self.approvals)).cloned().collect()
+    }
+
+    /// Follows a change of the credentials' directory or of the NATS servers.
+    async fn prepare_state_dir(&mut self) -> Result<()> {
+        let project = &self.new.project;
+        let Some(old) = &self.plan.old else { return Ok(()) };
+        if changes_servers(old, self.new) {
+            let is_up =
+                project.bus_dir().is_supervised()? || project.controller().is_running().await;
+            if is_up && old.has_nats() {
+                let hint =
+                    "stop `mesh up` and any members, run this command again, and start `mesh up`";
+                return Err(Error::refused("cannot change the servers of a running bus", hint));
+            }
+            if is_up {
+                self.limit_to(Outcome::NeedsRestart);
+            }
+            // The floors describe the streams of the former servers, which never held an event.
+            remove(&project.floors_file())?;
+        }
+        issued::relocate(old, self.new)
+    }
+
+    async fn update_amqp(&mut self) -> Result<()> {
+        self.begin(Step::UpdateAmqp);
+        let amqp = Amqp::new(self.new)?;
+        self.take_over_users(&amqp).await?;
+        self.create_queues(&amqp).await?;
+        let synced = accounts::sync(self.new, BrokerKind::Amqp, &mut self.stores).await?;
+        self.record(BrokerKind::Amqp, synced);
+        self.remove_bindings(&amqp).await?;
+        if let Some(old) = &self.plan.old {
+            self.remove_old_access(&amqp, old).await?;
+        }
+
+        // RabbitMQ cannot update a queue. That fails an edit of its limits, but not a takeover.
+        let drift = reconcile(self.new, BrokerKind::Amqp, Vec::new()).await?;
+        let has_new_limits =
+            self.plan.old.iter().any(|old| old.bus().events != self.new.bus().events);
+        if has_new_limits && !drift.is_empty() {
+            self.limit_to(Outcome::Drifted);
+        }
+        self.applied.drift = drift;
+        Ok(())
+    }
+
+    async fn take_over_users(&mut self, amqp: &Amqp<'_>) -> Result<()> {
+        let store = self.stores.get(BrokerKind::Amqp)?;
+        // The broker is checked again, because it may have changed since the plan was made.
+        let takeovers = amqp.takeovers(&amqp.export().await?, store).await?;
+        if !takeovers.is_empty() && !self.approvals.contains(&Approval::TakeOver) {
+            return Err(Error::refused("RabbitMQ's users have changed", "run this command again"));
+        }
+        issued::prepare_dirs(self.new)?;
+        takeovers.into_iter().try_for_each(|takeover| amqp.take_over(takeover, store))
+    }
+
+    /// Creates new event queues and bindings before any publisher gains a permission. One import
+    /// would do the opposite, and RabbitMQ confirms and drops an event that has no queue.
+    async fn create_queues(&self, amqp: &Amqp<'_>) -> Result<()> {
+        let is_new =
+            |change: &Change| matches!(change, Change::Create { .. } | Change::Bind { .. });
+        if self.plan.changes().iter().any(is_new) {
+            let definitions = queues::event_queues(&amqp_layout(self.new)?);
+            amqp.api.import(&definitions).await.map_err(api_error)?;
+        }
+        Ok(())
+    }
+
+    async fn remove_bindings(&self, amqp: &Amqp<'_>) -> Result<()> {
+        let mut unbound = self.approved_changes();
+        unbound.retain(|change| matches!(change, Change::Unbind { .. }));
+        for change in &unbound {
+            if let Change::Unbind { queue, key, .. } = change {
+                amqp.api.unbind(queues::EVENTS, queue, key).await.map_err(api_error)?;
+            }
+        }
+        let export = amqp.export().await?;
+        let remaining = queues::changes(self.plan.old.as_ref(), self.new, &export, None).await?;
+        if remaining.iter().any(|change| unbound.contains(change)) {
+            return Err(Error::unavailable(
+                "RabbitMQ did not remove a binding",
+                "check RabbitMQ's log",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Deletes the queues of removed tools and callers, and disconnects the users that have lost a
+    /// permission, because an open channel would keep it.
+    async fn remove_old_access(&self, amqp: &Amqp<'_>, old: &Deployment) -> Result<()> {
+        let before = amqp_layout(old)?;
+        let after = amqp_layout(self.new)?;
+        for queue in queues::obsolete(&before, &after) {
+            amqp.api.delete_queue(&queue).await.map_err(api_error)?;
+        }
+        let composition = self.new.files.composition();
+        for change in Diff::new(composition, old.files.composition()).users {
+            let Some(user) = composition.user(change.name).filter(|_| change.widens()) else {
+                continue;
+            };
+            let login = user.principal().amqp_user();
+            let has_other_rules = ["permissions", "topic_permissions"].iter().any(|section| {
+                let is_own = |row: &&serde_json::Value| row["user"] == login;
+                before
+                    .rows(section)
+                    .iter()
+                    .filter(is_own)
+                    .ne(after.rows(section).iter().filter(is_own))
+            });
+            if has_other_rules {
+                amqp.disconnect(user.principal()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_consumers(&self) -> Result<()> {
+        self.begin(Step::UpdateConsumers);
+        let mut settings = Vec::new();
+        for change in self.approved_changes() {
+            // A change that was safe in the plan is not approved if it has become risky since.
+            if let Change::Update(drift @ DriftReport { status: DriftStatus::NeedsApproval, .. }) =
+                change
+            {
+                settings.push(change::setting(&drift));
+            }
+        }
+        reconcile(self.new, BrokerKind::Nats, settings).await.map(drop)
+    }
+
+    /// Returns whether a running server has loaded the accounts.
+    async fn update_accounts(&mut self) -> Result<bool> {
+        self.begin(Step::UpdateAccounts);
+        let synced = match accounts::sync(self.new, BrokerKind::Nats, &mut self.stores).await {
+            Ok(synced) => synced,
+            Err(error) => {
+                self.limit_to(match error.kind {
+                    ErrorKind::NeedsRestart => Outcome::NeedsRestart,
+                    ErrorKind::NeedsReload => Outcome::NeedsReload,
+                    _ => return Err(error),
+                });
+                self.new.project.note(error.message);
+                return Ok(false);
+            }
+        };
+        let activation = synced.activation.clone();
+        let removes_access = !synced.deactivated.is_empty() || self.may_narrow();
+        self.record(BrokerKind::Nats, synced);
+
+        let is_stopped = self.new.runs_nats() && !self.plan.facts.is_nats_running;
+        if is_stopped || activation == Activation::NoServer {
+            if !self.new.is_on_amqp() {
+                self.limit_to(Outcome::Saved);
+            }
+            return Ok(false);
+        }
+        if activation.needs_restart() {
+            self.limit_to(Outcome::NeedsRestart);
+            return Ok(false);
+        }
+        if activation.require_quorum()? != Activation::Live && removes_access {
+            self.limit_to(Outcome::Unconfirmed);
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the plan removes a permission, or repeats an earlier one that may have.
+    fn may_narrow(&self) -> bool {
+        let new = self.plan.new_files();
+        self.plan.old_files().is_some_and(|old| {
+            old.sources == new.sources || Diff::new(new.composition(), old.composition()).widens()
+        })
+    }
+
+    async fn update_streams(&mut self) -> Result<()> {
+        self.begin(Step::UpdateStreams);
+        let drift = reconcile(self.new, BrokerKind::Nats, Vec::new()).await?;
+        if !drift.is_empty() {
+            self.limit_to(Outcome::Drifted);
+        }
+        self.applied.drift.extend(drift);
+        record_seat(self.plan.old.as_ref(), self.new).await
+    }
+
+    async fn prune(&mut self) -> Result<()> {
+        for change in self.approved_changes() {
+            let Change::Delete { broker, consumer, .. } = change else { continue };
+            if self.applied.pruned.is_empty() {
+                self.begin(Step::Prune);
+            }
+            let controller = plan::connect(self.new, broker).await?;
+            let discarded =
+                self.new.genesis().retire(&controller, &consumer, Pending::Discard).await;
+            plan::close(controller).await;
+            let backlog = discarded.map_err(|error| {
+                Error::unavailable(
+                    format!("cannot delete {consumer}: {error}"),
+                    "run this command again",
+                )
+            })?;
+            self.applied.pruned.push(Change::Delete { broker, consumer, backlog });
+        }
+        Ok(())
+    }
+}
+
+/// Creates and updates a broker's streams and consumers. Returns the settings that still differ.
+pub(crate) async fn reconcile(
+    deployment: &Deployment,
+    broker: BrokerKind,
+    approvals: Vec<genesis::Approval>,
+) -> Result<Vec<DriftReport>> {
+    let controller = plan::connect(deployment, broker).await?;
+    let genesis = deployment.genesis().with_approvals(approvals);
+    let mut report = genesis.run(&controller, Mode::Reconcile).await;
+    if broker != deployment.primary && !deployment.project.was_armed() {
+        // After a cutover, the consumer of a removed module would make the stream fill up.
+        for found in &report.unmanaged {
+            if let Resource::Consumer(consumer) = &found.object
+                && let Err(error) = genesis.retire(&controller, consumer, Pending::Keep).await
+            {
+                deployment.project.note(format!("cannot delete {consumer} on the target: {error}"));
+            }
+        }
+    }
+    plan::close(controller).await;
+    report.error.map_or(Ok(()), Err)?;
+    report.drift.retain(|drift| drift.status != DriftStatus::Reconciled);
+    Ok(report.drift)
+}
+
+/// Records on NATS which module claims the `mesh-broker` seat. The record is in the mesh's own
+/// account, and keeps a second mesh from adopting the server.
+pub(crate) async fn record_seat(old: Option<&Deployment>, new: &Deployment) -> Result<()> {
+    let seat = SeatName::broker();
+    let claim_of = |deployment: &Deployment| {
+        let holder = deployment.files.mesh().holder_of(&seat)?;
+        Some(Claim::new(deployment.bus().name.as_str(), &holder, now()))
+    };
+    let claim = claim_of(new);
+    if claim.is_none() && old.and_then(claim_of).is_none() {
+        return Ok(());
+    }
+    let credential =
+        CredentialProvider::from_file(new.project.controller_credential(BrokerKind::Nats));
+    let seats = NatsSeats::connect(credential, NatsOptions::default()).await.map_err(seat_error)?;
+    let is_outdated = |stored: &str| {
+        Claim::parse(stored)
+            .zip(claim.as_ref())
+            .is_none_or(|(stored, claim)| !stored.has_same_holder(claim))
+    };
+    // A record that remains already names the right holder.
+    let _ = seats.release(&seat, is_outdated).await.map_err(seat_error)?;
+    if let Some(claim) = &claim {
+        let replicas = new.files.composition().topology().replicas();
+        let _ = seats
+            .take(&seat, &serde_json::json!(claim).to_string(), replicas)
+            .await
+            .map_err(seat_error)?;
+    }
+    let _ = seats.close(Duration::from_secs(5)).await;
+    Ok(())
+}
+
+fn seat_error(error: impl std::fmt::Display) -> Error {
+    Error::unavailable(format!("cannot record the seat: {error}"), "run this command again")
+}

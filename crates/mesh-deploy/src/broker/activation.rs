@@ -1,0 +1,64 @@
+//! How far a change of the accounts has taken effect.
+
+use mesh_bus::cluster::{MemberState, MemberStatus};
+use serde::Serialize;
+
+use crate::error::{Error, ErrorKind, Result};
+
+/// How far a change of the accounts has taken effect.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Activation {
+    /// The broker has confirmed the change.
+    Live,
+    /// The mesh's own server is not running, and loads the change when it starts.
+    #[default]
+    NoServer,
+    /// These members of a cluster may still run with an earlier configuration.
+    Unconfirmed(Vec<MemberStatus>),
+}
+
+impl Activation {
+    /// The next step for members in the state [`MemberState::NeedsRestart`].
+    pub const RESTART_HINT: &str = "restart `mesh bus run` on each member that needs it, one at a \
+        time, when `mesh status` reports that all replicas are current";
+
+    /// Returns the members on which old secrets and permissions may still work.
+    #[must_use]
+    pub fn unconfirmed(&self) -> &[MemberStatus] {
+        if let Self::Unconfirmed(members) = self { members } else { &[] }
+    }
+
+    /// Returns whether a member loads the change only when it is restarted.
+    #[must_use]
+    pub fn needs_restart(&self) -> bool {
+        self.unconfirmed().iter().any(|member| member.state == MemberState::NeedsRestart)
+    }
+
+    /// Adds the result for another broker. A target that is not running admits nobody, so it does
+    /// not make the change any less live.
+    pub(crate) fn merge(&mut self, other: Self) {
+        if other != Self::NoServer && self.unconfirmed().is_empty() {
+            *self = other;
+        }
+    }
+
+    /// Fails unless two members of a cluster have confirmed, which a new credential needs.
+    pub(crate) fn require_quorum(self) -> Result<Self> {
+        if self.unconfirmed().len() > 1 { self.require_all() } else { Ok(self) }
+    }
+
+    pub(crate) fn require_all(self) -> Result<Self> {
+        let members: Vec<_> = self.unconfirmed().iter().map(ToString::to_string).collect();
+        if members.is_empty() {
+            return Ok(self);
+        }
+        let message = format!("too few members have confirmed the change: {}", members.join("; "));
+        let (kind, step) = if self.needs_restart() {
+            (ErrorKind::NeedsRestart, Self::RESTART_HINT)
+        } else {
+            (ErrorKind::Unavailable, "check `mesh bus run` on these members")
+        };
+        Err(Error::new(kind, message, format!("{step}, then run the command again")))
+    }
+}

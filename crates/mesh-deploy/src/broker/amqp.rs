@@ -1,0 +1,305 @@
+//! The mesh's users on RabbitMQ.
+//!
+//! User names are global to a broker, and an import replaces passwords. A user is therefore changed
+//! only if it is known to be this mesh's, or after its credential file has proved that.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use mesh_bus::secrets::{Method, SecretStore, StoreError, StoredVerifier};
+use mesh_core::credential::Credential;
+use mesh_core::identity::Principal;
+use mesh_core::name::UserName;
+use mesh_core::port::{BrokerAccounts as _, TransportError};
+use mesh_cutover::FileJournal;
+use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_transport_amqp::management::ManagementApi;
+use serde_json::Value;
+
+use super::activation::Activation;
+use super::config::Config;
+use crate::deployment::{Account, Deployment};
+use crate::error::{Error, Result, error_chain};
+use crate::issued;
+use crate::project::{BrokerKind, frozen, now};
+
+/// The sections that are verified after an import. An existing queue keeps its arguments.
+const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "policies", "bindings"];
+
+pub(crate) struct Amqp<'a> {
+    deployment: &'a Deployment,
+    vhost: &'a str,
+    pub(crate) api: ManagementApi,
+}
+
+/// The definitions that a broker has exported, seen from one virtual host.
+pub(crate) struct Export {
+    pub(crate) json: Value,
+    pub(crate) vhost: String,
+}
+
+impl Export {
+    /// Returns the rows of a section that are in the virtual host.
+    pub(crate) fn rows(&self, section: &str) -> impl Iterator<Item = &Value> {
+        self.json[section].as_array().into_iter().flatten().filter(|row| row["vhost"] == self.vhost)
+    }
+
+    fn user(&self, login: &str) -> Option<&Value> {
+        self.json["users"].as_array()?.iter().find(|row| row["name"] == login)
+    }
+
+    fn has_access(&self, login: &str) -> bool {
+        self.rows("permissions").any(|row| row["user"] == login)
+    }
+
+    /// Returns whether the user can log in to the virtual host with its active secret.
+    pub(crate) fn admits(&self, login: &str, store: &SecretStore) -> bool {
+        self.has_access(login)
+            && self.hash(login).is_some_and(|it| store.active(login) == Some(&it))
+    }
+
+    /// Returns the user's password hash, if it is of the kind that the secret store holds.
+    fn hash(&self, login: &str) -> Option<StoredVerifier> {
+        let hash = PasswordHash::new(self.user(login)?["password_hash"].as_str()?).ok()?;
+        Some(StoredVerifier::Rabbit(hash.as_str().to_owned()))
+    }
+}
+
+/// An existing user, with the password that it keeps.
+pub(crate) struct Takeover {
+    pub(crate) account: Account,
+    hash: StoredVerifier,
+    /// `None` for a person whose credential is elsewhere.
+    credential: Option<Credential>,
+}
+
+impl<'a> Amqp<'a> {
+    pub(crate) fn new(deployment: &'a Deployment) -> Result<Self> {
+        let vhost = &deployment.amqp()?.vhost;
+        let file = deployment.project.management_file();
+        // The operator writes this file, usually with an editor's default mode.
+        let _ = fs::set_permissions(&file, fs::Permissions::from_mode(0o600));
+        let api = ManagementApi::from_file(&file, vhost).map_err(|error| {
+            let example = r#"{"url": "https://USER:PASSWORD@HOST:15671"}"#;
+            let hint = format!(
+                "put the login of RabbitMQ's administrator in {}, as {example}",
+                file.display()
+            );
+            Error::invalid(error_chain(&error), hint)
+        })?;
+        Ok(Self {
+            deployment,
+            vhost,
+            api: api.with_controller(deployment.bus().controller_amqp_user()),
+        })
+    }
+
+    pub(crate) async fn export(&self) -> Result<Export> {
+        let json = self.api.definitions().await.map_err(api_error)?;
+        Ok(Export { json, vhost: self.vhost.to_owned() })
+    }
+
+    /// Returns whether the broker has a user of this name that the mesh does not manage.
+    fn is_foreign(&self, login: &str, export: &Export, store: &SecretStore) -> bool {
+        let is_ours = store.record(login).is_some_and(|record| {
+            let is_known = |hash| record.verifier == hash || record.next == Some(hash);
+            // Someone may have changed the password of a user that an earlier `apply` created.
+            let was_applied =
+                self.deployment.project.applied_file().exists() && export.has_access(login);
+            export.hash(login).is_some_and(is_known) || was_applied
+        });
+        !is_ours && export.user(login).is_some()
+    }
+
+    /// Fails if an import for the active users and `accounts` would change someone else's user.
+    pub(crate) async fn check_names(
+        &self,
+        accounts: &[Account],
+        store: &SecretStore,
+    ) -> Result<()> {
+        let export = self.export().await?;
+        let active = store.users().filter(|user| store.active(user.as_str()).is_some());
+        let logins = active.chain(accounts.iter().map(|account| &account.login));
+        self.refuse(
+            &logins.filter(|it| self.is_foreign(it.as_str(), &export, store)).cloned().collect(),
+        )
+    }
+
+    /// Returns the existing users that the mesh can take over. Fails if it needs a name that it
+    /// cannot take over.
+    pub(crate) async fn takeovers(
+        &self,
+        export: &Export,
+        store: &SecretStore,
+    ) -> Result<Vec<Takeover>> {
+        let mut takeovers = Vec::new();
+        let mut conflicts = BTreeSet::new();
+        for account in self.deployment.accounts(BrokerKind::Amqp) {
+            let login = account.login.as_str();
+            let is_revoked = store.state(login) == Some(mesh_bus::secrets::State::Revoked);
+            if is_revoked || !self.is_foreign(login, export, store) {
+                continue;
+            }
+            let is_needed = !account.is_optional() || store.active(login).is_some();
+            match self.takeover(&account, export).await? {
+                Some(takeover) => takeovers.push(takeover),
+                None if is_needed || export.has_access(login) => {
+                    conflicts.insert(account.login);
+                }
+                None => {}
+            }
+        }
+        self.refuse(&conflicts)?;
+        Ok(takeovers)
+    }
+
+    async fn takeover(&self, account: &Account, export: &Export) -> Result<Option<Takeover>> {
+        let login = account.login.as_str();
+        if !export.has_access(login) {
+            return Ok(None);
+        }
+        // The controller's credential is usually beside those of the modules.
+        let files =
+            [self.deployment.credentials_dir().join(format!("{login}.json")), account.file.clone()];
+        let credential =
+            files.iter().find_map(|file| issued::read(file, account, BrokerKind::Amqp));
+        let mut hash = export.hash(login);
+        match &credential {
+            Some(credential) => {
+                let endpoint = self.deployment.endpoint(BrokerKind::Amqp)?;
+                let connection =
+                    issued::connect_at(credential, &endpoint).await.map_err(|error| {
+                        let message = format!(
+                            "cannot log in with the credential of {login}: {}",
+                            error.message
+                        );
+                        Error::refused(
+                            message,
+                            format!("check that the file is current; {}", error.hint),
+                        )
+                    })?;
+                connection.transport().close(Duration::from_secs(5)).await;
+                // If the broker uses another algorithm, the same password is hashed again.
+                if let Some(login) = issued::login(credential).filter(|_| hash.is_none()) {
+                    hash = Some(
+                        Method::Rabbit.hash(login.password().expose()).map_err(StoreError::from)?,
+                    );
+                }
+            }
+            None if account.is_optional() => {}
+            None => return Ok(None),
+        }
+        Ok(hash.map(|hash| Takeover { account: account.clone(), hash, credential }))
+    }
+
+    fn refuse(&self, conflicts: &BTreeSet<UserName>) -> Result<()> {
+        if conflicts.is_empty() {
+            return Ok(());
+        }
+        let users = Vec::from_iter(conflicts.iter().map(UserName::as_str)).join(", ");
+        let hint = format!(
+            "if they belong to this mesh, put their credentials in {} as USER.json, and run `mesh \
+             apply`; otherwise rename this mesh's nodes and people, and set `controller = \"NAME\"` \
+             under `[bus]`",
+            self.deployment.credentials_dir().display()
+        );
+        Err(Error::refused(
+            format!("RabbitMQ already has these users, who would lose access: {users}"),
+            hint,
+        ))
+    }
+
+    /// Records an existing user in the secret store.
+    pub(crate) fn take_over(&self, takeover: Takeover, store: &mut SecretStore) -> Result<()> {
+        let Takeover { account, hash, credential } = takeover;
+        match (&credential, &account.principal) {
+            (Some(credential), Principal::Controller { .. }) => {
+                let endpoint = self.deployment.endpoint(BrokerKind::Amqp)?;
+                let own = issued::redirect(credential, &account.principal, &endpoint)?;
+                issued::write(&account.file, &own.to_document().map_err(StoreError::from)?)?;
+            }
+            // After a rotation, the module must still find its deduplication store.
+            (Some(credential), Principal::Module { .. }) => {
+                credential.mesh_id().map_or(Ok(()), |id| store.set_mesh_id(&id))?;
+            }
+            _ => {}
+        }
+        Ok(store.import(&account.login, hash, now())?)
+    }
+
+    /// Imports the definitions, deletes the inactive users, and reads the result back.
+    pub(crate) async fn publish(&self, config: &Config, store: &SecretStore) -> Result<Activation> {
+        // An import would undo a cutover's fences. The lock keeps one from starting meanwhile.
+        let project = &self.deployment.project;
+        let _journal = FileJournal::lock(&project.cutover_dir())
+            .map_err(|_| frozen("change RabbitMQ's users"))?;
+        project.refuse_during_cutover("change RabbitMQ's users")?;
+
+        let definitions = config.amqp_definitions(self.vhost)?;
+        let before = self.export().await?;
+        if !definitions.missing_in(&before.json, &Definitions::sections()).is_empty() {
+            self.api.import(&keep_tags(&definitions, &before)).await.map_err(api_error)?;
+        }
+        // A rotation reactivates a revoked user, who is then in the definitions.
+        let is_wanted =
+            |login: &str| definitions.rows("users").iter().any(|row| row["name"] == login);
+        let unwanted =
+            store.inactive().filter(|it| before.has_access(it.as_str()) && !is_wanted(it.as_str()));
+        let unwanted: BTreeSet<_> = unwanted.cloned().collect();
+        self.remove_users(&unwanted).await?;
+
+        // A partial import reports success.
+        match definitions.missing_in(&self.export().await?.json, &VERIFIED).first() {
+            Some(row) => Err(Error::unavailable(
+                format!("RabbitMQ did not import {row}"),
+                "check RabbitMQ's log",
+            )),
+            None => Ok(Activation::Live),
+        }
+    }
+
+    /// Ends the access of users, including their open connections.
+    pub(crate) async fn remove_users(&self, users: &BTreeSet<UserName>) -> Result<Activation> {
+        for login in users {
+            let Some(user) = Principal::from_amqp_user(login.as_str()) else { continue };
+            self.api.remove_user(&user).await.map_err(api_error)?;
+            self.disconnect(&user).await?;
+            if self.api.restrictions(&user).await.map_err(api_error)?.is_some() {
+                return Err(Error::unavailable(
+                    format!("RabbitMQ did not remove {login}"),
+                    "check RabbitMQ's log",
+                ));
+            }
+        }
+        Ok(Activation::Live)
+    }
+
+    /// Closes a user's connections, which would otherwise keep an old password or permission.
+    pub(crate) async fn disconnect(&self, user: &Principal) -> Result<()> {
+        if !self.api.connections(user).await.map_err(api_error)?.is_empty() {
+            self.api.disconnect(user).await.map_err(api_error)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the document to import. A user that was taken over keeps its management tags, because it
+/// may be the administrator.
+fn keep_tags(definitions: &Definitions, existing: &Export) -> Value {
+    let mut json = definitions.to_json();
+    for row in json["users"].as_array_mut().into_iter().flatten() {
+        if let Some(user) = row["name"].as_str().and_then(|login| existing.user(login)) {
+            row["tags"] = user["tags"].clone();
+        }
+    }
+    json
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
+pub(crate) fn api_error(error: TransportError) -> Error {
+    let hint =
+        "check .mesh/management.json and that RabbitMQ is running, then run the command again";
+    Error::unavailable(error_chain(&error), hint)
+}

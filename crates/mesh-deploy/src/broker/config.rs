@@ -1,0 +1,84 @@
+//! A broker's configuration, from the mesh files and the password hashes.
+
+use std::collections::BTreeMap;
+
+use mesh_bus::secrets::{SecretStore, StoredVerifier};
+use mesh_core::name::UserName;
+use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Verifier, Verifiers};
+
+use crate::deployment::Deployment;
+use crate::error::{Error, Result};
+use crate::project::BrokerKind;
+
+const HINT: &str = "run `mesh check` for details";
+
+/// The users that have a secret on one broker.
+pub(crate) struct Config {
+    composition: Composition,
+    /// By login name.
+    hashes: BTreeMap<String, StoredVerifier>,
+}
+
+impl Config {
+    /// Uses the staged secrets of the users in `changed`, and the active secrets of the others.
+    pub(crate) fn new(
+        deployment: &Deployment,
+        broker: BrokerKind,
+        store: &SecretStore,
+        changed: &[UserName],
+    ) -> Result<Self> {
+        let mut hashes = BTreeMap::new();
+        for (user, record) in store.records() {
+            let staged = record.next.as_ref().filter(|_| changed.contains(user));
+            if let Some(hash) = staged.or(store.active(user.as_str())) {
+                hashes.insert(user.to_string(), hash.clone());
+            }
+        }
+        let all = deployment.files.composition();
+        let without_secret = all.users().iter().filter(|user| match broker {
+            BrokerKind::Amqp => all.amqp_login(user).is_none_or(|it| !hashes.contains_key(&it)),
+            BrokerKind::Nats => !hashes.contains_key(user.name()),
+        });
+        let options = ComposeOptions {
+            revoked: without_secret.map(|user| user.name().to_owned()).collect(),
+            ..store.compose_options(deployment.files.file())
+        };
+        Ok(Self { composition: deployment.files.sources.compose(&options)?, hashes })
+    }
+
+    /// Returns the complete configuration of a NATS server.
+    pub(crate) fn nats_server(&self) -> Result<String> {
+        let text = self.composition.render_nats(self, &ServerOverrides::default());
+        text.map_err(|error| Error::invalid(error, HINT))
+    }
+
+    /// Returns the entries for the `accounts` block of someone else's NATS server.
+    pub(crate) fn nats_accounts(&self) -> Result<String> {
+        self.composition.render_nats_accounts(self).map_err(|error| Error::invalid(error, HINT))
+    }
+
+    pub(crate) fn amqp_definitions(&self, vhost: &str) -> Result<Definitions> {
+        let hash = |user: &str| {
+            let login = self.composition.amqp_login(self.composition.user(user)?)?;
+            PasswordHash::new(self.hashes.get(&login)?.as_str()).ok()
+        };
+        self.composition
+            .rabbit_definitions(vhost, &hash)
+            .map_err(|error| Error::invalid(error, HINT))
+    }
+}
+
+impl Verifiers for Config {
+    fn verifier(&self, user: &str) -> Option<Verifier> {
+        self.hashes.get(user)?.to_nats()
+    }
+}
+
+/// Returns the AMQP queues, bindings and permissions of all users, with placeholders as hashes.
+pub(crate) fn amqp_layout(deployment: &Deployment) -> Result<Definitions> {
+    let placeholder = |_: &str| Some(PasswordHash::from_parts([0; 4], [0; 32]));
+    let composition = deployment.files.composition();
+    let layout = composition.rabbit_definitions(&deployment.amqp()?.vhost, &placeholder);
+    layout.map_err(|error| Error::invalid(error, HINT))
+}

@@ -1,0 +1,127 @@
+//! The mesh's queues and bindings on RabbitMQ. An import adds them, but never removes one.
+
+use std::collections::BTreeSet;
+
+use mesh_core::identity::Principal;
+use mesh_core::name::ConsumerName;
+use mesh_core::port::{BrokerAccounts as _, Connection};
+use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName};
+use mesh_policy::compose::rabbit::Definitions;
+use serde_json::Value;
+
+use super::amqp::{Amqp, Export, api_error};
+use super::config::amqp_layout;
+use crate::change::Change;
+use crate::deployment::Deployment;
+use crate::error::Result;
+use crate::project::BrokerKind;
+
+pub(crate) const EVENTS: &str = AmqpExchange::Events.as_str();
+
+/// Compares the modules' event queues with the broker. `old` has the files that were last applied.
+pub(crate) async fn changes(
+    old: Option<&Deployment>,
+    new: &Deployment,
+    export: &Export,
+    controller: Option<&Connection>,
+) -> Result<Vec<Change>> {
+    let amqp = Amqp::new(new)?;
+    let store = new.project.store_dir(BrokerKind::Amqp);
+    let legacy = new.files.file().legacy_modules();
+    let old = old.map(amqp_layout).transpose()?.unwrap_or_default();
+    let new = amqp_layout(new)?;
+
+    let mut changes = Vec::new();
+    let wanted = names(new.rows("queues"));
+    let existing = names(export.rows("queues"));
+    for queue in wanted.symmetric_difference(&existing) {
+        let Some(consumer) = consumer_of(queue) else { continue };
+        // A queue belongs to the mesh only if the mesh has managed its user at some time.
+        let is_ours = store.join(queue).with_extension("json").exists();
+        if wanted.contains(queue) {
+            changes.push(Change::Create { name: consumer.to_string() });
+        } else if is_ours {
+            let backlog = backlog(&amqp, &consumer, controller).await?;
+            changes.push(Change::Delete { broker: BrokerKind::Amqp, consumer, backlog });
+        }
+    }
+
+    let was_declared = bindings(old.rows("bindings"));
+    let is_declared = bindings(new.rows("bindings"));
+    for binding @ &(queue, key) in
+        is_declared.symmetric_difference(&bindings(export.rows("bindings")))
+    {
+        let is_kept = wanted.contains(queue) && existing.contains(queue);
+        let owner = consumer_of(queue).and_then(|it| it.consumer.module()).filter(|_| is_kept);
+        let Some((_, module)) = owner else { continue };
+        let is_foreign = !was_declared.contains(binding);
+        // A legacy module binds its own queue.
+        let is_self_made = is_foreign && legacy.contains(&module);
+        if is_declared.contains(binding) {
+            changes.push(Change::Bind { queue: queue.into(), key: key.into() });
+        } else if !is_self_made {
+            changes.push(Change::Unbind { queue: queue.into(), key: key.into(), is_foreign });
+        }
+    }
+    Ok(changes)
+}
+
+/// Counts a queue's events. AMQP omits unacknowledged ones, and the statistics are seconds old.
+pub(crate) async fn backlog(
+    amqp: &Amqp<'_>,
+    consumer: &ConsumerRef,
+    controller: Option<&Connection>,
+) -> Result<u64> {
+    let Some(statistics) = amqp.api.queue(consumer).await.map_err(api_error)? else { return Ok(0) };
+    let Some(controller) = controller else { return Ok(statistics.messages) };
+    let admin = controller.administration().map_err(api_error)?;
+    Ok(match admin.inspect_consumer(consumer).await.map_err(api_error)? {
+        Some(state) if state.has_subscriber == Some(true) => {
+            state.pending + statistics.unacknowledged
+        }
+        Some(state) => state.pending,
+        None => 0,
+    })
+}
+
+/// Returns the queues of removed tools, callers and nodes. None of them holds events.
+pub(crate) fn obsolete(old: &Definitions, new: &Definitions) -> Vec<String> {
+    let removed = &names(old.rows("queues")) - &names(new.rows("queues"));
+    removed.into_iter().filter(|queue| consumer_of(queue).is_none()).map(str::to_owned).collect()
+}
+
+/// Returns the consumer of a queue that is named `<node>.<module>.events`.
+fn consumer_of(queue: &str) -> Option<ConsumerRef> {
+    let Principal::Module { node, module } =
+        Principal::from_amqp_user(queue.strip_suffix(".events")?)?
+    else {
+        return None;
+    };
+    Some(ConsumerRef::new(StreamName::Events, ConsumerName::for_module(&node, &module)))
+}
+
+fn names<'a>(queues: impl IntoIterator<Item = &'a Value>) -> BTreeSet<&'a str> {
+    queues.into_iter().filter_map(|row| row["name"].as_str()).collect()
+}
+
+/// Returns the queue and the routing key of each binding to the exchange of the events.
+fn bindings<'a>(rows: impl IntoIterator<Item = &'a Value>) -> BTreeSet<(&'a str, &'a str)> {
+    let rows = rows
+        .into_iter()
+        .filter(|row| row["source"] == EVENTS && row["destination_type"] == "queue");
+    rows.filter_map(|row| row["destination"].as_str().zip(row["routing_key"].as_str())).collect()
+}
+
+/// Returns a document that creates only the event queues and what they need.
+pub(crate) fn event_queues(layout: &Definitions) -> Value {
+    let only_events = |section, key: &str| {
+        let is_event_queue = |row: &&Value| row[key].as_str().and_then(consumer_of).is_some();
+        Vec::from_iter(layout.rows(section).iter().filter(is_event_queue))
+    };
+    serde_json::json!({
+        "vhosts": layout.rows("vhosts"),
+        "exchanges": layout.rows("exchanges"),
+        "queues": only_events("queues", "name"),
+        "bindings": only_events("bindings", "destination"),
+    })
+}

@@ -1,0 +1,113 @@
+//! The entries of a plan, and the approvals that they need.
+
+use mesh_bus::genesis::{self, DriftReport, DriftStatus};
+use mesh_core::topology::ConsumerRef;
+use serde::{Serialize, Serializer};
+
+use crate::project::BrokerKind;
+
+/// An operator's consent to a kind of change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Approval {
+    /// Users may gain permissions.
+    Widen,
+    /// Existing AMQP users may get the permissions of the mesh files. Their passwords are kept.
+    TakeOver,
+    /// Backlogs, grants and enrolments that the mesh files no longer define may be deleted.
+    Prune,
+    /// One setting of a stream may be updated despite the risk that the plan describes.
+    Setting(genesis::Approval),
+}
+
+/// A difference between the mesh files and a broker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(tag = "action", rename_all = "kebab-case")]
+pub enum Change {
+    /// A stream, consumer or queue is created.
+    Create {
+        /// Its name on the broker.
+        name: String,
+    },
+    /// A setting is updated, if its status allows that.
+    Update(DriftReport),
+    /// A user that already exists on the AMQP broker becomes part of the mesh.
+    TakeOver {
+        /// The login name.
+        user: String,
+    },
+    /// An AMQP queue starts to receive events.
+    Bind {
+        /// The queue.
+        queue: String,
+        /// The routing key.
+        key: String,
+    },
+    /// An AMQP queue stops receiving events. Those that it holds are still delivered.
+    Unbind {
+        /// The queue.
+        queue: String,
+        /// The routing key.
+        key: String,
+        /// Whether the mesh files never defined the binding. It is then kept without
+        /// [`Approval::Prune`].
+        is_foreign: bool,
+    },
+    /// A consumer that the mesh files do not define. It is kept without [`Approval::Prune`].
+    Delete {
+        /// The broker that has it.
+        broker: BrokerKind,
+        /// The consumer.
+        #[serde(serialize_with = "as_text")]
+        consumer: ConsumerRef,
+        /// The number of events that are discarded with it.
+        backlog: u64,
+    },
+    /// A grant or an enrolment ends, which applying the old files again would not undo.
+    Withdraw {
+        /// What is lost.
+        description: String,
+    },
+}
+
+impl Change {
+    /// Returns the approval without which no part of the plan is applied.
+    #[must_use]
+    pub fn required_approval(&self) -> Option<Approval> {
+        match self {
+            Self::TakeOver { .. } => Some(Approval::TakeOver),
+            Self::Withdraw { .. } => Some(Approval::Prune),
+            Self::Update(drift) if drops_backlog(drift) => Some(Approval::Prune),
+            _ => None,
+        }
+    }
+
+    /// Returns whether `apply` makes this change, given these approvals.
+    #[must_use]
+    pub fn is_approved(&self, approvals: &[Approval]) -> bool {
+        let needed = match self {
+            Self::Update(drift) if drift.status == DriftStatus::Blocked => return false,
+            Self::Update(drift)
+                if drift.status == DriftStatus::NeedsApproval && !drops_backlog(drift) =>
+            {
+                Some(Approval::Setting(setting(drift)))
+            }
+            Self::Delete { .. } | Self::Unbind { is_foreign: true, .. } => Some(Approval::Prune),
+            _ => self.required_approval(),
+        };
+        needed.is_none_or(|approval| approvals.contains(&approval))
+    }
+}
+
+pub(crate) fn setting(drift: &DriftReport) -> genesis::Approval {
+    genesis::Approval { object: drift.object.clone(), field: drift.field.to_owned() }
+}
+
+/// Returns whether a pattern that was removed from `consumes` has unacknowledged events.
+fn drops_backlog(drift: &DriftReport) -> bool {
+    drift.field == "filters" && drift.status == DriftStatus::NeedsApproval
+}
+
+fn as_text<S: Serializer>(consumer: &ConsumerRef, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(consumer)
+}

@@ -1,0 +1,91 @@
+//! Connections from a credential file, with errors that name the next step.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mesh_core::credential::redact_url;
+use mesh_core::port::{Connection, ErrorKind, TransportError};
+use mesh_core::text::Printable;
+use mesh_core::time::Backoff;
+use mesh_sdk::ConnectError;
+
+use crate::error::{Error, Result, error_chain};
+
+const BACKOFF: Backoff = Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
+
+/// Makes one attempt to connect.
+///
+/// # Errors
+/// Fails if the file is unusable, or the broker is unreachable or refuses the login.
+pub async fn once(credential: &Path) -> Result<Connection> {
+    mesh_sdk::connect(credential).await.map_err(|error| explain(&error, credential))
+}
+
+/// Connects, and waits without a timeout for a broker that is not up yet.
+///
+/// # Errors
+/// Fails at once if the file is unusable or the login is refused.
+pub async fn when_available(credential: &Path) -> Result<Connection> {
+    let connect = || async move {
+        match mesh_sdk::connect(credential).await {
+            Err(ConnectError::Transport(error)) => Err(error),
+            other => Ok(other),
+        }
+    };
+    let result = retry(connect).await.unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|error| explain(&error, credential))
+}
+
+/// Calls `connect` with exponential backoff until it succeeds.
+///
+/// # Errors
+/// The first error that is not retryable.
+pub async fn retry<T, F>(connect: impl Fn() -> F) -> Result<T, TransportError>
+where
+    F: Future<Output = Result<T, TransportError>>,
+{
+    let mut attempt = 0;
+    loop {
+        let error = match connect().await {
+            Err(error) if error.is_retryable() => error_chain(&error),
+            result => return result,
+        };
+        let delay = BACKOFF.max_delay(attempt);
+        tracing::warn!(error = %Printable(&error), retry_in = ?delay, "waiting for the broker");
+        tokio::time::sleep(delay).await;
+        attempt = attempt.saturating_add(1);
+    }
+}
+
+/// Adds a hint and the path of the credential file to a connection error.
+#[must_use]
+pub fn explain(error: &ConnectError, credential: &Path) -> Error {
+    let hint = match error {
+        ConnectError::Bootstrap { .. } => {
+            "use a credential that identifies a module, person or other principal"
+        }
+        ConnectError::StateDirectory { .. } | ConnectError::Store(_) => {
+            "check the module's state directory, or select another one with MESH_STATE"
+        }
+        ConnectError::Transport(error) => match error.kind() {
+            ErrorKind::Invalid => "check that the path is a readable, valid credential file",
+            ErrorKind::Denied => {
+                "check the certificate fingerprint, that the credential was not revoked or \
+                     rotated, and that the broker has loaded the composed configuration"
+            }
+            _ => {
+                "check that the broker is running at the credential's URL, and that its \
+                     certificate matches the credential's fingerprint"
+            }
+        },
+        _ => {
+            "check that the file is readable, that the broker is running, and that the \
+                 credential's fingerprint and password are current"
+        }
+    };
+    let message = error_chain(error);
+    let path = redact_url(&credential.to_string_lossy());
+    let names_file = message.contains(&path);
+    let explained = Error::unavailable(message, hint);
+    if names_file { explained } else { explained.at(path) }
+}

@@ -1,0 +1,145 @@
+//! Runs the controller and the maintenance of the NATS streams.
+
+pub(crate) mod admin;
+mod desired;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_bus::genesis::FloorFile;
+use mesh_bus::maintenance::Maintenance;
+use mesh_control::controller::{Controller, Link, Ports, SqliteStore};
+use mesh_core::manifest::Isolation;
+use mesh_core::port::Connection;
+use mesh_cutover::Phase;
+
+use self::desired::DesiredFiles;
+use crate::broker::cluster;
+use crate::connect;
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result, error_chain};
+use crate::project::{BrokerKind, Project, lock_process};
+
+pub(crate) const DATABASE: &str = "state.db";
+/// How often the applied files are read, and readiness is reported.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Project {
+    /// Runs the controller until the future is dropped. On NATS, it also forwards dead letters and
+    /// trims handled events. It waits for a broker that is down, and follows [`apply`](Self::apply).
+    ///
+    /// [`up`](Self::up) calls this. `set_ready` learns whether the controller is working.
+    ///
+    /// # Errors
+    /// Fails if the mesh has never been applied, another controller is running, or a login is refused.
+    pub async fn run_controller(
+        &self,
+        set_ready: impl Fn(bool) + Send + Sync,
+    ) -> Result<Infallible> {
+        let deployment = self.applied_deployment()?;
+        let _lock = lock_process(&self.controller_dir(), "a controller")?;
+        let cluster = cluster::open(&deployment)?;
+        let run = async {
+            if !deployment.has_nats() {
+                let amqp = link(&deployment, BrokerKind::Amqp).await?;
+                let connection = amqp.streams.clone();
+                return tokio::select! {
+                    result = control(self, amqp, None) => result,
+                    () = follow_connection(&connection, &set_ready) => Err(connection_closed()),
+                };
+            }
+            let nats = link(&deployment, BrokerKind::Nats).await?;
+            // Maintenance does not wait for RabbitMQ, because NATS may already carry the events.
+            tokio::select! {
+                result = maintain(&deployment, nats.streams.clone(), &set_ready) => result,
+                result = async { control(self, nats.clone(), source(&deployment).await?).await } => result,
+            }
+        };
+        tokio::select! {
+            result = Box::pin(run) => result,
+            // Independent of the broker connection, which may need the members to be updated.
+            never = cluster::keep_synchronised(cluster) => Ok(never),
+        }
+    }
+}
+
+async fn link(deployment: &Deployment, broker: BrokerKind) -> Result<Link> {
+    let project = &deployment.project;
+    let streams = connect::when_available(&project.controller_credential(broker)).await?;
+    let requests = if broker == BrokerKind::Nats && deployment.bus().isolation == Isolation::Split {
+        connect::when_available(&project.controller_edge_credential()).await?
+    } else {
+        streams.clone()
+    };
+    Ok(Link { streams, requests })
+}
+
+/// Connects to the source of a cutover, unless the mesh has left it.
+async fn source(deployment: &Deployment) -> Result<Option<Link>> {
+    if !deployment.is_on_amqp() || deployment.project.cutover_phase()? == Phase::Finishing {
+        return Ok(None);
+    }
+    link(deployment, BrokerKind::Amqp).await.map(Some)
+}
+
+async fn control(project: &Project, target: Link, source: Option<Link>) -> Result<Infallible> {
+    let dir = project.controller_dir();
+    let failed = |error: &(dyn std::error::Error + 'static)| {
+        let hint = "check the permissions and the free disk space, or restore a backup";
+        Error::new(ErrorKind::Storage, error_chain(error), hint).at(&dir)
+    };
+    let store = Arc::new(SqliteStore::open(dir.join(DATABASE)).map_err(|error| failed(&*error))?);
+    let deployment = Arc::new(DesiredFiles::new(project.clone()));
+    let controller = Controller::open(Ports { store, deployment, target, source }).await;
+    let controller = Arc::new(controller.map_err(|error| failed(&error))?);
+    let listener = admin::bind(&dir).map_err(Error::io(&dir))?;
+    tracing::info!(pid = std::process::id(), "the controller is running");
+    tokio::select! {
+        () = controller.run() => Err(connection_closed()),
+        never = admin::serve(listener, Arc::clone(&controller)) => Ok(never),
+    }
+}
+
+async fn follow_connection(connection: &Connection, set_ready: impl Fn(bool)) {
+    let mut states = connection.transport().states();
+    while let Some(state) = states.next().await {
+        set_ready(state.is_connected());
+    }
+}
+
+async fn maintain(
+    deployment: &Deployment,
+    controller: Connection,
+    set_ready: impl Fn(bool) + Sync,
+) -> Result<Infallible> {
+    let project = &deployment.project;
+    let mut files = Arc::clone(&deployment.files);
+    let maintenance = Maintenance::new(controller, files.composition().topology().clone())
+        .map_err(|error| Error::invalid(error, "check the controller's credential"))?
+        .with_floors(FloorFile::new(project.floors_file()));
+    let follow_apply = async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            set_ready(maintenance.last_error().is_none());
+            // `apply` and `status` report an unreadable snapshot.
+            if let Ok(Some(sources)) = project.applied_sources()
+                && sources != files.sources
+                && let Ok(applied) = sources.parse()
+            {
+                maintenance.set_topology(applied.composition().topology().clone());
+                files = Arc::new(applied);
+                tracing::info!("loaded the applied mesh files");
+            }
+        }
+    };
+    tokio::select! {
+        () = maintenance.run() => {}
+        () = follow_apply => {}
+    }
+    Err(connection_closed())
+}
+
+fn connection_closed() -> Error {
+    Error::unavailable("the controller's connection was closed", "check the log, then start again")
+}

@@ -1,0 +1,247 @@
+//! Connects the orchestrator of `mesh-cutover` to a project's brokers, files and controller.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_bus::monitor::Clients;
+use mesh_core::identity::Principal;
+use mesh_core::port::{self, Connection};
+use mesh_cutover::{
+    CutoverError, FileCredentials, FileJournal, Hosts, Phase, Plan, Ports, Retirement, Status,
+};
+use mesh_sdk::CredentialProvider;
+use mesh_transport_util::SystemClock;
+
+use crate::accounts::Stores;
+use crate::broker::amqp::Amqp;
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result, error_chain};
+use crate::event::Event;
+use crate::project::{BrokerKind, Project, remove};
+use crate::{broker, issued, plan};
+
+/// The move of a running mesh from RabbitMQ (the source) to NATS (the target).
+///
+/// Call [`arm`](Self::arm), [`switch`](Self::switch) and [`finish`](Self::finish) in this order. Each
+/// waits for up to the project's [timeout](Project::with_timeout). If its [`Status`] is not
+/// `complete`, call it again. [`mesh_cutover::Cutover`] describes the steps.
+///
+/// # Errors
+/// A method fails with [`Blocked`](ErrorKind::Blocked) if a precondition does not hold, and with
+/// [`Refused`](ErrorKind::Refused) if it is out of order or another step is running.
+#[derive(Debug)]
+pub struct Cutover {
+    project: Project,
+}
+
+impl Project {
+    /// Returns the cutover from `[bus.amqp]` to the NATS server of the applied mesh file.
+    #[must_use]
+    pub fn cutover(&self) -> Cutover {
+        Cutover { project: self.clone() }
+    }
+}
+
+impl Cutover {
+    /// Lists the blockers, backlogs and changes in behaviour. It changes nothing.
+    pub async fn plan(&self) -> Result<Plan> {
+        let session = self.open(self.read_journal()).await?;
+        session.close(session.orchestrator.plan().await).await
+    }
+
+    /// Returns the phase, and what the cutover is waiting for.
+    pub async fn status(&self) -> Result<Status> {
+        let session = self.open(self.read_journal()).await?;
+        session.close(session.orchestrator.status().await).await
+    }
+
+    /// Pauses the NATS consumers, and writes a NATS credential beside each RabbitMQ credential. It
+    /// does not wait for the modules to connect; `switch` does.
+    pub async fn arm(&self) -> Result<Status> {
+        // The journal is locked only once a running `apply` or rotation has ended.
+        let journal = {
+            let _stores = Stores::lock(&self.project, "mesh cutover arm").await?;
+            self.lock_journal()?
+        };
+        let session = self.open(journal).await?;
+        session.close(session.orchestrator.arm().await).await
+    }
+
+    /// Moves the publishers to NATS, and then each consumer once its queue is empty. It does not wait
+    /// for the offline or restart-only users in `without` to arm.
+    pub async fn switch(&self, without: &[String]) -> Result<Status> {
+        let without = self.principals(without)?;
+        let session = self.open(self.lock_journal()?).await?;
+        session.close(session.orchestrator.switch(&without).await).await
+    }
+
+    /// Moves the dead letters, replaces the credentials and deletes the mesh's RabbitMQ users. This
+    /// cannot be undone. The backlog of the modules in `abandon` becomes dead letters.
+    pub async fn finish(&self, abandon: &[String]) -> Result<Status> {
+        let abandon = self.principals(abandon)?;
+        let session = self.open(self.lock_journal()?).await?;
+        let status = session.close(session.orchestrator.finish(&abandon).await).await?;
+        if status.phase == Phase::Finished {
+            session.credentials.remove_backups()?;
+            self.forget_source().await?;
+        }
+        Ok(status)
+    }
+
+    /// Returns to RabbitMQ, and keeps the order of events.
+    pub async fn rollback(&self) -> Result<Status> {
+        let session = self.open(self.lock_journal()?).await?;
+        session.close(session.orchestrator.rollback(false).await).await
+    }
+
+    /// Returns to RabbitMQ at once, also during a switch or with NATS down. Events can be reordered.
+    pub async fn rollback_unordered(&self) -> Result<Status> {
+        let session = self.open(self.lock_journal()?).await?;
+        session.close(session.orchestrator.rollback(true).await).await
+    }
+
+    /// Checks that RabbitMQ has no clients at all for the period `quiet`. It stops nothing.
+    pub async fn retire(&self, quiet: Duration) -> Result<Retirement> {
+        let api = Amqp::new(&self.project.deployment()?)?.api;
+        Ok(mesh_cutover::retire(&api, &SystemClock::new(), quiet, self.project.timeout).await?)
+    }
+
+    fn principals(&self, names: &[String]) -> Result<BTreeSet<Principal>> {
+        let files = self.project.files()?;
+        names.iter().map(|name| Ok(files.user(name)?.principal().clone())).collect()
+    }
+
+    fn read_journal(&self) -> FileJournal {
+        FileJournal::read_only(&self.project.cutover_dir())
+    }
+
+    fn lock_journal(&self) -> Result<FileJournal> {
+        self.project.create_state_dir()?;
+        FileJournal::lock(&self.project.cutover_dir()).map_err(|error| {
+            Error::refused(error_chain(&*error), "`mesh cutover status` shows the progress")
+        })
+    }
+
+    async fn open(&self, journal: FileJournal) -> Result<Session> {
+        let project = self.project.clone();
+        let deployment = project.applied_deployment()?;
+        deployment.note_unapplied_edits();
+        let accounts = Amqp::new(&deployment)?.api;
+        if !deployment.has_nats() {
+            let hint =
+                "set `listen` under `[bus]` in the mesh file, then run `mesh apply` and `mesh up`";
+            return Err(Error::refused("the mesh has no NATS server to move to", hint));
+        }
+        let credentials = FileCredentials::new(
+            &deployment.credentials_dir(),
+            &project.target_credentials_dir(),
+            &project.cutover_dir(),
+        );
+        let credentials = Arc::new(credentials.with_store(project.store_dir(BrokerKind::Nats)));
+
+        // A step fails only if it needs a broker that is down.
+        let controller =
+            |broker| CredentialProvider::from_file(project.controller_credential(broker));
+        let (source, target) = tokio::join!(
+            mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default()),
+            mesh_transport_nats::connect(controller(BrokerKind::Nats), Default::default()),
+        );
+        let connections = source.iter().chain(&target).cloned().collect();
+        let ports = Ports {
+            source,
+            accounts: Arc::new(accounts),
+            target,
+            clients: Arc::new(clients(&deployment)?),
+            credentials: credentials.clone(),
+            journal: Arc::new(journal),
+            clock: Arc::new(SystemClock::new()),
+        };
+        let orchestrator = mesh_cutover::Cutover::new(deployment.files.mesh().clone(), ports)
+            .with_hosts(hosts(&deployment).await)
+            .with_timeout(project.timeout)
+            .with_progress(move |step| project.emit(Event::Cutover(step.clone())));
+        Ok(Session { orchestrator, credentials, connections })
+    }
+
+    /// Leaves the state directory as if the mesh had always been on NATS.
+    async fn forget_source(&self) -> Result<()> {
+        let project = &self.project;
+        let _stores = Stores::lock(project, "mesh cutover finish").await?;
+        // The orchestrator delivers only unencrypted credentials that replace an existing file.
+        for account in project.applied_deployment()?.accounts(BrokerKind::Nats) {
+            let is_delivered = issued::read(&account.file, &account, BrokerKind::Nats).is_some();
+            for file in [account.encrypted_file(), account.file] {
+                let waiting =
+                    project.target_credentials_dir().join(file.file_name().unwrap_or_default());
+                if !is_delivered && waiting.exists() {
+                    issued::write(&file, &issued::read_text(&waiting)?)?;
+                    project.note(format!(
+                        "{} needs the new credential in {}",
+                        account.name,
+                        file.display()
+                    ));
+                }
+            }
+        }
+        remove(&project.target_credentials_dir())?;
+        remove(&project.controller_credential(BrokerKind::Amqp))?;
+        remove(&project.store_dir(BrokerKind::Amqp))
+    }
+}
+
+/// The orchestrator for one step, with its connections.
+struct Session {
+    orchestrator: mesh_cutover::Cutover,
+    credentials: Arc<FileCredentials>,
+    connections: Vec<Connection>,
+}
+
+impl Session {
+    async fn close<T>(&self, result: Result<T, CutoverError>) -> Result<T> {
+        for connection in &self.connections {
+            plan::close(connection.clone()).await;
+        }
+        Ok(result?)
+    }
+}
+
+fn clients(deployment: &Deployment) -> Result<Clients> {
+    let users =
+        deployment.files.composition().users().iter().filter(|it| !it.account().is_federation());
+    let logins = users.map(|user| (user.name().to_owned(), user.principal().clone()));
+    Ok(Clients::new(broker::monitors(deployment)?, logins.collect()))
+}
+
+/// Returns the controller if the cutover must wait for its nodes. A mesh without hosts needs none.
+async fn hosts(deployment: &Deployment) -> Option<Arc<dyn Hosts>> {
+    let controller = deployment.project.controller();
+    let is_needed = deployment.has_hosts() || controller.is_running().await;
+    (deployment.is_on_amqp() && is_needed).then(|| Arc::new(controller) as _)
+}
+
+impl From<CutoverError> for Error {
+    fn from(error: CutoverError) -> Self {
+        let (kind, hint) = match &error {
+            CutoverError::OutOfOrder { .. } => {
+                (ErrorKind::Refused, "`mesh cutover status` shows the next command")
+            }
+            CutoverError::Blocked(findings) if findings.iter().any(|it| it.code == "finished") => {
+                (ErrorKind::Refused, "`mesh status` shows the mesh on NATS")
+            }
+            CutoverError::Blocked(_) => {
+                (ErrorKind::Blocked, "resolve this, then run the command again")
+            }
+            CutoverError::Broker { source, .. } if source.kind() == port::ErrorKind::Denied => (
+                ErrorKind::Unavailable,
+                "check the login in .mesh/management.json, and `mesh status`",
+            ),
+            CutoverError::Broker { .. } => (
+                ErrorKind::Unavailable,
+                "check that NATS (the target) and RabbitMQ (the source) are running",
+            ),
+            _ => (ErrorKind::Storage, "run `mesh cutover status`"),
+        };
+        Self::new(kind, error_chain(&error), hint)
+    }
+}

@@ -1,0 +1,263 @@
+//! One version of the mesh files, combined with the state directory: its brokers, accounts and paths.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use mesh_bus::genesis::{FloorFile, Genesis};
+use mesh_bus::secrets::{Endpoint, Method};
+use mesh_core::credential::{BrokerUrl, LegacyModules};
+use mesh_core::identity::Principal;
+use mesh_core::manifest::{AmqpBroker, Bus};
+use mesh_core::name::UserName;
+use mesh_core::port::Connection;
+use mesh_cutover::Phase;
+use mesh_policy::compose::User;
+
+use crate::error::{Error, Result};
+use crate::files::MeshFiles;
+use crate::project::{BrokerKind, Project, never_applied};
+use crate::{connect, tls};
+
+#[derive(Debug, Clone)]
+pub(crate) struct Deployment {
+    pub(crate) project: Project,
+    pub(crate) files: Arc<MeshFiles>,
+    /// The broker whose credentials the modules have. It is AMQP until a cutover has finished.
+    pub(crate) primary: BrokerKind,
+}
+
+/// A user of the mesh on one broker.
+#[derive(Debug, Clone)]
+pub(crate) struct Account {
+    /// The name in commands, which is the same on every broker.
+    pub(crate) name: String,
+    /// The name on this broker and in its secret store.
+    pub(crate) login: UserName,
+    pub(crate) principal: Principal,
+    /// The unencrypted credential.
+    pub(crate) file: PathBuf,
+}
+
+impl Account {
+    pub(crate) fn encrypted_file(&self) -> PathBuf {
+        self.file.with_added_extension("age")
+    }
+
+    pub(crate) fn is_controller(&self) -> bool {
+        matches!(self.principal, Principal::Controller { .. })
+    }
+
+    /// Returns whether the credential is issued only on request, as it is for people.
+    pub(crate) fn is_optional(&self) -> bool {
+        self.name.starts_with("person.") && self.name != Project::OPERATOR
+    }
+}
+
+impl Project {
+    /// The person who stands for whoever can read the mesh's directory. If the mesh file lists
+    /// `operator` under `people`, [`apply`](Self::apply) issues this credential without a request.
+    pub const OPERATOR: &str = "person.operator";
+
+    /// Returns the path of a user's unencrypted credential. `user` is a name such as `n1.shop`,
+    /// `shop` or `person.ada`. The file exists once it has been issued, and follows a cutover.
+    ///
+    /// # Errors
+    /// Fails if the name is unknown or ambiguous.
+    pub fn credential_file(&self, user: &str) -> Result<PathBuf> {
+        let deployment = self.deployment()?;
+        let user = deployment.files.user(user)?;
+        Ok(deployment.credential_file(deployment.primary, user))
+    }
+
+    /// Connects as the controller to the broker that carries the events, for example to read the
+    /// [dead letters](mesh_bus::dead_letters).
+    ///
+    /// # Errors
+    /// Fails if the mesh has never been applied, or the broker is unreachable.
+    pub async fn connect(&self) -> Result<Connection> {
+        self.connect_to(self.deployment()?.active_broker()?).await
+    }
+
+    /// Connects as the controller to one of the two brokers of a cutover.
+    ///
+    /// # Errors
+    /// The errors of [`connect`](Self::connect).
+    pub async fn connect_to(&self, broker: BrokerKind) -> Result<Connection> {
+        let credential = self.controller_credential(broker);
+        if !credential.exists() && !self.applied_file().exists() {
+            return Err(never_applied());
+        }
+        connect::once(&credential).await
+    }
+
+    /// Returns the deployment of the [files in effect](Self::files).
+    pub(crate) fn deployment(&self) -> Result<Deployment> {
+        Deployment::new(self, self.files()?)
+    }
+
+    /// Returns the deployment of the applied files. Every operation that changes a broker uses
+    /// this, so that only `apply` makes an edit live.
+    pub(crate) fn applied_deployment(&self) -> Result<Deployment> {
+        Deployment::new(self, self.applied()?.ok_or_else(never_applied)?)
+    }
+}
+
+impl Deployment {
+    pub(crate) fn new(project: &Project, files: impl Into<Arc<MeshFiles>>) -> Result<Self> {
+        let files = files.into();
+        // `finish` deletes the AMQP store, so that losing the journal cannot send the mesh back.
+        let has_only_nats = project.controller_credential(BrokerKind::Nats).exists()
+            && !project.store_dir(BrokerKind::Amqp).exists();
+        let is_on_nats = files.file().bus.amqp.is_none()
+            || has_only_nats
+            || project.cutover_phase()? == Phase::Finished;
+        let primary = if is_on_nats { BrokerKind::Nats } else { BrokerKind::Amqp };
+        Ok(Self { project: project.clone(), files, primary })
+    }
+
+    pub(crate) fn note_unapplied_edits(&self) {
+        if self.project.differs_from(&self.files) {
+            self.project.note("ignoring the changes to the mesh files until `mesh apply` has run");
+        }
+    }
+
+    pub(crate) fn bus(&self) -> &Bus {
+        &self.files.file().bus
+    }
+
+    pub(crate) fn is_on_amqp(&self) -> bool {
+        self.primary == BrokerKind::Amqp
+    }
+
+    /// Returns whether NATS is in use, or is named as the target of a cutover.
+    pub(crate) fn has_nats(&self) -> bool {
+        !self.is_on_amqp() || self.bus().has_nats
+    }
+
+    /// Returns whether the mesh has a NATS server or cluster of its own.
+    pub(crate) fn runs_nats(&self) -> bool {
+        self.has_nats() && self.bus().adopted.is_none()
+    }
+
+    /// Returns the brokers on which the mesh has accounts, starting with the primary one.
+    pub(crate) fn brokers(&self) -> Vec<BrokerKind> {
+        let amqp = self.is_on_amqp().then_some(BrokerKind::Amqp);
+        amqp.into_iter().chain(self.has_nats().then_some(BrokerKind::Nats)).collect()
+    }
+
+    /// Returns the broker that carries the events.
+    pub(crate) fn active_broker(&self) -> Result<BrokerKind> {
+        Ok(match self.project.cutover_phase()? {
+            Phase::Switched | Phase::Finishing => BrokerKind::Nats,
+            _ => self.primary,
+        })
+    }
+
+    pub(crate) fn amqp(&self) -> Result<&AmqpBroker> {
+        let hint = "a mesh on RabbitMQ names it under `[bus.amqp]` in the mesh file";
+        self.bus().amqp.as_ref().ok_or_else(|| Error::refused("the mesh has no AMQP broker", hint))
+    }
+
+    /// Returns whether anything depends on hosts: a module with `[run]`, or a builder.
+    pub(crate) fn has_hosts(&self) -> bool {
+        let mesh = self.files.mesh();
+        mesh.modules().any(|module| module.manifest.run.is_some()) || !mesh.builders().is_empty()
+    }
+
+    /// Returns whether the NATS streams have been created. A restored backup has no floors.
+    pub(crate) fn has_streams(&self) -> bool {
+        let has_run_on_nats = !self.is_on_amqp() && self.project.controller_dir().exists();
+        has_run_on_nats || self.project.floors_file().exists()
+    }
+
+    /// Returns the directory from which the modules read their credentials.
+    pub(crate) fn credentials_dir(&self) -> PathBuf {
+        match &self.files.file().credentials {
+            Some(dir) => self.project.resolve(dir),
+            None => self.project.default_credentials_dir(),
+        }
+    }
+
+    /// Returns the accounts that the files define on a broker, whether or not they have a secret.
+    pub(crate) fn accounts(&self, broker: BrokerKind) -> Vec<Account> {
+        let composition = self.files.composition();
+        let account = |user: &User| {
+            let login = match broker {
+                BrokerKind::Amqp => composition.amqp_login(user)?,
+                BrokerKind::Nats => user.name().to_owned(),
+            };
+            Some(Account {
+                name: user.display_name(),
+                // The composer has validated the name.
+                login: login.parse().ok()?,
+                principal: user.principal().clone(),
+                file: self.credential_file(broker, user),
+            })
+        };
+        composition.users().iter().filter_map(account).collect()
+    }
+
+    fn credential_file(&self, broker: BrokerKind, user: &User) -> PathBuf {
+        // The controller's credentials stay out of the modules' directory.
+        if user.name() == self.bus().controller_user() {
+            return self.project.controller_credential(broker);
+        }
+        if user.name() == self.bus().controller_edge_user() {
+            return self.project.controller_edge_credential();
+        }
+        let awaits_cutover = broker != self.primary && !user.account().is_federation();
+        let dir = if awaits_cutover {
+            self.project.target_credentials_dir()
+        } else {
+            self.credentials_dir()
+        };
+        dir.join(format!("{}.json", user.display_name()))
+    }
+
+    pub(crate) fn hash_method(&self, broker: BrokerKind) -> Method {
+        match broker {
+            BrokerKind::Amqp => Method::Rabbit,
+            BrokerKind::Nats => Method::from_bus(self.bus()),
+        }
+    }
+
+    /// Returns the address and the pins that credentials for a broker should have.
+    pub(crate) fn endpoint(&self, broker: BrokerKind) -> Result<Endpoint> {
+        let bus = self.bus();
+        if broker == BrokerKind::Amqp {
+            let AmqpBroker { url, fingerprints, .. } = self.amqp()?.clone();
+            let legacy = self.files.file().legacy_modules();
+            return Ok(Endpoint { url, servers: Vec::new(), fingerprints, legacy });
+        }
+        let (url, fingerprints) = match &bus.adopted {
+            Some(server) => (server.url.clone(), server.fingerprints.clone()),
+            None => (own_url(bus)?, tls::pins(&self.project.bus_dir(), &bus.tls)?),
+        };
+        let servers = bus.servers.iter().map(|member| member.client.clone()).collect();
+        Ok(Endpoint { url, servers, fingerprints, legacy: LegacyModules::default() })
+    }
+
+    pub(crate) fn genesis(&self) -> Genesis<'_> {
+        // After a rollback, the target refuses events until the next `arm`.
+        let may_be_fenced = self.is_on_amqp() && self.project.was_armed();
+        Genesis::new(self.files.composition().topology())
+            .with_fence(may_be_fenced)
+            .with_floors(FloorFile::new(self.project.floors_file()))
+    }
+}
+
+/// Returns the URL at which clients reach the mesh's own server, or its cluster's first member.
+fn own_url(bus: &Bus) -> Result<BrokerUrl> {
+    let mut address = bus.listen;
+    match address {
+        _ if !address.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    let url = match &bus.advertise {
+        Some(host) => format!("tls://{host}:{}", address.port()),
+        None => format!("tls://{address}"),
+    };
+    url.parse::<BrokerUrl>().map_err(|error| Error::invalid(error, "check `listen` under `[bus]`"))
+}

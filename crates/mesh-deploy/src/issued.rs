@@ -1,0 +1,171 @@
+//! The credential files that have been issued.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use mesh_bus::atomic_write;
+use mesh_bus::secrets::{
+    Endpoint, Overwrite, StoreError, read_credential, remove_stale_files, write_private,
+};
+use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Host, Login, Secret};
+use mesh_core::identity::Principal;
+use mesh_core::port::Connection;
+
+use crate::deployment::{Account, Deployment};
+use crate::error::{Error, Result, error_chain};
+use crate::project::BrokerKind;
+
+/// Matches credentials, including their encrypted, staged and temporary forms.
+const IGNORED: &str = "*.json\n*.json.*\n";
+
+/// Creates the directories for credentials, and hides the modules' directory from Git.
+pub(crate) fn prepare_dirs(deployment: &Deployment) -> Result<()> {
+    let project = &deployment.project;
+    let mut dirs = vec![project.default_credentials_dir(), deployment.credentials_dir()];
+    dirs.extend(deployment.is_on_amqp().then(|| project.target_credentials_dir()));
+    for dir in &dirs {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(Error::io(dir))?;
+        remove_stale_files(dir);
+    }
+    if deployment.files.file().credentials.is_some() {
+        let path = deployment.credentials_dir().join(".gitignore");
+        let existing = if path.exists() {
+            fs::read_to_string(&path).map_err(Error::io(&path))?
+        } else {
+            String::new()
+        };
+        if !existing.contains(IGNORED) {
+            fs::write(&path, format!("{IGNORED}{existing}")).map_err(Error::io(&path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes a credential. A file that it replaces keeps its owner and mode, because the module may
+/// run as another user.
+pub(crate) fn write(path: &Path, document: &Secret) -> Result<()> {
+    let original = fs::metadata(path).ok();
+    write_private(path, document, Overwrite::Replace)?;
+    restore_access(path, original.as_ref())
+}
+
+pub(crate) fn restore_access(path: &Path, original: Option<&fs::Metadata>) -> Result<()> {
+    original.map_or(Ok(()), |it| atomic_write::copy_access(it, path)).map_err(Error::io(path))
+}
+
+pub(crate) fn read_text(path: &Path) -> Result<Secret> {
+    fs::read_to_string(path).map(Secret::new).map_err(Error::io(path))
+}
+
+pub(crate) fn login(credential: &Credential) -> Option<&Login> {
+    credential.url().server()?.login()
+}
+
+/// Reads a file if it holds an unencrypted credential with this account's login.
+pub(crate) fn read(path: &Path, account: &Account, broker: BrokerKind) -> Option<Credential> {
+    let credential = read_credential(path).ok()?;
+    let is_amqp = matches!(credential.url(), BrokerUrl::Amqps { .. });
+    let is_for_broker = is_amqp == (broker == BrokerKind::Amqp);
+    (is_for_broker && login(&credential)?.user() == account.login.as_str()).then_some(credential)
+}
+
+/// Returns a credential with the same secret for another address and other pins.
+pub(crate) fn redirect(
+    old: &Credential,
+    principal: &Principal,
+    to: &Endpoint,
+) -> Result<Credential> {
+    let url = login(old).cloned().into_iter().fold(to.url.clone(), BrokerUrl::with_login);
+    let new = Credential::new(principal.clone(), url, to.fingerprints.clone());
+    let new = new
+        .map_err(StoreError::from)?
+        .with_servers(to.servers.clone())
+        .with_legacy(to.legacy.clone());
+    // A module finds its deduplication store by this ID, whose default depends on the address.
+    let is_module = matches!(principal, Principal::Module { .. });
+    Ok(old.mesh_id().filter(|_| is_module).into_iter().fold(new, Credential::with_mesh))
+}
+
+/// Logs in with a credential's secret at `endpoint`, which proves its address and its pins.
+pub(crate) async fn connect_at(credential: &Credential, endpoint: &Endpoint) -> Result<Connection> {
+    let credential = redirect(credential, credential.principal(), endpoint)?;
+    let connect = async {
+        mesh_sdk::connect_endpoint(mesh_sdk::Endpoint::from_credential(&credential)?).await
+    };
+    connect.await.map_err(|error| {
+        let hint =
+            "check that the broker is running, and its `url` and `fingerprint` in the mesh file";
+        Error::unavailable(error_chain(&error), hint)
+    })
+}
+
+pub(crate) fn overlap(first: &Fingerprints, second: &Fingerprints) -> bool {
+    first.iter().any(|pin| second.contains(pin))
+}
+
+fn address(url: &BrokerUrl) -> Option<(&Host, u16)> {
+    url.server().map(|server| (server.host(), server.port()))
+}
+
+/// Gives the unencrypted credentials the address, pins and legacy modules of `endpoint`. Secrets are
+/// kept. Returns the accounts whose files have changed.
+pub(crate) fn update(
+    deployment: &Deployment,
+    broker: BrokerKind,
+    endpoint: &Endpoint,
+) -> Result<Vec<Account>> {
+    let controller_file = deployment.project.controller_credential(broker);
+    let controller = read_credential(&controller_file)?;
+    let mut accounts = deployment.accounts(broker);
+    // The controller's file remembers the old address until the end, in case this is interrupted.
+    accounts.sort_by_key(|account| account.file == controller_file);
+
+    let mut updated = Vec::new();
+    for account in accounts {
+        let Some(old) = read(&account.file, &account, broker) else { continue };
+        let mut wanted = endpoint.clone();
+        // A credential that was taken over may reach the broker by another route, such as a proxy.
+        if address(old.url()) != address(controller.url()) {
+            wanted.url = old.url().clone();
+            wanted.servers = old.servers().to_vec();
+            if !overlap(old.fingerprints(), controller.fingerprints()) {
+                wanted.fingerprints = old.fingerprints().clone();
+            }
+        }
+        let new = redirect(&old, old.principal(), &wanted)?;
+        let is_current = old.url() == new.url()
+            && old.servers() == new.servers()
+            && old.fingerprints() == new.fingerprints()
+            && old.legacy() == new.legacy();
+        if !is_current {
+            write(&account.file, &new.to_document().map_err(StoreError::from)?)?;
+            updated.push(account);
+        }
+    }
+    Ok(updated)
+}
+
+/// Copies the credentials to the directory that the new mesh file names, if that has changed.
+pub(crate) fn relocate(old: &Deployment, new: &Deployment) -> Result<()> {
+    let from = old.credentials_dir();
+    let to = new.credentials_dir();
+    if from == to {
+        return Ok(());
+    }
+    prepare_dirs(new)?;
+    let accounts = old.brokers().into_iter().flat_map(|broker| old.accounts(broker));
+    let accounts = accounts.filter(|account| !account.is_controller());
+    for file in accounts.flat_map(|account| [account.encrypted_file(), account.file]) {
+        if let Some(name) = file.file_name().filter(|name| from.join(name) == file && file.exists())
+        {
+            write_private(&to.join(name), &read_text(&file)?, Overwrite::Never)?;
+        }
+    }
+    new.project.note(format!(
+        "restart the modules with the credentials in {}; their files in {} are no longer updated",
+        to.display(),
+        from.display()
+    ));
+    Ok(())
+}

@@ -1,0 +1,72 @@
+#![doc = include_str!("../README.md")]
+
+pub mod connect;
+mod error;
+mod files;
+pub mod read;
+
+pub use error::{Error, ErrorKind, Result, error_chain};
+pub use files::{MESH_FILE, MeshFiles, find_mesh_file};
+
+#[cfg(unix)]
+mod accounts;
+#[cfg(unix)]
+mod apply;
+#[cfg(unix)]
+mod backup;
+#[cfg(unix)]
+mod broker;
+#[cfg(unix)]
+mod certificate;
+#[cfg(unix)]
+mod change;
+#[cfg(unix)]
+mod controller;
+#[cfg(unix)]
+mod credentials;
+#[cfg(unix)]
+mod cutover;
+#[cfg(unix)]
+mod deployment;
+#[cfg(unix)]
+mod event;
+#[cfg(unix)]
+pub mod host;
+#[cfg(unix)]
+mod issued;
+#[cfg(unix)]
+mod nodes;
+#[cfg(unix)]
+mod plan;
+#[cfg(unix)]
+mod project;
+#[cfg(unix)]
+mod rollout;
+#[cfg(unix)]
+pub mod server;
+#[cfg(unix)]
+mod status;
+#[cfg(unix)]
+mod tls;
+#[cfg(unix)]
+mod up;
+
+#[cfg(unix)]
+pub use self::{
+    accounts::IssuedFile,
+    apply::{Applied, Outcome},
+    broker::activation::Activation,
+    certificate::{CertificateReport, CertificateStep},
+    change::{Approval, Change},
+    controller::admin::ControllerClient,
+    credentials::{
+        CredentialInfo, CredentialList, CredentialReport, SkippedUser, UserChange, Users,
+    },
+    cutover::Cutover,
+    event::{Event, MemberDir, NodeOutcome, Step},
+    nodes::{Admission, IfEnrolled},
+    plan::Plan,
+    project::{BrokerKind, Project},
+    status::{Member, Server, Status},
+    up::{Launcher, LocalHost, Ready, Running, Service, UpOptions},
+};

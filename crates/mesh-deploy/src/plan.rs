@@ -1,0 +1,379 @@
+//! Decides what `apply` will do.
+//!
+//! [`Project::plan`] gathers facts from the state directory and the brokers. The decisions are the
+//! functions [`check_transition`] and [`Plan::required_approvals`], which do no I/O.
+
+use std::time::Duration;
+
+use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
+use mesh_bus::secrets::read_credential;
+use mesh_core::manifest::{Bus, Isolation};
+use mesh_core::port::{Connection, Resource};
+use mesh_policy::perm::Diff;
+
+use crate::accounts::Stores;
+use crate::broker::adopted::Adopted;
+use crate::broker::amqp::Amqp;
+use crate::broker::{own, queues};
+use crate::change::{Approval, Change};
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result};
+use crate::files::MeshFiles;
+use crate::project::{BrokerKind, Project, frozen};
+use crate::{issued, rollout, tls};
+
+/// The changes that would make the brokers match the current mesh files.
+#[derive(Debug, Clone)]
+pub struct Plan {
+    pub(crate) old: Option<Deployment>,
+    pub(crate) new: Deployment,
+    pub(crate) facts: Facts,
+    changes: Vec<Change>,
+    notes: Vec<String>,
+}
+
+/// The state that a plan depends on. `apply` refuses the plan if it has changed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Facts {
+    pub(crate) is_cutover_active: bool,
+    /// Whether NATS has carried events, or may have.
+    pub(crate) may_hold_events: bool,
+    /// Whether the NATS server of the new files runs with the mesh's accounts.
+    pub(crate) is_nats_running: bool,
+}
+
+impl Plan {
+    /// Returns the files that were last applied, or `None` before the first time.
+    #[must_use]
+    pub fn old_files(&self) -> Option<&MeshFiles> {
+        self.old.as_ref().map(|old| &*old.files)
+    }
+
+    /// Returns the files that the plan applies. Later edits do not affect it.
+    #[must_use]
+    pub fn new_files(&self) -> &MeshFiles {
+        &self.new.files
+    }
+
+    /// Returns the changes to permissions, or `None` if nothing has been applied before.
+    #[must_use]
+    pub fn permissions(&self) -> Option<Diff<'_>> {
+        Some(Diff::new(self.old_files()?.composition(), self.new_files().composition()))
+    }
+
+    /// Returns the changes to streams, consumers, queues, grants and existing users.
+    #[must_use]
+    pub fn changes(&self) -> &[Change] {
+        &self.changes
+    }
+
+    /// Returns the warnings about the mesh files, and the effects on running modules.
+    #[must_use]
+    pub fn notes(&self) -> &[String] {
+        &self.notes
+    }
+
+    /// Returns the approvals without which [`Project::apply`] changes nothing.
+    #[must_use]
+    pub fn required_approvals(&self) -> Vec<Approval> {
+        let mut needed: Vec<_> =
+            self.changes.iter().filter_map(Change::required_approval).collect();
+        needed.extend(self.permissions().filter(Diff::widens).map(|_| Approval::Widen));
+        let all = [Approval::Prune, Approval::TakeOver, Approval::Widen];
+        all.into_iter().filter(|approval| needed.contains(approval)).collect()
+    }
+
+    /// Creates a plan with everything that follows from the files alone.
+    fn new(old: Option<Deployment>, new: Deployment, facts: Facts) -> Result<Self> {
+        check_transition(old.as_ref(), &new, facts)?;
+        let mut notes = new.files.warnings();
+        if new.has_nats() && new.bus().isolation == Isolation::OneAccount {
+            notes.push(ONE_ACCOUNT_WARNING.to_owned());
+        }
+        let mut changes = Vec::new();
+        if let Some(old) = &old {
+            notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
+            let losses = rollout::losses(old.files.mesh(), new.files.mesh());
+            changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
+        }
+        Ok(Self { old, new, facts, changes, notes })
+    }
+
+    async fn compare_with_amqp(&mut self, stores: &mut Stores) -> Result<()> {
+        let amqp = Amqp::new(&self.new)?;
+        let export = amqp.export().await?;
+        let store = stores.get(BrokerKind::Amqp)?;
+        for takeover in amqp.takeovers(&export, store).await? {
+            self.changes.push(Change::TakeOver { user: takeover.account.login.to_string() });
+        }
+
+        // A new address or pin goes into every credential, so it must lead to the same broker.
+        let has_moved = self.old.as_ref().is_some_and(|old| old.bus().amqp != self.new.bus().amqp);
+        let mut controller = None;
+        if has_moved || export.admits(&self.new.bus().controller_amqp_user(), store) {
+            controller = Some(connect(&self.new, BrokerKind::Amqp).await?);
+        }
+        let changes =
+            queues::changes(self.old.as_ref(), &self.new, &export, controller.as_ref()).await;
+        if let Some(controller) = controller {
+            close(controller).await;
+        }
+        self.changes.extend(changes?);
+        Ok(())
+    }
+
+    async fn compare_with_nats(&mut self) -> Result<()> {
+        let controller = connect(&self.new, BrokerKind::Nats).await?;
+        let report = self.new.genesis().run(&controller, Mode::DryRun).await;
+        close(controller).await;
+        report.error.map_or(Ok(()), Err)?;
+
+        // A target that has never been used follows the files without anything to decide.
+        if self.new.is_on_amqp() && !self.facts.may_hold_events {
+            return Ok(());
+        }
+        self.changes
+            .extend(report.missing.iter().map(|it| Change::Create { name: it.to_string() }));
+        self.changes.extend(report.drift.into_iter().map(Change::Update));
+        for found in report.unmanaged {
+            if let Resource::Consumer(consumer) = found.object {
+                let backlog = found.pending.unwrap_or(0);
+                self.changes.push(Change::Delete { broker: BrokerKind::Nats, consumer, backlog });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Project {
+    /// Compares the current mesh files with those last applied and with the brokers. It changes
+    /// neither a broker nor a credential.
+    ///
+    /// # Errors
+    /// - [`Invalid`](ErrorKind::Invalid) if `mesh check` would reject the files.
+    /// - [`Refused`](ErrorKind::Refused) if the change would strand events, disturb a cutover, or
+    ///   harm another user of a shared broker.
+    /// - [`NotRunning`](ErrorKind::NotRunning) if consumers change while the mesh's server is stopped.
+    /// - [`Unavailable`](ErrorKind::Unavailable) if a broker cannot be inspected.
+    pub async fn plan(&self) -> Result<Plan> {
+        let files = MeshFiles::read(self.mesh_file())?;
+        files.require_valid()?;
+        // This also waits for an `up` that is starting.
+        let mut stores = Stores::lock(self, "mesh apply").await?;
+        let new = Deployment::new(self, files)?;
+        let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
+
+        let facts = Facts::gather(old.as_ref(), &new).await?;
+        let mut plan = Plan::new(old, new, facts)?;
+        plan.notes.extend(self.cutover_note());
+        plan.notes.extend(tls::pending_step(&self.bus_dir(), &plan.new.bus().tls).map(Into::into));
+        if let Some(server) = Adopted::new(&plan.new) {
+            plan.notes.extend(server.check(&stores.nats).await?.map(Into::into));
+        }
+        if plan.new.is_on_amqp() && !facts.is_cutover_active {
+            plan.compare_with_amqp(&mut stores).await?;
+        }
+        // A cluster without a leader takes long to answer, and must not delay a revocation.
+        drop(stores);
+        if facts.is_nats_running {
+            plan.compare_with_nats().await?;
+        }
+        Ok(plan)
+    }
+}
+
+impl Facts {
+    pub(crate) async fn gather(old: Option<&Deployment>, new: &Deployment) -> Result<Self> {
+        let project = &new.project;
+        let current = old.unwrap_or(new);
+        let is_nats_running = match Adopted::new(new) {
+            _ if !new.has_nats() || changes_servers(current, new) => false,
+            Some(server) => server.is_included().await?,
+            None => own::is_running(new)?,
+        };
+        Ok(Self {
+            is_cutover_active: project.cutover_phase()?.is_active(),
+            may_hold_events: if current.is_on_amqp() {
+                project.was_armed()
+            } else {
+                current.has_streams()
+            },
+            is_nats_running,
+        })
+    }
+}
+
+/// Returns whether the new files add, remove or replace NATS servers.
+pub(crate) fn changes_servers(old: &Deployment, new: &Deployment) -> bool {
+    let adopted_config = |bus: &Bus| bus.adopted.as_ref().map(|server| server.config.clone());
+    old.has_nats() != new.has_nats()
+        || old.bus().servers != new.bus().servers
+        || adopted_config(old.bus()) != adopted_config(new.bus())
+}
+
+/// Refuses the edits that no approval makes safe.
+fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) -> Result<()> {
+    let vhost = |bus: &Bus| bus.amqp.as_ref().map(|amqp| amqp.vhost.clone());
+    let adds_amqp = new.bus().amqp.is_some() && old.is_none_or(|old| old.bus().amqp.is_none());
+    if adds_amqp && !new.is_on_amqp() {
+        let hint = "remove `[bus.amqp]`, or start a mesh for RabbitMQ in another directory";
+        return Err(Error::refused("this mesh already runs on NATS", hint));
+    }
+    let Some(old) = old else { return Ok(()) };
+
+    if facts.is_cutover_active && !old.files.is_same_except_event_limits(&new.files) {
+        return Err(frozen("change anything but `[bus.events]`"));
+    }
+    if old.is_on_amqp() && vhost(old.bus()) != vhost(new.bus()) {
+        let hint = "restore `[bus.amqp]`; `mesh cutover` moves the mesh to NATS";
+        return Err(Error::refused(
+            "cannot leave the virtual host that has the mesh's events",
+            hint,
+        ));
+    }
+    if old.bus().controller != new.bus().controller && (old.is_on_amqp() || facts.may_hold_events) {
+        let hint = "restore `controller` under `[bus]`";
+        return Err(Error::refused("cannot rename the controller of an existing mesh", hint));
+    }
+    if !facts.may_hold_events {
+        return Ok(());
+    }
+    let changes_account = old.bus().account_prefix != new.bus().account_prefix;
+    if changes_servers(old, new) || changes_account {
+        let message = "cannot change the servers or `account_prefix` of an existing bus, because its \
+            stored events would stay behind";
+        return Err(Error::refused(
+            message,
+            "restore `[bus]`, or start a new mesh in another directory",
+        ));
+    }
+    // At the next start, publishers could reconnect before these consumers are updated.
+    let consumers = new.files.changed_consumers(&old.files);
+    let is_stopped = !new.is_on_amqp() && new.runs_nats() && !facts.is_nats_running;
+    if is_stopped && !consumers.is_empty() {
+        return Err(not_running(&consumers.join(", ")));
+    }
+    Ok(())
+}
+
+pub(crate) fn not_running(consumers: &str) -> Error {
+    let message = format!("cannot update {consumers}: the bus is not running");
+    Error::new(ErrorKind::NotRunning, message, "start `mesh up`, then run this command again")
+}
+
+/// Connects as the controller. For a broker that someone else runs, this uses the address and the
+/// pins of the mesh file, and so checks them.
+pub(crate) async fn connect(deployment: &Deployment, broker: BrokerKind) -> Result<Connection> {
+    let project = &deployment.project;
+    if broker == BrokerKind::Nats && deployment.runs_nats() {
+        return project.connect_to(broker).await;
+    }
+    let credential = read_credential(&project.controller_credential(broker))?;
+    issued::connect_at(&credential, &deployment.endpoint(broker)?).await
+}
+
+pub(crate) async fn close(connection: Connection) {
+    connection.transport().close(Duration::from_secs(5)).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::topology::{ConsumerRef, StreamName};
+
+    use super::*;
+    use crate::files::Sources;
+
+    const AMQP: &str = "amqp = { url = 'amqps://h/a', fingerprint = PIN }";
+    const ADOPTED: &str = "adopted = { url = 'tls://h', config = 'c', fingerprint = PIN }";
+    const UNUSED: Facts =
+        Facts { is_cutover_active: false, may_hold_events: false, is_nats_running: false };
+    const STOPPED: Facts = Facts { may_hold_events: true, ..UNUSED };
+    const RUNNING: Facts = Facts { is_nats_running: true, ..STOPPED };
+    const MOVING: Facts = Facts { is_cutover_active: true, ..RUNNING };
+
+    /// Returns a mesh of one module, with the given keys under `[bus]` and in the manifest.
+    fn mesh(bus: &str, manifest: &str) -> Deployment {
+        let bus = bus.replace("PIN", &format!("'{:064}'", 0));
+        let assignment = "{ module = 'a', manifest = 'a.toml', nodes = ['n1'] }";
+        let mesh =
+            format!("nodes = [{{ name = 'n1' }}]\nassignments = [{assignment}]\n[bus]\n{bus}");
+        let manifest = format!("name = 'a'\nversion = '1'\n{manifest}");
+        let sources = Sources {
+            mesh: ("mesh.toml".into(), mesh),
+            manifests: vec![("a.toml".into(), manifest)],
+        };
+        Deployment::new(&Project::open("missing/mesh.toml").unwrap(), sources.parse().unwrap())
+            .unwrap()
+    }
+
+    #[test]
+    fn edits_that_would_strand_events_are_refused() {
+        let target = &*format!("{AMQP}\nlisten = '10.0.0.1:1'");
+        for (old, new, facts, refusal) in [
+            (AMQP, target, UNUSED, None),
+            (target, &*format!("{AMQP}\n{ADOPTED}"), UNUSED, None),
+            (target, AMQP, RUNNING, Some("existing bus")),
+            (AMQP, "", UNUSED, Some("virtual host")),
+            (AMQP, &AMQP.replace("h/a", "h/b"), UNUSED, Some("virtual host")),
+            (AMQP, &AMQP.replace("h/a", "other/a"), UNUSED, None),
+            ("", ADOPTED, STOPPED, Some("existing bus")),
+            ("", "account_prefix = 'A_'", RUNNING, Some("existing bus")),
+            (target, &format!("{target}\nevents.max_age = '8d'"), MOVING, None),
+            (target, &format!("{target}\nlegacy = true"), MOVING, Some("during a cutover")),
+        ] {
+            let error = check_transition(Some(&mesh(old, "")), &mesh(new, ""), facts).err();
+            assert_eq!(error.is_some(), refusal.is_some(), "{old} to {new}: {error:?}");
+            assert!(error.zip(refusal).is_none_or(|(error, text)| error.message.contains(text)));
+        }
+    }
+
+    #[test]
+    fn mesh_on_nats_cannot_move_to_amqp_but_may_keep_the_table_after_a_cutover() {
+        let moved = Deployment { primary: BrokerKind::Nats, ..mesh(AMQP, "") };
+        assert!(check_transition(Some(&mesh("", "")), &moved, RUNNING).is_err());
+        assert!(check_transition(Some(&moved), &moved, RUNNING).is_ok());
+        assert!(check_transition(Some(&moved), &mesh("", ""), RUNNING).is_ok());
+    }
+
+    #[test]
+    fn consumers_of_a_used_bus_change_only_while_it_runs() {
+        let check = |bus, facts| {
+            check_transition(Some(&mesh(bus, "")), &mesh(bus, "consumes = ['b.>']"), facts)
+        };
+        assert_eq!(check("", STOPPED).unwrap_err().kind, ErrorKind::NotRunning);
+        assert!(
+            check("", RUNNING).is_ok() && check("", UNUSED).is_ok() && check(AMQP, STOPPED).is_ok()
+        );
+    }
+
+    #[test]
+    fn only_widening_an_applied_mesh_needs_approval() {
+        let required = |old: Option<&str>, new| {
+            Plan::new(old.map(|old| mesh("", old)), mesh("", new), RUNNING)
+                .unwrap()
+                .required_approvals()
+        };
+        assert_eq!(required(None, "emits = ['x']"), []);
+        assert_eq!(required(Some(""), "emits = ['x']"), [Approval::Widen]);
+        assert_eq!(required(Some("emits = ['x']"), ""), []);
+    }
+
+    #[test]
+    fn leftovers_are_kept_but_losses_block_the_plan() {
+        let consumer = ConsumerRef::new(StreamName::Events, "n1_a".parse().unwrap());
+        let unbind = |is_foreign| Change::Unbind { queue: "q".into(), key: "k".into(), is_foreign };
+        for (change, required, is_automatic) in [
+            (Change::Delete { broker: BrokerKind::Amqp, consumer, backlog: 0 }, None, false),
+            (unbind(true), None, false),
+            (unbind(false), None, true),
+            (Change::Withdraw { description: String::new() }, Some(Approval::Prune), false),
+            (Change::TakeOver { user: String::new() }, Some(Approval::TakeOver), false),
+        ] {
+            assert_eq!(change.is_approved(&[Approval::Widen]), is_automatic, "{change:?}");
+            assert!(change.is_approved(&[Approval::Prune, Approval::TakeOver]));
+            let plan =
+                Plan { changes: vec![change], ..Plan::new(None, mesh("", ""), UNUSED).unwrap() };
+            assert_eq!(plan.required_approvals(), Vec::from_iter(required));
+        }
+    }
+}

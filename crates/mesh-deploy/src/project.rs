@@ -1,0 +1,308 @@
+//! The layout of a mesh's directory.
+
+use std::fmt;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_bus::dir::BusDir;
+use mesh_bus::secrets::{Overwrite, prepare_dir, write_private};
+use mesh_core::credential::Secret;
+use mesh_core::port::Clock as _;
+use mesh_core::time::Timestamp;
+use mesh_cutover::{FileJournal, Phase};
+use mesh_transport_util::SystemClock;
+use serde::Serialize;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::event::Event;
+use crate::files::{MeshFiles, Sources, find_mesh_file};
+
+/// The protocol of a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum BrokerKind {
+    /// RabbitMQ.
+    Amqp,
+    /// A NATS server or cluster, whether the mesh runs it or has adopted it.
+    Nats,
+}
+
+/// A mesh file and the state directory beside it. Clones are cheap, and other processes may use the
+/// same directory concurrently.
+///
+/// ```text
+/// mesh.toml
+/// .mesh/              mode 700, and ignored by Git
+///   applied.json      the mesh files as last applied
+///   bus/              the configuration, certificate and streams of the mesh's own NATS server
+///   controller/       the controller's database and admin socket
+///   credentials/      one file per user, for the broker in use
+///   cutover/          the journal, and the NATS credentials that a cutover will deliver
+///   floors.json       the acknowledgement floors of the NATS consumers
+///   host/             the state of this machine's host
+///   management.json   the login of RabbitMQ's administrator, which the operator writes
+///   secrets/          the password hashes, in amqp/ and nats/
+/// ```
+#[derive(Clone)]
+pub struct Project {
+    mesh_file: PathBuf,
+    pub(crate) timeout: Duration,
+    observer: Arc<dyn Fn(Event) + Send + Sync>,
+}
+
+impl Project {
+    /// Opens the project of a mesh file, given by its path or its directory. Nothing is created.
+    ///
+    /// # Errors
+    /// Fails if `path` is a directory without exactly one mesh file.
+    pub fn open(path: impl AsRef<Path>) -> Result<Self> {
+        let mesh_file = find_mesh_file(Some(path.as_ref()))?;
+        Ok(Self { mesh_file, timeout: Duration::from_secs(120), observer: Arc::new(drop) })
+    }
+
+    /// Calls `observer` with the progress of every operation. Default: events are dropped.
+    #[must_use]
+    pub fn with_observer(self, observer: impl Fn(Event) + Send + Sync + 'static) -> Self {
+        Self { observer: Arc::new(observer), ..self }
+    }
+
+    /// Sets how long to wait for a reload, a rollout or a step of a cutover. Default: 2 minutes.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    pub(crate) fn emit(&self, event: Event) {
+        (self.observer)(event);
+    }
+
+    pub(crate) fn note(&self, text: impl Into<String>) {
+        self.emit(Event::Note(text.into()));
+    }
+
+    /// Returns the path of the mesh file.
+    #[must_use]
+    pub fn mesh_file(&self) -> &Path {
+        &self.mesh_file
+    }
+
+    /// Returns the path of the file with the login of RabbitMQ's administrator. See
+    /// [`ManagementApi::from_file`](mesh_transport_amqp::management::ManagementApi::from_file).
+    #[must_use]
+    pub fn management_file(&self) -> PathBuf {
+        self.state_dir().join("management.json")
+    }
+
+    /// Returns the directory of the NATS server that the mesh runs.
+    #[must_use]
+    pub fn bus_dir(&self) -> BusDir {
+        BusDir::new(self.state_dir().join("bus"))
+    }
+
+    /// Resolves a path from the mesh file.
+    pub(crate) fn resolve(&self, path: &str) -> PathBuf {
+        self.mesh_file.with_file_name("").join(path)
+    }
+
+    pub(crate) fn state_dir(&self) -> PathBuf {
+        self.resolve(".mesh")
+    }
+
+    pub(crate) fn applied_file(&self) -> PathBuf {
+        self.state_dir().join("applied.json")
+    }
+
+    pub(crate) fn controller_dir(&self) -> PathBuf {
+        self.state_dir().join("controller")
+    }
+
+    pub(crate) fn host_dir(&self) -> PathBuf {
+        self.state_dir().join("host")
+    }
+
+    pub(crate) fn default_credentials_dir(&self) -> PathBuf {
+        self.state_dir().join("credentials")
+    }
+
+    /// Returns the path of the controller's credential for a broker.
+    #[must_use]
+    pub fn controller_credential(&self, broker: BrokerKind) -> PathBuf {
+        self.default_credentials_dir().join(match broker {
+            BrokerKind::Amqp => "substrate.json",
+            BrokerKind::Nats => "controller.json",
+        })
+    }
+
+    pub(crate) fn controller_edge_credential(&self) -> PathBuf {
+        self.default_credentials_dir().join("controller-edge.json")
+    }
+
+    pub(crate) fn floors_file(&self) -> PathBuf {
+        self.state_dir().join("floors.json")
+    }
+
+    pub(crate) fn store_dir(&self, broker: BrokerKind) -> PathBuf {
+        self.state_dir().join(match broker {
+            BrokerKind::Amqp => "secrets/amqp",
+            BrokerKind::Nats => "secrets/nats",
+        })
+    }
+
+    pub(crate) fn cutover_dir(&self) -> PathBuf {
+        self.state_dir().join("cutover")
+    }
+
+    pub(crate) fn target_credentials_dir(&self) -> PathBuf {
+        self.cutover_dir().join("credentials")
+    }
+
+    /// Creates the state directory if it is missing, makes it private, and hides it from Git.
+    ///
+    /// # Errors
+    /// Fails if the mesh's directory is not writable.
+    pub fn create_state_dir(&self) -> Result<()> {
+        let dir = self.state_dir();
+        let ignore = dir.join(".gitignore");
+        if ignore.exists() {
+            return Ok(());
+        }
+        prepare_dir(&dir)?;
+        // The operator may have created the directory, for the administrator's login.
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).map_err(Error::io(&dir))?;
+        fs::write(&ignore, "*\n").map_err(Error::io(&ignore))
+    }
+
+    /// Returns the phase of the cutover, which is `Idle` if there has been none.
+    ///
+    /// # Errors
+    /// Fails if the journal is unreadable.
+    pub fn cutover_phase(&self) -> Result<Phase> {
+        FileJournal::phase(&self.cutover_dir()).map_err(|error| {
+            let hint = "restore the journal; the state of the cutover is unknown without it";
+            Error::new(ErrorKind::Storage, error, hint).at(self.cutover_dir())
+        })
+    }
+
+    /// Returns whether a cutover has ever begun, so that the target may hold events.
+    pub(crate) fn was_armed(&self) -> bool {
+        self.cutover_dir().join("journal.json").exists()
+    }
+
+    /// Fails during a cutover, which depends on unchanged accounts, credentials and consumers.
+    pub(crate) fn refuse_during_cutover(&self, action: &str) -> Result<()> {
+        if self.cutover_phase()?.is_active() { Err(frozen(action)) } else { Ok(()) }
+    }
+
+    /// Checks that dead letters may be [replayed](mesh_bus::dead_letters::replay) now.
+    ///
+    /// # Errors
+    /// Fails while a cutover is moving the consumers, because a replay would bypass its fence.
+    pub fn check_replay(&self) -> Result<()> {
+        match self.cutover_phase()? {
+            // `finish` may need room for the old dead letters.
+            Phase::Switched | Phase::Finishing => Ok(()),
+            _ => self.refuse_during_cutover("replay dead letters"),
+        }
+    }
+
+    /// Explains why consumers may be paused. `None` unless a cutover is under way.
+    pub(crate) fn cutover_note(&self) -> Option<String> {
+        let phase = self.cutover_phase().ok().filter(|phase| phase.is_active())?;
+        Some(format!(
+            "the cutover is {phase}, so consumers may be paused; see `mesh cutover status`"
+        ))
+    }
+
+    /// Returns the text of the files that were last applied, if any.
+    pub(crate) fn applied_sources(&self) -> Result<Option<Sources>> {
+        let path = self.applied_file();
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            bytes => bytes.map_err(Error::io(&path))?,
+        };
+        serde_json::from_slice(&bytes).map(Some).map_err(|_| self.invalid_snapshot())
+    }
+
+    pub(crate) fn applied(&self) -> Result<Option<MeshFiles>> {
+        self.applied_sources()?.map(Sources::parse).transpose().map_err(|_| self.invalid_snapshot())
+    }
+
+    fn invalid_snapshot(&self) -> Error {
+        let hint = "remove the file; the next `mesh up` applies the mesh files without asking";
+        Error::new(ErrorKind::Storage, "invalid snapshot", hint).at(self.applied_file())
+    }
+
+    /// Records the files as applied. The caller must hold the lock on the secret stores.
+    pub(crate) fn save_applied(&self, files: &MeshFiles) -> Result<()> {
+        let json = Secret::new(serde_json::json!(files.sources).to_string());
+        write_private(&self.applied_file(), &json, Overwrite::Replace)?;
+        Ok(())
+    }
+
+    /// Returns the files that are in effect: those last applied, or else the current ones.
+    ///
+    /// # Errors
+    /// Fails if those files are unreadable or invalid.
+    pub fn files(&self) -> Result<MeshFiles> {
+        self.applied()?.map_or_else(|| MeshFiles::read(&self.mesh_file), Ok)
+    }
+
+    /// Returns whether the current files are unreadable or have other contents.
+    pub(crate) fn differs_from(&self, files: &MeshFiles) -> bool {
+        !MeshFiles::read(&self.mesh_file).is_ok_and(|current| current.sources == files.sources)
+    }
+}
+
+impl fmt::Debug for Project {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Project").field("mesh_file", &self.mesh_file).finish_non_exhaustive()
+    }
+}
+
+/// The error for an action that a cutover forbids.
+pub(crate) fn frozen(action: &str) -> Error {
+    let hint = "finish the cutover or roll it back first; see `mesh cutover status`";
+    Error::refused(format!("cannot {action} during a cutover"), hint)
+}
+
+pub(crate) fn never_applied() -> Error {
+    let hint = "run `mesh up` or `mesh apply` first";
+    Error::new(ErrorKind::NotRunning, "the mesh has never been started", hint)
+}
+
+pub(crate) fn now() -> Timestamp {
+    SystemClock::new().now()
+}
+
+/// Locks a directory for the only instance of `process`, and records this process's ID there.
+pub(crate) fn lock_process(dir: &Path, process: &str) -> Result<File> {
+    prepare_dir(dir)?;
+    let path = dir.join("lock");
+    let open = || -> io::Result<Option<File>> {
+        let mut file = File::options().create(true).append(true).mode(0o600).open(&path)?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => return Ok(None),
+            locked => locked?,
+        }
+        file.set_len(0)?;
+        file.write_all(format!("{}\n", std::process::id()).as_bytes())?;
+        Ok(Some(file))
+    };
+    open().map_err(Error::io(&path))?.ok_or_else(|| {
+        let pid = fs::read_to_string(&path).unwrap_or_default();
+        let message = format!("{process} is already running, as process {}", pid.trim());
+        Error::refused(message, "stop it first; a mesh has only one controller").at(dir)
+    })
+}
+
+/// Removes a file or a directory, if it exists.
+pub(crate) fn remove(path: &Path) -> Result<()> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(Error::io(path)),
+    }
+}

@@ -1,0 +1,226 @@
+//! The health of a mesh, as observed on the broker in use.
+
+mod servers;
+
+use mesh_bus::adoption::{ManagedAccounts, check_idle};
+use mesh_bus::genesis::{self, Alarm, ONE_ACCOUNT_WARNING, Report};
+use mesh_control::controller::{self, NodeStatus, Rollout};
+use mesh_core::manifest::Isolation;
+use mesh_core::port::{BrokerAccounts as _, Connection};
+use mesh_core::time::Timestamp;
+use serde::Serialize;
+
+pub use self::servers::{Member, Server};
+use crate::broker::adopted::Adopted;
+use crate::broker::amqp::{Amqp, api_error};
+use crate::broker::{self, cluster, queues};
+use crate::change::Change;
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result};
+use crate::project::{BrokerKind, Project, never_applied};
+use crate::{plan, rollout, tls};
+
+/// The result of [`Project::status`].
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Status {
+    /// Whether there are no alarms.
+    pub ok: bool,
+    /// The NATS server, if the mesh is on a single one.
+    pub server: Option<Server>,
+    /// The NATS servers, if the mesh is on a cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<Member>,
+    /// The nodes, if the controller is running.
+    pub controller: Option<controller::Status>,
+    /// The streams, consumers and dead letters, and all alarms.
+    #[serde(flatten)]
+    pub bus: genesis::Status,
+    /// The RabbitMQ queues and bindings that only [`Approval::Prune`](crate::Approval::Prune) removes.
+    pub leftovers: Vec<Change>,
+    /// Whether the mesh files differ from those last applied.
+    pub unapplied: bool,
+    /// The next step of a certificate rotation.
+    pub certificate: Option<&'static str>,
+    /// A description of the cutover that is under way.
+    pub cutover: Option<String>,
+    /// A warning about an unsafe account layout.
+    pub warning: Option<&'static str>,
+}
+
+impl Project {
+    /// Inspects the broker that carries the events, and the controller. Dead letters from before
+    /// `ignore_dead_letters_before` raise no alarm.
+    ///
+    /// # Errors
+    /// Fails if that broker cannot be inspected. Any alarms about its servers are then sent as notes.
+    pub async fn status(&self, ignore_dead_letters_before: Option<Timestamp>) -> Result<Status> {
+        let deployment = self.deployment()?;
+        let broker = deployment.active_broker()?;
+        if !self.default_credentials_dir().exists() {
+            return Err(never_applied());
+        }
+
+        let mut alarms = Vec::new();
+        let mut server = None;
+        let mut members = Vec::new();
+        match (broker, cluster::open(&deployment)) {
+            (BrokerKind::Amqp, _) => alarms = target_alarms(&deployment).await.unwrap_or_default(),
+            (BrokerKind::Nats, cluster) => match cluster? {
+                Some(cluster) => members = servers::inspect_members(&cluster, &mut alarms).await,
+                None => server = Some(Server::inspect(&deployment, &mut alarms).await?),
+            },
+        }
+        alarms.extend(adoption_alarm(&deployment).await);
+
+        let inspected = inspect_broker(&deployment, broker, ignore_dead_letters_before).await;
+        let (mut bus, leftovers) = inspected.map_err(|error| {
+            let is_own = server.is_some() && deployment.runs_nats();
+            if is_own && self.bus_dir().has_server().is_ok_and(|runs| !runs) {
+                return Error::new(
+                    ErrorKind::NotRunning,
+                    "the bus is not running",
+                    servers::START_HINT,
+                );
+            }
+            alarms.iter().for_each(|alarm| self.note(format!("{}; {}", alarm.message, alarm.hint)));
+            error
+        })?;
+
+        let controller = self.controller().status().await;
+        // On NATS, the controller also forwards dead letters and trims the stream.
+        if controller.is_ok() || broker == BrokerKind::Nats || deployment.has_hosts() {
+            alarms.extend(controller_alarms(&controller));
+        }
+        bus.alarms.splice(..0, alarms);
+        let is_one_account =
+            deployment.has_nats() && deployment.bus().isolation == Isolation::OneAccount;
+        Ok(Status {
+            ok: bus.alarms.is_empty(),
+            server,
+            members,
+            controller: controller.ok(),
+            bus,
+            leftovers,
+            unapplied: self.differs_from(&deployment.files),
+            certificate: tls::pending_step(&self.bus_dir(), &deployment.bus().tls),
+            cutover: self.cutover_note(),
+            warning: is_one_account.then_some(ONE_ACCOUNT_WARNING),
+        })
+    }
+}
+
+/// Returns the state of the streams or queues, and RabbitMQ's leftovers.
+async fn inspect_broker(
+    deployment: &Deployment,
+    broker: BrokerKind,
+    ignore_before: Option<Timestamp>,
+) -> Result<(genesis::Status, Vec<Change>)> {
+    let controller = deployment.project.connect_to(broker).await?;
+    let mut status =
+        genesis::Status::inspect(&deployment.genesis(), &controller, ignore_before).await?;
+    status.broker.get_or_insert_with(|| controller.system().to_owned());
+    let mut leftovers = Vec::new();
+    if broker == BrokerKind::Amqp && deployment.project.management_file().exists() {
+        match inspect_queues(deployment, &controller, &mut status).await {
+            Ok(found) => leftovers = found,
+            Err(error) => status.alarms.push(Alarm::new(error.message, error.hint)),
+        }
+    }
+    plan::close(controller).await;
+    Ok((status, leftovers))
+}
+
+/// Checks what only RabbitMQ's management API shows: policies, bindings and other queues.
+async fn inspect_queues(
+    deployment: &Deployment,
+    controller: &Connection,
+    status: &mut genesis::Status,
+) -> Result<Vec<Change>> {
+    let amqp = Amqp::new(deployment)?;
+    for spec in deployment.files.composition().topology().consumers().iter().filter(|it| it.legacy)
+    {
+        let queue = amqp.api.queue(&spec.reference).await.map_err(api_error)?;
+        if queue.is_some_and(|queue| queue.dead_letter_exchange.is_none()) {
+            let message = format!("{} has no dead-letter exchange", spec.reference);
+            status.alarms.push(Alarm::new(message, "rejected events are lost: run `mesh apply`"));
+        }
+    }
+    let mut leftovers = Vec::new();
+    for change in queues::changes(None, deployment, &amqp.export().await?, Some(controller)).await?
+    {
+        match change {
+            Change::Bind { queue, key } => {
+                status.alarms.push(Alarm::new(
+                    format!("{queue} does not receive {key}"),
+                    "run `mesh apply`",
+                ));
+            }
+            Change::Delete { .. } | Change::Unbind { .. } => leftovers.push(change),
+            _ => {}
+        }
+    }
+    let checked = [Report::POLICIES_UNSUPPORTED, Report::LISTING_UNSUPPORTED];
+    status.genesis.unsupported.retain(|check| !checked.contains(check));
+    Ok(leftovers)
+}
+
+/// Checks that nothing uses the target before a cutover has begun.
+async fn target_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
+    let is_stopped = deployment.runs_nats() && !broker::own::is_running(deployment)?;
+    let mut alarms = Vec::new();
+    if !deployment.has_streams() || is_stopped || deployment.project.was_armed() {
+        return Ok(alarms);
+    }
+    let accounts = ManagedAccounts::new(deployment.bus(), &[]);
+    for monitor in broker::monitors(deployment)? {
+        for finding in check_idle(&monitor.snapshot().await?, &accounts) {
+            let alarm =
+                Alarm::new(format!("on the cutover's target, {}", finding.message), finding.hint);
+            // Each member has its own clients, but reports the same streams.
+            if !alarms.contains(&alarm) {
+                alarms.push(alarm);
+            }
+        }
+    }
+    Ok(alarms)
+}
+
+async fn adoption_alarm(deployment: &Deployment) -> Option<Alarm> {
+    match Adopted::new(deployment)?.pending_step().await {
+        Ok(step) => Some(Alarm::new("the server has not loaded the mesh's latest accounts", step?)),
+        Err(error) => Some(Alarm::new(error.message, error.hint)),
+    }
+}
+
+/// Returns the alarms about the controller and the nodes. A rollout in progress is not one.
+fn controller_alarms(status: &Result<controller::Status>) -> Vec<Alarm> {
+    match status {
+        Ok(status) => {
+            let hint = "check the log of `mesh up`, which runs the controller";
+            let own = status.warnings.iter().map(|warning| Alarm::new(warning, hint));
+            own.chain(status.nodes.iter().filter_map(node_alarm)).collect()
+        }
+        Err(error) => vec![Alarm::new(&error.message, &error.hint)],
+    }
+}
+
+fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
+    let name = &node.name;
+    let detail = node.detail.as_deref().unwrap_or("no reason was reported");
+    Some(match node.rollout {
+        Rollout::NotEnrolled if rollout::needs_host(node) => Alarm::new(
+            format!("node {name} is not enrolled, so its modules are not started"),
+            format!("enrol it with `mesh node token {name}`, or delete it from the mesh file"),
+        ),
+        _ if node.is_quiet => Alarm::new(
+            format!("node {name} is quiet: its host sends no heartbeats"),
+            format!("start `mesh up --join` there, or use `mesh node token {name} --replace`"),
+        ),
+        Rollout::Failed => Alarm::new(
+            format!("node {name} has failed: {detail}"),
+            "check the log of its host; correct the manifest and run `mesh apply`",
+        ),
+        _ => return None,
+    })
+}

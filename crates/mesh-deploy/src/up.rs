@@ -1,0 +1,399 @@
+//! Runs the mesh's server, its controller and this machine's host.
+//!
+//! They start in that order and stop in the opposite one, because the host's last report needs the
+//! other two. The controller and the host are restarted when they fail. The server never is.
+
+mod service;
+
+use std::convert::Infallible;
+use std::fs;
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_bus::genesis::ONE_ACCOUNT_WARNING;
+use mesh_bus::supervisor::{Command, LogSink, Shutdown, Supervisor};
+use mesh_control::controller::{Rollout, Status};
+use mesh_control::host::HostDir;
+use mesh_core::credential::ServerAddress;
+use mesh_core::identity::Principal;
+use mesh_core::manifest::Isolation;
+use mesh_core::name::{ModuleName, NodeName};
+use mesh_transport_util::SystemClock;
+use serde::Serialize;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+use self::service::Supervised;
+pub use self::service::{Launcher, Service};
+use crate::accounts::{self, Stores};
+use crate::apply::{self, Outcome};
+use crate::broker::{cluster, own};
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result};
+use crate::project::{BrokerKind, Project, lock_process};
+use crate::{server, tls};
+
+/// The options of [`Project::up`].
+#[derive(Debug, Clone, Default)]
+pub struct UpOptions {
+    /// The node that this machine hosts.
+    pub host: LocalHost,
+    /// The nats-server executable. Default: the one in `MESH_NATS_SERVER`, or else in `PATH`.
+    pub nats_server: Option<PathBuf>,
+    /// Runs the controller and the host as child processes, so that a crash of one affects nothing
+    /// else. Default: they are tasks of this process, and the host builds nothing.
+    pub launcher: Option<Arc<dyn Launcher>>,
+}
+
+/// The node whose modules run on the controller's machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum LocalHost {
+    /// The same node as last time, or else the first one.
+    #[default]
+    Automatic,
+    /// This node.
+    Node(NodeName),
+    /// No host runs on this machine.
+    Disabled,
+}
+
+/// What [`Project::up`] has started.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct Ready {
+    /// The address in the modules' credentials.
+    pub url: String,
+    /// The address of the NATS server that a cutover moves to.
+    pub target: Option<String>,
+    /// The client addresses of a cluster's members.
+    pub servers: Vec<ServerAddress>,
+    /// The node of the local host.
+    pub node: Option<NodeName>,
+    /// The modules that hosts start.
+    pub managed: Vec<ModuleName>,
+    /// The credential files of the other modules.
+    pub credentials: Vec<PathBuf>,
+    /// Whether the mesh files have edits, which only [`Project::apply`] deploys.
+    pub needs_apply: bool,
+    /// A description of the cutover that is under way.
+    pub cutover: Option<String>,
+}
+
+/// A mesh that is starting or running. Dropping this handle and its [`commands`](Self::commands)
+/// stops the mesh in the background.
+#[derive(Debug)]
+#[must_use = "dropping the handle stops the mesh"]
+pub struct Running {
+    commands: mpsc::Sender<Command>,
+    ready: watch::Receiver<Option<Result<Ready>>>,
+    task: JoinHandle<Result<Option<Shutdown>>>,
+}
+
+impl Running {
+    /// Waits until the broker has its streams and the controller answers.
+    ///
+    /// # Errors
+    /// Fails if the mesh could not be started, or was stopped first.
+    pub async fn ready(&mut self) -> Result<Ready> {
+        let result = self.ready.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        result.unwrap_or_else(|| {
+            Err(Error::new(ErrorKind::NotRunning, "the mesh has stopped", "see the log"))
+        })
+    }
+
+    /// Returns a sender of commands. A second [`Command::Stop`] stops the server without waiting for
+    /// the host. The other commands have no effect on a broker that the mesh does not run.
+    #[must_use]
+    pub fn commands(&self) -> mpsc::Sender<Command> {
+        self.commands.clone()
+    }
+
+    /// Waits until the mesh is stopped or its server exits. Returns the server's exit, if it ran one.
+    ///
+    /// # Errors
+    /// Fails if the mesh could not be started.
+    pub async fn wait(self) -> Result<Option<Shutdown>> {
+        self.task.await?
+    }
+
+    /// Stops the host with its modules, the controller and the server.
+    ///
+    /// # Errors
+    /// The errors of [`wait`](Self::wait).
+    pub async fn stop(self) -> Result<Option<Shutdown>> {
+        // This fails only if the mesh has stopped already.
+        let _ = self.commands.send(Command::Stop).await;
+        self.wait().await
+    }
+}
+
+impl Project {
+    /// Starts the mesh's own NATS server, if it has a single one, the controller and a local host.
+    /// [`Running::ready`] reports the result.
+    ///
+    /// The first start applies the mesh files. Later starts use the files as last applied.
+    ///
+    /// # Panics
+    /// Panics outside a Tokio runtime.
+    pub fn up(&self, options: UpOptions) -> Running {
+        let (commands, receiver) = mpsc::channel(8);
+        let (announce, ready) = watch::channel(None);
+        let up = Up {
+            controller: Supervised::new(Service::Controller, self, options.launcher.clone()),
+            host: Supervised::new(Service::Host, self, options.launcher.clone()),
+            project: self.clone(),
+            options,
+            announce,
+        };
+        let task = tokio::spawn(async move {
+            let result = up.run(receiver).await;
+            result.inspect_err(|error| _ = up.announce.send(Some(Err(error.clone()))))
+        });
+        Running { commands, ready, task }
+    }
+}
+
+struct Up {
+    project: Project,
+    options: UpOptions,
+    controller: Supervised,
+    host: Supervised,
+    announce: watch::Sender<Option<Result<Ready>>>,
+}
+
+impl Up {
+    async fn run(&self, mut commands: mpsc::Receiver<Command>) -> Result<Option<Shutdown>> {
+        let _lock = self.check_and_lock()?;
+        let (to_server, server_commands) = mpsc::channel(8);
+        let start = async {
+            let (deployment, stores) = self.prepare().await?;
+            let mut supervisor = None;
+            if runs_server(&deployment) {
+                let mut settings =
+                    server::settings(self.project.bus_dir(), self.options.nats_server.as_deref())?;
+                settings.log = LogSink::new(server::log_line);
+                supervisor = Some(
+                    Supervisor::start(settings, Arc::new(SystemClock::new()), server::log_event)
+                        .await?,
+                );
+            }
+            Ok::<_, Error>((deployment, stores, supervisor))
+        };
+        let (deployment, stores, supervisor) = tokio::select! {
+            started = Box::pin(start) => started?,
+            () = until_stop(&mut commands, &to_server) => return Ok(None),
+        };
+
+        let has_server = supervisor.is_some();
+        let server = async { Some(supervisor?.run(server_commands).await) };
+        let services = async {
+            let result = tokio::select! {
+                Err(error) = Box::pin(self.serve(&deployment, stores)) => Err(error),
+                () = until_stop(&mut commands, &to_server) => Ok(()),
+                () = to_server.closed(), if has_server => Ok(()),
+            };
+            self.stop_services(&mut commands).await;
+            let _ = to_server.send(Command::Stop).await;
+            result
+        };
+        let (shutdown, result) = tokio::join!(server, services);
+        result.map(|()| shutdown)
+    }
+
+    /// Checks what would make the start fail, and then excludes a second `up`.
+    fn check_and_lock(&self) -> Result<fs::File> {
+        let deployment = self.project.deployment()?;
+        deployment.files.require_valid()?;
+        if let LocalHost::Node(node) = &self.options.host
+            && !deployment.files.file().nodes.contains(node)
+        {
+            let hint = "add it to the mesh file and run `mesh apply`, or pass another --node";
+            return Err(Error::invalid(format!("the mesh has no node {node}"), hint));
+        }
+        if runs_server(&deployment) {
+            server::find(self.options.nats_server.as_deref())?;
+            own::check_stopped(&self.project.bus_dir())?;
+            for (key, address) in
+                [("listen", deployment.bus().listen), ("monitor", deployment.bus().monitor)]
+            {
+                TcpListener::bind(address).map_err(|error| {
+                    let hint = format!(
+                        "free the port, or change `{key}` under `[bus]` and run `mesh apply`"
+                    );
+                    Error::refused(format!("cannot listen on {address}: {error}"), hint)
+                })?;
+            }
+        }
+        self.project.create_state_dir()?;
+        lock_process(&self.project.state_dir(), "`mesh up`")
+    }
+
+    /// Applies the files if that has never happened, and writes the server's configuration. The
+    /// stores stay locked until the streams exist, which makes a concurrent `apply` wait.
+    async fn prepare(&self) -> Result<(Deployment, Stores)> {
+        let project = &self.project;
+        if project.applied_sources()?.is_none() {
+            let plan = project.plan().await?;
+            plan.notes().iter().for_each(|note| project.note(note));
+            if project.apply_to_brokers(&plan, &[]).await?.outcome == Outcome::NeedsReload {
+                let message = "the server has not loaded the mesh's accounts";
+                return Err(Error::new(
+                    ErrorKind::NeedsReload,
+                    message,
+                    "reload it, and run `mesh up` again",
+                ));
+            }
+        } else if project.files()?.file().bus.isolation == Isolation::OneAccount {
+            project.note(ONE_ACCOUNT_WARNING);
+        }
+        let mut stores = Stores::lock(project, "mesh up").await?;
+        let deployment = project.applied_deployment()?;
+        deployment.note_unapplied_edits();
+        if deployment.runs_nats() {
+            accounts::sync(&deployment, BrokerKind::Nats, &mut stores).await?;
+            if let Some(step) = tls::pending_step(&project.bus_dir(), &deployment.bus().tls) {
+                project.note(step);
+            }
+        }
+        Ok((deployment, stores))
+    }
+
+    async fn serve(&self, deployment: &Deployment, stores: Stores) -> Result<Infallible> {
+        if deployment.runs_nats() {
+            self.create_streams(deployment, stores).await?;
+        } else {
+            drop(stores);
+        }
+        let status = self.start_controller().await?;
+        let node = self.join_locally(&status).await.unwrap_or_else(|error| {
+            self.project.note(format!("running without a local host: {error}"));
+            None
+        });
+        let has_host = node.is_some();
+        let _ = self.announce.send(Some(Ok(describe(deployment, node)?)));
+        tokio::select! {
+            never = self.controller.supervise() => Ok(never),
+            never = self.host.supervise(), if has_host => Ok(never),
+        }
+    }
+
+    async fn create_streams(&self, deployment: &Deployment, mut stores: Stores) -> Result<()> {
+        if let Some(cluster) = cluster::open(deployment)? {
+            // Users can still be revoked while the members are being started.
+            drop(stores);
+            // A new cluster cannot create its streams until every member has joined.
+            let needed = if deployment.has_streams() { 2 } else { 3 };
+            cluster::wait_for_members(&self.project, &cluster, needed).await;
+            stores = Stores::lock(&self.project, "mesh up").await?;
+            if self.project.applied_sources()?.as_ref() != Some(&deployment.files.sources) {
+                return Err(Error::refused(
+                    "`mesh apply` has run in the meantime",
+                    "run `mesh up` again",
+                ));
+            }
+        }
+        for drift in apply::reconcile(deployment, BrokerKind::Nats, Vec::new()).await? {
+            tracing::warn!(
+                "{}: {} differs from the mesh files; see `mesh status`",
+                drift.object,
+                drift.field
+            );
+        }
+        apply::record_seat(None, deployment).await?;
+        drop(stores);
+        Ok(())
+    }
+
+    /// Starts the controller, and returns its first status. Fails if it exits before that.
+    async fn start_controller(&self) -> Result<Status> {
+        let first_status = async {
+            loop {
+                if let Ok(status) = self.project.controller().status().await {
+                    return status;
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            exit = self.controller.run() => Err(Error::unavailable(exit, "see the controller's error above")),
+            status = first_status => Ok(status),
+        }
+    }
+
+    /// Registers `.mesh/host` with the controller, which also renews the host's credential.
+    async fn join_locally(&self, status: &Status) -> Result<Option<NodeName>> {
+        let requested = match &self.options.host {
+            LocalHost::Disabled => return Ok(None),
+            LocalHost::Node(node) => Some(node),
+            LocalHost::Automatic => None,
+        };
+        let dir = HostDir::open(self.project.host_dir())?;
+        let joined = dir.identity().map(|(node, _)| node);
+        let node = requested.or(joined.as_ref()).or(status.nodes.first().map(|first| &first.name));
+        let Some(node) = node else { return Ok(None) };
+        dir.check_node(node)?;
+
+        // Joining again would undo `remove_node`, or take the place of a replacement machine.
+        let is_enrolled =
+            status.nodes.iter().any(|it| it.name == *node && it.rollout != Rollout::NotEnrolled);
+        if joined.is_some() && !is_enrolled {
+            let hint = "enrol it again with `mesh node token NODE | mesh up --join --token-file -`, \
+                        or delete .mesh/host and pass another --node";
+            return Err(Error::refused(format!("node {node} has been removed"), hint));
+        }
+        let membership = self.project.controller().add_node(node.clone(), dir.keys()).await;
+        let hint = "if another machine has the node, pass --node or --no-host".to_owned();
+        dir.join(&membership.map_err(|error| Error { hint, ..error })?)?;
+        tracing::info!("this machine hosts node {node}");
+        Ok(Some(node.clone()))
+    }
+
+    /// Stops the host and the controller. A second request to stop cuts this short.
+    async fn stop_services(&self, commands: &mut mpsc::Receiver<Command>) {
+        let mut stop = pin!(async {
+            self.host.stop().await;
+            self.controller.stop().await;
+        });
+        tokio::select! {
+            () = &mut stop => {}
+            Some(Command::Stop) = commands.recv() => {}
+        }
+    }
+}
+
+/// Returns whether `up` itself runs a server. The members of a cluster run on their own machines.
+fn runs_server(deployment: &Deployment) -> bool {
+    deployment.runs_nats() && deployment.bus().servers.is_empty()
+}
+
+/// Passes commands on to the server until one asks to stop, or the handle is dropped.
+async fn until_stop(commands: &mut mpsc::Receiver<Command>, server: &mpsc::Sender<Command>) {
+    while let Some(command) = commands.recv().await.filter(|command| *command != Command::Stop) {
+        // This fails without a server, and while it is busy with earlier commands.
+        let _ = server.try_send(command);
+    }
+}
+
+fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {
+    let manifests = deployment.files.mesh().modules().map(|module| &module.manifest);
+    let managed: Vec<_> =
+        manifests.filter(|it| it.run.is_some()).map(|it| it.name.clone()).collect();
+    let mut unmanaged = deployment.accounts(deployment.primary);
+    unmanaged.retain(
+        |it| matches!(&it.principal, Principal::Module { module, .. } if !managed.contains(module)),
+    );
+    let url = |broker| deployment.endpoint(broker).map(|endpoint| endpoint.url.to_string());
+    Ok(Ready {
+        url: url(deployment.primary)?,
+        target: deployment.brokers().into_iter().nth(1).map(url).transpose()?,
+        servers: deployment.bus().servers.iter().map(|member| member.client.clone()).collect(),
+        node,
+        managed,
+        credentials: unmanaged.into_iter().map(|account| account.file).collect(),
+        needs_apply: deployment.project.differs_from(&deployment.files),
+        cutover: deployment.project.cutover_note(),
+    })
+}
