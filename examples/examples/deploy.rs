@@ -20,6 +20,7 @@ const SHOP: &str = "name = 'shop'\nversion = '1'\nemits = ['placed']\nconsumes =
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
+    // Replace these test helpers with your own RabbitMQ and addresses.
     let rabbitmq = RabbitServer::launch(RabbitConfig::new()).await?;
     let listen = Port::reserve()?;
     let monitor = Port::reserve()?;
@@ -48,10 +49,14 @@ async fn main() -> Result<(), BoxError> {
 
     // `apply` creates the users and queues on RabbitMQ.
     let plan = project.plan().await?;
-    println!("plan: {:?}", plan.changes());
-    println!("apply: {:?}", project.apply(&plan, &[]).await?.outcome);
+    println!("plan: {} changes", plan.changes().len());
+    let outcome = project.apply(&plan, &[]).await?.outcome;
+    if !outcome.is_success() {
+        return Err(format!("not applied: {outcome:?}").into());
+    }
 
     // A module connects with its credential file, and from then on follows the cutover by itself.
+    // A real one uses `mesh_sdk::connect`, which also keeps a deduplication store on disk.
     let connection = mesh_sdk::connect_without_store(project.credential_file("shop")?).await?;
     let shop =
         Broker::builder(connection).manifest(&ModuleManifest::parse("shop", SHOP)?).build()?;
@@ -74,8 +79,10 @@ async fn main() -> Result<(), BoxError> {
     println!("cutover: {}", cutover.arm().await?.phase);
     shop.publish("placed", &"a lamp").await?;
     println!("handled {}", orders.recv().await.unwrap_or_default());
-    println!("cutover: {}", cutover.switch(&[]).await?.phase);
-    println!("cutover: {}", cutover.finish(&[]).await?.phase);
+    // A step that is still waiting at the timeout is repeated. One that is blocked returns an error.
+    while !cutover.switch(&[]).await?.complete {}
+    while !cutover.finish(&[]).await?.complete {}
+    println!("cutover: {}", project.cutover_phase()?);
     shop.publish("placed", &"a sofa").await?;
     println!("handled {}", orders.recv().await.unwrap_or_default());
     println!("broker: {}", project.connect().await?.system());

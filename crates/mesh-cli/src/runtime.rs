@@ -11,10 +11,12 @@ pub(crate) fn until_interrupted<F>(command: F) -> Result<Exit, Failure>
 where
     F: Future<Output = Result<Exit, Failure>>,
 {
-    new()?.block_on(async {
+    block_on(async {
         tokio::select! {
-            result = command => result,
+            // The handler is installed before the command starts.
+            biased;
             Ok(()) = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
+            result = command => result,
         }
     })
 }
@@ -29,7 +31,6 @@ pub(crate) fn new() -> Result<Runtime, Failure> {
 }
 
 /// Runs an operation to its end. Ctrl-C ends the process, unless the operation handles it.
-#[cfg(unix)]
 pub(crate) fn block_on<T>(
     operation: impl Future<Output = Result<T, impl Into<Failure>>>,
 ) -> Result<T, Failure> {

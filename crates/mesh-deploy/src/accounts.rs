@@ -103,6 +103,9 @@ pub(crate) async fn sync(
     let new_accounts = issue_missing(deployment, broker, stores)?;
     let store = stores.get(broker)?;
     let deactivated = store.deactivate_absent(deployment.files.file())?;
+    if broker == deployment.primary {
+        note_lost_files(deployment, store);
+    }
 
     // Clients must trust a renewed certificate before an owner's reload activates it. The address
     // of the mesh's own server, in contrast, changes only once that has accepted the configuration.
@@ -120,6 +123,20 @@ pub(crate) async fn sync(
         deactivated: deactivated.iter().map(|login| display_name(store, login)).collect(),
         activation,
     })
+}
+
+/// Names the modules whose files are gone. The store has only hashes, so it cannot recreate them.
+fn note_lost_files(deployment: &Deployment, store: &SecretStore) {
+    let mut lost = deployment.accounts(deployment.primary);
+    lost.retain(|it| !it.is_optional() && store.active(it.login.as_str()).is_some());
+    lost.retain(|it| !it.file.exists() && !it.encrypted_file().exists());
+    if !lost.is_empty() {
+        deployment.project.note(format!(
+            "no credential file for {} in {}; put them back, or use `mesh credential rotate`",
+            Vec::from_iter(lost.into_iter().map(|account| account.name)).join(", "),
+            deployment.credentials_dir().display()
+        ));
+    }
 }
 
 fn issued_files(accounts: Vec<Account>) -> Vec<IssuedFile> {

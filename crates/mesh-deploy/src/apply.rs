@@ -163,7 +163,9 @@ impl Run<'_> {
             self.update_consumers().await?;
         }
         let is_nats_live = self.new.has_nats() && self.update_accounts().await?;
-        if self.applied.outcome == Outcome::NeedsReload && !self.new.is_on_amqp() {
+        // Until a broker has had the mesh's accounts, there is nothing that other commands could undo.
+        let is_unstarted = self.plan.old.is_none() && !self.new.is_on_amqp();
+        if self.applied.outcome == Outcome::NeedsReload && is_unstarted {
             return Ok(self.applied);
         }
         // Saved after the accounts, so that `status` reports an interrupted run as unapplied.
@@ -214,16 +216,34 @@ impl Run<'_> {
             if is_up {
                 self.limit_to(Outcome::NeedsRestart);
             }
-            // The floors describe the streams of the former servers, which never held an event.
+            // The floors describe the streams of the former servers.
             remove(&project.floors_file())?;
+            // Without a target, a rotation would not reach these secrets.
+            if !self.new.has_nats() {
+                self.forget_target(old)?;
+            }
         }
         issued::relocate(old, self.new)
+    }
+
+    fn forget_target(&mut self, old: &Deployment) -> Result<()> {
+        for account in old.accounts(BrokerKind::Nats) {
+            if account.file.starts_with(old.project.target_credentials_dir()) {
+                remove(&account.file)?;
+                self.stores.nats.remove(&account.login)?;
+            }
+        }
+        Ok(())
     }
 
     async fn update_amqp(&mut self) -> Result<()> {
         self.begin(Step::UpdateAmqp);
         let amqp = Amqp::new(self.new)?;
         self.take_over_users(&amqp).await?;
+        if let Some(old) = self.plan.old.as_ref().filter(|old| plan::changes_vhost(old, self.new)) {
+            let users = self.stores.get(BrokerKind::Amqp)?.users().cloned().collect();
+            Amqp::new(old)?.remove_users(&users).await?;
+        }
         self.create_queues(&amqp).await?;
         let synced = accounts::sync(self.new, BrokerKind::Amqp, &mut self.stores).await?;
         self.record(BrokerKind::Amqp, synced);
@@ -349,7 +369,7 @@ impl Run<'_> {
 
         let is_stopped = self.new.runs_nats() && !self.plan.facts.is_nats_running;
         if is_stopped || activation == Activation::NoServer {
-            if !self.new.is_on_amqp() {
+            if !self.new.is_on_amqp() || self.plan.facts.is_cutover_active {
                 self.limit_to(Outcome::Saved);
             }
             return Ok(false);

@@ -24,9 +24,9 @@ pub enum Approval {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
 pub enum Change {
-    /// A stream, consumer or queue is created.
+    /// A user, stream, consumer or queue is created.
     Create {
-        /// Its name on the broker.
+        /// For example `EVENTS/n1_mail`, or `user n1.mail`.
         name: String,
     },
     /// A setting is updated, if its status allows that.
@@ -34,6 +34,11 @@ pub enum Change {
     /// A user that already exists on the AMQP broker becomes part of the mesh.
     TakeOver {
         /// The login name.
+        user: String,
+    },
+    /// An AMQP user whose permissions were changed on the broker gets those of the mesh files again.
+    Reset {
+        /// The user.
         user: String,
     },
     /// An AMQP queue starts to receive events.
@@ -63,7 +68,7 @@ pub enum Change {
         /// The number of events that are discarded with it.
         backlog: u64,
     },
-    /// A grant or an enrolment ends, which applying the old files again would not undo.
+    /// A grant or an enrolment ends, or stored events are left behind.
     Withdraw {
         /// What is lost.
         description: String,

@@ -165,7 +165,8 @@ impl Project {
                 names.insert(account.name);
             }
         }
-        for broker in session.deployment.brokers() {
+        // The target comes first, so that its old secret is gone once the visible one has changed.
+        for broker in session.deployment.brokers().into_iter().rev() {
             session.replace(broker, &names, recipients, Existing::Replace).await?;
         }
         Ok(session.report)
@@ -178,17 +179,16 @@ impl Project {
     /// Fails if a name is unknown or the controller's, or if a broker does not confirm the change.
     /// The users then stay revoked in the secret store.
     pub async fn revoke(&self, users: &Users) -> Result<CredentialReport> {
-        if !self.store_dir(BrokerKind::Nats).exists() {
+        // Until the first `apply`, the users on a shared broker are someone else's.
+        let has_only_own_server =
+            self.bus_dir().path().exists() && !self.store_dir(BrokerKind::Amqp).exists();
+        if !self.applied_file().exists() && !has_only_own_server {
             return Err(never_applied());
         }
         let mut stores = Stores::lock(self, "mesh credential revoke").await?;
         let deployment = match self.deployment() {
             // The mesh's own server needs no mesh files for this, so invalid ones cannot block it.
-            Err(_)
-                if self.bus_dir().path().exists() && !self.store_dir(BrokerKind::Amqp).exists() =>
-            {
-                None
-            }
+            Err(_) if has_only_own_server => None,
             deployment => Some(deployment?),
         };
         let selected = select_for_revocation(users, deployment.as_ref(), &mut stores)?;
@@ -379,6 +379,9 @@ impl Session {
             return Ok(());
         }
         self.check(broker, &accounts).await?;
+        if broker == BrokerKind::Amqp {
+            Amqp::new(&self.deployment)?.check_exclusive(&accounts).await?;
+        }
         let deployment = &self.deployment;
         let store = self.stores.get(broker)?;
         issued::prepare_dirs(deployment)?;
@@ -400,7 +403,12 @@ impl Session {
         let mut rotation = Rotation::stage(store, targets.clone(), options, now())?;
 
         let logins = Vec::from_iter(accounts.iter().map(|account| account.login.clone()));
+        let adopted = Adopted::new(deployment).filter(|_| broker == BrokerKind::Nats);
+        let if_cancelled = adopted.map(|server| server.rollback(store)).transpose()?;
         let activation = broker::publish(deployment, broker, store, &logins).await;
+        if let Some(guard) = if_cancelled {
+            guard.disarm();
+        }
         let activation = activation.and_then(Activation::require_quorum);
         if activation.is_err() {
             // Returns to the old secrets. If that fails too, the next `apply` does it.
@@ -420,6 +428,7 @@ impl Session {
             if broker == BrokerKind::Amqp {
                 Amqp::new(deployment)?.disconnect(&account.principal).await?;
             }
+            self.report.users.retain(|change| change.user != account.name);
             self.report.push(account.name, true, Some(target.file));
         }
         Ok(rotation.finish(store)?)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use mesh_bus::genesis::{FloorFile, Genesis};
-use mesh_bus::secrets::{Endpoint, Method};
+use mesh_bus::secrets::{Endpoint, Method, Record, SecretStore};
 use mesh_core::credential::{BrokerUrl, LegacyModules};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{AmqpBroker, Bus};
@@ -213,6 +213,13 @@ impl Deployment {
             self.credentials_dir()
         };
         dir.join(format!("{}.json", user.display_name()))
+    }
+
+    /// Reads the record of a user's secret on the primary broker. It does not wait for the store's
+    /// lock, which an operation can hold for a long time.
+    pub(crate) fn secret(&self, login: &str) -> Result<Option<Record>> {
+        let Ok(login) = UserName::new(login) else { return Ok(None) };
+        Ok(SecretStore::read_record(&self.project.store_dir(self.primary), &login)?)
     }
 
     pub(crate) fn hash_method(&self, broker: BrokerKind) -> Method {

@@ -109,7 +109,7 @@ impl Project {
         Ok(Admission { token: Secret::new(serde_json::json!(membership).to_string()), lockout })
     }
 
-    /// Revokes a node's accounts for good, even during a cutover, and withdraws its modules' grants.
+    /// Revokes a node's accounts permanently, even during a cutover, and withdraws its modules' grants.
     ///
     /// # Errors
     /// Fails for an unknown node. Without a running controller, it fails after the revocation.

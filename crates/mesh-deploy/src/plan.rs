@@ -16,7 +16,7 @@ use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
 use crate::broker::{own, queues};
 use crate::change::{Approval, Change};
-use crate::deployment::Deployment;
+use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, frozen};
@@ -93,8 +93,14 @@ impl Plan {
         let mut changes = Vec::new();
         if let Some(old) = &old {
             notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
-            let losses = rollout::losses(old.files.mesh(), new.files.mesh());
+            let mut losses = rollout::losses(old.files.mesh(), new.files.mesh());
+            losses.extend(left_behind(old, &new, facts).map(str::to_owned));
             changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
+        }
+        if old.is_none() {
+            let users =
+                new.accounts(new.primary).into_iter().filter(|account| !account.is_optional());
+            changes.extend(users.map(|account| create_user(&account)));
         }
         Ok(Self { old, new, facts, changes, notes })
     }
@@ -102,13 +108,23 @@ impl Plan {
     async fn compare_with_amqp(&mut self, stores: &mut Stores) -> Result<()> {
         let amqp = Amqp::new(&self.new)?;
         let export = amqp.export().await?;
+        let is_new_vhost = self.old.as_ref().is_none_or(|old| changes_vhost(old, &self.new));
+        if is_new_vhost {
+            amqp.check_vacant(&export)?;
+        }
         let store = stores.get(BrokerKind::Amqp)?;
         for takeover in amqp.takeovers(&export, store).await? {
+            self.changes.retain(|change| *change != create_user(&takeover.account));
             self.changes.push(Change::TakeOver { user: takeover.account.login.to_string() });
+        }
+        if let Some(old) = self.old.as_ref().filter(|_| !is_new_vhost) {
+            self.changes
+                .extend(export.drifted_users(old)?.into_iter().map(|user| Change::Reset { user }));
         }
 
         // A new address or pin goes into every credential, so it must lead to the same broker.
-        let has_moved = self.old.as_ref().is_some_and(|old| old.bus().amqp != self.new.bus().amqp);
+        let has_moved = !is_new_vhost
+            && self.old.as_ref().is_some_and(|old| old.bus().amqp != self.new.bus().amqp);
         let mut controller = None;
         if has_moved || export.admits(&self.new.bus().controller_amqp_user(), store) {
             controller = Some(connect(&self.new, BrokerKind::Amqp).await?);
@@ -123,7 +139,17 @@ impl Plan {
     }
 
     async fn compare_with_nats(&mut self) -> Result<()> {
-        let controller = connect(&self.new, BrokerKind::Nats).await?;
+        // A new `advertise` goes into every credential, so it must lead to the running server.
+        let bus = self.new.bus();
+        let is_renamed = self
+            .old
+            .iter()
+            .any(|old| old.bus().listen == bus.listen && old.bus().advertise != bus.advertise);
+        let controller = if is_renamed {
+            connect_as_configured(&self.new, BrokerKind::Nats).await?
+        } else {
+            connect(&self.new, BrokerKind::Nats).await?
+        };
         let report = self.new.genesis().run(&controller, Mode::DryRun).await;
         close(controller).await;
         report.error.map_or(Ok(()), Err)?;
@@ -193,29 +219,50 @@ impl Facts {
         };
         Ok(Self {
             is_cutover_active: project.cutover_phase()?.is_active(),
-            may_hold_events: if current.is_on_amqp() {
-                project.was_armed()
-            } else {
-                current.has_streams()
-            },
+            may_hold_events: current.has_streams()
+                && (!current.is_on_amqp() || project.was_armed()),
             is_nats_running,
         })
     }
 }
 
+fn create_user(account: &Account) -> Change {
+    Change::Create { name: format!("user {}", account.name) }
+}
+
 /// Returns whether the new files add, remove or replace NATS servers.
 pub(crate) fn changes_servers(old: &Deployment, new: &Deployment) -> bool {
-    let adopted_config = |bus: &Bus| bus.adopted.as_ref().map(|server| server.config.clone());
-    old.has_nats() != new.has_nats()
-        || old.bus().servers != new.bus().servers
-        || adopted_config(old.bus()) != adopted_config(new.bus())
+    let is_other_server = match (&old.bus().adopted, &new.bus().adopted) {
+        // Either the address or the file of the same server may move.
+        (Some(old), Some(new)) => old.url != new.url && old.config != new.config,
+        (old, new) => old.is_some() != new.is_some(),
+    };
+    is_other_server || old.has_nats() != new.has_nats() || old.bus().servers != new.bus().servers
+}
+
+pub(crate) fn changes_vhost(old: &Deployment, new: &Deployment) -> bool {
+    let vhost = |bus: &Bus| bus.amqp.as_ref().map(|amqp| amqp.vhost.clone());
+    old.is_on_amqp() && vhost(old.bus()) != vhost(new.bus())
+}
+
+/// Describes what a mesh on AMQP loses with its virtual host, or with a target that it has used.
+fn left_behind(
+    old: &Deployment,
+    new: &Deployment,
+    facts: Facts,
+) -> impl Iterator<Item = &'static str> {
+    let source =
+        changes_vhost(old, new).then_some("all queued events stay behind in the old virtual host");
+    let leaves_target = facts.may_hold_events && changes_servers(old, new);
+    source
+        .into_iter()
+        .chain(leaves_target.then_some("any dead letters stay behind on the former target"))
 }
 
 /// Refuses the edits that no approval makes safe.
 fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) -> Result<()> {
-    let vhost = |bus: &Bus| bus.amqp.as_ref().map(|amqp| amqp.vhost.clone());
     let adds_amqp = new.bus().amqp.is_some() && old.is_none_or(|old| old.bus().amqp.is_none());
-    if adds_amqp && !new.is_on_amqp() {
+    if adds_amqp && !old.unwrap_or(new).is_on_amqp() {
         let hint = "remove `[bus.amqp]`, or start a mesh for RabbitMQ in another directory";
         return Err(Error::refused("this mesh already runs on NATS", hint));
     }
@@ -224,7 +271,7 @@ fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) ->
     if facts.is_cutover_active && !old.files.is_same_except_event_limits(&new.files) {
         return Err(frozen("change anything but `[bus.events]`"));
     }
-    if old.is_on_amqp() && vhost(old.bus()) != vhost(new.bus()) {
+    if old.is_on_amqp() && new.bus().amqp.is_none() {
         let hint = "restore `[bus.amqp]`; `mesh cutover` moves the mesh to NATS";
         return Err(Error::refused(
             "cannot leave the virtual host that has the mesh's events",
@@ -235,7 +282,9 @@ fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) ->
         let hint = "restore `controller` under `[bus]`";
         return Err(Error::refused("cannot rename the controller of an existing mesh", hint));
     }
-    if !facts.may_hold_events {
+    // A rollback has drained the target, so it can be given up.
+    let replaces_target = old.is_on_amqp() && changes_servers(old, new);
+    if !facts.may_hold_events || replaces_target {
         return Ok(());
     }
     let changes_account = old.bus().account_prefix != new.bus().account_prefix;
@@ -264,11 +313,14 @@ pub(crate) fn not_running(consumers: &str) -> Error {
 /// Connects as the controller. For a broker that someone else runs, this uses the address and the
 /// pins of the mesh file, and so checks them.
 pub(crate) async fn connect(deployment: &Deployment, broker: BrokerKind) -> Result<Connection> {
-    let project = &deployment.project;
     if broker == BrokerKind::Nats && deployment.runs_nats() {
-        return project.connect_to(broker).await;
+        return deployment.project.connect_to(broker).await;
     }
-    let credential = read_credential(&project.controller_credential(broker))?;
+    connect_as_configured(deployment, broker).await
+}
+
+async fn connect_as_configured(deployment: &Deployment, broker: BrokerKind) -> Result<Connection> {
+    let credential = read_credential(&deployment.project.controller_credential(broker))?;
     issued::connect_at(&credential, &deployment.endpoint(broker)?).await
 }
 
@@ -312,10 +364,10 @@ mod tests {
         for (old, new, facts, refusal) in [
             (AMQP, target, UNUSED, None),
             (target, &*format!("{AMQP}\n{ADOPTED}"), UNUSED, None),
-            (target, AMQP, RUNNING, Some("existing bus")),
             (AMQP, "", UNUSED, Some("virtual host")),
-            (AMQP, &AMQP.replace("h/a", "h/b"), UNUSED, Some("virtual host")),
             (AMQP, &AMQP.replace("h/a", "other/a"), UNUSED, None),
+            ("", AMQP, RUNNING, Some("already runs on NATS")),
+            (ADOPTED, &ADOPTED.replace("'c'", "'d'"), RUNNING, None),
             ("", ADOPTED, STOPPED, Some("existing bus")),
             ("", "account_prefix = 'A_'", RUNNING, Some("existing bus")),
             (target, &format!("{target}\nevents.max_age = '8d'"), MOVING, None),
@@ -344,6 +396,15 @@ mod tests {
         assert!(
             check("", RUNNING).is_ok() && check("", UNUSED).is_ok() && check(AMQP, STOPPED).is_ok()
         );
+    }
+
+    #[test]
+    fn leaving_a_virtual_host_or_a_used_target_needs_approval() {
+        let target = format!("{AMQP}\n{ADOPTED}");
+        for (old, new) in [(AMQP, &*AMQP.replace("h/a", "h/b")), (&target, AMQP)] {
+            let plan = Plan::new(Some(mesh(old, "")), mesh(new, ""), STOPPED).unwrap();
+            assert_eq!(plan.required_approvals(), [Approval::Prune]);
+        }
     }
 
     #[test]

@@ -8,14 +8,15 @@ use mesh_control::controller::{self, NodeStatus, Rollout};
 use mesh_core::manifest::Isolation;
 use mesh_core::port::{BrokerAccounts as _, Connection};
 use mesh_core::time::Timestamp;
+use mesh_core::topology::AmqpExchange;
 use serde::Serialize;
 
 pub use self::servers::{Member, Server};
 use crate::broker::adopted::Adopted;
-use crate::broker::amqp::{Amqp, api_error};
+use crate::broker::amqp::{Amqp, Export, api_error};
 use crate::broker::{self, cluster, queues};
 use crate::change::Change;
-use crate::deployment::Deployment;
+use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, never_applied};
 use crate::{plan, rollout, tls};
@@ -28,7 +29,7 @@ pub struct Status {
     pub ok: bool,
     /// The NATS server, if the mesh is on a single one.
     pub server: Option<Server>,
-    /// The NATS servers, if the mesh is on a cluster.
+    /// The NATS servers, if the mesh is on a cluster or is moving to one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
     /// The nodes, if the controller is running.
@@ -64,13 +65,19 @@ impl Project {
         let mut alarms = Vec::new();
         let mut server = None;
         let mut members = Vec::new();
-        match (broker, cluster::open(&deployment)) {
-            (BrokerKind::Amqp, _) => alarms = target_alarms(&deployment).await.unwrap_or_default(),
-            (BrokerKind::Nats, cluster) => match cluster? {
-                Some(cluster) => members = servers::inspect_members(&cluster, &mut alarms).await,
-                None => server = Some(Server::inspect(&deployment, &mut alarms).await?),
-            },
+        if broker == BrokerKind::Amqp {
+            alarms = target_alarms(&deployment).await.unwrap_or_default();
         }
+        match cluster::open(&deployment)? {
+            Some(cluster) if broker == BrokerKind::Nats || deployment.has_streams() => {
+                members = servers::inspect_members(&cluster, &mut alarms).await;
+            }
+            None if broker == BrokerKind::Nats => {
+                server = Some(Server::inspect(&deployment, &mut alarms).await?);
+            }
+            _ => {}
+        }
+        alarms.extend(rotation_alarms(&deployment)?);
         alarms.extend(adoption_alarm(&deployment).await);
 
         let inspected = inspect_broker(&deployment, broker, ignore_dead_letters_before).await;
@@ -86,6 +93,13 @@ impl Project {
             alarms.iter().for_each(|alarm| self.note(format!("{}; {}", alarm.message, alarm.hint)));
             error
         })?;
+
+        // The operator needs this to restart the members of a target one at a time.
+        if broker == BrokerKind::Amqp && members.iter().filter(|member| member.healthy).count() > 1
+        {
+            let target = inspect_broker(&deployment, BrokerKind::Nats, None).await;
+            bus.replication = target.ok().and_then(|(status, _)| status.replication);
+        }
 
         let controller = self.controller().status().await;
         // On NATS, the controller also forwards dead letters and trims the stream.
@@ -131,24 +145,31 @@ async fn inspect_broker(
     Ok((status, leftovers))
 }
 
-/// Checks what only RabbitMQ's management API shows: policies, bindings and other queues.
+/// Checks what only RabbitMQ's management API shows: users, policies, bindings and other queues.
 async fn inspect_queues(
     deployment: &Deployment,
     controller: &Connection,
     status: &mut genesis::Status,
 ) -> Result<Vec<Change>> {
     let amqp = Amqp::new(deployment)?;
-    for spec in deployment.files.composition().topology().consumers().iter().filter(|it| it.legacy)
-    {
+    for spec in deployment.files.composition().topology().consumers() {
+        let doubt = Alarm::no_dead_letter_argument(&spec.reference.to_string());
+        if !spec.legacy && !status.alarms.contains(&doubt) {
+            continue;
+        }
         let queue = amqp.api.queue(&spec.reference).await.map_err(api_error)?;
-        if queue.is_some_and(|queue| queue.dead_letter_exchange.is_none()) {
-            let message = format!("{} has no dead-letter exchange", spec.reference);
-            status.alarms.push(Alarm::new(message, "rejected events are lost: run `mesh apply`"));
+        status.alarms.retain(|alarm| *alarm != doubt);
+        let expected = AmqpExchange::EventsDead.as_str();
+        if queue.is_some_and(|queue| queue.dead_letter_exchange.as_deref() != Some(expected)) {
+            let message = format!("{} has no dead-letter exchange {expected}", spec.reference);
+            let hint = "rejected events are lost: run `mesh apply`, and remove other policies from the queue";
+            status.alarms.push(Alarm::new(message, hint));
         }
     }
+    let export = amqp.export().await?;
+    status.alarms.extend(access_alarms(deployment, &export)?);
     let mut leftovers = Vec::new();
-    for change in queues::changes(None, deployment, &amqp.export().await?, Some(controller)).await?
-    {
+    for change in queues::changes(None, deployment, &export, Some(controller)).await? {
         match change {
             Change::Bind { queue, key } => {
                 status.alarms.push(Alarm::new(
@@ -163,6 +184,28 @@ async fn inspect_queues(
     let checked = [Report::POLICIES_UNSUPPORTED, Report::LISTING_UNSUPPORTED];
     status.genesis.unsupported.retain(|check| !checked.contains(check));
     Ok(leftovers)
+}
+
+/// Checks that RabbitMQ admits exactly the active users, with the permissions of the mesh files.
+fn access_alarms(deployment: &Deployment, export: &Export) -> Result<Vec<Alarm>> {
+    let mut alarms = Vec::new();
+    for login in export.rows("permissions").filter_map(|row| row["user"].as_str()) {
+        if deployment.secret(login)?.is_some_and(|record| !record.state.is_active()) {
+            let hint = format!("run `mesh credential revoke {login}`");
+            alarms.push(Alarm::new(format!("{login} still has access to RabbitMQ"), hint));
+        }
+    }
+    // A cutover changes the permissions.
+    if deployment.project.cutover_phase()?.is_active() {
+        return Ok(alarms);
+    }
+    for user in export.drifted_users(deployment)? {
+        alarms.push(Alarm::new(
+            format!("the permissions of {user} differ from the mesh files"),
+            "run `mesh apply`",
+        ));
+    }
+    Ok(alarms)
 }
 
 /// Checks that nothing uses the target before a cutover has begun.
@@ -181,6 +224,20 @@ async fn target_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
             if !alarms.contains(&alarm) {
                 alarms.push(alarm);
             }
+        }
+    }
+    Ok(alarms)
+}
+
+/// After an interrupted rotation, the broker may expect a secret that the user does not have.
+fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
+    let mut alarms = Vec::new();
+    for Account { name, login, .. } in deployment.accounts(deployment.primary) {
+        if deployment.secret(login.as_str())?.is_some_and(|record| record.document.is_some()) {
+            alarms.push(Alarm::new(
+                format!("the rotation of {name} is unfinished"),
+                format!("run `mesh credential rotate {name}`"),
+            ));
         }
     }
     Ok(alarms)

@@ -243,7 +243,7 @@ impl Up {
                 return Err(Error::new(
                     ErrorKind::NeedsReload,
                     message,
-                    "reload it, and run `mesh up` again",
+                    "reload it, and run `mesh apply`",
                 ));
             }
         } else if project.files()?.file().bus.isolation == Isolation::OneAccount {

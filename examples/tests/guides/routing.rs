@@ -4,7 +4,7 @@ use mesh_testkit::mesh::TestMesh;
 use proptest::prelude::*;
 
 /// The mesh file that `mesh init` creates. In your own crate, this is `"mesh.toml"`.
-const MESH_FILE: &str = "../crates/mesh-cli/src/init/mesh.toml";
+const MESH_FILE: &str = "../crates/mesh-cli/src/commands/init/mesh.toml";
 
 async fn place_orders(articles: &[String]) -> Result<(), TestCaseError> {
     let mesh = TestMesh::from_file(MESH_FILE).await?;

@@ -32,6 +32,14 @@ pub struct Alarm {
 }
 
 impl Alarm {
+    /// The alarm about a consumer's queue that depends on a policy, which AMQP cannot read.
+    #[must_use]
+    pub fn no_dead_letter_argument(consumer: &str) -> Self {
+        let hint = "unless `rabbitmqctl list_queues name effective_policy_definition` shows one, \
+                    rejected events are lost: import the composed policies";
+        Self::new(format!("the queue of {consumer} has no dead-letter exchange argument"), hint)
+    }
+
     /// Creates an alarm.
     #[must_use]
     pub fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
@@ -259,10 +267,7 @@ pub(super) async fn dead_letter_exchanges(
     let mut drift = admin.reconcile(&queues, &[]).await?;
     drift
         .retain(|drift| drift.field == AmqpArgument::DEAD_LETTER_EXCHANGE && drift.found == "none");
-    let hint = "unless `rabbitmqctl list_queues name effective_policy_definition` shows one, \
-                rejected events are lost: import the composed policies";
-    let message = |object| format!("the queue of {object} has no dead-letter exchange argument");
-    Ok(drift.into_iter().map(|drift| Alarm::new(message(drift.object), hint)).collect())
+    Ok(drift.iter().map(|drift| Alarm::no_dead_letter_argument(&drift.object)).collect())
 }
 
 /// Returns the alarms about new dead letters, and about the aged-out events that they report.

@@ -130,6 +130,19 @@ impl SecretStore {
         Ok(())
     }
 
+    /// Reads a user's record from the store in `dir`, without its lock. Returns `None`
+    /// if the record is missing or corrupt.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be read.
+    pub fn read_record(dir: &Path, user: &UserName) -> Result<Option<Record>, StoreError> {
+        let path = dir.join(format!("{user}.json"));
+        Ok(match read_private(&path, MAX_RECORD_BYTES).map_err(StoreError::io(&path))? {
+            Entry::File(bytes) => Record::parse(user, &bytes).ok(),
+            _ => None,
+        })
+    }
+
     /// Returns the store's directory.
     #[must_use]
     pub fn path(&self) -> &Path {

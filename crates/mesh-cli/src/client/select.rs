@@ -4,6 +4,7 @@ use std::env;
 use std::path::PathBuf;
 
 use clap::Args;
+use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_deploy::{Project, find_mesh_file};
 
@@ -31,7 +32,7 @@ impl Role {
     fn description(self) -> &'static str {
         match self {
             Self::Person | Self::PersonOrOperator => {
-                "a person's credential (from `mesh operator issue`)"
+                "a person's credential (from `mesh up` or `mesh operator issue`)"
             }
             Self::Module => "a module's credential (.mesh/credentials/NODE.MODULE.json)",
         }
@@ -70,6 +71,14 @@ impl ClientArgs {
             secret_file::warn_if_exposed(&files.credential);
         }
         Ok(files)
+    }
+
+    /// Returns whether a default has selected another mesh than the one in the current directory.
+    pub(crate) fn defaults_to_other_mesh(&self, selected: &CredentialFiles) -> bool {
+        let address =
+            |files: &CredentialFiles| Some(ServerAddress::from(files.read().ok()?.url().server()?));
+        let is_default = self.credential.is_none() && self.context.is_none();
+        is_default && local_operator().is_some_and(|local| address(&local) != address(selected))
     }
 
     fn select(&self, role: Role) -> Result<CredentialFiles, Failure> {

@@ -164,7 +164,7 @@ impl fmt::Display for Output<'_> {
                 writeln!(f, "deleted {}", describe_backlog(*broker, consumer, *backlog))?;
             }
         }
-        for drift in &applied.drift {
+        for drift in applied.drift.iter().filter(|_| applied.outcome != Outcome::Live) {
             write_change(f, &Change::Update(drift.clone()), &[])?;
             drift
                 .hint
@@ -176,7 +176,9 @@ impl fmt::Display for Output<'_> {
             Outcome::Live if applied.drift.is_empty() => {
                 (GOOD, "applied", "the bus matches the mesh files")
             }
-            Outcome::Live => (GOOD, "applied", "the existing queues keep the settings above"),
+            Outcome::Live => {
+                (GOOD, "applied", "existing queues keep their arguments; --json lists them")
+            }
             Outcome::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
             Outcome::NeedsRestart => (
                 WARNING,

@@ -10,6 +10,7 @@ use mesh_core::manifest::{
     ModuleManifest, Severity,
 };
 use mesh_core::name::{ModuleName, NodeName};
+use mesh_policy::compose::{ComposeOptions, Composition};
 use serde::Serialize;
 
 use crate::shell::snippet::{Annotation, render};
@@ -261,8 +262,9 @@ impl Checker {
                     is_member(*index) && is_invalid(index) && !named.contains(&Some(*index))
                 }),
             };
-            self.diagnostics
-                .extend(unknown.filter_diagnostics(Mesh::resolve(mesh, &manifests(&is_member))));
+            let resolved = Mesh::resolve(mesh, &manifests(&is_member));
+            self.diagnostics.extend(resolved.iter().filter_map(duplicate_users).flatten());
+            self.diagnostics.extend(unknown.filter_diagnostics(resolved));
         }
         if meshes.is_empty()
             && modules.len() > 1
@@ -288,6 +290,10 @@ impl Checker {
         }
         notes
     }
+}
+
+fn duplicate_users(mesh: &Mesh) -> Option<Diagnostics> {
+    Composition::from_mesh(mesh, mesh.bus(), &ComposeOptions::default()).ok()?.duplicate_users()
 }
 
 /// The modules whose manifests are invalid or unreadable.

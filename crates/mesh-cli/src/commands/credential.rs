@@ -12,7 +12,7 @@ use mesh_deploy::{CredentialInfo, CredentialList, Users};
 use serde::Serialize;
 
 use crate::args::{MeshArgs, RecipientArgs, TimeoutArgs};
-use crate::runtime::block_on;
+use crate::runtime::until_interrupted;
 use crate::shell::secret_file::read_identity;
 use crate::shell::style::{FAINT, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
@@ -75,18 +75,26 @@ impl UserArgs {
 }
 
 pub(crate) fn run(args: &CredentialArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    if let Command::Open(args) = &args.command {
+        return open(args, shell);
+    }
+    // Ctrl-C cancels the operation, which lets a rotation restore the old secrets.
+    until_interrupted(execute(args, shell))
+}
+
+async fn execute(args: &CredentialArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let project = args.mesh.project(shell).map(|project| project.with_timeout(args.wait.timeout));
     let (action, report) = match &args.command {
         Command::Open(args) => return open(args, shell),
         Command::List => {
-            let list = block_on(project?.credentials())?;
+            let list = project?.credentials().await?;
             return shell.print(&List(&list)).map(|()| Exit::success_if(list.corrupt.is_empty()));
         }
         Command::Rotate { users, recipients } => {
-            ("rotated", block_on(project?.rotate(&users.select(), &recipients.keys()?))?)
+            ("rotated", project?.rotate(&users.select(), &recipients.keys()?).await?)
         }
-        Command::Revoke(users) => ("revoked", block_on(project?.revoke(&users.select()))?),
-        Command::Restore(users) => ("restored", block_on(project?.restore(&users.select()))?),
+        Command::Revoke(users) => ("revoked", project?.revoke(&users.select()).await?),
+        Command::Restore(users) => ("restored", project?.restore(&users.select()).await?),
     };
     shell.print(&CredentialChange { action, report: &report })?;
     Ok(if let Command::Restore(_) = args.command {

@@ -97,6 +97,10 @@ fn with_client<T>(
         Ok(files) => files,
         Err(error) => return Ok(report(error, CallErrorKind::Connection, shell)),
     };
+    if args.defaults_to_other_mesh(&files) {
+        let file = files.credential.display();
+        shell.print_note(&format!("using {file}, which is not for the mesh in this directory"));
+    }
     let connect_and_request = async {
         let client = Client::connect(&files).await?;
         let result = request(&client).await;

@@ -44,9 +44,16 @@ pub(crate) fn write_change(
             );
             (STRONG, if is_approved { "update" } else { "cannot update" }, setting)
         }
-        Change::TakeOver { user } => {
-            (WARNING, "take over", format!("{user}, keeping its password"))
-        }
+        Change::TakeOver { user } => (
+            WARNING,
+            "take over",
+            format!("{user}: same password, permissions from the mesh files"),
+        ),
+        Change::Reset { user } => (
+            WARNING,
+            "reset",
+            format!("the permissions of {user}, which were changed on the broker"),
+        ),
         Change::Bind { queue, key } => (STRONG, "bind", format!("{queue} to {key}")),
         Change::Unbind { queue, key, .. } if is_approved => (
             STRONG,

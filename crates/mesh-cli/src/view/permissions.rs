@@ -60,12 +60,14 @@ pub(crate) fn write_manifest_errors(f: &mut fmt::Formatter<'_>, errors: &[String
 
 pub(crate) fn compare(old: &MeshFiles, new: &MeshFiles) -> Output {
     let diff = Diff::new(old.composition(), new.composition());
+    // A mesh that names its first NATS server had only unused defaults before.
+    let is_new = |field| !old.file().bus.has_nats && ["listen", "monitor"].contains(&field);
     let settings = diff.settings.iter().map(|setting| SettingChange {
         field: setting.field,
-        old: setting.old.clone(),
+        old: if is_new(setting.field) { "none".to_owned() } else { setting.old.clone() },
         new: setting.new.clone(),
         widens: setting.widens,
-        meaning: setting.explanation,
+        meaning: setting.explanation.filter(|_| !is_new(setting.field)),
     });
     Output {
         widens: diff.widens(),

@@ -26,6 +26,26 @@ pub(crate) struct Adopted<'a> {
     accounts: ManagedAccounts,
 }
 
+/// Puts the old accounts back if a rotation is cancelled. Otherwise the owner's next reload would
+/// activate secrets that nobody has received.
+pub(crate) struct Rollback<'a> {
+    server: Adopted<'a>,
+    old: Option<Config>,
+}
+
+impl Rollback<'_> {
+    pub(crate) fn disarm(mut self) {
+        self.old = None;
+    }
+}
+
+impl Drop for Rollback<'_> {
+    fn drop(&mut self) {
+        // If this fails, `status` reports the unfinished rotation.
+        let _ = self.old.as_ref().map(|old| self.server.write(old));
+    }
+}
+
 impl<'a> Adopted<'a> {
     /// Returns `None` unless the mesh file names an adopted server.
     pub(crate) fn new(deployment: &'a Deployment) -> Option<Self> {
@@ -145,6 +165,12 @@ impl<'a> Adopted<'a> {
         Ok(self.config.write_accounts(&config.nats_accounts()?)?)
     }
 
+    /// Returns a guard that writes the store's active secrets when it is dropped.
+    pub(crate) fn rollback(self, store: &SecretStore) -> Result<Rollback<'a>> {
+        let old = Config::new(self.deployment, BrokerKind::Nats, store, &[])?;
+        Ok(Rollback { server: self, old: Some(old) })
+    }
+
     /// Writes the accounts, and waits until the owner has made them live.
     pub(crate) async fn publish(&self, config: &Config) -> Result<Activation> {
         let project = &self.deployment.project;
@@ -160,7 +186,8 @@ impl<'a> Adopted<'a> {
         // The owner may restart the server instead of reloading it, so errors are retried too.
         while let Some(step) = self.pending_step().await.unwrap_or_else(|it| Some(it.message)) {
             if started.elapsed() >= project.timeout {
-                let message = format!("the change is not live: {step}");
+                let message =
+                    format!("the change is not live, and old credentials still work: {step}");
                 let hint = "run this command again, and reload the server while it waits";
                 return Err(Error::new(ErrorKind::NeedsReload, message, hint));
             }

@@ -8,7 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use mesh_bus::secrets::{Method, SecretStore, StoreError, StoredVerifier};
+use mesh_bus::secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
@@ -19,7 +19,7 @@ use mesh_transport_amqp::management::ManagementApi;
 use serde_json::Value;
 
 use super::activation::Activation;
-use super::config::Config;
+use super::config::{Config, amqp_layout};
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, Result, error_chain};
 use crate::issued;
@@ -52,6 +52,53 @@ impl Export {
 
     fn has_access(&self, login: &str) -> bool {
         self.rows("permissions").any(|row| row["user"] == login)
+    }
+
+    /// Returns the other queues whose names the mesh's policies could match. A policy would make their
+    /// messages expire.
+    fn foreign_queues(&self, mesh: &Definitions) -> Vec<&str> {
+        let own: BTreeSet<_> =
+            mesh.rows("queues").iter().filter_map(|row| row["name"].as_str()).collect();
+        let is_similar = |name: &str| {
+            name.ends_with(".events")
+                || ["serve.", "reply.", "live.", "node."].iter().any(|it| name.starts_with(it))
+        };
+        let names: BTreeSet<_> =
+            self.rows("queues").filter_map(|row| row["name"].as_str()).collect();
+        names.into_iter().filter(|name| is_similar(name) && !own.contains(name)).collect()
+    }
+
+    /// Returns the active users that lack the permissions of the mesh files.
+    pub(crate) fn drifted_users(&self, deployment: &Deployment) -> Result<Vec<String>> {
+        let missing =
+            amqp_layout(deployment)?.missing_in(&self.json, &["permissions", "topic_permissions"]);
+        let mut users = Vec::new();
+        for Account { name, login, .. } in deployment.accounts(BrokerKind::Amqp) {
+            let own_rows = format!("permissions \"{login}\"");
+            let differs = missing.iter().any(|row| row.contains(&own_rows));
+            if differs && deployment.secret(login.as_str())?.is_some_and(|it| it.state.is_active())
+            {
+                users.push(name);
+            }
+        }
+        Ok(users)
+    }
+
+    /// Returns whether the user has management tags, or access to another virtual host.
+    fn is_shared(&self, login: &str) -> bool {
+        let tags = self.user(login).and_then(|user| user["tags"].as_array());
+        let mut permissions = self.json["permissions"].as_array().into_iter().flatten();
+        tags.is_some_and(|tags| !tags.is_empty())
+            || permissions.any(|row| row["user"] == login && row["vhost"] != self.vhost)
+    }
+
+    /// Returns whether a user of this name exists, whose password the mesh may not replace.
+    fn is_foreign(&self, login: &str, store: &SecretStore) -> bool {
+        let is_ours = store.record(login).zip(self.hash(login)).is_some_and(|(record, hash)| {
+            let was_left_to_others = record.state == State::Deactivated && self.is_shared(login);
+            !was_left_to_others && (record.verifier == hash || record.next == Some(hash))
+        });
+        !is_ours && self.user(login).is_some()
     }
 
     /// Returns whether the user can log in to the virtual host with its active secret.
@@ -101,19 +148,8 @@ impl<'a> Amqp<'a> {
         Ok(Export { json, vhost: self.vhost.to_owned() })
     }
 
-    /// Returns whether the broker has a user of this name that the mesh does not manage.
-    fn is_foreign(&self, login: &str, export: &Export, store: &SecretStore) -> bool {
-        let is_ours = store.record(login).is_some_and(|record| {
-            let is_known = |hash| record.verifier == hash || record.next == Some(hash);
-            // Someone may have changed the password of a user that an earlier `apply` created.
-            let was_applied =
-                self.deployment.project.applied_file().exists() && export.has_access(login);
-            export.hash(login).is_some_and(is_known) || was_applied
-        });
-        !is_ours && export.user(login).is_some()
-    }
-
-    /// Fails if an import for the active users and `accounts` would change someone else's user.
+    /// Fails if an import for the active users and `accounts` would reset an unknown password. One
+    /// of `accounts` that the mesh already manages may have any password.
     pub(crate) async fn check_names(
         &self,
         accounts: &[Account],
@@ -121,10 +157,49 @@ impl<'a> Amqp<'a> {
     ) -> Result<()> {
         let export = self.export().await?;
         let active = store.users().filter(|user| store.active(user.as_str()).is_some());
-        let logins = active.chain(accounts.iter().map(|account| &account.login));
-        self.refuse(
-            &logins.filter(|it| self.is_foreign(it.as_str(), &export, store)).cloned().collect(),
-        )
+        let mut logins: BTreeSet<_> = active.cloned().collect();
+        for Account { login, .. } in accounts {
+            if store.record(login.as_str()).is_some() && export.has_access(login.as_str()) {
+                logins.remove(login);
+            } else {
+                logins.insert(login.clone());
+            }
+        }
+        logins.retain(|login| export.is_foreign(login.as_str(), store));
+        Self::refuse(&logins)
+    }
+
+    /// Fails if a new password would also affect the management API or another virtual host.
+    pub(crate) async fn check_exclusive(&self, accounts: &[Account]) -> Result<()> {
+        let export = self.export().await?;
+        let Some(account) = accounts.iter().find(|it| export.is_shared(it.login.as_str())) else {
+            return Ok(());
+        };
+        let message = format!(
+            "{} is also used outside the mesh: it has tags or another virtual host",
+            account.login
+        );
+        let hint = format!(
+            "change its password on RabbitMQ and in {}, then run `mesh apply`",
+            account.file.display()
+        );
+        Err(Error::refused(message, hint))
+    }
+
+    /// Fails if another controller uses the virtual host, because two meshes would share their events.
+    pub(crate) fn check_vacant(&self, export: &Export) -> Result<()> {
+        let own = self.deployment.bus().controller_amqp_user();
+        let is_controller =
+            |login| matches!(Principal::from_amqp_user(login), Some(Principal::Controller { .. }));
+        let mut logins = export.rows("permissions").filter_map(|row| row["user"].as_str());
+        let Some(other) = logins.find(|login| *login != own && is_controller(*login)) else {
+            return Ok(());
+        };
+        let message = format!(
+            "the virtual host {} has another mesh, whose controller is {other}",
+            self.vhost
+        );
+        Err(Error::refused(message, "give each mesh its own virtual host"))
     }
 
     /// Returns the existing users that the mesh can take over. Fails if it needs a name that it
@@ -138,8 +213,8 @@ impl<'a> Amqp<'a> {
         let mut conflicts = BTreeSet::new();
         for account in self.deployment.accounts(BrokerKind::Amqp) {
             let login = account.login.as_str();
-            let is_revoked = store.state(login) == Some(mesh_bus::secrets::State::Revoked);
-            if is_revoked || !self.is_foreign(login, export, store) {
+            let is_revoked = store.state(login) == Some(State::Revoked);
+            if is_revoked || !export.is_foreign(login, store) {
                 continue;
             }
             let is_needed = !account.is_optional() || store.active(login).is_some();
@@ -151,7 +226,7 @@ impl<'a> Amqp<'a> {
                 None => {}
             }
         }
-        self.refuse(&conflicts)?;
+        Self::refuse(&conflicts)?;
         Ok(takeovers)
     }
 
@@ -162,7 +237,7 @@ impl<'a> Amqp<'a> {
         }
         // The controller's credential is usually beside those of the modules.
         let files =
-            [self.deployment.credentials_dir().join(format!("{login}.json")), account.file.clone()];
+            [account.file.clone(), self.deployment.credentials_dir().join(format!("{login}.json"))];
         let credential =
             files.iter().find_map(|file| issued::read(file, account, BrokerKind::Amqp));
         let mut hash = export.hash(login);
@@ -177,7 +252,7 @@ impl<'a> Amqp<'a> {
                         );
                         Error::refused(
                             message,
-                            format!("check that the file is current; {}", error.hint),
+                            format!("update the file, or rotate a managed user; {}", error.hint),
                         )
                     })?;
                 connection.transport().close(Duration::from_secs(5)).await;
@@ -194,17 +269,15 @@ impl<'a> Amqp<'a> {
         Ok(hash.map(|hash| Takeover { account: account.clone(), hash, credential }))
     }
 
-    fn refuse(&self, conflicts: &BTreeSet<UserName>) -> Result<()> {
+    fn refuse(conflicts: &BTreeSet<UserName>) -> Result<()> {
         if conflicts.is_empty() {
             return Ok(());
         }
         let users = Vec::from_iter(conflicts.iter().map(UserName::as_str)).join(", ");
-        let hint = format!(
-            "if they belong to this mesh, put their credentials in {} as USER.json, and run `mesh \
-             apply`; otherwise rename this mesh's nodes and people, and set `controller = \"NAME\"` \
-             under `[bus]`",
-            self.deployment.credentials_dir().display()
-        );
+        let hint = "if they belong to this mesh, set `credentials = \"DIR\"` at the top of the mesh \
+            file to the directory with their USER.json files, and run `mesh apply`; otherwise give \
+            this mesh its own virtual host, other names for its nodes and people, and \
+            `controller = \"NAME\"` under `[bus]`";
         Err(Error::refused(
             format!("RabbitMQ already has these users, who would lose access: {users}"),
             hint,
@@ -239,6 +312,8 @@ impl<'a> Amqp<'a> {
 
         let definitions = config.amqp_definitions(self.vhost)?;
         let before = self.export().await?;
+        let foreign = before.foreign_queues(&definitions);
+        let definitions = definitions.sparing(&foreign);
         if !definitions.missing_in(&before.json, &Definitions::sections()).is_empty() {
             self.api.import(&keep_tags(&definitions, &before)).await.map_err(api_error)?;
         }
@@ -264,7 +339,10 @@ impl<'a> Amqp<'a> {
     pub(crate) async fn remove_users(&self, users: &BTreeSet<UserName>) -> Result<Activation> {
         for login in users {
             let Some(user) = Principal::from_amqp_user(login.as_str()) else { continue };
-            self.api.remove_user(&user).await.map_err(api_error)?;
+            // A user without access to the virtual host may be someone else's.
+            if self.api.restrictions(&user).await.map_err(api_error)?.is_some() {
+                self.api.remove_user(&user).await.map_err(api_error)?;
+            }
             self.disconnect(&user).await?;
             if self.api.restrictions(&user).await.map_err(api_error)?.is_some() {
                 return Err(Error::unavailable(
@@ -299,7 +377,7 @@ fn keep_tags(definitions: &Definitions, existing: &Export) -> Value {
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 pub(crate) fn api_error(error: TransportError) -> Error {
-    let hint =
-        "check .mesh/management.json and that RabbitMQ is running, then run the command again";
+    let hint = "check that RabbitMQ is running, and .mesh/management.json, which also needs a \
+        \"fingerprint\" if the certificate is self-signed";
     Error::unavailable(error_chain(&error), hint)
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use async_trait::async_trait;
+use mesh_bus::secrets::State;
 use mesh_control::controller::{self, Desired, PortError, Routing};
 use mesh_control::messages::UserCredentials;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES, Secret};
@@ -15,7 +16,6 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::TokenId;
 use mesh_cutover::Phase;
-use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use crate::deployment::Deployment;
@@ -141,13 +141,10 @@ fn users(mesh: &Mesh) -> impl Iterator<Item = Principal> {
     hosts.chain(builders).chain(mesh.instances().map(Principal::from))
 }
 
-/// Reads the user's record without the store's lock, which a command can hold for a long time.
 fn is_revoked(deployment: &Deployment, user: &Principal) -> Result<bool> {
     let (kind, name) = user.inbox_tokens();
-    let store = deployment.project.store_dir(deployment.primary);
     let login = if deployment.is_on_amqp() { user.amqp_user() } else { format!("{kind}.{name}") };
-    let record = read(&store.join(format!("{login}.json")))?.unwrap_or_default();
-    Ok(serde_json::from_slice::<Value>(&record).is_ok_and(|record| record["state"] == "revoked"))
+    Ok(deployment.secret(&login)?.is_some_and(|record| record.state == State::Revoked))
 }
 
 /// Returns `None` if the credential is missing, or if either file is invalid.

@@ -68,7 +68,7 @@ impl Composition {
         rejected.sort_by(|a, b| (&a.file, &a.module).cmp(&(&b.file, &b.module)));
         let composed = Self::build(mesh, file.bus.clone(), options);
         let composed = composed.map_err(|error| too_long(&file, error))?;
-        if let Some(duplicate) = composed.duplicate_users(&file) {
+        if let Some(duplicate) = composed.duplicate_users() {
             return Err(duplicate);
         }
         Ok(Self { rejected, warnings, ..composed })
@@ -98,8 +98,10 @@ impl Composition {
         })
     }
 
-    /// Reports users inside realms that have the same name as a module's user.
-    fn duplicate_users(&self, file: &MeshFile) -> Option<Diagnostics> {
+    /// Returns an error for each user that has the name of another. [`new`](Self::new) refuses them.
+    #[must_use]
+    pub fn duplicate_users(&self) -> Option<Diagnostics> {
+        let file = self.mesh.file();
         // A login name identifies a user on the server, and a display name its credential file.
         let mut logins = HashMap::new();
         let mut display_names = HashMap::new();

@@ -134,15 +134,27 @@ async fn credential_changes_succeed_only_after_the_owners_reload() {
     let accounts = shared.accounts();
     assert_contains!(project.fails(&[ROTATE, "mail --timeout 0s"]), "not live");
     assert_eq!(shared.accounts(), accounts);
+    let mut interrupted = Supervisor::spawn(project.command(&[ROTATE, "mail"]));
+    wait_until(|| shared.accounts() != accounts);
+    signal(interrupted.child.id(), Signal::INT);
+    interrupted.child.wait().unwrap();
+    assert_eq!(shared.accounts(), accounts);
+    assert_contains!(project.run(1, &["status"]), "rotation of n1.mail is unfinished");
     project.write("old.json", project.read(MAIL_FILE));
     shared.follow(&[ROTATE, "mail"]).await;
     project.assert_denied("old.json").await;
 
+    // Other commands do not undo an `apply` that is waiting for its reload.
+    project.edit("mail.toml", ", 'lost'", "");
+    project.run(1, &["apply --timeout 0s"]);
     assert_contains!(project.fails(&[REVOKE, "mail --timeout 0s"]), "not live");
     assert_contains!(project.run(1, &["status"]), "has not loaded");
     shared.reload(INCLUDE).await;
     project.assert_denied(MAIL_FILE).await;
-    // The server has had this exact file before, and must load it again.
+    shared.follow(&[RESTORE, "mail"]).await;
+    assert!(!shared.accounts().unwrap().contains("mail.lost"));
+    // The server has had these exact files before, and must load them again.
+    shared.follow(&[REVOKE, "mail"]).await;
     shared.follow(&[RESTORE, "mail"]).await;
     project.connect(MAIL_FILE).await.unwrap();
 }
@@ -255,6 +267,11 @@ async fn adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
     project.write(".mesh/management.json", json!({ "url": host.management().url() }).to_string());
     shared.follow(&[APPLY]).await;
     project.ok(&["status"]);
+
+    // A rotation that the target has not confirmed changes nothing on the source either.
+    let credential = project.read("creds/adopt.mail.json");
+    project.fails(&[ROTATE, "mail --timeout 0s"]);
+    assert_eq!(project.read("creds/adopt.mail.json"), credential);
 
     let early = project.connect(".mesh/cutover/credentials/adopt.mail.json").await.unwrap();
     assert_contains!(project.run(1, &["status"]), "is connected to M_EDGE");

@@ -417,4 +417,6 @@ fn credentials_follow_their_directory() {
     assert_contains!(project.ok(&[APPLY]), "restart the modules");
     assert!(project.accepts("etc/mesh/host.n1.json"));
     assert_contains!(project.ok(&[ROTATE, "mail"]), "etc/mesh/n1.mail.json");
+    fs::remove_file(project.path("etc/mesh/n1.mail.json")).unwrap();
+    assert_contains!(project.ok(&[APPLY]), "no credential file for n1.mail");
 }

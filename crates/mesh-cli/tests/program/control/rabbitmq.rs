@@ -93,6 +93,17 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
     }
     assert!(!mesh.admits(&mesh.mail_file()).await);
     assert_contains!(project.ok(&["apply --prune"]), &format!("deleted {queue}"));
+    // The management API reports a queue's policy with a delay.
+    let policy_is_removed = async {
+        loop {
+            let queue = mesh.host.management().get(&foreign).await.unwrap();
+            if queue["effective_policy_definition"] == json!({}) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), policy_is_removed).await.unwrap();
     let queues = mesh.queues().await;
     assert!(!queues.contains("prune.mail") && queues.contains("other.app"), "{queues}");
 }
@@ -160,6 +171,7 @@ async fn existing_users_are_taken_over_only_with_their_credentials() {
     assert_eq!(second.queues().await, "[]");
 
     assert_contains!(project.fails(&[APPLY]), "lose access: controller.taken\n");
+    assert_contains!(project.fails(&[REVOKE, "mail"]), "never been started");
     project.write("creds/controller.taken.json", controller);
     assert_contains!(project.run(1, &["apply"]), "take over taken.mail", "--yes");
     assert_contains!(project.fails(&["up"]), "needs approval");
@@ -173,6 +185,68 @@ async fn existing_users_are_taken_over_only_with_their_credentials() {
     project.ok(&[ROTATE, "mail"]);
     let mesh_id = |text| Credential::parse(text).unwrap().mesh_id();
     assert_eq!(mesh_id(project.read(&mesh.mail_file())), mesh_id(mail));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn status_reports_access_that_differs_from_the_mesh() {
+    let mesh = OnRabbit::new("access").await;
+    let project = &mesh.project;
+    project.ok(&[APPLY]);
+    project.edit(".mesh/management.json", "@", "wrong@");
+    project.fails(&[REVOKE, "mail"]);
+    mesh.write_login();
+    mesh.host
+        .management()
+        .delete(&["topic-permissions", mesh.host.name(), "host.access"])
+        .await
+        .unwrap();
+    assert_contains!(project.run(1, &["status"]), "access.mail still has access", "host.access");
+    assert_contains!(project.ok(&[APPLY]), "reset the permissions of host.access");
+    project.ok(&["status"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn password_that_was_changed_on_the_broker_is_not_reset() {
+    let mesh = OnRabbit::new("changed").await;
+    let project = &mesh.project;
+    let file = &mesh.mail_file();
+    project.ok(&[APPLY]);
+    let user = json!({ "password": "new", "tags": "administrator" });
+    mesh.host.management().put(&["users", "changed.mail"], &user).await.unwrap();
+    assert_contains!(project.fails(&[APPLY]), "cannot log in");
+    project.edit(file, project.login(file).password().expose(), "new");
+    assert_contains!(project.ok(&[APPLY]), "take over changed.mail");
+    assert_contains!(project.fails(&[ROTATE, "mail"]), "used outside the mesh");
+    assert!(mesh.admits(file).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn virtual_host_has_one_mesh_which_leaves_it_only_with_approval() {
+    let first = OnRabbit::new("first").await;
+    let second = OnRabbit::new("second").await;
+    first.project.ok(&[APPLY]);
+    second.project.edit("mesh.toml", second.host.name(), first.host.name());
+    assert_contains!(second.project.fails(&[APPLY]), "another mesh");
+
+    first.project.write("old.json", first.project.read(&first.mail_file()));
+    first.project.edit("mesh.toml", first.host.name(), second.host.name());
+    assert_contains!(first.project.run(1, &[APPLY]), "stay behind", "--prune");
+    first.project.ok(&[APPLY, "--prune"]);
+    assert!(first.admits(&first.mail_file()).await && !first.admits("old.json").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn existing_classic_queue_is_healthy_once_a_policy_covers_it() {
+    let mesh = OnRabbit::new("classic").await;
+    let queue = ["queues", mesh.host.name(), "classic.mail.events"];
+    mesh.host.management().put(&queue, &json!({ "durable": true })).await.unwrap();
+    assert_contains!(mesh.project.ok(&[APPLY]), "keep their arguments");
+    // RabbitMQ 3.10 reports policies with a delay.
+    wait_until(|| mesh.project.command(&["status"]).output().unwrap().status.success());
 }
 
 #[test]

@@ -235,6 +235,10 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
     let up = project.up();
     project.place_order().await;
     let login = project.login(SHOP_FILE);
+    let original = project.edit("mesh.toml", "[bus]", "[bus]\nadvertise = '127.0.0.2'");
+    project.fails(&[APPLY]);
+    assert!(!project.read(SHOP_FILE).contains("127.0.0.2"));
+    project.write("mesh.toml", original);
     project.edit("mesh.toml", &project.ports[0].address().to_string(), &port.address().to_string());
     project.edit(SHOP, "# calls", "calls");
     assert_contains!(project.run(1, &["apply --yes"]), "restart `mesh up`");

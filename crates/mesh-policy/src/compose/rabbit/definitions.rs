@@ -3,6 +3,7 @@ use std::fmt;
 
 use serde_json::{Map, Value, json};
 
+use super::permissions::escape_regex;
 use super::{DefinitionsError, PasswordHash, UserPermissions};
 
 /// The sections of a definitions file, each with the fields that identify a row in it.
@@ -184,6 +185,19 @@ impl Definitions {
             row["priority"] = json!(-1);
         }
         definitions
+    }
+
+    /// Keeps the policies away from these queues of other applications.
+    #[must_use]
+    pub fn sparing(mut self, queues: &[&str]) -> Self {
+        let names = Vec::from_iter(queues.iter().map(|queue| escape_regex(queue))).join("|");
+        for policy in
+            self.sections.get_mut("policies").filter(|_| !queues.is_empty()).into_iter().flatten()
+        {
+            let pattern = policy["pattern"].as_str().unwrap_or_default();
+            policy["pattern"] = format!(r"^(?!(?:{names})\z).*?(?:{pattern})").into();
+        }
+        self
     }
 
     /// Adds all rows of `other`.

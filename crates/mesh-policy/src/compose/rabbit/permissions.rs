@@ -384,7 +384,7 @@ fn key_pattern(filter: &str) -> String {
     filter.split('.').map(token).collect::<Vec<_>>().join(r"\.")
 }
 
-fn escape_regex(text: &str) -> String {
+pub(super) fn escape_regex(text: &str) -> String {
     let mut escaped = String::new();
     for char in text.chars() {
         if !char.is_ascii_alphanumeric() && char.is_ascii() {

@@ -75,7 +75,7 @@ assignments = [{ module = 'stock', manifest = 'stock.toml', nodes = ['n1'] }]";
         compose(mesh, &[("stock.toml", STOCK)]).rabbit_definitions("mesh", &hash).unwrap();
     let row = |section, name| definitions.rows(section).iter().find(|row| row["name"] == name);
     let arguments = &row("queues", "n1.stock.events").unwrap()["arguments"];
-    let policy = &row("policies", "events").unwrap()["definition"];
+    let policy = &row("policies", "mesh-events").unwrap()["definition"];
     for (settings, prefix) in [(arguments, "x-"), (policy, "")] {
         assert_eq!(settings[format!("{prefix}delivery-limit")], 99);
         assert_eq!(settings[format!("{prefix}dead-letter-strategy")], "at-least-once");

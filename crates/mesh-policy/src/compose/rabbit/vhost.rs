@@ -255,11 +255,11 @@ impl VhostBuilder {
         let subscription_policy =
             json!({ "message-ttl": MESSAGE_TTL_MS, "max-length": 100 * MAX_QUEUE_LENGTH });
         let mut definitions = definitions
-            .policy(vhost, "serve", r"^serve\.", &request_policy)
-            .policy(vhost, "reply", r"^(?:reply\.|amq\.gen-)", &reply_policy)
-            .policy(vhost, "live", provisioned_pattern, &subscription_policy);
+            .policy(vhost, "mesh-serve", r"^serve\.", &request_policy)
+            .policy(vhost, "mesh-reply", r"^(?:reply\.|amq\.gen-)", &reply_policy)
+            .policy(vhost, "mesh-live", provisioned_pattern, &subscription_policy);
         if let Some(events) = &self.events {
-            // RabbitMQ skips the `events` policy for a classic queue, which has no delivery limit.
+            // RabbitMQ skips the `mesh-events` policy for a classic queue, which has no delivery limit.
             let mut limits = json!({
                 "dead-letter-exchange": AmqpExchange::EventsDead.as_str(),
                 "max-length-bytes": events.max_bytes,
@@ -269,7 +269,7 @@ impl VhostBuilder {
                 limits["message-ttl"] = json!(age.as_millis());
             }
             definitions =
-                definitions.fallback_policy(vhost, "classic-events", EVENT_QUEUES, &limits);
+                definitions.fallback_policy(vhost, "mesh-classic-events", EVENT_QUEUES, &limits);
         }
         let Some(limit) = self.delivery_limit else { return definitions };
         let event_policy = json!({
@@ -280,9 +280,9 @@ impl VhostBuilder {
             "overflow": "reject-publish",
         });
         let declaration_policy = json!({ "max-length": 1, "overflow": "drop-head" });
-        definitions.policy(vhost, "events", EVENT_QUEUES, &event_policy).policy(
+        definitions.policy(vhost, "mesh-events", EVENT_QUEUES, &event_policy).policy(
             vhost,
-            "node",
+            "mesh-node",
             r"^node\.[^.]+\z",
             &declaration_policy,
         )

@@ -108,7 +108,7 @@ fn reserved_tools_are_denied_to_administrators() {
 fn subscription_decision_depends_on_queue_group() {
     let serve = subscribes("vault.n1", "mesh.tools.vault.open", Some("serve"));
     assert!(serve.starts_with("yes\n  by vault.toml:4:"), "{serve}");
-    assert!(serve.contains("published by mail.n1, person.ann and person.bob"), "{serve}");
+    assert!(serve.contains("published by n1.mail, person.ann and person.bob"), "{serve}");
     assert_eq!(
         subscribes("vault.n1", "mesh.tools.vault.open", None),
         "no\n  allowed only in queue group serve"

@@ -86,7 +86,7 @@ async fn full_tier_mesh_on_amqp_can_choose_a_cluster_until_it_is_armed() {
     plane.expect_next("n1.web", "handled n2");
     plane.project.ok(&["cutover rollback"]);
     plane.project.write("mesh.toml", single);
-    assert_contains!(plane.project.fails(&["apply --yes"]), "of an existing bus");
+    assert_contains!(plane.project.run(1, &[APPLY]), "stay behind", "--prune");
 }
 
 fn call_with_a_sealed_credential(plane: &Plane) {

@@ -11,7 +11,7 @@ fn event_whose_consumer_keeps_failing_is_dead_lettered() {
     plane.assign("stock", "1", &["n2"], &format!("consumes = ['shop.poison']\n{delivery}"));
     plane.start();
     wait_until(|| plane.project.ok(&["dlq list"]).contains("shop.poison"));
-    assert_contains!(plane.project.ok(&["dlq list"]), "n2_stock", "always fails");
+    assert_contains!(plane.project.ok(&["dlq list"]), "n2.stock", "always fails");
     assert_eq!(plane.lines("n2.stock", "failed").len(), 3);
 }
 
