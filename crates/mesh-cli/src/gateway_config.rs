@@ -1,7 +1,6 @@
 //! Loads a gateway's configuration file.
 
 use std::fmt;
-use std::io::Write as _;
 use std::path::Path;
 
 use mesh_core::manifest::MAX_FILE_BYTES;

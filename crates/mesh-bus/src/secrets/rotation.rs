@@ -6,7 +6,6 @@ use mesh_core::credential::{Fingerprint, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::time::Timestamp;
-use mesh_policy::compose::Verifiers;
 use sha2::{Digest as _, Sha256};
 
 use super::encryption::Recipient;

@@ -8,7 +8,6 @@ use clap::Args;
 use mesh_bus::cluster::MemberState;
 use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, StreamStatus};
 use mesh_bus::monitor::Varz;
-use mesh_core::port::BrokerAccounts as _;
 use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;

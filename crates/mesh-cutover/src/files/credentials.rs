@@ -1,7 +1,6 @@
 //! Distributes credentials as files: `n1.mail.json.move` beside `n1.mail.json`.
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -184,7 +183,7 @@ fn login(credential: &Credential) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
     use serde_json::json;
 
