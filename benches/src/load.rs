@@ -131,7 +131,7 @@ impl Workload {
 }
 
 /// Returns a percentile of sorted latencies, in milliseconds.
-fn percentile(latencies: &[Duration], percent: usize) -> f64 {
+pub(crate) fn percentile(latencies: &[Duration], percent: usize) -> f64 {
     latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3
 }
 

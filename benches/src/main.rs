@@ -6,6 +6,7 @@
 
 mod capacity;
 mod clients;
+mod flow;
 mod hosts;
 mod load;
 mod plot;
@@ -54,6 +55,11 @@ enum Command {
         #[arg(default_value_t = 1000)]
         count: usize,
     },
+    /// Measure how long healthy events wait beside failing ones, and after `kill -9`.
+    Flow,
+    /// Run a replica for `flow`.
+    #[command(hide = true)]
+    Consume { project: PathBuf },
     /// Take one sample for the table, in a process of its own.
     #[command(hide = true)]
     Sample { job: String },
@@ -74,6 +80,8 @@ fn run(Arguments { filters, rounds, plot, command }: Arguments) -> Result {
         Some(Command::Capacity { modules }) => runtime.block_on(capacity::run(&modules)),
         Some(Command::Soak { minutes }) => runtime.block_on(capacity::soak(minutes)),
         Some(Command::Hosts { count }) => hosts::run(&runtime, count),
+        Some(Command::Flow) => runtime.block_on(flow::run()),
+        Some(Command::Consume { project }) => runtime.block_on(flow::consume(&project)),
         Some(Command::Sample { job }) => {
             runtime.block_on(table::sample(serde_json::from_str(&job)?))
         }

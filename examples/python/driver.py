@@ -28,10 +28,16 @@ class Driver:
         await self.broker.publish(command["event"], command["body"], command.get("id"))
 
     async def subscribe(self, command):
+        await self.broker.subscribe(command["pattern"], self.handler(command["pattern"], command["outcome"]))
+
+    async def subscribe_all(self, command):
+        await self.broker.subscribe_all({key: self.handler(key, "succeed") for key in command["patterns"]})
+
+    def handler(self, pattern, outcome):
         async def handler(event):
             fields = event._asdict()
-            write("event", pattern=command["pattern"], event=fields.pop("name"), **fields)
-            match command["outcome"]:
+            write("event", pattern=pattern, event=fields.pop("name"), **fields)
+            match outcome:
                 case "fail":
                     raise RuntimeError("requested failure")
                 case "reject":
@@ -39,14 +45,14 @@ class Driver:
                 case "hang":
                     await asyncio.Future()
 
-        await self.broker.subscribe(command["pattern"], handler)
+        return handler
 
     async def run(self):
         write("hello", protocol=1, sdk="mesh-py", capabilities=self.capabilities)
         while line := await asyncio.to_thread(sys.stdin.buffer.readline):
             command = json.loads(line)
             try:
-                write("ok", **(await getattr(self, command["type"])(command) or {}))
+                write("ok", **(await getattr(self, command["type"].replace("-", "_"))(command) or {}))
             except Exception as error:
                 write("error", kind="other", message=repr(error))
         if self.broker.started:

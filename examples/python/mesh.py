@@ -13,6 +13,7 @@ import time
 import uuid
 from collections import OrderedDict, namedtuple
 from datetime import datetime, timezone
+from statistics import fmean
 from urllib.parse import unquote, urlsplit
 
 import nats
@@ -21,8 +22,10 @@ REQUIRED_HEADERS = ("x-event-id", "x-source", "x-node", "x-time", "content-type"
 EVENT_NAME = re.compile(r"[A-Za-z0-9][\w-]{0,62}(\.[A-Za-z0-9][\w-]{0,62})*", re.ASCII)
 MAX_BODY_BYTES = 921_600
 MAX_STORE_ENTRIES = 100_000
+CONCURRENCY = 16
 # In seconds.
-ACK_WAIT, PUBLISH_TIMEOUT, HANDLER_TIMEOUT, MAX_DELAY = 30, 5, 300, 120
+ACK_WAIT, STARTUP, PUBLISH_TIMEOUT, HANDLER_TIMEOUT, MAX_DELAY = 30, 30, 5, 300, 120
+PULL_EXPIRY = 1
 
 log = logging.getLogger("mesh")
 causation_id = contextvars.ContextVar("causation_id", default=None)
@@ -46,6 +49,11 @@ class Client(nats.NATS):
         with contextlib.suppress(UnicodeDecodeError):
             return super()._build_message(*fields)
 
+    async def _request_sub_callback(self, message):
+        # Another module can redirect its events to this inbox (protocol §4).
+        if message.subject.startswith("_INBOX.") and not message.reply.startswith("$JS.ACK."):
+            await super()._request_sub_callback(message)
+
 
 class Progress:
     """The state of one handler for one event ID: an entry of the deduplication store."""
@@ -60,12 +68,14 @@ class Progress:
 
 
 class Broker:
-    """A module's connection. The arguments are those of the manifest's `[delivery]` table."""
+    """A module's connection. The arguments come from the manifest, which must not be `ordered`."""
 
-    def __init__(self, max_attempts=10, initial_delay=1.0):
+    def __init__(self, max_attempts=10, initial_delay=1.0, consumes=()):
         self.max_attempts, self.initial_delay = max_attempts, initial_delay
         self.nats = Client()
-        self.certificate = self.subscription = None
+        self.consumes, self.retries_due = consumes, []
+        self.certificate = self.puller = self.startup_end = None
+        self.free_handlers = asyncio.Semaphore(CONCURRENCY)
         self.handlers, self.store, self.deliveries = {}, OrderedDict(), set()
         self.handlers_changed = asyncio.Condition()
         self.started = self.closing = False
@@ -78,7 +88,7 @@ class Broker:
         if url.scheme not in ("tls", "nats") or credential.get("kind", "module") != "module":
             raise ValueError("the credential is not for a module on NATS")
         self.node, self.module = self.identity(credential)
-        self.consumer = f"{self.node}_{self.module}"
+        self.consumer = credential.get("consumer", f"{self.node}_{self.module}")
 
         # nats-py calls this just before every login, even if the server did not offer TLS.
         def password():
@@ -155,30 +165,55 @@ class Broker:
 
     async def subscribe(self, pattern, handler):
         """Runs `await handler(event)` for the events that match, such as `shop.order.*`."""
+        await self.subscribe_all({pattern: handler})
+
+    async def subscribe_all(self, handlers):
+        """Adds the handlers of several patterns together, so that each receives the backlog."""
         async with self.handlers_changed:
-            if pattern in self.handlers:
-                raise ValueError(f"{pattern} already has a handler")
-            self.handlers[pattern] = handler
+            if taken := handlers.keys() & self.handlers.keys():
+                raise ValueError(f"{taken.pop()} already has a handler")
+            if any(covers(new, old) or covers(old, new) for new in handlers for old in self.handlers):
+                log.warning("%s may have missed events; use subscribe_all", ", ".join(handlers))
+            self.handlers |= handlers
             self.handlers_changed.notify_all()
-            if self.subscription is None:
-                subject = f"mesh.deliver.EVENTS.{self.consumer}"
-                self.subscription = await self.nats.subscribe(subject, self.consumer, self.receive)
+            if self.puller is None:
+                address = f"mesh.deliver.EVENTS.{self.consumer}.{uuid.uuid4().hex}"
+                self.startup_end = asyncio.get_running_loop().time() + STARTUP
+                self.puller = asyncio.create_task(self.pull(await self.nats.subscribe(address)))
         await self.nats.flush()
 
     async def close(self):
         """Waits for the running handlers, sends their acknowledgements and disconnects."""
-        if self.subscription and self.nats.is_connected:
-            await self.subscription.drain()
         async with self.handlers_changed:
             self.closing = True
             self.handlers_changed.notify_all()
+        if self.puller:
+            await self.puller
         await asyncio.gather(*self.deliveries, return_exceptions=True)
         await (self.nats.drain() if self.nats.is_connected else self.nats.close())
 
-    async def receive(self, message):
-        if not message.reply.startswith("$JS.ACK."):
-            return  # A forged delivery (protocol §4).
-        # The consumer's `max_in_flight` limits the number of tasks.
+    async def pull(self, subscription):
+        """Pulls one event whenever a handler is free (protocol §4)."""
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.EVENTS.{self.consumer}"
+        request = json.dumps({"batch": 1, "expires": PULL_EXPIRY * 10**9}).encode()
+        while await self.free_handlers.acquire() and not self.closing:
+            self.free_handlers.release()
+            try:
+                # A late answer to an earlier pull is read first.
+                if self.nats.is_connected and not subscription.pending_msgs:
+                    await self.nats.publish(subject, request, reply=subscription.subject)
+                message = await subscription.next_msg(2 * PULL_EXPIRY)
+            except nats.errors.TimeoutError:
+                continue
+            if message.reply.startswith("$JS.ACK."):
+                self.receive(message)
+            elif (message.headers or {}).get("Status") != "408":
+                log.warning("the server refused a pull: %r", message.headers)
+                await asyncio.sleep(PULL_EXPIRY)
+        self.free_handlers.release()
+
+    def receive(self, message):
+        # Any other delivery is forged (protocol §4).
         if (message.metadata.stream, message.metadata.consumer) == ("EVENTS", self.consumer):
             task = asyncio.create_task(self.deliver(message))
             reporter = asyncio.create_task(report_progress(message))
@@ -194,18 +229,28 @@ class Broker:
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             return await self.dead_letter(message, f"undecodable: {error!r}")
         handlers = await self.wait_for_handlers(f"{event.module}.{event.name}")
-        if not handlers and self.closing:
+        if handlers is None:
             return await message.nak()
         causation_id.set(event.id)
         runs = (handlers or {None: no_handler}).items()
-        results = [await self.run(*run, event, headers.get("x-replay-id")) for run in runs]
+        async with self.free_handlers:
+            results = [await self.run(*run, event, headers.get("x-replay-id")) for run in runs]
         failed = [result for result in results if not result.handled]
         if attempts := [result.attempts for result in failed if not result.dead_reason]:
-            await message.nak(min(self.initial_delay * 2 ** (max(attempts) - 1), MAX_DELAY))
+            await message.nak(self.retry_delay(max(attempts)))
         elif failed:
             await self.dead_letter(message, failed[0].dead_reason)
         else:
             await message.ack()
+
+    def retry_delay(self, attempts):
+        """Returns the backoff, stretched so that many retries cannot starve new events."""
+        backoff = [min(self.initial_delay * 2**n, MAX_DELAY) for n in range(self.max_attempts - 1)]
+        now = time.monotonic()
+        self.retries_due = [due for due in self.retries_due if due > now]
+        delay = max(backoff[attempts - 1], len(self.retries_due) * fmean(backoff) / 256)
+        self.retries_due.append(now + delay)
+        return delay
 
     def decode(self, message, headers):
         subject = re.fullmatch(r"mesh\.(?:events|replay\.[^.]+)\.([^.]+)\.(.+)", message.subject)
@@ -223,16 +268,26 @@ class Broker:
         return Event(subject[1], subject[2], event_id, source, node, body)
 
     async def wait_for_handlers(self, name):
-        """Returns the matching handlers. A module that is starting may not have added them yet."""
+        """Returns the matching handlers, or `None` if the module closes before it has added them."""
 
         def matching():
             return {key: handler for key, handler in self.handlers.items() if matches(key, name)}
 
+        def is_complete():
+            entries = (entry for entry in self.consumes if matches(entry, name))
+            return matching() and all(map(self.has_handler, entries))
+
         async with self.handlers_changed:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ACK_WAIT):
-                    await self.handlers_changed.wait_for(lambda: matching() or self.closing)
-        return matching()
+                async with asyncio.timeout_at(self.startup_end):
+                    await self.handlers_changed.wait_for(lambda: is_complete() or self.closing)
+        return None if self.closing and not is_complete() else matching()
+
+    def has_handler(self, entry):
+        """Returns whether `entry` is the narrowest entry of `consumes` that covers some handler."""
+        narrower = [other for other in self.consumes if other != entry and covers(entry, other)]
+        own = (pattern for pattern in self.handlers if covers(entry, pattern))
+        return any(not any(covers(other, pattern) for other in narrower) for pattern in own)
 
     async def run(self, pattern, handler, event, replay_id):
         """Runs a handler unless it has finished with the event, and returns its `Progress`."""
@@ -249,7 +304,7 @@ class Broker:
                 except Reject as error:
                     progress.dead_reason = f"rejected: {error}"
                 except Exception as error:
-                    log.warning("the handler for event %r failed: %r", event.id, error)
+                    log.warning("the handler for event %r failed", event.id, exc_info=error)
                     progress.attempts += 1
                     if progress.attempts >= self.max_attempts:
                         progress.dead_reason = f"max-attempts: {error!r}"
@@ -289,6 +344,11 @@ def matches(pattern, name):
     wildcards = {"*": "[^.]+", ">": ".+", "#": ".+"}
     tokens = (wildcards.get(token) or re.escape(token) for token in pattern.split("."))
     return re.fullmatch(r"\.".join(tokens), name)
+
+
+def covers(outer, inner):
+    """Returns whether `outer` matches every event that `inner` matches."""
+    return matches(outer, inner) and (outer[-1] in ">#" or inner[-1] not in ">#")
 
 
 def media_type(headers):

@@ -13,7 +13,7 @@ use mesh_core::port::{
     PublishOptions, ReceiveError, RefusalReason, ServeOptions, SubscribeOptions, Subscription,
     TransportError,
 };
-use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
 use mesh_policy::compose::Composition;
 use mesh_policy::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
 use mesh_testkit::fixtures::{self, filter, message, module_name};
@@ -306,6 +306,11 @@ pub async fn consume_isolated(
     let options = ConsumeOptions {
         prefetch: prefetch.try_into().unwrap(),
         isolate_redeliveries: true,
+        // Events are isolated after three deliveries.
+        config: Some(ConsumerConfig {
+            max_deliver: Some(4),
+            ..ConsumerConfig::for_stream(consumer.stream)
+        }),
         timeout: TIMEOUT,
         ..ConsumeOptions::default()
     };

@@ -1,6 +1,6 @@
-//! Hand-written code on async-nats, which uses the same stream and push consumer as the SDK.
+//! Hand-written code on async-nats, which uses the same stream and pull consumer as the SDK.
 
-use async_nats::jetstream::{self, consumer::PushConsumer};
+use async_nats::jetstream::{self, consumer::PullConsumer};
 use async_nats::{HeaderMap, HeaderName, Subject};
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
@@ -23,7 +23,7 @@ impl Nats {
     pub(crate) async fn start(url: &str) -> Result<Self> {
         let receiver = async_nats::connect(url).await?;
         let jetstream = jetstream::new(receiver.clone());
-        let consumer: PushConsumer = jetstream.get_consumer_from_stream("n1_m1", "EVENTS").await?;
+        let consumer: PullConsumer = jetstream.get_consumer_from_stream("n1_m1", "EVENTS").await?;
         let mut events = consumer.messages().await?;
         let mut calls = receiver.queue_subscribe(TOOL, "serve".to_owned()).await?;
         receiver.flush().await?;

@@ -121,3 +121,16 @@ macro_rules! impl_text {
 }
 
 pub(crate) use {impl_display, impl_text};
+
+/// Joins an error and its causes with `: `. A cause that the text already contains is omitted.
+#[must_use]
+pub fn error_chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.map(ToString::to_string).fold(error.to_string(), |text, cause| {
+        if text.to_lowercase().contains(&cause.to_lowercase()) {
+            text
+        } else {
+            format!("{text}: {cause}")
+        }
+    })
+}

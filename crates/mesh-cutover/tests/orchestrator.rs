@@ -43,7 +43,7 @@ fn only(name: &str) -> BTreeSet<Principal> {
 /// Returns a mesh in which `mail` and `audit` consume the events of `shop`.
 fn mesh(bus: &str) -> Mesh {
     let mut file = format!("nodes = [{{ name = 'n1' }}]\nbus = {{ {bus} }}\n");
-    let consumes = "consumes = ['shop.sold']";
+    let consumes = "consumes = ['shop.sold']\ndelivery.ordered = true";
     let modules = [("shop", "emits = ['sold']"), ("mail", consumes), ("audit", consumes)];
     let manifests = modules.map(|(name, rest)| {
         file +=

@@ -150,8 +150,8 @@ fn update_credentials(deployment: &Deployment, broker: BrokerKind) -> Result<()>
     let updated = issued::update(deployment, broker, &deployment.endpoint(broker)?)?.len();
     if updated > 0 && broker == deployment.primary {
         deployment.project.note(format!(
-            "{updated} credentials have a new address, fingerprint or list of legacy modules; replace \
-             any copies, rotate those that are encrypted, and enrol any node that cannot connect again"
+            "{updated} credentials have a new address, fingerprint, consumer or list of legacy modules; \
+             replace any copies, rotate those that are encrypted, and enrol any node that cannot connect again"
         ));
     }
     Ok(())

@@ -1,5 +1,6 @@
 //! One version of the mesh files, combined with the state directory: its brokers, accounts and paths.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -235,14 +236,24 @@ impl Deployment {
         if broker == BrokerKind::Amqp {
             let AmqpBroker { url, fingerprints, .. } = self.amqp()?.clone();
             let legacy = self.files.file().legacy_modules();
-            return Ok(Endpoint { url, servers: Vec::new(), fingerprints, legacy });
+            return Ok(Endpoint {
+                url,
+                servers: Vec::new(),
+                fingerprints,
+                legacy,
+                consumers: BTreeMap::new(),
+            });
         }
         let (url, fingerprints) = match &bus.adopted {
             Some(server) => (server.url.clone(), server.fingerprints.clone()),
             None => (own_url(bus)?, tls::pins(&self.project.bus_dir(), &bus.tls)?),
         };
         let servers = bus.servers.iter().map(|member| member.client.clone()).collect();
-        Ok(Endpoint { url, servers, fingerprints, legacy: LegacyModules::default() })
+        let modules = self.files.mesh().modules();
+        let consumers = modules
+            .filter_map(|module| Some((module.manifest.name.clone(), module.consumer.clone()?)))
+            .collect();
+        Ok(Endpoint { url, servers, fingerprints, legacy: LegacyModules::default(), consumers })
     }
 
     pub(crate) fn genesis(&self) -> Genesis<'_> {

@@ -1,5 +1,6 @@
 //! The error type, and the hints for the errors of other crates.
 
+pub use mesh_core::text::error_chain;
 use std::path::Path;
 use std::{fmt, io};
 
@@ -89,21 +90,6 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
-
-/// Formats an error followed by its sources, omitting sources that the message already contains.
-#[must_use]
-pub fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut message = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let text = error.to_string();
-        if !message.to_lowercase().contains(&text.to_lowercase()) {
-            message = format!("{message}: {text}");
-        }
-        cause = error.source();
-    }
-    message
-}
 
 #[cfg(unix)]
 mod conversions {

@@ -76,12 +76,7 @@ pub(crate) fn redirect(
     principal: &Principal,
     to: &Endpoint,
 ) -> Result<Credential> {
-    let url = login(old).cloned().into_iter().fold(to.url.clone(), BrokerUrl::with_login);
-    let new = Credential::new(principal.clone(), url, to.fingerprints.clone());
-    let new = new
-        .map_err(StoreError::from)?
-        .with_servers(to.servers.clone())
-        .with_legacy(to.legacy.clone());
+    let new = to.credential(principal, login(old))?;
     // A module finds its deduplication store by this ID, whose default depends on the address.
     let is_module = matches!(principal, Principal::Module { .. });
     Ok(old.mesh_id().filter(|_| is_module).into_iter().fold(new, Credential::with_mesh))
@@ -108,8 +103,8 @@ fn address(url: &BrokerUrl) -> Option<(&Host, u16)> {
     url.server().map(|server| (server.host(), server.port()))
 }
 
-/// Gives the unencrypted credentials the address, pins and legacy modules of `endpoint`. Secrets are
-/// kept. Returns the accounts whose files have changed.
+/// Gives the unencrypted credentials the address, pins, legacy modules and consumers of `endpoint`.
+/// Secrets are kept. Returns the accounts whose files have changed.
 pub(crate) fn update(
     deployment: &Deployment,
     broker: BrokerKind,
@@ -137,7 +132,8 @@ pub(crate) fn update(
         let is_current = old.url() == new.url()
             && old.servers() == new.servers()
             && old.fingerprints() == new.fingerprints()
-            && old.legacy() == new.legacy();
+            && old.legacy() == new.legacy()
+            && old.consumer() == new.consumer();
         if !is_current {
             write(&account.file, &new.to_document().map_err(StoreError::from)?)?;
             updated.push(account);

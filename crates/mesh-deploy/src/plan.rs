@@ -9,6 +9,7 @@ use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_bus::secrets::read_credential;
 use mesh_core::manifest::{Bus, Isolation};
 use mesh_core::port::{Connection, Resource};
+use mesh_core::topology::StreamName;
 use mesh_policy::perm::Diff;
 
 use crate::accounts::Stores;
@@ -103,6 +104,41 @@ impl Plan {
             changes.extend(users.map(|account| create_user(&account)));
         }
         Ok(Self { old, new, facts, changes, notes })
+    }
+
+    /// Requires approval to move or rename a module in a way that leaves its backlog behind.
+    fn check_orphans(&mut self) {
+        let Some(old) = self.old.as_ref().map(|old| old.files.mesh()) else { return };
+        let new = self.new.files.mesh();
+        let adds_consuming_module = new.modules().any(|module| {
+            !module.consumers().is_empty() && old.module(&module.manifest.name).is_none()
+        });
+        for change in self.changes.clone() {
+            let Change::Delete { broker, consumer, backlog } = change else { continue };
+            let name = &consumer.consumer;
+            let owner = old.modules().find(|module| module.consumers().contains(name));
+            let Some(owner) = owner.filter(|_| consumer.stream == StreamName::Events) else {
+                continue;
+            };
+            let module = &owner.manifest.name;
+            let assignment = match new.module(module) {
+                Some(moved) if !moved.consumers().is_empty() => {
+                    format!("the assignment of {module}")
+                }
+                _ if adds_consuming_module => format!("the assignment that replaces {module}"),
+                // The module has stopped consuming. Its consumer is kept until it is pruned.
+                _ => continue,
+            };
+            let mut description = format!(
+                "{backlog} events stay behind in the consumer {name}; let {module} handle them first"
+            );
+            if broker == BrokerKind::Nats {
+                description += &format!(", or add `consumer = \"{name}\"` to {assignment}");
+            }
+            if backlog > 0 {
+                self.changes.push(Change::Withdraw { description });
+            }
+        }
     }
 
     async fn compare_with_amqp(&mut self, stores: &mut Stores) -> Result<()> {
@@ -204,6 +240,7 @@ impl Project {
         if facts.is_nats_running {
             plan.compare_with_nats().await?;
         }
+        plan.check_orphans();
         Ok(plan)
     }
 }
@@ -265,6 +302,17 @@ fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) ->
     if adds_amqp && !old.unwrap_or(new).is_on_amqp() {
         let hint = "remove `[bus.amqp]`, or start a mesh for RabbitMQ in another directory";
         return Err(Error::refused("this mesh already runs on NATS", hint));
+    }
+    let needs_nats = new
+        .files
+        .mesh()
+        .modules()
+        .find(|module| module.consumer.is_some() || module.start_from.is_some());
+    if let Some(module) = needs_nats.filter(|_| new.is_on_amqp()) {
+        let message = format!("the assignment of {} needs NATS", module.manifest.name);
+        let hint =
+            "remove `consumer`, `shared = true` and `start_from` until `mesh cutover finish`";
+        return Err(Error::refused(message, hint));
     }
     let Some(old) = old else { return Ok(()) };
 
@@ -330,7 +378,7 @@ pub(crate) async fn close(connection: Connection) {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::topology::{ConsumerRef, StreamName};
+    use mesh_core::topology::ConsumerRef;
 
     use super::*;
     use crate::files::Sources;
@@ -345,8 +393,12 @@ mod tests {
 
     /// Returns a mesh of one module, with the given keys under `[bus]` and in the manifest.
     fn mesh(bus: &str, manifest: &str) -> Deployment {
+        assigned("nodes = ['n1']", bus, manifest)
+    }
+
+    fn assigned(keys: &str, bus: &str, manifest: &str) -> Deployment {
         let bus = bus.replace("PIN", &format!("'{:064}'", 0));
-        let assignment = "{ module = 'a', manifest = 'a.toml', nodes = ['n1'] }";
+        let assignment = format!("{{ module = 'a', manifest = 'a.toml', {keys} }}");
         let mesh =
             format!("nodes = [{{ name = 'n1' }}]\nassignments = [{assignment}]\n[bus]\n{bus}");
         let manifest = format!("name = 'a'\nversion = '1'\n{manifest}");
@@ -385,6 +437,16 @@ mod tests {
         assert!(check_transition(Some(&mesh("", "")), &moved, RUNNING).is_err());
         assert!(check_transition(Some(&moved), &moved, RUNNING).is_ok());
         assert!(check_transition(Some(&moved), &mesh("", ""), RUNNING).is_ok());
+    }
+
+    #[test]
+    fn named_consumers_and_history_need_nats() {
+        for key in ["consumer = 'c'", "shared = true", "start_from = 'oldest'"] {
+            let keys = format!("nodes = ['n1'], {key}");
+            let check =
+                |bus| check_transition(None, &assigned(&keys, bus, "consumes = ['b.>']"), UNUSED);
+            assert!(check("").is_ok() && check(AMQP).unwrap_err().message.contains("needs NATS"));
+        }
     }
 
     #[test]

@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{
-    DeliverySettings, EventPattern, ModuleManifest, Provision, RetryPolicy, ToolRef,
+    DeliverySettings, EventPattern, ModuleManifest, PatternError, Provision, RetryPolicy, ToolRef,
 };
 use mesh_core::name::{EventName, ModuleName, ProvisionName};
-use mesh_core::port::{self, Connection, ErrorKind, Operation, TransportError};
+use mesh_core::port::{self, Connection, ErrorKind, Operation, SubscriberState, TransportError};
 use mesh_core::store::DedupStore;
 use mesh_core::subject::Filter;
 use parking_lot::Mutex;
@@ -92,7 +92,7 @@ pub struct ShutdownReport {
 }
 
 pub(crate) struct Settings {
-    pub(crate) consumes: Vec<Filter>,
+    pub(crate) consumes: Vec<EventPattern>,
     pub(crate) provides: Vec<Provision>,
     pub(crate) requires: Vec<ProvisionName>,
     pub(crate) delivery: DeliverySettings,
@@ -104,6 +104,7 @@ pub(crate) struct Settings {
 pub struct BrokerBuilder {
     connection: Connection,
     settings: Settings,
+    consumes: Result<Vec<EventPattern>, PatternError>,
     retry: Option<RetryPolicy>,
     handler_timeout: Option<Duration>,
     dedup_store: Option<Arc<dyn DedupStore>>,
@@ -134,6 +135,7 @@ impl Broker {
                 concurrency: Self::DEFAULT_CONCURRENCY,
                 publish_timeout: None,
             },
+            consumes: Ok(Vec::new()),
             retry: None,
             handler_timeout: None,
             dedup_store: None,
@@ -197,6 +199,17 @@ impl<S: Scope> Broker<S> {
 }
 
 impl Inner {
+    /// Returns what the transport knows about the module's consumer, or else what the manifest says.
+    pub(crate) fn subscriber_state(&self, dispatcher: &Dispatcher) -> SubscriberState {
+        let consumer = dispatcher.current.lock().clone();
+        let known =
+            self.connection.streams().ok().and_then(|streams| streams.subscriber_state(&consumer));
+        known.unwrap_or_else(|| SubscriberState {
+            ordered: self.settings.delivery.ordered,
+            ..SubscriberState::default()
+        })
+    }
+
     /// Keeps `worker` until `close`. If closing has begun, the worker is dropped, which stops it.
     pub(crate) fn add_worker(
         &self,
@@ -222,7 +235,7 @@ impl Inner {
         let limit = remaining.saturating_add(TIMEOUT_MARGIN);
         let close_dispatcher = async {
             if let Some((dispatcher, _)) = self.consumer.get() {
-                dispatcher.close();
+                dispatcher.registry.close();
                 port::timeout(&**clock, limit, dispatcher.runner.cancel_unfinished()).await;
             }
         };
@@ -255,14 +268,16 @@ impl BrokerBuilder {
         self.settings.provides.clone_from(&manifest.provides);
         let required = manifest.requires.iter().map(|required| required.provision.clone());
         self.settings.requires = required.collect();
-        self.consumes(EventPattern::minimal_filters(&manifest.consumes))
+        self.consumes = Ok(manifest.consumes.clone());
+        self
     }
 
-    /// Sets the events that the module consumes, as filters over `<module>.<event>`.
+    /// Sets the events that the module consumes, in the [syntax](EventPattern) of a manifest.
     /// [`Broker::subscribe`] only accepts patterns that these filters cover.
     #[must_use]
     pub fn consumes(mut self, filters: impl IntoIterator<Item = Filter>) -> Self {
-        self.settings.consumes = filters.into_iter().collect();
+        self.consumes =
+            filters.into_iter().map(|filter| EventPattern::new(filter.as_str())).collect();
         self
     }
 
@@ -331,7 +346,7 @@ impl BrokerBuilder {
     ///
     /// # Errors
     /// Returns a [`BuildError`] if the principal is not a module, the manifest is another module's,
-    /// the transport lacks a required capability, the retry policy is out of range, or the
+    /// the transport lacks a required capability, a pattern or the retry policy is invalid, or the
     /// deduplication window is too short.
     pub fn build(self) -> Result<Broker, BuildError> {
         self.build_scoped()
@@ -367,6 +382,7 @@ impl BrokerBuilder {
         {
             return Err(BuildError::WrongManifest { manifest, module: module.clone() });
         }
+        self.settings.consumes = self.consumes?;
         let clock = Arc::clone(self.connection.clock());
         let delivery = &mut self.settings.delivery;
         delivery.retry = self.retry.unwrap_or(delivery.retry);

@@ -1,101 +1,61 @@
 //! Runs the handlers that match a delivery, and settles it according to their results.
 //!
-//! An event is acknowledged only after every matching handler has succeeded. An event without a
-//! handler waits for one to be registered, and fails an attempt if none is.
+//! ```text
+//!                 (1)              (2)           (3)              (4)
+//!  in the broker ────▶ awaiting ───────▶ awaiting ───▶ awaiting ───────▶ running
+//!    ▲    ▲            handlers          its key       a permit          │  │  │
+//!    │    │               │                 │           │   ▲     failed │  │  │
+//!    │    └───────────────┴─────── (5) ─────┴───────────┘   │            │  │  │
+//!    │                                              ordered │            │  │  │
+//!    └──────────────────── unordered ──────────── awaiting a retry ◀─────┘  │  │
+//!                                                                           │  │
+//!                          dead-lettered ◀──── (6) ──── no attempts left ───┘  │
+//!                           acknowledged ◀──── (7) ──── succeeded ─────────────┘
+//! ```
+//!
+//! | | Guard | Invariant |
+//! |---|---|---|
+//! | 1 | A handler is free, and less than 64 MiB is held ([`HandlerPool`]) | A waiting event delays no other, and a busy process leaves events to its replicas |
+//! | 2 | Each matching entry of `consumes` has a handler, or startup is over ([`Registry`]) | No handler misses the backlog by being registered second |
+//! | 3 | The earlier events of the key are settled ([`Ticket`]) | First runs follow stream order |
+//! | 4 | The store has recorded the start ([`Runner`]) | A success is not repeated, and a crash is counted |
+//! | 5 | The broker is closing, or the delivery is revoked; this ends every wait | No event starts that another process may hold, and no attempt is used |
+//! | 6 | The broker has stored the failure record | A failed event is never just dropped |
+//! | 7 | Every matching handler has succeeded | An acknowledged event needs no further run |
+//!
+//! The process reports progress for every event that it holds. Retries on an ordered consumer stay
+//! in the process, because a successor starts only when it can hold every unsettled event.
 
-use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
-use std::future::{pending, ready};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use mesh_core::event::Event;
+use mesh_core::manifest::{EventPattern, PatternError};
 use mesh_core::message::names;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckKind, Capability, Clock, Delivery, DeliveryInfo, ErrorKind, Operation, Reason,
-    TransportError, timeout,
+    AckKind, Capability, Clock, Delivery, ErrorKind, Operation, Reason, timeout,
 };
 use mesh_core::subject::{Filter, Subject};
-use mesh_core::topology::{MeshSubject, Topology};
+use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use crate::broker::Inner;
-use crate::error::SubscribeError;
-use crate::event::{HandlerError, ReceivedEvent};
-use crate::keyed::{KeyedQueue, Ticket};
+use crate::event::ReceivedEvent;
+use crate::keyed::Ticket;
 use crate::observe::{self, Gauge, Labels};
-use crate::pool::{HandlerPool, WhenBusy};
+use crate::pool::{HandlerPool, Permit};
+use crate::registry::{DecodedEvent, Match, OrderKey, PendingEvent, Registry};
 use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
-use crate::runner::{Callback, Handler, HandlerState, Runner, Task};
-use crate::subscribe_options::SubscribeOptions;
+use crate::runner::{Handler, HandlerState, Runner, Task};
 use crate::worker::{Outcome, Release, Slot};
 
-/// How long an event waits for a handler to be registered (protocol §3).
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long after the first subscription events wait for further handlers (protocol §3).
+const STARTUP: Duration = Duration::from_secs(30);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
-/// How many distinct event names get a "no handler" warning. This is limited because publishers
-/// choose the names.
-const MAX_WARNINGS: usize = 100;
 const REQUEUE: AckKind = AckKind::Nak { delay: None };
-
-/// A handler's pattern and the ordering key of an event.
-type OrderKey = (Filter, String);
-
-/// A handler that matches an event.
-struct Match {
-    handler: Arc<Handler>,
-    /// The event's position among those with its key, if the subscription is ordered.
-    ticket: Option<Result<Ticket<OrderKey>, Reason>>,
-}
-
-/// Events that have arrived but whose handlers have not started, in arrival order. A newly
-/// registered handler is matched against these events too, so ordering also applies to events that
-/// arrived before `subscribe` was called.
-#[derive(Default)]
-struct PendingEvents {
-    events: BTreeMap<u64, (Arc<DecodedEvent>, Vec<Match>)>,
-    next_sequence: u64,
-}
-
-struct DecodedEvent {
-    /// `<module>.<event>`
-    name: Subject,
-    event: ReceivedEvent,
-    /// The ID of the replay, if the event is a replayed dead letter.
-    replay: Option<u64>,
-}
-
-/// The guard of an entry in [`PendingEvents`]. Dropping it removes the entry.
-struct PendingEvent {
-    dispatcher: Arc<Dispatcher>,
-    sequence: u64,
-    decoded: Arc<DecodedEvent>,
-}
-
-impl PendingEvent {
-    fn has_handler(&self) -> bool {
-        let pending = self.dispatcher.pending.lock();
-        pending.events.get(&self.sequence).is_some_and(|(_, matches)| !matches.is_empty())
-    }
-
-    /// Removes the entry and returns its matches, unordered handlers first.
-    fn take_matches(&self) -> Vec<Match> {
-        let entry = self.dispatcher.pending.lock().events.remove(&self.sequence);
-        let mut matches = entry.map(|(_, matches)| matches).unwrap_or_default();
-        matches.sort_by_key(|matched| matched.ticket.is_some());
-        matches
-    }
-}
-
-impl Drop for PendingEvent {
-    fn drop(&mut self) {
-        self.take_matches();
-    }
-}
 
 /// The metric labels of one consumed pattern.
 struct DestinationLabels {
@@ -105,21 +65,18 @@ struct DestinationLabels {
 
 pub(crate) struct Dispatcher {
     consumer: ConsumerName,
+    /// The consumer that is being read. Unlike `consumer`, it follows a change of the credential.
+    pub(crate) current: Mutex<ConsumerRef>,
     clock: Arc<dyn Clock>,
     pub(crate) pool: Arc<HandlerPool>,
     pub(crate) runner: Runner,
     /// Whether the broker can delay a redelivery.
     has_delayed_nak: bool,
 
-    /// `None` after `close`. Never locked while user code runs, because that code may call
-    /// `Broker::health`, which takes this lock.
-    handlers: Mutex<Option<Vec<Arc<Handler>>>>,
-    /// Always locked before `handlers`. The lock is held while ordering keys are computed, so that
-    /// events join their key's queue in arrival order.
-    pending: Mutex<PendingEvents>,
-    registered: Notify,
-    order: KeyedQueue<OrderKey>,
-    warned: Mutex<HashSet<String>>,
+    pub(crate) registry: Arc<Registry>,
+    /// The monotonic time at which [`STARTUP`] ends.
+    startup_end: Duration,
+    missing_handler: Arc<Handler>,
 
     pub(crate) labels: Labels,
     destinations: Vec<(Filter, DestinationLabels)>,
@@ -131,7 +88,7 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(crate) fn new(consumer: ConsumerName, broker: &Inner) -> Self {
+    pub(crate) fn new(consumer: ConsumerName, broker: &Inner) -> Result<Self, PatternError> {
         let clock = broker.connection.clock();
         let capabilities = broker.connection.transport().capabilities();
         let labels = broker.observer.labels.consumer(&consumer);
@@ -139,19 +96,19 @@ impl Dispatcher {
             let labels = labels.destination(Topology::events(pattern));
             DestinationLabels { receive_labels: labels.operation("subscribe", "receive"), labels }
         };
-        let consumes = broker.settings.consumes.iter();
-        Self {
+        let consumes = EventPattern::minimal_filters(&broker.settings.consumes);
+        Ok(Self {
+            current: Mutex::new(ConsumerRef::new(StreamName::Events, consumer.clone())),
             pool: Arc::new(HandlerPool::new(broker.settings.concurrency, Arc::clone(clock))),
             runner: Runner::new(consumer.clone(), broker, &labels),
             consumer,
             clock: Arc::clone(clock),
             has_delayed_nak: capabilities.has(Capability::DelayedNak),
-            handlers: Mutex::new(Some(Vec::new())),
-            pending: Mutex::default(),
-            registered: Notify::new(),
-            order: KeyedQueue::new(),
-            warned: Mutex::default(),
+            registry: Arc::new(Registry::new(&broker.settings.consumes)),
+            startup_end: clock.monotonic().saturating_add(STARTUP),
+            missing_handler: Arc::new(Handler::missing(&labels)?),
             destinations: consumes
+                .iter()
                 .map(|filter| (filter.clone(), destination(filter.as_str())))
                 .collect(),
             other_destination: destination(">"),
@@ -160,41 +117,7 @@ impl Dispatcher {
             ordering_blocked: Gauge::new(observe::ORDERING_BLOCKED, &labels),
             awaiting_dead_letter: Gauge::new(observe::AWAITING_DEAD_LETTER, &labels),
             labels,
-        }
-    }
-
-    /// Adds a handler.
-    pub(crate) fn register(
-        &self,
-        options: SubscribeOptions,
-        callback: Callback,
-    ) -> Result<(), SubscribeError> {
-        let pattern = options.pattern.clone();
-        let handler = Arc::new(Handler::new(options, callback, &self.labels));
-        let mut pending = self.pending.lock();
-        match &mut *self.handlers.lock() {
-            Some(handlers) if handlers.iter().any(|other| other.options.pattern == pattern) => {
-                return Err(SubscribeError::AlreadySubscribed { pattern });
-            }
-            Some(handlers) => handlers.push(Arc::clone(&handler)),
-            None => return Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into()),
-        }
-        for (decoded, matches) in pending.events.values_mut() {
-            matches.extend(self.try_match(&handler, decoded));
-        }
-        self.registered.notify_waiters();
-        Ok(())
-    }
-
-    pub(crate) fn patterns(&self) -> Vec<Filter> {
-        let handlers = self.handlers.lock();
-        handlers.iter().flatten().map(|handler| handler.options.pattern.clone()).collect()
-    }
-
-    /// Drops the handlers, which may hold clones of the broker.
-    pub(crate) fn close(&self) {
-        let handlers = self.handlers.lock().take();
-        drop(handlers);
+        })
     }
 
     /// Immediately reserves the delivery's position among events with the same ordering key, and
@@ -204,7 +127,7 @@ impl Dispatcher {
         delivery: Delivery,
         slot: Slot,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        let queued = decode(&delivery).map(|decoded| self.enqueue(Arc::new(decoded)));
+        let queued = decode(&delivery).map(|decoded| self.registry.enqueue(decoded));
         match &queued {
             Ok(_) => self.runner.observer.record_valid_event(),
             Err(reason) => {
@@ -212,31 +135,10 @@ impl Dispatcher {
                 self.runner.observer.record_refusal(&self.labels, Operation::Consume);
             }
         }
+        let message = delivery.message();
+        let permit = self.pool.admit(message.payload().len() + message.headers().wire_bytes());
         let dispatcher = Arc::clone(self);
-        async move { dispatcher.process(delivery, queued, slot).await }
-    }
-
-    fn enqueue(self: &Arc<Self>, decoded: Arc<DecodedEvent>) -> PendingEvent {
-        let mut pending = self.pending.lock();
-        let handlers = self.handlers.lock().clone().unwrap_or_default();
-        let matches = handlers.iter().filter_map(|handler| self.try_match(handler, &decoded));
-        let sequence = pending.next_sequence;
-        pending.next_sequence += 1;
-        pending.events.insert(sequence, (Arc::clone(&decoded), matches.collect()));
-        PendingEvent { dispatcher: Arc::clone(self), sequence, decoded }
-    }
-
-    fn try_match(&self, handler: &Arc<Handler>, decoded: &DecodedEvent) -> Option<Match> {
-        let SubscribeOptions { pattern, key_fn } = &handler.options;
-        if !pattern.matches(&decoded.name) {
-            return None;
-        }
-        let ticket = key_fn.as_ref().map(|key_fn| {
-            catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
-                .map(|key| self.order.join((pattern.clone(), key)))
-                .map_err(|_| Reason::new("the ordering key function panicked"))
-        });
-        Some(Match { handler: Arc::clone(handler), ticket })
+        async move { dispatcher.process(delivery, queued, slot, permit).await }
     }
 
     async fn process(
@@ -244,6 +146,7 @@ impl Dispatcher {
         delivery: Delivery,
         queued: Result<PendingEvent, Reason>,
         slot: Slot,
+        permit: Permit,
     ) -> Outcome {
         let _in_flight = self.in_flight.enter();
         let destination = self.destinations.iter().find(|(pattern, _)| {
@@ -255,26 +158,15 @@ impl Dispatcher {
         if delivery.info().delivery_count > 1 {
             labels.increment(observe::REDELIVERED);
         }
-        // An event that is being requeued keeps its tickets until the nak is sent, so that events
-        // with the same key are requeued in order.
+        // The tickets in `matches` are held until the event is settled.
         let mut matches = Vec::new();
-        let mut task = Task { delivery: &delivery, slot: &slot, permit: self.pool.permit() };
+        let mut task = Task { delivery: &delivery, slot: &slot, permit };
         let work = async {
             let ack = match &queued {
-                Ok(queued) => self.run_handlers(queued, &mut matches, labels, &mut task).await,
-                Err(reason) => Ok(AckKind::Terminate(reason.clone())),
+                Ok(queued) => self.handle(queued, &mut matches, labels, &mut task).await?,
+                Err(reason) => AckKind::Terminate(reason.clone()),
             };
-            if let Ok(ack) = ack {
-                matches.clear();
-                return self.prepare_to_settle(ack, labels, &mut task).await;
-            }
-            task.permit.release();
-            for matched in &matches {
-                if let Some(Ok(ticket)) = &matched.ticket {
-                    ticket.wait().await;
-                }
-            }
-            Err(Release)
+            self.prepare_to_settle(ack, labels, &mut task).await
         };
         let (ack, outcome) = tokio::select! {
             biased;
@@ -306,18 +198,18 @@ impl Dispatcher {
         match &ack {
             AckKind::Terminate(reason) => {
                 self.record_failure(reason, task).await?;
-                // The error text is not logged, because it may contain secrets.
                 let (subject, reason) = (task.delivery.message().subject(), reason.kind());
                 tracing::warn!(consumer = %self.consumer, %subject, %reason,
                     "event rejected; asking the broker to dead-letter it");
                 labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
-            AckKind::Nak { .. } => {
+            AckKind::Nak { delay } => {
                 labels.increment(observe::RETRIES);
                 if !self.has_delayed_nak {
                     // The redelivered event waits here for the delay that the store has recorded.
                     return Ok(REQUEUE);
                 }
+                self.runner.record_retry(delay.unwrap_or_default());
             }
             AckKind::Ack => {}
         }
@@ -361,30 +253,67 @@ impl Dispatcher {
         }
     }
 
-    /// Waits for a handler, moves the event's matches into `matches`, and runs them.
-    async fn run_handlers(
+    /// Moves the event's matches into `matches`, and runs them until the event can be settled.
+    async fn handle(
         &self,
         queued: &PendingEvent,
         matches: &mut Vec<Match>,
         labels: &Labels,
         task: &mut Task<'_>,
     ) -> Result<AckKind, Release> {
-        let waited = self.wait_for_handler(queued, task.slot).await;
-        *matches = queued.take_matches();
-        waited?;
-        let DecodedEvent { name, event, replay } = &*queued.decoded;
-        if matches.is_empty() {
-            matches.push(self.missing_handler(name));
+        self.wait_for_startup(queued, task).await?;
+        loop {
+            if queued.has_handler() {
+                *matches = queued.take_matches();
+            } else if matches.is_empty() {
+                // The event stays in the registry, in case it gets a handler before its retry.
+                matches.push(Match { handler: Arc::clone(&self.missing_handler), ticket: None });
+            }
+            let delay = match self.run_handlers(&queued.decoded, matches, labels, task).await? {
+                AckKind::Nak { delay: Some(delay) } if task.delivery.info().ordered => delay,
+                ack => return Ok(ack),
+            };
+            // The ordered handlers have finished with the event, so their keys can move on.
+            for matched in matches.iter_mut() {
+                matched.ticket.take_if(|ticket| ticket.is_ok());
+            }
+            labels.increment(observe::RETRIES);
+            self.runner.wait_for_retry(delay, task).await?;
         }
-        let info = *task.delivery.info();
-        task.permit.when_busy = Self::when_busy(matches, info);
+    }
 
-        let (mut retry, mut failure) = (None::<Duration>, None);
-        for Match { handler, ticket } in matches.iter() {
+    /// During startup, waits for the handlers that the manifest suggests are still to come.
+    async fn wait_for_startup(
+        &self,
+        queued: &PendingEvent,
+        task: &mut Task<'_>,
+    ) -> Result<(), Release> {
+        let remaining = self.startup_end.saturating_sub(self.clock.monotonic());
+        if remaining.is_zero() || queued.has_all_handlers() {
+            return Ok(());
+        }
+        let _awaiting_handler = self.awaiting_handler.enter();
+        let registered = self.registry.wait_until(|| queued.has_all_handlers());
+        task.wait(timeout(&*self.clock, remaining, registered)).await.map(drop)
+    }
+
+    /// Runs each handler that has not finished with the event, and combines the results.
+    async fn run_handlers(
+        &self,
+        decoded: &DecodedEvent,
+        matches: &[Match],
+        labels: &Labels,
+        task: &mut Task<'_>,
+    ) -> Result<AckKind, Release> {
+        let DecodedEvent { event, replay, .. } = decoded;
+        let info = *task.delivery.info();
+        let mut retry = None::<Duration>;
+        let mut failure = None;
+        for Match { handler, ticket } in matches {
             let state = match ticket {
                 None => self.runner.run(handler, event, *replay, task).await?,
                 Some(Ok(ticket)) => {
-                    self.run_in_order(handler, &queued.decoded, ticket, labels, task).await?
+                    self.run_in_order(handler, decoded, ticket, labels, task).await?
                 }
                 Some(Err(reason)) => HandlerState::Failed(reason.clone()),
             };
@@ -407,51 +336,6 @@ impl Dispatcher {
         })
     }
 
-    /// Returns how the event waits for a permit. A release counts as a delivery, so only the first
-    /// quarter of the broker's limit may be spent on releases. Ordered events keep their position.
-    fn when_busy(matches: &[Match], info: DeliveryInfo) -> WhenBusy {
-        if info.ack_wait.is_none() || matches.iter().any(|matched| matched.ticket.is_some()) {
-            WhenBusy::Wait
-        } else if info.max_deliveries.is_some_and(|max| info.delivery_count >= max / 4) {
-            WhenBusy::Pause
-        } else {
-            WhenBusy::PauseAndRelease
-        }
-    }
-
-    /// Waits up to [`REGISTRATION_TIMEOUT`] for a matching handler to be registered.
-    async fn wait_for_handler(&self, queued: &PendingEvent, slot: &Slot) -> Result<(), Release> {
-        if queued.has_handler() {
-            return Ok(());
-        }
-        let registered = async {
-            let _awaiting_handler = self.awaiting_handler.enter();
-            loop {
-                let registered = self.registered.notified();
-                if queued.has_handler() {
-                    return;
-                }
-                registered.await;
-            }
-        };
-        slot.unless_stopped(timeout(&*self.clock, REGISTRATION_TIMEOUT, registered)).await.map(drop)
-    }
-
-    /// Returns a handler that always fails, so that an event without a handler is retried and
-    /// dead-lettered like any other. No subscription can have its pattern.
-    fn missing_handler(&self, name: &Subject) -> Match {
-        let mut warned = self.warned.lock();
-        if warned.len() < MAX_WARNINGS && warned.insert(name.to_string()) {
-            tracing::warn!(consumer = %self.consumer, "no handler for {name}: each event is held \
-                for {REGISTRATION_TIMEOUT:?}, requeued, and dead-lettered after its last attempt");
-        }
-        let error = HandlerError::retry(format!("no handler for {name}"));
-        let callback: Callback = Box::new(move |_| ready(Err(error.clone())).boxed());
-        let pattern = Filter::new(">").unwrap_or_else(|_| name.clone().into());
-        let options = SubscribeOptions { pattern, key_fn: None };
-        Match { handler: Arc::new(Handler::new(options, callback, &self.labels)), ticket: None }
-    }
-
     /// Runs `handler` once all earlier events with the same key are done. Retries happen locally,
     /// because after a nak the broker would deliver later events with that key first.
     async fn run_in_order(
@@ -470,7 +354,7 @@ impl Dispatcher {
             let state = self.runner.run(handler, &decoded.event, decoded.replay, task).await?;
             let HandlerState::Retry { delay, .. } = state else { return Ok(state) };
             labels.increment(observe::RETRIES);
-            task.wait(self.clock.sleep(delay)).await?;
+            self.runner.wait_for_retry(delay, task).await?;
         }
     }
 }

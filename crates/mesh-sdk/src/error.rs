@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use mesh_core::identity::Principal;
 use mesh_core::json::{JsonError, SerializeError};
+use mesh_core::manifest::PatternError;
 use mesh_core::message::{HeaderError, PublishIdError};
 use mesh_core::name::{ModuleName, NameError, ToolName};
 use mesh_core::port::{Capability, ErrorKind, TransportError};
@@ -35,6 +36,9 @@ pub enum BuildError {
         /// The module that opened the connection.
         module: ModuleName,
     },
+    /// A pattern that was passed to [`consumes`](crate::BrokerBuilder::consumes) is invalid.
+    #[error("invalid pattern in `consumes`: {0}")]
+    Pattern(#[from] PatternError),
     /// The transport lacks a capability that the scope requires.
     #[error(
         "the transport does not support {capability:?}; use build_scoped with a narrower scope"
@@ -115,9 +119,17 @@ pub enum PublishError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscribeError {
-    /// The pattern is not a valid subject filter.
-    #[error(transparent)]
-    Pattern(#[from] SubjectError),
+    /// The pattern is invalid.
+    #[error("invalid event pattern: {0}")]
+    Pattern(#[from] PatternError),
+    /// The subscription is ordered by key, but the module's consumer is not ordered.
+    #[error(
+        "cannot order {pattern} by key: set `ordered = true` under `[delivery]` in the manifest, and run `mesh apply`"
+    )]
+    NotOrdered {
+        /// The requested pattern.
+        pattern: Filter,
+    },
     /// The manifest's `consumes` does not cover the pattern.
     #[error("cannot subscribe to {pattern}: add it to `consumes` in the manifest")]
     NotConsumed {
@@ -222,6 +234,12 @@ impl PublishError {
             Self::Transport(error) => error.kind().as_str(),
             _ => ErrorKind::Invalid.as_str(),
         }
+    }
+}
+
+impl From<SubjectError> for SubscribeError {
+    fn from(error: SubjectError) -> Self {
+        Self::Pattern(error.into())
     }
 }
 

@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use mesh_core::event::Event;
 use mesh_core::name::{EventName, ModuleName};
+use mesh_core::text::error_chain;
 use serde::de::DeserializeOwned;
 
 /// An event passed to a handler.
@@ -45,7 +46,8 @@ impl ReceivedEvent {
 /// An error returned by an event handler. It determines whether the event is retried or
 /// dead-lettered.
 ///
-/// Every [`Error`](std::error::Error) converts into a retry, so `?` works in a handler. That
+/// Every [`Error`](std::error::Error) converts into a retry, so `?` works in a handler. The
+/// message includes the error's causes. It is logged, and on NATS stored in the dead letter. That
 /// blanket conversion prevents this type from implementing `Error` itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HandlerError {
@@ -106,6 +108,6 @@ impl fmt::Display for HandlerError {
 
 impl<E: std::error::Error> From<E> for HandlerError {
     fn from(error: E) -> Self {
-        Self::retry(error.to_string())
+        Self::retry(error_chain(&error))
     }
 }

@@ -5,10 +5,14 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use mesh_core::name::ToolName;
-use mesh_core::port::{ConnectionState, CutoverState, TransportError};
+use mesh_core::port::{
+    ConnectionState, CutoverState, ErrorKind, Operation, SubscriberState, TransportError,
+};
 use mesh_core::subject::Filter;
+use mesh_core::topology::Topology;
 
 use crate::broker::{Broker, State};
+use crate::runner::Handler;
 use crate::scope::Scope;
 
 /// Whether a subscription or a served tool is receiving messages.
@@ -51,7 +55,8 @@ pub struct Health {
     pub connection: Option<ConnectionState>,
     /// The brokers in use, if the connection can move from one broker to another.
     pub cutover: Option<CutoverState>,
-    /// The subscribed patterns. They share one consumer and therefore one state.
+    /// The subscribed patterns. A pattern is also lost while the consumer lacks its filter or its
+    /// ordering, until `mesh apply` has applied the manifest. AMQP cannot detect that.
     pub subscriptions: BTreeMap<Filter, SubscriptionState>,
     /// The served tools.
     pub tools: BTreeMap<ToolName, SubscriptionState>,
@@ -70,9 +75,16 @@ pub struct Health {
     /// The flag is cleared permanently by the first valid event, or 60 s after the first refusal,
     /// so a hostile emitter cannot keep a service unhealthy.
     pub refusing_all_events: bool,
-    /// The number of events waiting for a handler to be registered. If it stays above zero, the
-    /// manifest consumes events that the module does not subscribe to; the log names them.
+    /// The number of events waiting for a handler to be registered, in the first 30 s after the first
+    /// subscription. Later, an event without a handler fails and is retried.
     pub events_awaiting_handler: usize,
+    /// The number of retries that this process has scheduled and that are not due yet.
+    pub events_awaiting_retry: usize,
+    /// Whether failing events keep new ones from being delivered: retries are waiting, and the
+    /// unsettled events have reached `max_in_flight`, or 64 MiB in this process.
+    pub blocked: bool,
+    /// Whether the module is ordered and another process is the active one. A standby is healthy.
+    pub standby: bool,
     /// The number of events waiting for an earlier event with the same
     /// [key](crate::SubscribeOptions::ordered_by).
     pub ordering_blocked_events: usize,
@@ -98,8 +110,8 @@ impl Health {
     }
 
     /// Returns whether the broker is connected and not draining, every subscription and tool is
-    /// active, no event is held for the store or the dead letters, and the broker is not
-    /// [refusing all events](Self::refusing_all_events).
+    /// active, no event is held for the store or the dead letters, and the broker is neither
+    /// [blocked](Self::blocked) nor [refusing all events](Self::refusing_all_events).
     ///
     /// Being [`stalled`](Self::stalled) does not count, because it is normal for slow handlers.
     #[must_use]
@@ -109,6 +121,7 @@ impl Health {
         self.is_connected()
             && !self.draining
             && held == 0
+            && !self.blocked
             && !self.refusing_all_events
             && states.all(SubscriptionState::is_active)
     }
@@ -133,6 +146,9 @@ impl<S: Scope> Broker<S> {
             refused_messages: inner.observer.refused_messages.load(Ordering::Relaxed),
             refusing_all_events: inner.observer.is_refusing_all_events(),
             events_awaiting_handler: 0,
+            events_awaiting_retry: 0,
+            blocked: false,
+            standby: false,
             ordering_blocked_events: 0,
             interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),
             timed_out_handlers: inner.observer.timed_out_handlers.load(Ordering::Relaxed),
@@ -141,8 +157,19 @@ impl<S: Scope> Broker<S> {
             events_awaiting_dead_letter: 0,
         };
         if let Some((dispatcher, status)) = inner.consumer.get() {
-            let (patterns, state) = (dispatcher.patterns().into_iter(), status.state());
-            health.subscriptions = patterns.map(|pattern| (pattern, state.clone())).collect();
+            let consumer = inner.subscriber_state(dispatcher);
+            for handler in dispatcher.registry.handlers() {
+                let state = match (status.state(), delivery_error(&handler, &consumer)) {
+                    (SubscriptionState::Active, Some(error)) => SubscriptionState::Lost(error),
+                    (state, _) => state,
+                };
+                health.subscriptions.insert(handler.name.clone(), state);
+            }
+            let is_full = consumer.full || dispatcher.pool.is_out_of_memory();
+            health.events_awaiting_retry = dispatcher.runner.waiting_retries();
+            health.blocked =
+                is_full && health.events_awaiting_retry > 0 && dispatcher.pool.has_free_handler();
+            health.standby = consumer.standby;
             health.events_awaiting_handler = dispatcher.awaiting_handler.get();
             health.ordering_blocked_events = dispatcher.ordering_blocked.get();
             health.stalled = dispatcher.pool.is_stalled();
@@ -151,4 +178,23 @@ impl<S: Scope> Broker<S> {
         }
         health
     }
+}
+
+/// Returns why an open subscription does not deliver what `handler` expects.
+fn delivery_error(handler: &Handler, consumer: &SubscriberState) -> Option<TransportError> {
+    let is_missing = |filter| {
+        let wanted = Filter::new(Topology::events(filter).to_string()).ok();
+        wanted
+            .zip(consumer.filters.as_ref())
+            .is_some_and(|(wanted, filters)| !filters.iter().any(|filter| filter.contains(&wanted)))
+    };
+    let detail = if handler.pattern.filters().iter().any(is_missing) {
+        "the consumer lacks this pattern; run `mesh apply` with the module's manifest"
+    } else if handler.key_fn.is_some() && !consumer.ordered {
+        "the consumer is no longer ordered; run `mesh apply` with the module's manifest"
+    } else {
+        return consumer.error.clone();
+    };
+    let error = TransportError::new(ErrorKind::NotFound, Operation::Consume);
+    Some(error.with_subject(&handler.name).with_detail(detail))
 }

@@ -58,7 +58,9 @@ impl<K: Eq + Hash> Drop for Ticket<K> {
     fn drop(&mut self) {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&self.key) else { return };
-        queue.retain(|waker| !Arc::ptr_eq(waker, &self.waker));
+        if let Some(position) = queue.iter().position(|waker| Arc::ptr_eq(waker, &self.waker)) {
+            queue.remove(position);
+        }
         match queue.front() {
             Some(first) => first.notify_one(),
             None => drop(queues.remove(&self.key)),

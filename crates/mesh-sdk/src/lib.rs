@@ -14,6 +14,7 @@ mod observe;
 mod pool;
 pub mod provision;
 mod publish;
+mod registry;
 mod request;
 mod retry;
 mod runner;
@@ -44,7 +45,7 @@ pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;
 pub use scope::{Events, Full, Has, RequestOnly, Scope, Tools};
 pub use serve::ToolCall;
-pub use subscribe_options::SubscribeOptions;
+pub use subscribe_options::{Handlers, SubscribeOptions};
 #[cfg(any(feature = "nats", feature = "amqp"))]
 pub use {
     connect::connect_endpoint,

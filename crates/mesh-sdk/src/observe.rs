@@ -19,7 +19,7 @@ use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::{MeshSubject, Topology};
-use metrics::{Label, SharedString, Unit, counter, gauge, histogram};
+use metrics::{Counter, Histogram, Label, SharedString, Unit, counter, gauge, histogram};
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -54,10 +54,15 @@ const REFUSED: &str = "mesh.messages.refused";
 /// How long refused events can make a broker unhealthy.
 const REFUSAL_ALERT: Duration = Duration::from_secs(60);
 
+/// Incremented to discard all cached metric handles.
+static RECORDER_GENERATION: AtomicU64 = AtomicU64::new(0);
+
 /// Registers the unit and description of each SDK metric with the [`metrics`] recorder.
 ///
-/// Building a broker does this. Call it only if the recorder is installed later.
+/// Building a broker does this. Call it if the recorder is installed later, or the existing brokers
+/// keep using the previous recorder.
 pub fn describe_metrics() {
+    RECORDER_GENERATION.fetch_add(1, Ordering::Relaxed);
     describe_counter!(SENT, Unit::Count, "Attempted publishes and requests.");
     describe_counter!(CONSUMED, Unit::Count, "Received events and calls.");
     describe_counter!(REDELIVERED, Unit::Count, "Events that the broker delivered again.");
@@ -98,13 +103,54 @@ pub fn describe_metrics() {
     describe_histogram!(PROCESS_DURATION, Unit::Seconds, "Duration of a handler run.");
 }
 
-/// A set of metric labels. Metric handles are not cached, so a recorder can be installed late.
-#[derive(Debug, Clone)]
-pub(crate) struct Labels(Vec<Label>);
+/// A metric's name and its `error.type` label.
+type MetricKey = (&'static str, Option<&'static str>);
+
+/// The handles of one kind of metric, each with the [`RECORDER_GENERATION`] that registered it.
+#[derive(Debug)]
+struct Handles<T>(Mutex<Vec<(MetricKey, u64, T)>>);
+
+impl<T: Clone> Handles<T> {
+    fn get(&self, key: MetricKey, register: impl FnOnce() -> T) -> T {
+        let current = RECORDER_GENERATION.load(Ordering::Relaxed);
+        let mut handles = self.0.lock();
+        handles.retain(|(_, generation, _)| *generation == current);
+        if let Some((.., handle)) = handles.iter().find(|(other, ..)| *other == key) {
+            return handle.clone();
+        }
+        let handle = register();
+        handles.push((key, current, handle.clone()));
+        handle
+    }
+}
+
+/// A set of metric labels, and the handles of the metrics that have been recorded with them.
+#[derive(Debug)]
+pub(crate) struct Labels {
+    list: Vec<Label>,
+    counters: Handles<Counter>,
+    gauges: Handles<metrics::Gauge>,
+    histograms: Handles<Histogram>,
+}
+
+impl Clone for Labels {
+    fn clone(&self) -> Self {
+        Self::new(self.list.clone())
+    }
+}
 
 impl Labels {
+    fn new(list: Vec<Label>) -> Self {
+        Self {
+            list,
+            counters: Handles(Mutex::default()),
+            gauges: Handles(Mutex::default()),
+            histograms: Handles(Mutex::default()),
+        }
+    }
+
     pub(crate) fn with(&self, key: &'static str, value: impl Into<SharedString>) -> Self {
-        Self(self.0.iter().cloned().chain([Label::new(key, value)]).collect())
+        Self::new(self.list.iter().cloned().chain([Label::new(key, value)]).collect())
     }
 
     pub(crate) fn consumer(&self, name: impl Display) -> Self {
@@ -120,15 +166,23 @@ impl Labels {
     }
 
     pub(crate) fn increment(&self, name: &'static str) {
-        counter!(name, self.0.clone()).increment(1);
+        self.counter(name, None).increment(1);
     }
 
     pub(crate) fn set(&self, name: &'static str, value: usize) {
-        gauge!(name, self.0.clone()).set(value as f64);
+        self.gauges.get((name, None), || gauge!(name, self.list.clone())).set(value as f64);
+    }
+
+    fn counter(&self, name: &'static str, error: Option<&'static str>) -> Counter {
+        self.counters.get((name, error), || counter!(name, self.with_error(error)))
+    }
+
+    fn histogram(&self, name: &'static str, error: Option<&'static str>) -> Histogram {
+        self.histograms.get((name, error), || histogram!(name, self.with_error(error)))
     }
 
     fn with_error(&self, error: Option<&'static str>) -> Vec<Label> {
-        self.0.iter().cloned().chain(error.map(|kind| Label::new("error.type", kind))).collect()
+        self.list.iter().cloned().chain(error.map(|kind| Label::new("error.type", kind))).collect()
     }
 }
 
@@ -304,7 +358,7 @@ impl Observer {
         seed: Option<u64>,
     ) -> Self {
         let system = connection.system();
-        let labels = Labels(vec![Label::new("messaging.system", system)]);
+        let labels = Labels::new(vec![Label::new("messaging.system", system)]);
         let publish = labels.operation("publish", "send");
         let request = labels.operation("request", "send");
         let module = match connection.principal() {
@@ -425,7 +479,7 @@ impl Observer {
             Err(panic) => (Some("panic"), Err(E::from_panic(panic_message(&*panic)))),
         };
         let elapsed = self.clock.monotonic().saturating_sub(start);
-        histogram!(PROCESS_DURATION, labels.with_error(error)).record(elapsed);
+        labels.histogram(PROCESS_DURATION, error).record(elapsed);
         record_error(&span, error);
         result
     }
@@ -467,8 +521,8 @@ impl SendTimer<'_> {
 impl Drop for SendTimer<'_> {
     fn drop(&mut self) {
         let elapsed = self.clock.monotonic().saturating_sub(self.start);
-        counter!(SENT, self.labels.with_error(self.error)).increment(1);
-        histogram!(OPERATION_DURATION, self.labels.with_error(self.error)).record(elapsed);
+        self.labels.counter(SENT, self.error).increment(1);
+        self.labels.histogram(OPERATION_DURATION, self.error).record(elapsed);
         record_error(&self.span, self.error);
     }
 }

@@ -1,44 +1,43 @@
-//! Limits the number of event handlers that run at once, and tells a busy process to stop receiving.
+//! Limits the number of event handlers that run at once, and decides when to take another event.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::port::Clock;
-use mesh_core::topology::{ConsumerConfig, StreamName};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use crate::worker::Release;
-
-/// How long an event waits for a free handler before the process stops receiving.
-const BUSY_AFTER: Duration = Duration::from_secs(2);
 /// How long all handlers can be busy, with none finishing, before the pool counts as stalled.
-const STALLED_AFTER: Duration = ConsumerConfig::for_stream(StreamName::Events).ack_wait;
+const STALLED_AFTER: Duration = Duration::from_secs(30);
+/// The total size of the unsettled events at which the process takes no more.
+const MAX_HELD_BYTES: usize = 64 << 20;
 
 /// The permits for running event handlers. Permits are granted in request order.
 pub(crate) struct HandlerPool {
     permits: Arc<Semaphore>,
     size: u32,
     clock: Arc<dyn Clock>,
-    /// When a permit was last acquired or released.
-    last_progress: Mutex<Duration>,
-    /// Whether the worker should be unsubscribed.
-    pub(crate) paused: watch::Sender<bool>,
+    load: Mutex<Load>,
+    /// Wakes the task that reads the consumer.
+    relieved: Notify,
 }
 
-/// What an event does while it waits for a permit.
-///
-/// On NATS, the replicas of a module share one limit on unsettled events, and the server distributes
-/// events regardless of load. A slow replica would otherwise come to hold all of them.
+#[derive(Default)]
+struct Load {
+    /// Whether a handler has been registered.
+    is_open: bool,
+    /// The number of events that hold a permit, or need nothing else to run.
+    runnable: u32,
+    held_bytes: usize,
+    /// When a permit was last acquired or released.
+    last_progress: Duration,
+}
+
+/// How a handler shares the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WhenBusy {
-    /// Only waits.
-    Wait,
-    /// Pauses the subscription, so that new events go to other replicas.
-    Pause,
-    /// Pauses the subscription, and returns to the broker if the pool stalls.
-    PauseAndRelease,
+pub(crate) enum Sharing {
+    Concurrent,
+    Alone,
 }
 
 impl HandlerPool {
@@ -47,88 +46,92 @@ impl HandlerPool {
         Self {
             permits: Arc::new(Semaphore::new(size.into())),
             size: size.into(),
-            last_progress: Mutex::new(clock.monotonic()),
             clock,
-            paused: watch::Sender::new(false),
+            load: Mutex::default(),
+            relieved: Notify::new(),
         }
     }
 
-    /// Returns a handle that holds no permit yet.
-    pub(crate) fn permit(self: &Arc<Self>) -> Permit {
-        Permit { pool: Arc::clone(self), when_busy: WhenBusy::Wait, held: None }
+    /// Starts taking events.
+    pub(crate) fn open(&self) {
+        self.load.lock().is_open = true;
+        self.relieved.notify_one();
     }
 
-    /// Returns whether every handler is busy and none has finished for the ack wait.
+    /// Waits until a handler is free for another event, and there is memory to hold it.
+    pub(crate) async fn wait_for_room(&self) {
+        while !self.has_free_handler() || self.is_out_of_memory() {
+            self.relieved.notified().await;
+        }
+    }
+
+    pub(crate) fn has_free_handler(&self) -> bool {
+        let load = self.load.lock();
+        load.is_open && load.runnable < self.size
+    }
+
+    pub(crate) fn is_out_of_memory(&self) -> bool {
+        self.load.lock().held_bytes >= MAX_HELD_BYTES
+    }
+
+    /// Returns whether every handler is busy and none has finished for [`STALLED_AFTER`].
     pub(crate) fn is_stalled(&self) -> bool {
-        let idle = self.clock.monotonic().saturating_sub(*self.last_progress.lock());
+        let idle = self.clock.monotonic().saturating_sub(self.load.lock().last_progress);
         self.permits.available_permits() == 0 && idle >= STALLED_AFTER
     }
 
+    /// Counts a new event of this size as runnable. The returned handle holds no permit yet.
+    pub(crate) fn admit(self: &Arc<Self>, bytes: usize) -> Permit {
+        let mut load = self.load.lock();
+        load.runnable += 1;
+        load.held_bytes += bytes;
+        Permit { pool: Arc::clone(self), bytes, is_runnable: true, held: None }
+    }
+
     fn record_progress(&self) {
-        *self.last_progress.lock() = self.clock.monotonic();
-    }
-
-    fn set_paused(&self, paused: bool) {
-        self.paused.send_if_modified(|current| std::mem::replace(current, paused) != paused);
-    }
-
-    fn resume_if_free(&self) {
-        if self.permits.available_permits() > 0 {
-            self.set_paused(false);
-        }
+        self.load.lock().last_progress = self.clock.monotonic();
     }
 }
 
 /// One event's hold on a [`HandlerPool`]: no permit, one permit or all of them.
 pub(crate) struct Permit {
     pool: Arc<HandlerPool>,
-    pub(crate) when_busy: WhenBusy,
+    bytes: usize,
+    is_runnable: bool,
     held: Option<OwnedSemaphorePermit>,
 }
 
 impl Permit {
-    /// Acquires one permit, or all of them if the handler must run `alone`.
-    pub(crate) async fn acquire(&mut self, alone: bool) -> Result<(), Release> {
-        let count = if alone { self.pool.size } else { 1 };
+    /// Acquires one permit, or all of them to run alone.
+    pub(crate) async fn acquire(&mut self, sharing: Sharing) {
+        let count = if sharing == Sharing::Alone { self.pool.size } else { 1 };
         if self.held.as_ref().is_some_and(|held| held.num_permits() == count as usize) {
-            return Ok(());
+            return;
         }
-        self.release();
-        let pool = &self.pool;
-        let mut acquire = pin!(Arc::clone(&pool.permits).acquire_many_owned(count));
-        let mut has_paused = false;
+        self.held = None;
+        if !std::mem::replace(&mut self.is_runnable, true) {
+            self.pool.load.lock().runnable += 1;
+        }
         // The semaphore is never closed.
-        self.held = loop {
-            tokio::select! {
-                biased;
-                permit = &mut acquire => break permit.ok(),
-                () = async { pool.clock.sleep(BUSY_AFTER).await }, if self.when_busy != WhenBusy::Wait => {}
-            }
-            // An event that is released before the pause takes effect would come straight back.
-            if has_paused && self.when_busy == WhenBusy::PauseAndRelease && pool.is_stalled() {
-                return Err(Release);
-            }
-            pool.set_paused(true);
-            has_paused = true;
-        };
-        pool.record_progress();
-        pool.resume_if_free();
-        Ok(())
+        self.held = Arc::clone(&self.pool.permits).acquire_many_owned(count).await.ok();
+        self.pool.record_progress();
     }
 
-    /// Lets other handlers run while this event waits for something else.
+    /// Lets other events run while this one waits for something else.
     pub(crate) fn release(&mut self) {
         if self.held.take().is_some() {
             self.pool.record_progress();
-            self.pool.resume_if_free();
         }
+        if std::mem::take(&mut self.is_runnable) {
+            self.pool.load.lock().runnable -= 1;
+        }
+        self.pool.relieved.notify_one();
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
+        self.pool.load.lock().held_bytes -= self.bytes;
         self.release();
-        // An abandoned `acquire` may have returned permits too.
-        self.pool.resume_if_free();
     }
 }

@@ -1,8 +1,11 @@
 //! Retry delays and timeouts.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use mesh_core::manifest::RetryPolicy;
 use mesh_core::port::{self, Clock, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::time::Backoff;
 
@@ -47,4 +50,39 @@ pub(crate) async fn with_timeout<T>(
         let error = TransportError::new(ErrorKind::TimedOut, operation);
         Err(error.with_detail("the transport exceeded its timeout"))
     })
+}
+
+/// The retries of events that are not due yet, whether they wait in the broker or in this process.
+///
+/// The broker delivers retries before new events, so many of them would keep every handler busy.
+/// They are therefore spread out, to the rate that 256 failing events would have (protocol §3).
+pub(crate) struct WaitingRetries {
+    /// Monotonic times.
+    due: BinaryHeap<Reverse<Duration>>,
+    spacing: Duration,
+}
+
+impl WaitingRetries {
+    pub(crate) fn new(policy: RetryPolicy) -> Self {
+        let retries = policy.max_attempts.saturating_sub(1);
+        let total: Duration = (1..=retries).map(|attempt| policy.delay_after(attempt)).sum();
+        Self { due: BinaryHeap::new(), spacing: total / retries.max(1) / 256 }
+    }
+
+    pub(crate) fn count(&mut self, now: Duration) -> usize {
+        while self.due.peek().is_some_and(|Reverse(due)| *due <= now) {
+            self.due.pop();
+        }
+        self.due.len()
+    }
+
+    /// Returns the shortest delay of one more retry.
+    pub(crate) fn min_delay(&mut self, now: Duration) -> Duration {
+        let waiting = u32::try_from(self.count(now)).unwrap_or(u32::MAX);
+        self.spacing.saturating_mul(waiting)
+    }
+
+    pub(crate) fn add(&mut self, now: Duration, delay: Duration) {
+        self.due.push(Reverse(now.saturating_add(delay)));
+    }
 }

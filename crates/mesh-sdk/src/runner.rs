@@ -1,18 +1,20 @@
 //! Runs one handler for one event, and counts its attempts in the deduplication store (protocol §3).
 
 use std::collections::HashSet;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
-use mesh_core::manifest::RetryPolicy;
+use futures_util::future::join_all;
+use mesh_core::manifest::{EventPattern, PatternError, RetryPolicy};
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{Clock, Delivery, Operation, Reason, Transport, timeout};
+use mesh_core::port::{Clock, Delivery, Reason, Transport, timeout};
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
     StoreErrorKind,
 };
+use mesh_core::subject::{Filter, Subject};
 use mesh_core::text::Printable;
 use mesh_core::topology::Topology;
 use parking_lot::Mutex;
@@ -22,32 +24,59 @@ use crate::broker::Inner;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::keyed::KeyedQueue;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span};
-use crate::pool::Permit;
-use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
-use crate::subscribe_options::SubscribeOptions;
+use crate::pool::{Permit, Sharing};
+use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, WaitingRetries};
+use crate::subscribe_options::{Callback, KeyFn, SubscribeOptions};
 use crate::worker::{Release, Slot};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether another process has finished its run of the same event.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// An event is dead-lettered after this many interruptions. Every run after the first is alone.
-const MAX_INTERRUPTIONS: u32 = 2;
-
-pub(crate) type Callback =
-    Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+/// An event is dead-lettered after this many interruptions. Only its last run is alone, so that a
+/// single kill does not slow down the next process.
+const MAX_INTERRUPTIONS: u32 = 3;
 
 pub(crate) struct Handler {
-    pub(crate) options: SubscribeOptions,
+    /// Identifies the handler in the store, in metrics and in health.
+    pub(crate) name: Filter,
+    pub(crate) pattern: EventPattern,
+    pub(crate) key_fn: Option<KeyFn>,
     callback: Callback,
     labels: Labels,
     process_labels: Labels,
 }
 
 impl Handler {
-    pub(crate) fn new(options: SubscribeOptions, callback: Callback, consumer: &Labels) -> Self {
-        let labels = consumer.destination(Topology::events(&options.pattern));
-        Self { options, callback, process_labels: labels.operation("process", "process"), labels }
+    pub(crate) fn new(
+        options: SubscribeOptions,
+        callback: Callback,
+        consumer: &Labels,
+    ) -> Result<Self, PatternError> {
+        let pattern = EventPattern::new(options.pattern.as_str())?;
+        // Equivalent patterns, such as `shop.#` and `shop.>`, have the same name.
+        let name = match pattern.filters() {
+            [only] => only.clone(),
+            _ => options.pattern,
+        };
+        let labels = consumer.destination(Topology::events(&name));
+        let process_labels = labels.operation("process", "process");
+        Ok(Self { name, pattern, key_fn: options.key_fn, callback, labels, process_labels })
     }
+
+    /// Returns a handler that always fails, so that an event without a handler is retried and
+    /// dead-lettered like any other. No subscription can have its name.
+    pub(crate) fn missing(consumer: &Labels) -> Result<Self, PatternError> {
+        let callback: Callback = Box::new(|ReceivedEvent { module, name, .. }| {
+            Box::pin(ready(Err(HandlerError::retry(format!("no handler for {module}.{name}")))))
+        });
+        let name = Filter::new(">")?;
+        Ok(Self { name: name.clone(), ..Self::new(name.into(), callback, consumer)? })
+    }
+}
+
+/// Returns whether `pattern` matches the name `<module>.<event>`.
+pub(crate) fn matches(pattern: &EventPattern, name: &Subject) -> bool {
+    pattern.filters().iter().any(|filter| filter.matches(name))
 }
 
 /// The state of an event for one handler.
@@ -77,7 +106,21 @@ impl Task<'_> {
         future: impl Future<Output = T> + Send,
     ) -> Result<T, Release> {
         self.permit.release();
-        self.slot.unless_stopped(future).await
+        unless_released(self.delivery, self.slot, future).await
+    }
+}
+
+/// Awaits `future`, unless the worker stops or the delivery is revoked. Both affect all waiting
+/// events at once, so an event never starts because its predecessor was released.
+async fn unless_released<T>(
+    delivery: &Delivery,
+    slot: &Slot,
+    future: impl Future<Output = T> + Send,
+) -> Result<T, Release> {
+    tokio::select! {
+        biased;
+        () = delivery.revoked() => Err(Release),
+        output = slot.unless_stopped(future) => output,
     }
 }
 
@@ -87,6 +130,7 @@ pub(crate) struct Runner {
     transport: Arc<dyn Transport>,
     store: Arc<dyn DedupStore>,
     retry: RetryPolicy,
+    retries: Mutex<WaitingRetries>,
     handler_timeout: Duration,
     /// Makes a redelivered copy of an event wait for the result of the running one.
     running: KeyedQueue<DedupKey>,
@@ -104,6 +148,7 @@ impl Runner {
             transport: Arc::clone(broker.connection.transport()),
             store: Arc::clone(&broker.dedup_store),
             retry: broker.settings.delivery.retry,
+            retries: Mutex::new(WaitingRetries::new(broker.settings.delivery.retry)),
             handler_timeout: broker.settings.delivery.handler_timeout,
             running: KeyedQueue::new(),
             unfinished: Mutex::default(),
@@ -122,7 +167,7 @@ impl Runner {
     ) -> Result<HandlerState, Release> {
         let key = DedupKey {
             consumer: self.consumer.clone(),
-            handler: handler.options.pattern.clone(),
+            handler: handler.name.clone(),
             module: event.module.clone(),
             event: event.event.id().clone(),
         };
@@ -149,7 +194,7 @@ impl Runner {
                     // A restart or a lost connection redelivers the event before its retry is due.
                     let delay = self.remaining_delay(&history);
                     if !delay.is_zero() {
-                        task.wait(self.clock.sleep(delay)).await?;
+                        self.wait_for_retry(delay, task).await?;
                     }
                 }
             }
@@ -163,6 +208,8 @@ impl Runner {
             return Ok(HandlerState::Processed);
         };
         let delay = self.retry_delay(&error, attempt);
+        tracing::warn!(consumer = %self.consumer, handler = %handler.name, event = %Printable(run.key.event.as_str()),
+            attempt, error = %Printable(&error.to_string()), "handler failed");
         let retry_at = error.is_retry().then(|| self.clock.now().saturating_add(delay));
         let error = Reason::new(error.to_string()).to_string();
         let outcome = RunOutcome::Failed(RunFailure { error: error.clone(), retry_at });
@@ -171,30 +218,42 @@ impl Runner {
         Ok(failure.map_or(HandlerState::Retry { delay, error }, HandlerState::Failed))
     }
 
-    /// Waits for a permit. An event that was running when its process died waits for all permits,
+    /// Counts a retry that waits in the broker.
+    pub(crate) fn record_retry(&self, delay: Duration) {
+        self.retries.lock().add(self.clock.monotonic(), delay);
+    }
+
+    /// Holds the event in this process until its retry is due.
+    pub(crate) async fn wait_for_retry(
+        &self,
+        delay: Duration,
+        task: &mut Task<'_>,
+    ) -> Result<(), Release> {
+        self.record_retry(delay);
+        task.wait(self.clock.sleep(delay)).await
+    }
+
+    pub(crate) fn waiting_retries(&self) -> usize {
+        self.retries.lock().count(self.clock.monotonic())
+    }
+
+    /// Waits for a permit. An event that was running when two processes died waits for all permits,
     /// so that it is the only suspect if the process dies again.
     async fn acquire_permit(
         &self,
         history: &RunHistory,
         task: &mut Task<'_>,
     ) -> Result<(), Release> {
-        let alone = history.interruptions > 0;
-        task.slot.unless_stopped(task.permit.acquire(alone)).await??;
-        if alone {
+        let is_suspect = history.interruptions >= MAX_INTERRUPTIONS - 1;
+        let sharing = if is_suspect { Sharing::Alone } else { Sharing::Concurrent };
+        unless_released(task.delivery, task.slot, task.permit.acquire(sharing)).await?;
+        if is_suspect {
             // If this fails, other events are redelivered after a crash and skipped as duplicates.
             if let Some(Err(error)) =
                 timeout(&*self.clock, DEFAULT_TIMEOUT, self.transport.flush(DEFAULT_TIMEOUT)).await
             {
                 tracing::debug!(%error, "failed to flush acknowledgements");
             }
-        }
-        // Without an ack wait, a progress report only checks that the delivery can still be
-        // settled. If it cannot, the broker has already passed the event to another subscriber.
-        if task.delivery.info().ack_wait.is_none() {
-            let check = task.delivery.progress();
-            with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Progress, check)
-                .await
-                .or(Err(Release))?;
         }
         Ok(())
     }
@@ -203,7 +262,7 @@ impl Runner {
     fn final_failure(&self, history: &RunHistory) -> Option<Reason> {
         let reason = match &history.last_failure {
             _ if history.interruptions >= MAX_INTERRUPTIONS => {
-                Reason::crashed("the process died twice while the handler was running")
+                Reason::crashed("the process died three times while the handler was running")
             }
             Some(RunFailure { error, retry_at: None }) => Reason::new(error),
             Some(RunFailure { error, .. }) if history.failures >= self.retry.max_attempts => {
@@ -226,7 +285,8 @@ impl Runner {
         if delay > RetryPolicy::MAX_DELAY {
             tracing::warn!(consumer = %self.consumer, ?delay, "retry delay capped at the maximum");
         }
-        delay.min(RetryPolicy::MAX_DELAY)
+        let min_delay = self.retries.lock().min_delay(self.clock.monotonic());
+        delay.max(min_delay).min(RetryPolicy::MAX_DELAY)
     }
 
     async fn call_handler(
@@ -235,8 +295,7 @@ impl Runner {
         received: ReceivedEvent,
     ) -> Result<(), HandlerError> {
         let ReceivedEvent { module, name, event, attempt, interrupted, .. } = &received;
-        let (consumer, pattern, cause) =
-            (&self.consumer, &handler.options.pattern, event.id().clone());
+        let (consumer, pattern, cause) = (&self.consumer, &handler.name, event.id().clone());
         let id = Printable(cause.as_str());
         if *interrupted {
             self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
@@ -264,7 +323,6 @@ impl Runner {
             timeout(&*self.clock, limit, (handler.callback)(received)).await.unwrap_or_else(|| {
                 self.observer.timed_out_handlers.fetch_add(1, Ordering::Relaxed);
                 handler.labels.increment(observe::TIMED_OUT);
-                tracing::warn!(%consumer, handler = %pattern, event = %id, ?limit, "handler timed out");
                 Err(HandlerError::retry(format!("the handler timed out after {limit:?}")))
             })
         };

@@ -167,7 +167,7 @@ impl<S: Has<Tools>> Broker<S> {
                 }
                 .boxed()
             }),
-            paused: None,
+            pool: None,
         };
         let serve = move |call: Call, slot| {
             let arrived = call.received_at().unwrap_or_else(|| server.clock.monotonic());

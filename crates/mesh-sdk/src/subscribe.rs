@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::FutureExt as _;
-use mesh_core::port::{Capability, ConsumeOptions, Operation, TransportError};
+use mesh_core::manifest::{DeliverySettings, EventPattern};
+use mesh_core::name::ConsumerName;
+use mesh_core::port::{Capability, ConsumeOptions, Operation};
 use mesh_core::subject::Filter;
-use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName, Topology};
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use tracing::Instrument as _;
 
 use crate::broker::{Broker, Settings};
@@ -16,9 +18,9 @@ use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::observe::{operation_span, record_error};
 use crate::retry::{DEFAULT_TIMEOUT, default_timeout, with_timeout};
-use crate::runner::Callback;
+use crate::runner::Handler;
 use crate::scope::{Events, Has};
-use crate::subscribe_options::SubscribeOptions;
+use crate::subscribe_options::{Handlers, SubscribeOptions};
 use crate::worker::{Source, Status, Worker};
 
 /// On a broker that limits unsettled events per subscriber, the number of events to prefetch beyond
@@ -26,8 +28,11 @@ use crate::worker::{Source, Status, Worker};
 const RETRY_ALLOWANCE: usize = 64;
 
 impl<S: Has<Events>> Broker<S> {
-    /// Handles the events that match a filter over `<module>.<event>`, such as `mail.letter.sent`,
+    /// Handles the events that match a pattern over `<module>.<event>`, such as `mail.letter.sent`,
     /// `mail.*` or `ledger.>`. Pass [`SubscribeOptions`] to order events by key.
+    ///
+    /// Delivery starts with the first subscription. Use [`subscribe_all`](Self::subscribe_all) for
+    /// handlers whose patterns overlap, because a later one misses the events handled before it.
     ///
     /// Each matching handler handles an event once, even if it is redelivered. A handler that
     /// fails, panics or times out is retried after a delay. The event is dead-lettered when the
@@ -40,10 +45,9 @@ impl<S: Has<Events>> Broker<S> {
     ///
     /// # Errors
     /// Returns [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern,
-    /// [`SubscribeError::AlreadySubscribed`] if the pattern already has a handler, or the
-    /// transport's error if the consumer cannot be read. The handler is then not registered. The
-    /// consumer may still start after a failed or cancelled call; its events wait 30 s for a
-    /// handler and are requeued, so call `subscribe` again.
+    /// [`SubscribeError::AlreadySubscribed`] if the pattern already has a handler,
+    /// [`SubscribeError::NotOrdered`] if it needs an ordered consumer, or the transport's error if
+    /// the consumer cannot be read. The handler is then not registered.
     pub async fn subscribe<P, F, W>(&self, pattern: P, handler: F) -> Result<(), SubscribeError>
     where
         P: TryInto<SubscribeOptions>,
@@ -51,70 +55,92 @@ impl<S: Has<Events>> Broker<S> {
         F: Fn(ReceivedEvent) -> W + Send + Sync + 'static,
         W: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        let options = pattern.try_into()?;
+        self.subscribe_all(Handlers::new().on(pattern, handler)).await
+    }
+
+    /// Like [`subscribe`](Self::subscribe), but registers several handlers at the same instant, so
+    /// that each of them receives the whole backlog.
+    ///
+    /// ```
+    /// use mesh_sdk::{Broker, Handlers, SubscribeError};
+    ///
+    /// # async fn run(broker: Broker) -> Result<(), SubscribeError> {
+    /// let handlers = Handlers::new()
+    ///     .on("shop.>", async |event| Ok(println!("audit {}", event.name)))
+    ///     .on("shop.order.placed", async |event| Ok(println!("reserve {}", event.decode::<u64>()?)));
+    /// broker.subscribe_all(handlers).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like `subscribe`. None of the handlers is then registered.
+    pub async fn subscribe_all(&self, handlers: Handlers) -> Result<(), SubscribeError> {
+        let labels = self.0.observer.labels.consumer(self.scope::<Events>().consumer());
+        let mut all = Vec::new();
+        for entry in handlers.0 {
+            let (options, callback) = entry?;
+            all.push(Arc::new(Handler::new(options, callback, &labels)?));
+        }
+        let Some(first) = all.first() else { return Ok(()) };
         let span = operation_span!(
             "subscribe",
             kind: "internal",
             self.0.observer,
-            messaging.destination.template = %Topology::events(&options.pattern),
+            messaging.destination.template = %Topology::events(&first.name),
         );
-        let callback: Callback = Box::new(move |event| handler(event).boxed());
-        let result = self.register(options, callback).instrument(span.clone()).await;
+        let result = self.register(&all).instrument(span.clone()).await;
         record_error(&span, result.as_ref().err().map(SubscribeError::kind));
         result
     }
 
-    async fn register(
-        &self,
-        options: SubscribeOptions,
-        callback: Callback,
-    ) -> Result<(), SubscribeError> {
-        let consumes = &self.0.settings.consumes;
-        if !consumes.iter().any(|consumed| consumed.contains(&options.pattern)) {
-            return Err(SubscribeError::NotConsumed { pattern: options.pattern });
+    async fn register(&self, handlers: &[Arc<Handler>]) -> Result<(), SubscribeError> {
+        let consumes = EventPattern::minimal_filters(&self.0.settings.consumes);
+        if let Some(handler) =
+            handlers.iter().find(|handler| !is_covered(&handler.pattern, &consumes))
+        {
+            return Err(SubscribeError::NotConsumed { pattern: handler.name.clone() });
         }
-        let patterns =
-            Topology::event_filters(&self.scope::<Events>().instance.consumer(), consumes)?;
         let start = async {
-            let consumer = self.0.consumer.get_or_try_init(|| self.start_consumer(patterns));
+            let consumer = self.0.consumer.get_or_try_init(|| self.start_consumer(&consumes));
             let (dispatcher, status) = consumer.await?;
-            status.ensure_active().await.map(|()| dispatcher)
+            status.ensure_active().await?;
+            Ok::<_, SubscribeError>(Arc::clone(dispatcher))
         };
         // This timeout also covers waiting for a concurrent call that is starting the consumer.
         let clock = self.0.connection.clock();
         let timeout = default_timeout(&self.0.connection, DEFAULT_TIMEOUT);
-        let dispatcher = with_timeout(&**clock, timeout, Operation::Subscribe, start).await?;
-        dispatcher.register(options, callback)
+        let dispatcher =
+            with_timeout(&**clock, timeout, Operation::Subscribe, start.map(Ok)).await??;
+
+        let is_ordered = self.0.subscriber_state(&dispatcher).ordered;
+        if let Some(handler) =
+            handlers.iter().find(|handler| handler.key_fn.is_some() && !is_ordered)
+        {
+            return Err(SubscribeError::NotOrdered { pattern: handler.name.clone() });
+        }
+        dispatcher.registry.register(handlers)?;
+        dispatcher.pool.open();
+        Ok(())
     }
 
     async fn start_consumer(
         &self,
-        patterns: Vec<Filter>,
-    ) -> Result<(Arc<Dispatcher>, Arc<Status>), TransportError> {
-        let Events { instance, streams } = self.scope();
+        consumes: &[Filter],
+    ) -> Result<(Arc<Dispatcher>, Arc<Status>), SubscribeError> {
+        let events = self.scope::<Events>().clone();
         let connection = &self.0.connection;
-        let Settings { concurrency, delivery, .. } = self.0.settings;
-        let prefetch = if connection.transport().capabilities().has(Capability::AckWait) {
-            // The broker pushes this many events in any case.
-            delivery.max_in_flight
-        } else {
-            delivery.max_in_flight.min(concurrency.saturating_add(RETRY_ALLOWANCE))
-        };
-        let config = ConsumerConfig {
-            max_ack_pending: delivery.max_in_flight,
-            ..ConsumerConfig::for_stream(StreamName::Events)
-        };
+        let name = events.consumer();
         let options = ConsumeOptions {
-            patterns,
-            prefetch: NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN),
-            config: Some(config),
+            patterns: Topology::event_filters(&name, consumes)?,
+            prefetch: self.prefetch(),
+            config: Some(self.0.settings.delivery.consumer_config()),
             timeout: default_timeout(connection, DEFAULT_TIMEOUT),
             ..ConsumeOptions::default()
         };
         let is_first = AtomicBool::new(true);
-        let name = instance.consumer();
-        let dispatcher = Arc::new(Dispatcher::new(name.clone(), &self.0));
-        let streams = Arc::clone(streams);
+        let dispatcher = Arc::new(Dispatcher::new(name.clone(), &self.0)?);
+        let shared = Arc::clone(&dispatcher);
         let source = Source {
             name: name.to_string(),
             labels: dispatcher.labels.clone(),
@@ -123,20 +149,42 @@ impl<S: Has<Events>> Broker<S> {
             clock: Arc::clone(connection.clock()),
             timeout: options.timeout,
             open: Box::new(move || {
-                let consumer = ConsumerRef::new(StreamName::Events, name.clone());
+                // `mesh apply` may have given the module another consumer.
+                let consumer = ConsumerRef::new(StreamName::Events, events.consumer());
+                shared.current.lock().clone_from(&consumer);
                 let isolate_redeliveries = is_first.swap(false, Ordering::Relaxed);
                 let options = ConsumeOptions { isolate_redeliveries, ..options.clone() };
-                let streams = Arc::clone(&streams);
+                let streams = Arc::clone(&events.streams);
                 async move { streams.consume(consumer, options).await }.boxed()
             }),
-            paused: Some(dispatcher.pool.paused.subscribe()),
+            pool: Some(Arc::clone(&dispatcher.pool)),
         };
         let shared = Arc::clone(&dispatcher);
         let dispatch = move |delivery, slot| shared.dispatch(delivery, slot);
-        // The target of a cutover may push the consumer's whole limit.
-        let may_move = connection.transport().cutover().is_some();
-        let max_tasks = if may_move { delivery.max_in_flight } else { prefetch };
-        let worker = Worker::start(source, max_tasks, dispatch).await?;
+        let worker =
+            Worker::start(source, DeliverySettings::MAX_IN_FLIGHT.into(), dispatch).await?;
         Ok((dispatcher, self.0.add_worker(worker, Operation::Subscribe)?))
     }
+
+    fn prefetch(&self) -> NonZeroUsize {
+        let Settings { concurrency, delivery, .. } = self.0.settings;
+        let prefetch = if self.0.connection.transport().capabilities().has(Capability::AckWait) {
+            // The consumer has its own limit, which can change while the module runs.
+            DeliverySettings::MAX_IN_FLIGHT.into()
+        } else {
+            delivery.max_in_flight.unwrap_or(concurrency.saturating_add(RETRY_ALLOWANCE))
+        };
+        NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN)
+    }
+}
+
+impl Events {
+    fn consumer(&self) -> ConsumerName {
+        self.streams.event_consumer().unwrap_or_else(|| self.instance.consumer())
+    }
+}
+
+/// Returns whether the filters select every event that `pattern` matches.
+fn is_covered(pattern: &EventPattern, filters: &[Filter]) -> bool {
+    pattern.filters().iter().all(|wanted| filters.iter().any(|filter| filter.contains(wanted)))
 }

@@ -1,10 +1,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_core::manifest::EventPattern;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use mesh_core::subject::{Filter, Subject, SubjectError};
 
-use crate::event::ReceivedEvent;
+use crate::error::SubscribeError;
+use crate::event::{HandlerError, ReceivedEvent};
+
+pub(crate) type Callback =
+    Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
 
 /// Computes the ordering key of an event.
 pub(crate) type KeyFn = Arc<dyn Fn(&ReceivedEvent) -> String + Send + Sync>;
@@ -30,15 +35,14 @@ pub struct SubscribeOptions {
 
 impl SubscribeOptions {
     /// Selects the events that match `pattern`. They are handled concurrently, in no particular
-    /// order. As in a manifest, `>` is equivalent to `*.>`.
+    /// order. The pattern has the same [syntax](mesh_core::manifest::EventPattern) as in a manifest.
     #[must_use]
     pub fn new(pattern: Filter) -> Self {
-        let pattern = EventPattern::restrict_to_events(pattern.clone()).unwrap_or(pattern);
         Self { pattern, key_fn: None }
     }
 
-    /// Handles events with the same key one at a time, in arrival order. Events with different keys
-    /// still run concurrently.
+    /// Handles events with the same key one at a time, in stream order. Events with different keys
+    /// still run concurrently. The manifest must have `ordered = true` under `[delivery]`.
     ///
     /// An event that is being retried blocks later events with its key until it succeeds or is
     /// dead-lettered. See [Ordering by key](crate#ordering-by-key) for the guarantees.
@@ -88,5 +92,38 @@ impl fmt::Debug for SubscribeOptions {
             .field("pattern", &self.pattern)
             .field("ordered", &self.key_fn.is_some())
             .finish()
+    }
+}
+
+/// Event handlers that [`Broker::subscribe_all`](crate::Broker::subscribe_all) registers together.
+#[derive(Default)]
+pub struct Handlers(pub(crate) Vec<Result<(SubscribeOptions, Callback), SubscribeError>>);
+
+impl Handlers {
+    /// Creates an empty set.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds a handler, with the arguments of [`Broker::subscribe`](crate::Broker::subscribe).
+    /// `subscribe_all` reports an invalid pattern.
+    #[must_use]
+    pub fn on<P, F, W>(mut self, pattern: P, handler: F) -> Self
+    where
+        P: TryInto<SubscribeOptions>,
+        SubscribeError: From<P::Error>,
+        F: Fn(ReceivedEvent) -> W + Send + Sync + 'static,
+        W: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let callback: Callback = Box::new(move |event| handler(event).boxed());
+        self.0.push(pattern.try_into().map(|options| (options, callback)).map_err(Into::into));
+        self
+    }
+}
+
+impl fmt::Debug for Handlers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.iter().flatten().map(|(options, _)| options)).finish()
     }
 }

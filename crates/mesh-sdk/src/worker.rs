@@ -16,6 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use crate::broker::ShutdownReport;
 use crate::health::SubscriptionState;
 use crate::observe::{Labels, Observer, SUBSCRIPTION_ACTIVE};
+use crate::pool::HandlerPool;
 use crate::retry::{RECOVERY_BACKOFF, jitter, with_timeout};
 
 /// How long to wait for aborted tasks. A task that never yields cannot be aborted.
@@ -34,8 +35,8 @@ pub(crate) struct Source<T> {
     /// The timeout that `open` passes to the transport.
     pub(crate) timeout: Duration,
     pub(crate) open: Box<Open<T>>,
-    /// While this is `true`, the worker is unsubscribed.
-    pub(crate) paused: Option<watch::Receiver<bool>>,
+    /// If set, a message is taken from the transport only when this pool has room for it.
+    pub(crate) pool: Option<Arc<HandlerPool>>,
 }
 
 /// How a message's task ended.
@@ -101,13 +102,11 @@ impl<T> Source<T> {
         with_timeout(&*self.clock, self.timeout, self.operation, (self.open)()).await
     }
 
-    async fn wait_for_paused(&self, expected: bool) {
-        if let Some(mut paused) = self.paused.clone()
-            && paused.wait_for(|paused| *paused == expected).await.is_ok()
-        {
-            return;
+    async fn next(&self, incoming: &mut Incoming<T>) -> Option<Result<T, ReceiveError>> {
+        if let Some(pool) = &self.pool {
+            pool.wait_for_room().await;
         }
-        pending::<()>().await;
+        incoming.next().await
     }
 }
 
@@ -136,19 +135,7 @@ impl<T: Send> Reader<T> {
             if clock.monotonic().saturating_sub(start) >= RECOVERY_BACKOFF.max {
                 attempt = 0;
             }
-            let mut reopen = pin!(async {
-                let error = match error {
-                    Some(error) => error,
-                    None => {
-                        self.source.wait_for_paused(false).await;
-                        match self.source.open().await {
-                            Ok(incoming) => return Some(incoming),
-                            Err(error) => error,
-                        }
-                    }
-                };
-                self.reopen(error, &mut attempt).await
-            });
+            let mut reopen = pin!(self.reopen(error, &mut attempt));
             incoming = loop {
                 tokio::select! {
                     biased;
@@ -162,32 +149,30 @@ impl<T: Send> Reader<T> {
         }
     }
 
-    /// Spawns a task per message, and returns the error that ends the stream, or `None` for a pause.
+    /// Spawns a task per message, and returns the error that ends the stream.
     async fn receive<W: Future<Output = Outcome> + Send + 'static>(
         &self,
         mut incoming: Incoming<T>,
         handle: &(impl Fn(T, Slot) -> W + Sync),
         tasks: &mut JoinSet<Outcome>,
-    ) -> Option<TransportError> {
-        let mut paused = pin!(self.source.wait_for_paused(true));
+    ) -> TransportError {
         // A message is only taken from the transport when a slot is ready for it.
         let mut slot = None;
         loop {
             tokio::select! {
                 biased;
                 Some(_) = tasks.join_next() => {}
-                () = &mut paused => return None,
                 permit = Arc::clone(&self.slots).acquire_owned(), if slot.is_none() => {
                     let stopping = Arc::clone(&self.stopping);
                     slot = permit.ok().map(|_permit| Slot { _permit, stopping });
                 }
-                next = incoming.next(), if slot.is_some() => match next {
+                next = self.source.next(&mut incoming), if slot.is_some() => match next {
                     Some(Ok(message)) => {
                         if let Some(slot) = slot.take() {
                             tasks.spawn(handle(message, slot));
                         }
                     }
-                    Some(Err(ReceiveError::Ended(error))) => return Some(error),
+                    Some(Err(ReceiveError::Ended(error))) => return error,
                     Some(Err(error)) => {
                         tracing::warn!(name = self.source.name, %error, "receive error");
                         if matches!(error, ReceiveError::Refused { .. }) {
@@ -195,7 +180,7 @@ impl<T: Send> Reader<T> {
                             observer.record_refusal(labels, *operation);
                         }
                     }
-                    None => return Some(TransportError::new(ErrorKind::Closed, self.source.operation)),
+                    None => return TransportError::new(ErrorKind::Closed, self.source.operation),
                 },
             }
         }

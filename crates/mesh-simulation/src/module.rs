@@ -116,6 +116,7 @@ impl Module {
         });
         let broker = Broker::builder(connection)
             .manifest(&self.manifest)
+            .consumes(EventPattern::minimal_filters(&self.manifest.consumes))
             .seed(derive_seed(settings.seed, format_args!("{} {generation}", self.instance)))
             .dedup_store(store.clone())
             .build()?;
@@ -132,7 +133,7 @@ impl Module {
     /// Returns how often a handler was interrupted during an event since its last failure.
     fn interruptions_of(&self, handler: &Filter, event: &EventKey) -> u32 {
         let key = DedupKey {
-            consumer: self.instance.consumer(),
+            consumer: self.world.composition.mesh().consumer_name(&self.instance),
             handler: handler.clone(),
             module: event.module.clone(),
             event: event.id.clone(),

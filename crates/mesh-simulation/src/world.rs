@@ -111,8 +111,9 @@ impl World {
                 let Ok(message) = item else { continue };
                 let Ok(letter) = DeadLetter::parse(&message) else { continue };
                 let mut instances = world.composition.mesh().instances();
-                let actor =
-                    instances.find(|instance| instance.consumer() == letter.consumer.consumer);
+                let actor = instances.find(|instance| {
+                    world.composition.mesh().consumer_name(instance) == letter.consumer.consumer
+                });
                 let actor = actor.map_or_else(|| observer.clone(), Principal::from);
                 let subject = letter.subject.clone().unwrap_or_else(|| message.subject().clone());
                 let kind = TraceKind::DeadLettered(Box::new(letter));

@@ -17,5 +17,5 @@ mod tests;
 
 pub use error::OpenError;
 pub use kv::{BucketOptions, StoreBucket};
-pub use options::{DedupLimits, StoreOptions};
+pub use options::{DedupLimits, Durability, StoreOptions};
 pub use store::{DedupStats, Store};

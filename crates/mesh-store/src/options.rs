@@ -7,10 +7,23 @@ use mesh_core::manifest::EventLimits;
 #[expect(clippy::exhaustive_structs, reason = "constructed with `..StoreOptions::default()`")]
 pub struct StoreOptions {
     /// The maximum size of the data in the file, excluding a write-ahead log of about 4 MB. Above
-    /// it, the oldest deduplication entries are evicted. Default: 256 MiB.
+    /// it, the oldest deduplication entries are evicted, once a second. Default: 256 MiB.
     pub max_bytes: u64,
     /// The limits on deduplication entries.
     pub dedup: DedupLimits,
+    /// What the record of a handled event survives. Default: [`Durability::ProcessCrash`], with which
+    /// a power failure may repeat a handler but loses no event. Key-value buckets are unaffected.
+    pub dedup_durability: Durability,
+}
+
+/// The kind of failure that a write must survive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Durability {
+    /// The write has reached the operating system.
+    ProcessCrash,
+    /// The write has been synced to disk.
+    PowerLoss,
 }
 
 /// The retention time and capacity of the deduplication entries. Processes that share a file
@@ -32,7 +45,11 @@ pub struct DedupLimits {
 
 impl Default for StoreOptions {
     fn default() -> Self {
-        Self { max_bytes: 256 << 20, dedup: DedupLimits::default() }
+        Self {
+            max_bytes: 256 << 20,
+            dedup: DedupLimits::default(),
+            dedup_durability: Durability::ProcessCrash,
+        }
     }
 }
 

@@ -12,8 +12,9 @@ use mesh_core::store::{
 use crate::error::OpenError;
 use crate::key::{Digest, RunDigest};
 use crate::kv::{BucketOptions, StoreBucket};
+use crate::options::Durability;
 use crate::options::StoreOptions;
-use crate::writer::{Durability, Writer};
+use crate::writer::Writer;
 
 /// A SQLite file with deduplication entries and key-value buckets.
 ///
@@ -31,6 +32,7 @@ pub struct Store {
     writer: Writer,
     clock: Arc<dyn Clock>,
     window: Duration,
+    durability: Durability,
 }
 
 /// Statistics of the deduplication entries in a file. The counts include expired entries that have
@@ -61,7 +63,13 @@ impl Store {
     ) -> Result<Self, OpenError> {
         let path = path.as_ref();
         let writer = Writer::start(path, Arc::clone(&clock), options).await?;
-        Ok(Self { path: Arc::new(path.to_owned()), writer, clock, window: options.dedup.window })
+        Ok(Self {
+            path: Arc::new(path.to_owned()),
+            writer,
+            clock,
+            window: options.dedup.window,
+            durability: options.dedup_durability,
+        })
     }
 
     /// Returns the path of the file.
@@ -130,11 +138,12 @@ impl DedupStore for Store {
         begin.await
     }
 
-    /// Only a success is synced to disk. Other outcomes survive a process crash.
+    /// A success has the [configured durability](StoreOptions::dedup_durability). Other outcomes
+    /// survive a process crash.
     async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
         let key = RunDigest::new(run);
         let durability = match outcome {
-            RunOutcome::Succeeded => Durability::PowerLoss,
+            RunOutcome::Succeeded => self.durability,
             RunOutcome::Failed(_) | RunOutcome::Cancelled => Durability::ProcessCrash,
         };
         let finish = self.writer.execute(durability, key.event, move |tables| {

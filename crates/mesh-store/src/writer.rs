@@ -14,22 +14,13 @@ use crate::error::OpenError;
 use crate::key::Digest;
 use crate::kv::KvTable;
 use crate::locks::Locks;
-use crate::options::StoreOptions;
+use crate::options::{Durability, StoreOptions};
 use crate::writer_thread::WriterThread;
 
 /// The capacity of the command queue. Senders wait when it is full.
 const QUEUE_CAPACITY: usize = 1024;
 /// How long dropping the last handle waits for the writer thread.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The kind of failure that a write must survive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Durability {
-    /// The write has reached the operating system.
-    ProcessCrash,
-    /// The write has been synced to disk.
-    PowerLoss,
-}
 
 /// A handle to the writer thread. When the last handle is dropped, the thread completes the queued
 /// jobs and closes the file.

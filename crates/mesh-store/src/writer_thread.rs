@@ -13,14 +13,17 @@ use crate::dedup::DedupTables;
 use crate::error::{OpenError, store_error};
 use crate::kv::KvTable;
 use crate::locks::Locks;
+use crate::options::Durability;
 use crate::options::{DedupLimits, StoreOptions};
 use crate::time::StoreClock;
-use crate::writer::{Command, Durability, Job, Tables};
+use crate::writer::{Command, Job, Tables};
 
 /// The maximum number of commands in a batch.
 const MAX_BATCH_SIZE: usize = 256;
-/// The number of old rows that each transaction may delete, in addition to two per job.
+/// The number of old rows that a cleanup may delete, in addition to two per job since the last one.
 const CLEANUP_ROWS: usize = 64;
+/// The time between evictions of deduplication entries, in milliseconds.
+const EVICTION_INTERVAL: i64 = 1000;
 
 type Jobs = Vec<Box<dyn Job>>;
 
@@ -39,6 +42,9 @@ pub(crate) struct WriterThread {
     failing: bool,
     /// Whether an eviction has been logged.
     evicting: bool,
+    /// The time of the next eviction, and the number of jobs since the last one.
+    evict_at: i64,
+    jobs_since_eviction: usize,
 }
 
 impl WriterThread {
@@ -62,6 +68,8 @@ impl WriterThread {
             durability: Durability::PowerLoss,
             failing: false,
             evicting: false,
+            evict_at: i64::MIN,
+            jobs_since_eviction: 0,
         };
         // An empty transaction checks the schema and sets the clock.
         let checked = thread.transaction(Durability::ProcessCrash, &mut Vec::new(), || None);
@@ -167,7 +175,7 @@ impl WriterThread {
             self.db.pragma_update(None, "synchronous", synchronous(durability))?;
             self.durability = durability;
         }
-        self.db.execute_batch("BEGIN IMMEDIATE")?;
+        self.db.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
         let (db, changes_before) = (&self.db, self.db.total_changes());
         let dedup = DedupTables::load(db, self.limits, |last_write| self.time.now(last_write))?;
         let now = dedup.now();
@@ -181,9 +189,15 @@ impl WriterThread {
             done = jobs.len();
             jobs.extend(std::iter::from_fn(&mut more));
         }
-        let over_size_limit = database::used_bytes(db)? > self.max_bytes;
-        let max_rows = i64::try_from(CLEANUP_ROWS + 2 * jobs.len()).unwrap_or(i64::MAX);
-        let evicted = tables.dedup.evict(over_size_limit, max_rows)?;
+        let max_rows = |jobs: usize| i64::try_from(CLEANUP_ROWS + 2 * jobs).unwrap_or(i64::MAX);
+        self.jobs_since_eviction += jobs.len();
+        let mut evicted = 0;
+        if tables.now >= self.evict_at {
+            self.evict_at = tables.now.saturating_add(EVICTION_INTERVAL);
+            let over_size_limit = database::used_bytes(db)? > self.max_bytes;
+            let jobs = std::mem::take(&mut self.jobs_since_eviction);
+            evicted = tables.dedup.evict(over_size_limit, max_rows(jobs))?;
+        }
         if evicted > 0 && !std::mem::replace(&mut self.evicting, true) {
             tracing::info!(
                 path = %self.path.display(),
@@ -191,13 +205,13 @@ impl WriterThread {
             );
         }
         if tables.kv.has_open_buckets() {
-            tables.kv.expire(db, tables.now, max_rows)?;
+            tables.kv.expire(db, tables.now, max_rows(jobs.len()))?;
             tables.kv.save_sequence(db)?;
         }
         if db.total_changes() != changes_before {
             tables.dedup.save()?;
         }
-        db.execute_batch("COMMIT")
+        db.prepare_cached("COMMIT")?.execute([]).map(drop)
     }
 }
 

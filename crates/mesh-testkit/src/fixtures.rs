@@ -179,6 +179,7 @@ pub fn consumer_spec(reference: ConsumerRef, filters: &[&str], ack_wait: Duratio
             max_deliver: Some(3),
             max_ack_pending: 1000,
             shared: true,
+            ordered: false,
         },
         legacy: false,
         deliver_from: DeliverFrom::All,

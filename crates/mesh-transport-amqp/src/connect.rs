@@ -10,7 +10,8 @@ use mesh_core::message::Message;
 use mesh_core::port::{
     AppendAck, AppendOptions, Calls, Capabilities, Capability, CloseReport, Connection,
     ConnectionStates, ConsumeOptions, Deliveries, Limits, Operation, PublishOptions, Requests,
-    ServeOptions, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
+    TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
@@ -201,6 +202,10 @@ impl Streams for Ports {
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
         self.consumers.consume(&self.handle, consumer, options).await
+    }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        self.consumers.state(consumer)
     }
 }
 

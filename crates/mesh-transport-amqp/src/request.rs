@@ -17,6 +17,7 @@ use mesh_core::port::{
 };
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject};
+use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::{AmqpExchange, AmqpRoute, MeshSubject};
 use mesh_transport_util::{deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
@@ -328,17 +329,28 @@ impl Replier for AmqpReplier {
             AmqpRoute { exchange: AmqpExchange::Rpc, key, mandatory: false, persistent: false };
         let reply = Message::new(subject, payload).with_headers(headers);
         client.validate(&reply, OPERATION)?;
-        let sending = async {
+        let send = async |reply: &Message| {
             let deadline = client.default_deadline();
             let session = client.slot.session(OPERATION, deadline).await?;
-            let mut publication = publication(OPERATION, &session, &route, &reply)?;
-            if let Some(id) = correlation_id {
+            let mut publication = publication(OPERATION, &session, &route, reply)?;
+            if let Some(id) = correlation_id.clone() {
                 publication.properties = publication.properties.with_correlation_id(id);
             }
             // If the reply queue is full or gone, the caller times out.
             session.publish(OPERATION, deadline, &publication).await.map(drop)
         };
         let in_flight = client.slot.in_flight().begin();
-        in_flight.finish(sending.await.map_err(|error| error.with_subject(reply.subject())))
+        let result = send(&reply).await;
+        // The broker reveals its size limit only by refusing a message. Tell the caller too.
+        if let Some(error) =
+            result.as_ref().err().filter(|error| error.kind() == ErrorKind::TooLarge)
+        {
+            let text = format!("{error}; return less, or raise the broker's `max_message_size`");
+            let mut headers = Headers::default();
+            let payload = ToolFailure::new(codes::FAILED, text).encode(&mut headers);
+            let _ =
+                send(&Message::new(reply.subject().clone(), payload).with_headers(headers)).await;
+        }
+        in_flight.finish(result.map_err(|error| error.with_subject(reply.subject())))
     }
 }

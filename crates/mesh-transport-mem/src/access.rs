@@ -4,11 +4,13 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-use mesh_core::permissions::{AccessDecision, Permissions, ResponseBudget};
+use mesh_core::name::ConsumerName;
+use mesh_core::permissions::{AccessDecision, Permissions, ResponseBudget, Rule};
 use mesh_core::port::{ErrorKind, Operation, QueueGroup, Restrictions, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{
-    Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, StreamName, api_filter,
+    Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, PullSubjects, StreamName,
+    api_filter,
 };
 use parking_lot::{Mutex, RwLock};
 
@@ -62,6 +64,8 @@ pub(crate) struct Access {
     pub(crate) restrictions: Mutex<Restrictions>,
     /// Whether the client has announced that it can change brokers while it runs.
     pub(crate) switches_live: bool,
+    /// The event consumer that a credential would name.
+    pub(crate) consumer: Option<ConsumerName>,
 }
 
 impl Access {
@@ -152,15 +156,22 @@ impl Access {
         consumer: &ConsumerRef,
         shared: bool,
     ) -> Result<(), TransportError> {
-        let group = shared.then(|| QueueGroup::for_consumer(&consumer.consumer));
-        let delivery = DeliverySubject::new(consumer.clone()).to_subject().into();
+        let Rule { filter, group } = DeliverySubject::new(consumer.clone()).rule(shared);
         let allowed = self
-            .allows(|permissions| permissions.subscribe.permits_filter(&delivery, group.as_ref()))
+            .allows(|permissions| permissions.subscribe.permits_filter(&filter, group.as_ref()))
+            && (!consumer.stream.is_pulled() || self.may_pull(&consumer.consumer))
             && self.may_acknowledge(consumer)
             && !(consumer.stream == StreamName::Events && self.restrictions.lock().deny_consume);
         allowed
             .then_some(())
             .ok_or_else(|| self.denied(Operation::Consume, Denial::Consume(consumer)))
+    }
+
+    fn may_pull(&self, consumer: &ConsumerName) -> bool {
+        let PullSubjects { next, info, imported_info, .. } = PullSubjects::new(consumer);
+        self.allows(|Permissions { publish, .. }| {
+            publish.permits(&next) && (publish.permits(&imported_info) || publish.permits(&info))
+        })
     }
 
     /// Requires both forms of the acknowledgement subject, because a server may use either.

@@ -367,6 +367,15 @@ struct Resources {
 }
 
 impl Client {
+    pub(crate) fn latest_reader(&self, consumer: &ConsumerRef) -> Option<u64> {
+        let resources = self.resources.lock();
+        resources
+            .readers
+            .values()
+            .rfind(|reader| reader.consumer == *consumer)
+            .map(|reader| reader.id)
+    }
+
     pub(crate) fn publication(&self, message: Message) -> Publication {
         Publication {
             message,

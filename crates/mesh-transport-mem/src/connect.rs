@@ -13,12 +13,14 @@ use futures_util::future::{Either, select};
 use futures_util::stream;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message};
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AckFloor, Administration, AppendAck, AppendOptions, Call, Calls, Capabilities, Capability,
     CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState,
     Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions,
     QueueGroup, ReceiveError, RefusalReason, Replier, Requests, Resource, ServeOptions,
-    StoredMessage, StreamState, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    StoredMessage, StreamState, Streams, SubscribeOptions, SubscriberState, Subscription,
+    Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, Inbox, ReplyAddress, StreamName, Topology};
@@ -369,7 +371,16 @@ impl Streams for Ports {
         consumer: ConsumerRef,
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
-        consume(&self.0, consumer, options)
+        consume(&self.0, consumer, &options)
+    }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        let id = self.0.latest_reader(consumer)?;
+        self.0.broker.with_consumer(consumer, |consumer, _, _| consumer.subscriber_state(id))?
+    }
+
+    fn event_consumer(&self) -> Option<ConsumerName> {
+        self.0.access.consumer.clone()
     }
 }
 

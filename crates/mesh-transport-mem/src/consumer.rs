@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use async_trait::async_trait;
 use mesh_core::port::{
     AckKind, Acker, ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming, Operation,
-    ReceiveError, RefusalReason, TransportError,
+    ReceiveError, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, DeliverySubject};
 use tokio::task::coop;
@@ -20,13 +20,15 @@ use crate::stream::{DeliveryTag, Next, ReaderHandle};
 pub(crate) fn consume(
     client: &Arc<Client>,
     consumer: ConsumerRef,
-    options: ConsumeOptions,
+    options: &ConsumeOptions,
 ) -> Result<Deliveries, TransportError> {
     let broker = &client.broker;
     // Not every stream's deliveries are exported from the BUS account.
     let subject = DeliverySubject::new(consumer.clone()).to_subject();
     let shared = broker.with_consumer(&consumer, |consumer, _, _| consumer.spec.config.shared);
-    let shared = shared.filter(|_| Origin::BUS.is_visible_in(client.account, &subject));
+    let shared = shared.filter(|_| {
+        consumer.stream.is_pulled() || Origin::BUS.is_visible_in(client.account, &subject)
+    });
     let handle = Arc::new(ReaderHandle::new(broker.next_id(), consumer, shared.unwrap_or(true)));
     // Permissions are checked first, so a client without them cannot probe for consumers.
     client.add_reader(&handle, || {
@@ -111,10 +113,6 @@ impl futures_util::Stream for DeliveryStream {
                 let acker = MemoryAcker { session: reader.client.session(), reader, tag };
                 Some(Ok(Delivery::new(message, info, Box::new(acker))))
             }
-            Some(Next::Unexpected(subject)) => Some(Err(ReceiveError::Refused {
-                subject,
-                reason: RefusalReason::UnexpectedSubject,
-            })),
             None => {
                 self.ended = true;
                 let reason = handle.end.get().cloned().unwrap_or_else(|| {
@@ -188,6 +186,12 @@ impl Acker for MemoryAcker {
             .broker
             .with_consumer(&handle.consumer, |consumer, _, _| consumer.progress(self.tag, now));
         Ok(())
+    }
+
+    async fn revoked(&self) {
+        let mut states = self.reader.client.state.subscribe();
+        // This cannot fail while the client holds the sender.
+        let _ = states.wait_for(|state| !state.is_connected() || self.is_stale()).await;
     }
 
     fn release(self: Box<Self>) {

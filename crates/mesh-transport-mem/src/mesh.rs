@@ -267,6 +267,9 @@ impl InMemoryMesh {
         let hint = denial_hint(Arc::clone(&self.mesh), principal.clone());
         let mut access = Access::new(permissions, Some(hint));
         access.switches_live = switches_live;
+        if let Principal::Module { module, .. } = &principal {
+            access.consumer = self.mesh.module(module).and_then(|module| module.consumer.clone());
+        }
         self.broker.connect_as(principal, account, Some(login), access)
     }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use mesh_core::credential::{Protocol, ServerAddress};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     Capabilities, Capability, Clock, ErrorKind, Limits, Operation, TransportError,
 };
@@ -33,6 +34,8 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct Shared {
     pub(crate) slot: Arc<ConnectionSlot<Session>>,
     pub(crate) principal: Principal,
+    /// The event consumer in the credential of the first session.
+    pub(crate) consumer: Option<ConsumerName>,
     pub(crate) options: NatsOptions,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) capabilities: Capabilities,
@@ -123,6 +126,7 @@ impl Handle {
         let shared = Arc::new(Shared {
             slot: ConnectionSlot::new(Arc::clone(&session)),
             principal: endpoint.principal,
+            consumer: endpoint.consumer,
             clock: Arc::new(SystemClock::new()),
             capabilities: Capabilities::new(limits(session.info.max_payload), Capability::ALL),
             server_version: crate::error::sanitize(&session.info.version),

@@ -6,10 +6,11 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AppendAck, AppendOptions, Calls, Capabilities, CloseReport, Connection, ConnectionStates,
     ConsumeOptions, Deliveries, ErrorKind, Operation, PublishOptions, Requests, ServeOptions,
-    Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    Streams, SubscribeOptions, SubscriberState, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
@@ -50,8 +51,9 @@ pub async fn connect(
     provider: impl Into<CredentialProvider>,
     options: NatsOptions,
 ) -> Result<Connection, TransportError> {
-    let handle = Handle::connect(provider.into(), options).await?;
-    let ports = Arc::new(Ports { handle: handle.clone(), consumers: Arc::default() });
+    let provider = provider.into();
+    let handle = Handle::connect(provider.clone(), options).await?;
+    let ports = Arc::new(Ports { handle: handle.clone(), consumers: Arc::default(), provider });
     let connection = Connection::new(
         handle.principal.clone(),
         Arc::clone(&handle.clock),
@@ -73,6 +75,7 @@ pub async fn connect(
 struct Ports {
     handle: Handle,
     consumers: Arc<Consumers>,
+    provider: CredentialProvider,
 }
 
 #[async_trait]
@@ -147,6 +150,15 @@ impl Streams for Ports {
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
         consumer::consume(&self.handle, &self.consumers, consumer, options).await
+    }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        self.consumers.state(consumer)
+    }
+
+    fn event_consumer(&self) -> Option<ConsumerName> {
+        let current = self.provider.read_for(&self.handle.principal);
+        current.map_or_else(|_| self.handle.consumer.clone(), |endpoint| endpoint.consumer)
     }
 }
 

@@ -24,6 +24,16 @@ pub(crate) fn to_nats(message: &Message) -> OutboundMessage {
     }
 }
 
+pub(crate) fn is_ack_subject(subject: &str) -> bool {
+    subject.starts_with("$JS.ACK.")
+}
+
+/// Returns whether a consumer sent this message. A module can direct its pulls to any subject, so
+/// other subscriptions must drop such a message (protocol §4).
+pub(crate) fn is_delivery(message: &async_nats::Message) -> bool {
+    message.reply.as_deref().is_some_and(is_ack_subject)
+}
+
 /// Converts the messages of one subscription.
 #[derive(Default)]
 pub(crate) struct Decoder {
@@ -39,6 +49,9 @@ impl Decoder {
     }
 
     pub(crate) fn decode(&mut self, message: async_nats::Message) -> Result<Message, ReceiveError> {
+        if is_delivery(&message) {
+            return Err(refused(&message.subject, RefusalReason::ForeignReply));
+        }
         let malformed = || refused(&message.subject, RefusalReason::Malformed);
         let subject = match &self.last_subject {
             Some(last) if last.as_str() == message.subject.as_str() => last.clone(),

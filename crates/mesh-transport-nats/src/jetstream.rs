@@ -1,7 +1,7 @@
 //! JetStream API requests, responses and error codes.
 //!
 //! async-nats' JetStream context is not used: it relies on `Client::request`, and its consumers need
-//! `$JS.API` permissions that modules do not have (protocol §4).
+//! more `$JS.API` permissions than modules have (protocol §4).
 
 use std::error::Error as _;
 use std::time::Duration;

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
 
+use crate::convert::is_delivery;
 use crate::error::{error, interrupted};
 use crate::server_error::Denial;
 
@@ -185,7 +186,8 @@ impl Pending {
         let expected = state.entries.get(&key).is_some_and(|entry| {
             matches!(&entry.kind, Kind::Publish { reply: Some(reply) } if *reply == message.subject)
         });
-        let entry = if expected { state.entries.remove(&key) } else { None };
+        let entry =
+            if expected && !is_delivery(&message) { state.entries.remove(&key) } else { None };
         drop(state);
         entry.is_some_and(|entry| entry.sender.send(Ok(Some(message))).is_ok())
     }
@@ -359,6 +361,8 @@ mod tests {
         for other in ["_INBOX.mail.n1.evil.0a", "_INBOX.mail.n1.crm.0A", "_INBOX.mail.n1.crm.x"] {
             assert!(!pending.respond(response(other)), "{other}");
         }
+        let reply = Some("$JS.ACK.EVENTS.n1_evil.1.1.1.1.0".into());
+        assert!(!pending.respond(Message { reply, ..response("_INBOX.mail.n1.crm.0a") }));
         assert!(pending.respond(response("_INBOX.mail.n1.crm.0a")));
     }
 

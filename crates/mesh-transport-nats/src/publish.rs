@@ -28,6 +28,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of one attempt. If the stream's leader fails, an acknowledgement can be lost even though
 /// the connection stays up.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// After a write error, the server ignores a stream's publishers instead of refusing them.
+const UNCONFIRMED: &str = "the server did not confirm the message; if `mesh status` reports a \
+    full disk, free some space and restart nats-server";
 
 /// Publishes a core NATS message.
 ///
@@ -195,6 +198,10 @@ impl StreamPublish {
                     {
                         self.maybe_stored = true;
                         (no_quorum(subject, "no leader confirmed the message"), Duration::ZERO)
+                    }
+                    ErrorKind::TimedOut if !shared.is_clustered => {
+                        self.maybe_stored = true;
+                        (error.with_detail(UNCONFIRMED), Duration::ZERO)
                     }
                     ErrorKind::Disconnected | ErrorKind::TimedOut => {
                         self.maybe_stored = true;

@@ -41,6 +41,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::convert::is_ack_subject;
 use crate::dial::{CONSUMERS, Dialer, check_version};
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::failover::Outages;
@@ -243,7 +244,8 @@ impl Session {
         deadline: Instant,
     ) -> Outcome {
         let subject = message.subject.clone();
-        let allowed = self.pending.is_allowed(&subject);
+        // Each ack subject is used once, so caching its permission would gain nothing.
+        let allowed = is_ack_subject(&subject) || self.pending.is_allowed(&subject);
         let sending = async {
             // A request to a new subject does not wait for its barrier. The permit only bounds the
             // number of denials in flight.

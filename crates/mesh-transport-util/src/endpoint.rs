@@ -13,6 +13,7 @@ use mesh_core::credential::{
     ServerAddress, ServerUrl,
 };
 use mesh_core::identity::Principal;
+use mesh_core::name::ConsumerName;
 use mesh_core::name::InstanceName;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use tokio::net::TcpStream;
@@ -54,6 +55,8 @@ pub struct Endpoint {
     pub principal: Principal,
     /// The AMQP clients that need not identify themselves. Default for a URL: all.
     pub legacy: LegacyModules,
+    /// A module's event consumer on NATS. Default: `None`, for `<node>_<module>`.
+    pub consumer: Option<ConsumerName>,
     /// Whether the endpoint comes from a credential or an enrolment token. Its broker then has a
     /// controller, so the connection never declares an AMQP exchange (protocol §7).
     pub scoped: bool,
@@ -86,8 +89,9 @@ impl Endpoint {
     /// `Invalid` if the credential is for an in-process broker.
     pub fn from_credential(credential: &Credential) -> Result<Self, TransportError> {
         let (principal, pins) = (credential.principal().clone(), credential.fingerprints());
-        Ok(Self::pinned(credential.url(), credential.servers(), pins, principal)?
-            .with_legacy(credential.legacy().clone()))
+        let endpoint = Self::pinned(credential.url(), credential.servers(), pins, principal)?;
+        let consumer = credential.consumer().cloned();
+        Ok(Self { consumer, legacy: credential.legacy().clone(), ..endpoint })
     }
 
     /// Returns the endpoint of an enrolment token. Its user may only publish the enrolment request
@@ -126,6 +130,7 @@ impl Endpoint {
             auth: server.login().cloned().map_or(Auth::None, Auth::Password),
             principal,
             legacy: LegacyModules::default(),
+            consumer: None,
             scoped: true,
         })
     }
@@ -229,6 +234,7 @@ impl FromStr for Endpoint {
         // Connections that share a name would receive each other's replies.
         let name = InstanceName::new(format!("client-{:016x}", rand::random::<u64>()));
         Ok(Self {
+            consumer: None,
             protocol: first.protocol.clone(),
             servers: urls.iter().map(|url| (&url.server).into()).collect(),
             tls: first.tls.then(|| Tls::new(Trust::SystemRoots)),

@@ -30,6 +30,7 @@ const MAIL: &str = "
 name = 'mail'
 version = '1.0.0'
 consumes = ['shop.order.*']
+delivery.ordered = true
 tools = [{ name = 'count', description = 'Returns the number of emails sent.' }]";
 
 #[derive(Debug, Serialize, Deserialize)]

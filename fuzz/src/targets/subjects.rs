@@ -156,7 +156,7 @@ fn check_subject_kinds(subject: &Subject) {
         assert_eq!(&parsed.to_subject(), subject);
     }
     if let Ok(parsed) = DeliverySubject::parse(subject) {
-        assert_eq!(&parsed.to_subject(), subject);
+        assert!(&parsed.to_subject() == subject || parsed.rule(true).filter.matches(subject));
     }
     if let Ok(InboxAddress { owner, purpose, .. }) = InboxAddress::parse(subject) {
         let inbox = Inbox::for_principal(&owner);

@@ -44,7 +44,7 @@ impl Config {
         let Self { name, consumes, callee, .. } = self;
         format!(
             "name = '{name}'\nversion = '1'\nemits = ['tick', 'echo', 'invalid']\n\
-             consumes = {consumes:?}\ncalls = ['{callee}.double']\n\
+             consumes = {consumes:?}\ndelivery.ordered = true\ncalls = ['{callee}.double']\n\
              tools = [{{ name = 'double', description = 'Doubles a number.' }}]\n"
         )
     }

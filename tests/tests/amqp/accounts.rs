@@ -10,7 +10,7 @@ use mesh_core::declaration::{DeclarationRevision, Freshness};
 use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::{Headers, Message, MessageParts, names};
-use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, Reason, RefusalReason};
+use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, Reason};
 use mesh_core::topology::{AmqpQueue, ConsumerSpec, StreamName, Topology};
 use mesh_policy::compose::rabbit as compose;
 use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person};
@@ -82,7 +82,7 @@ async fn hand_written_fixture() -> Fixture {
 }
 
 #[tokio::test]
-async fn events_reach_consumers_and_a_wide_binding_is_refused() {
+async fn events_reach_consumers_under_their_own_subject() {
     for fixture in [composed_fixture().await, hand_written_fixture().await] {
         let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
         let mut m1_deliveries =
@@ -91,8 +91,8 @@ async fn events_reach_consumers_and_a_wide_binding_is_refused() {
         append(&m1, HAPPENED, "1").await;
         ack(next(&mut m2_deliveries, "1").await).await;
         append(&m1, "mesh.events.m1.done", "2").await;
-        expect_refused(&mut m2_deliveries, "mesh.events.m1.done", RefusalReason::UnexpectedSubject)
-            .await;
+        let unexpected = next(&mut m2_deliveries, "2").await;
+        assert_eq!(unexpected.message().subject().as_str(), "mesh.events.m1.done");
         append(&m2, "mesh.events.m2.happened", "3").await;
         ack(next(&mut m1_deliveries, "3").await).await;
     }

@@ -152,6 +152,16 @@ async fn full_tier_size_errors_state_the_size_and_the_limit() {
         }
     }
     assert_eq!(fixture.drain(EVENT_QUEUE).await, ["small", "small"]);
+
+    // A caller learns why a reply that the broker refused will not arrive.
+    let reply_too_large = async {
+        let call = calls.next().await.unwrap().unwrap();
+        call.reply(Headers::default(), "x".repeat(70_000).into()).await
+    };
+    let (failure, sent) = tokio::join!(request(&mail, TOOL), reply_too_large);
+    expect_error(sent, ErrorKind::TooLarge);
+    let failure = String::from_utf8(failure.unwrap().payload().to_vec()).unwrap();
+    assert!(failure.contains("65536") && failure.contains("max_message_size"), "{failure}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -115,7 +115,7 @@ const EVIL_CONSUMER: &str = "EVENTS.n1_evil";
 async fn delete_stream_by_settling(mode: Mode, verb: &str) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let mut client = fixture.raw("evil.n1").await?;
-    client.subscribe("mesh.deliver.EVENTS.n1_evil", Some("n1_evil")).await?;
+    client.pull("n1_evil").await?;
     client.flush().await?;
     fixture.raw("svc.n1").await?.publish("mesh.events.svc.made", None, &[], b"{}").await?;
     let ack_subject = client.next().await?.reply.ok_or("the delivery has no ack subject")?;
@@ -290,7 +290,7 @@ async fn ack_other_delivery_with_v2_subject(mode: Mode) -> AttackResult {
     let mut inspector = Inspector::connect(&fixture).await?;
     // Give `svc` an unacknowledged delivery.
     let mut svc = fixture.raw("svc.n1").await?;
-    svc.subscribe("mesh.deliver.EVENTS.n1_svc", Some("n1_svc")).await?;
+    svc.pull("n1_svc").await?;
     svc.flush().await?;
     let mut client = fixture.raw("evil.n1").await?;
     client.publish("mesh.events.evil.x", None, &[], b"held").await?;

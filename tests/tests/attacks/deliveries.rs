@@ -56,18 +56,18 @@ async fn use_reserved_reply_subject(mode: Mode) -> AttackResult {
     Ok(Outcome::Denied)
 }
 
-/// Starts consuming the events of `svc` through the adapter.
+/// Starts consuming declarations through the adapter. Unlike events, they arrive on a known subject.
 async fn start_consumer(
     fixture: &MeshFixture,
 ) -> FixtureResult<(mesh_core::port::Connection, Deliveries)> {
-    let svc = fixture.connect("svc.n1").await?;
-    let consumer_ref = consumer(StreamName::Events, "n1_svc");
-    let deliveries = svc.streams()?.consume(consumer_ref, ConsumeOptions::default()).await?;
-    Ok((svc, deliveries))
+    let host = fixture.connect("host.n2").await?;
+    let consumer_ref = consumer(StreamName::Nodes, "n2");
+    let deliveries = host.streams()?.consume(consumer_ref, ConsumeOptions::default()).await?;
+    Ok((host, deliveries))
 }
 
 /// Checks that a message is refused because it lacks this consumer's ack subject, and that the
-/// following event is delivered.
+/// following declaration is delivered.
 async fn expect_refusal_then_delivery(deliveries: &mut Deliveries) -> AttackResult {
     match wait_for("a refusal", deliveries.next()).await? {
         Some(Err(ReceiveError::Refused { reason: RefusalReason::ForeignAck, .. })) => {}
@@ -80,29 +80,28 @@ async fn expect_refusal_then_delivery(deliveries: &mut Deliveries) -> AttackResu
     Ok(Outcome::Ignored)
 }
 
-const DELIVER_SUBJECT: &str = "mesh.deliver.EVENTS.n1_svc";
+const DELIVER_SUBJECT: &str = "mesh.deliver.NODES.n2";
 
 async fn redirect_puback_to_deliver_subject(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
-    let (_svc, mut deliveries) = start_consumer(&fixture).await?;
+    let (_host, mut deliveries) = start_consumer(&fixture).await?;
     let mut client = fixture.raw("svc.n1").await?;
-    // The victim does not consume this event, so it receives only the PubAck.
     redirect_puback(&fixture, &mut client, "svc.n1", "mesh.events.svc.made", DELIVER_SUBJECT)
         .await?;
-    fixture.raw("evil.n1").await?.publish("mesh.events.evil.x", None, &[], b"after").await?;
+    Inspector::connect(&fixture).await?.declare("n2", "after").await?;
     expect_refusal_then_delivery(&mut deliveries).await
 }
 
 async fn redirect_ack_reply_to_deliver_subject(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
-    let (_svc, mut deliveries) = start_consumer(&fixture).await?;
+    let (_host, mut deliveries) = start_consumer(&fixture).await?;
     let mut client = fixture.raw("evil.n1").await?;
     client.publish("$JS.ACK.EVENTS.n1_evil.1.1.1.0.0", Some(DELIVER_SUBJECT), &[], b"+WPI").await?;
     match wait_for("a refusal", deliveries.next()).await? {
         Some(Err(ReceiveError::Refused { reason: RefusalReason::ForeignAck, .. })) => {}
         other => return Err(format!("expected a refusal, found {other:?}").into()),
     }
-    client.publish("mesh.events.evil.x", None, &[], b"after").await?;
+    Inspector::connect(&fixture).await?.declare("n2", "after").await?;
     match wait_for("a delivery", deliveries.next()).await? {
         Some(Ok(_)) => Ok(Outcome::Ignored),
         other => Err(format!("expected a delivery, found {other:?}").into()),
@@ -111,10 +110,10 @@ async fn redirect_ack_reply_to_deliver_subject(mode: Mode) -> AttackResult {
 
 async fn deliver_from_rogue_consumer(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
-    let (_svc, mut deliveries) = start_consumer(&fixture).await?;
+    let (_host, mut deliveries) = start_consumer(&fixture).await?;
     let mut tap = fixture.raw(TAP).await?;
     let body = json!({ "stream_name": "EVENTS", "config": {
-        "durable_name": "n9_rogue", "deliver_subject": DELIVER_SUBJECT, "deliver_group": "n1_svc",
+        "durable_name": "n9_rogue", "deliver_subject": DELIVER_SUBJECT,
         "ack_policy": "explicit", "filter_subject": "mesh.events.svc.made",
     }});
     let call = "$JS.API.CONSUMER.DURABLE.CREATE.EVENTS.n9_rogue";
@@ -123,7 +122,6 @@ async fn deliver_from_rogue_consumer(mode: Mode) -> AttackResult {
     if String::from_utf8_lossy(&response.body).contains("\"error\"") {
         return Ok(Outcome::Denied);
     }
-    // The real consumer of `svc` does not match this event.
     fixture.raw("svc.n1").await?.publish("mesh.events.svc.made", None, &[], b"{}").await?;
     match wait_for("a refusal", deliveries.next()).await? {
         Some(Err(ReceiveError::Refused { reason: RefusalReason::ForeignAck, .. })) => {

@@ -22,6 +22,7 @@ mod manifests;
 mod privilege_escalation;
 mod puback_redirects;
 mod publish_permissions;
+mod pulls;
 mod revocation;
 mod subscribe_permissions;
 mod table;
@@ -56,6 +57,7 @@ fn attacks() -> Vec<Attack> {
         unchecked_replies::ATTACKS,
         collusion::ATTACKS,
         deliveries::ATTACKS,
+        pulls::ATTACKS,
         exhaustion::ATTACKS,
         failure_records::ATTACKS,
         jetstream_headers::ATTACKS,

@@ -231,7 +231,7 @@ async fn read_with_direct_get(mode: Mode) -> AttackResult {
 }
 
 async fn read_with_api(mode: Mode) -> AttackResult {
-    let api = ["$JS.API.STREAM.MSG.GET.EVENTS", "$JS.API.CONSUMER.MSG.NEXT.EVENTS.n1_evil"];
+    let api = ["$JS.API.STREAM.MSG.GET.EVENTS", "$JS.API.CONSUMER.MSG.NEXT.EVENTS.n1_svc"];
     expect_api_denied(mode, &api).await
 }
 
@@ -243,7 +243,7 @@ async fn manage_streams(mode: Mode) -> AttackResult {
         "$JS.API.STREAM.DELETE.EVENTS",
         "$JS.API.STREAM.PURGE.EVENTS",
         "$JS.API.STREAM.MSG.DELETE.EVENTS",
-        "$JS.API.CONSUMER.INFO.EVENTS.n1_evil",
+        "$JS.API.CONSUMER.INFO.EVENTS.n1_svc",
         "$JS.API.CONSUMER.PAUSE.EVENTS.n1_svc",
         "$JS.API.CONSUMER.DELETE.EVENTS.n1_svc",
     ];

@@ -29,7 +29,7 @@ async fn revoke(fixture: &mut MeshFixture, user: &str) -> FixtureResult<()> {
 async fn keep_connection_after_revocation(mode: Mode) -> AttackResult {
     let mut fixture = start_fixture(mode).await?;
     let mut client = fixture.raw("evil.n1").await?;
-    client.subscribe("mesh.deliver.EVENTS.n1_evil", Some("n1_evil")).await?;
+    client.pull("n1_evil").await?;
     client.flush().await?;
     revoke(&mut fixture, "evil.n1").await?;
     client.wait_for_close().await?;

@@ -14,7 +14,7 @@ pub const ATTACKS: &[Attack] = &[
         |mode| expect_subscribe_denied(mode, "evil.n1", &[("_R_.>", None), ("_GR_.>", None)])),
     attack!(subscribe_to_other_deliveries, by "module",
         "subscribes to another consumer's deliver subject"),
-    attack!(subscribe_to_deliveries_outside_group, by "module",
+    attack!(subscribe_to_deliveries_outside_group, by "builder",
         "subscribes to its deliver subject outside its queue group"),
     attack!(subscribe_to_other_declarations, by "host",
         "subscribes to another node's declarations"),
@@ -59,11 +59,11 @@ async fn subscribe_to_events(mode: Mode) -> AttackResult {
 
 async fn subscribe_to_other_deliveries(mode: Mode) -> AttackResult {
     let deliveries = [
-        ("mesh.deliver.EVENTS.n1_svc", None),
-        ("mesh.deliver.EVENTS.n1_svc", Some("n1_svc")),
-        ("mesh.deliver.EVENTS.n1_svc", Some("n1_evil")),
-        ("mesh.deliver.EVENTS.n2_evil", Some("n2_evil")),
-        ("mesh.deliver.EVENTS.*", Some("n1_evil")),
+        ("mesh.deliver.EVENTS.n1_svc.>", None),
+        ("mesh.deliver.EVENTS.n1_svc.>", Some("n1_svc")),
+        ("mesh.deliver.EVENTS.n1_svc.>", Some("n1_evil")),
+        ("mesh.deliver.EVENTS.n2_evil.>", Some("n2_evil")),
+        ("mesh.deliver.EVENTS.*.>", Some("n1_evil")),
         ("mesh.deliver.NODES.n1", None),
         ("mesh.deliver.CONTROL.controller", Some("controller")),
     ];
@@ -71,8 +71,8 @@ async fn subscribe_to_other_deliveries(mode: Mode) -> AttackResult {
 }
 
 async fn subscribe_to_deliveries_outside_group(mode: Mode) -> AttackResult {
-    let own = "mesh.deliver.EVENTS.n1_evil";
-    expect_subscribe_denied(mode, "evil.n1", &[(own, None), (own, Some("mine"))]).await
+    let own = "mesh.deliver.BUILDS.builder";
+    expect_subscribe_denied(mode, "builder.n1", &[(own, None), (own, Some("mine"))]).await
 }
 
 async fn subscribe_to_other_declarations(mode: Mode) -> AttackResult {
@@ -139,7 +139,7 @@ async fn subscribe_with_wider_filter(mode: Mode) -> AttackResult {
         ("mesh.tools.evil.>", Some("serve")),
         ("mesh.tools.*.trap", Some("serve")),
         ("mesh.deliver.EVENTS.>", Some("n1_evil")),
-        ("mesh.deliver.*.n1_evil", Some("n1_evil")),
+        ("mesh.deliver.*.n1_evil.>", Some("n1_evil")),
         ("_INBOX.*.n1.>", None),
         ("_INBOX.evil.*.>", None),
         ("*.>", None),

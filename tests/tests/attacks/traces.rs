@@ -36,7 +36,7 @@ async fn publish_hidden(client: &mut RawNats, subject: &str, headers: &str) -> F
 async fn trace_deliveries(mode: Mode, traces: &[&str]) -> FixtureResult<(MeshFixture, Inspector)> {
     let fixture = start_fixture(mode).await?;
     let mut svc = fixture.raw("svc.n1").await?;
-    svc.subscribe("mesh.deliver.EVENTS.n1_svc", Some("n1_svc")).await?;
+    svc.pull("n1_svc").await?;
     svc.flush().await?;
     let mut inspector = Inspector::connect(&fixture).await?;
     // The topology of maintenance lacks this node.

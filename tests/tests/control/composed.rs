@@ -78,6 +78,7 @@ impl ComposedBus {
             servers: Vec::new(),
             fingerprints: pin.into(),
             legacy: mesh_core::credential::LegacyModules::default(),
+            consumers: [].into(),
         };
         Self { mesh, server, endpoint, secrets }
     }

@@ -18,6 +18,8 @@ use self::Change::{Recreate, Update};
 use crate::fixture::*;
 
 const MAIL: &str = "EVENTS/n1_mail";
+/// A push consumer.
+const BUILDER: &str = "BUILDS/builder";
 
 #[derive(PartialEq)]
 enum Change {
@@ -165,23 +167,33 @@ const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
         Blocked,
         r#"{"durable_name": null, "inactive_threshold": 3600000000000}"#,
     ),
-    (MAIL, "deliver_subject", Update, Reconciled, r#"{"deliver_subject": "elsewhere.a"}"#),
-    (MAIL, "shared", Update, Reconciled, r#"{"deliver_group": "another"}"#),
+    (BUILDER, "deliver_subject", Update, Reconciled, r#"{"deliver_subject": "elsewhere.a"}"#),
+    (BUILDER, "shared", Update, Reconciled, r#"{"deliver_group": "another"}"#),
     (MAIL, "filters", Update, Reconciled, r#"{"filter_subjects": ["mesh.events.shop.>"]}"#),
+    (
+        MAIL,
+        "ordered",
+        Update,
+        Reconciled,
+        r#"{"priority_groups": ["a"], "priority_policy": "overflow"}"#,
+    ),
+    (MAIL, "max_batch", Update, Reconciled, r#"{"max_batch": 1}"#),
+    (MAIL, "max_expires", Update, Reconciled, r#"{"max_expires": 1000000}"#),
+    (MAIL, "max_bytes", Update, Reconciled, r#"{"max_bytes": 1}"#),
     (MAIL, "backoff", Update, Reconciled, r#"{"backoff": [1000000000, 2000000000]}"#),
     (MAIL, "ack_wait", Update, Reconciled, r#"{"ack_wait": 1000000000}"#),
     (MAIL, "max_deliver", Update, Reconciled, r#"{"max_deliver": -1}"#),
     (MAIL, "max_ack_pending", Update, Reconciled, r#"{"max_ack_pending": 1}"#),
     (
-        MAIL,
+        BUILDER,
         "flow_control",
         Recreate,
         Blocked,
         r#"{"flow_control": true, "idle_heartbeat": 1000000000}"#,
     ),
-    (MAIL, "idle_heartbeat", Recreate, Blocked, r#"{"idle_heartbeat": 1000000000}"#),
+    (BUILDER, "idle_heartbeat", Recreate, Blocked, r#"{"idle_heartbeat": 1000000000}"#),
     (MAIL, "headers_only", Update, Reconciled, r#"{"headers_only": true}"#),
-    (MAIL, "rate_limit_bps", Update, Reconciled, r#"{"rate_limit_bps": 1000000}"#),
+    (BUILDER, "rate_limit_bps", Update, Reconciled, r#"{"rate_limit_bps": 1000000}"#),
     (MAIL, "sample_freq", Update, Reconciled, r#"{"sample_freq": "100%"}"#),
     (MAIL, "mem_storage", Recreate, Blocked, r#"{"mem_storage": true}"#),
     (MAIL, "num_replicas", Update, Reconciled, r#"{"num_replicas": 1}"#),

@@ -105,6 +105,21 @@ async fn deleted_consumer_is_recreated_after_its_recorded_floor() {
 }
 
 #[tokio::test]
+async fn push_consumer_of_an_earlier_version_is_replaced_with_its_backlog() {
+    let bus = TestBus::provisioned().await;
+    let push = json!({ "deliver_subject": "mesh.deliver.EVENTS.n1_mail", "max_waiting": null });
+    bus.reconfigure("EVENTS/n1_mail", push, true).await;
+    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
+
+    let topology = topology();
+    let dir = tempfile::tempdir().unwrap();
+    let genesis = Genesis::new(&topology).with_floors(FloorFile::new(dir.path().join("floors")));
+    let report = genesis.run(&bus.controller, Mode::Reconcile).await;
+    assert!(report.is_converged(), "{report:?}");
+    assert_eq!(bus.receive(1).await, ["1"]);
+}
+
+#[tokio::test]
 async fn unmanaged_resources_are_reported_and_retired_only_on_request() {
     let bus = TestBus::provisioned().await;
     let topology = topology();
@@ -145,12 +160,11 @@ async fn managed_or_subscribed_consumer_is_not_retired() {
         Genesis::new(&topology()).retire(&bus.controller, &mail_consumer(), Pending::Discard).await,
         Err(RetireError::Managed)
     ));
-    let _deliveries =
+    let mut deliveries =
         mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
-    eventually(async || {
-        bus.info("EVENTS/n1_mail").await["push_bound"].as_bool().filter(|bound| *bound)
-    })
-    .await;
+    // A busy subscriber has no waiting pull.
+    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
+    let _held = deliveries.next().await;
     let without_events = topology().without_stream(StreamName::Events);
     assert!(matches!(
         Genesis::new(&without_events)

@@ -6,6 +6,7 @@ use std::time::Duration;
 use mesh_bus::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
 use mesh_bus::maintenance::Maintenance;
 use mesh_core::dead_letter::{DeadLetter, FailureRecord};
+use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
@@ -165,6 +166,32 @@ impl Bus {
 }
 
 #[tokio::test]
+async fn new_consumer_starts_where_its_assignment_says() {
+    let mut bus = Bus::with(Topology::new()).await;
+    bus.publish(SOLD, 2).await;
+    bus.wait(60).await;
+    let time = bus.controller.clock().now().to_string();
+    bus.publish(SOLD, 2).await;
+
+    let manifest = "name = 'a'\nversion = '1'\nconsumes = ['shop.sold']";
+    let manifests = [ModuleManifest::parse("a", manifest).unwrap()];
+    // The last row shows that the setting does not move an existing consumer.
+    for (name, start, first) in
+        [("a", "new", 5), ("b", "oldest", 1), ("c", &time, 3), ("a", "oldest", 6)]
+    {
+        let file = format!(
+            "nodes = [{{ name = 'n1' }}]\n[[assignments]]\nmodule = 'a'\nmanifest = 'a'\n\
+             nodes = ['n1']\nconsumer = '{name}'\nstart_from = '{start}'"
+        );
+        let mesh = Mesh::resolve(&MeshFile::parse("mesh.toml", &file).unwrap(), &manifests);
+        bus.topology = mesh.unwrap().topology().unwrap();
+        assert!(bus.apply().await.is_converged());
+        bus.publish(SOLD, 1).await;
+        assert_eq!(bus.ack(name, 1).await, [first], "{start}");
+    }
+}
+
+#[tokio::test]
 async fn genuine_records_become_dead_letters_and_forged_ones_are_deleted() {
     let mut bus = Bus::new().await;
     bus.publish(SOLD, 2).await;
@@ -280,7 +307,7 @@ async fn subject_is_trimmed_at_half_of_its_limit() {
     bus.publish(UNREAD, 1).await;
     bus.publish(SOLD, 8).await;
     assert!(bus.alarm("shop.sold is at 100%").await.is_some());
-    assert!(bus.alarm("n1_mail prevents").await.unwrap().contains("mail on n1"));
+    assert!(bus.alarm("n1_mail prevents").await.unwrap().contains("reads n1_mail"));
     bus.ack("n1_mail", 8).await;
     assert_eq!(bus.alarm("prevents").await, None);
     bus.start();

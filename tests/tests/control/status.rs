@@ -55,9 +55,10 @@ async fn full_tier_cluster_reports_leaders_lagging_replicas_and_a_lost_quorum() 
 async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
     let bus = TestBus::provisioned().await;
     let mail = bus.connect("mail.n1").await;
-    let _deliveries =
+    let mut deliveries =
         mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
     publish(&bus.connect("shop.n1").await, "1").await.unwrap();
+    let _held = deliveries.next().await;
     eventually(async || {
         let status = inspect(&bus, None).await;
         let mail = status.consumers.iter().find(|status| status.consumer == mail_consumer())?;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use mesh_core::port::{Deliveries, Delivery};
-use mesh_core::topology::AckAddress;
+use mesh_core::topology::{AckAddress, ConsumerConfig};
 use mesh_testkit::fixtures::subject;
 use mesh_tests::servers::Direction;
 
@@ -28,14 +29,21 @@ async fn hold(client: &Client, events: &mut Deliveries, prefix: &str, count: u32
     held
 }
 
-/// Appends [`BACKLOG`] events and waits until `client` has received them all.
-async fn fill_buffer(fixture: &Fixture, client: &Client) {
+async fn start_ordered(ack_wait: Duration) -> Fixture {
+    Fixture::with_config(config(), ConsumerConfig { ordered: true, ..consumer_config(ack_wait) })
+        .await
+}
+
+/// Takes over [`BACKLOG`] events from a predecessor. All but the first then wait in the buffer.
+async fn fill_buffer(fixture: &Fixture, client: &Client) -> Deliveries {
     join_all((0..BACKLOG).map(|id| client.append(id))).await;
-    eventually("all deliveries", async || {
-        fixture.consumer_state().await.in_flight == Some(BACKLOG)
-    })
-    .await;
-    client.flush().await;
+    let predecessor = fixture.connect("mail").await;
+    let events = predecessor.consume(fixture.consumer_config, 1000).await;
+    let _held: Vec<_> = events.take(BACKLOG as usize).collect().await;
+    predecessor.close().await;
+    let mut events = client.consume(fixture.consumer_config, 1).await;
+    next(&mut events).await.ack().await.unwrap();
+    events
 }
 
 async fn assert_buffer_is_delivered_once(
@@ -43,9 +51,9 @@ async fn assert_buffer_is_delivered_once(
     client: &Client,
     mut events: Deliveries,
 ) {
-    for sequence in 1..=BACKLOG {
+    for sequence in 2..=BACKLOG {
         let delivery = next(&mut events).await;
-        assert_eq!((delivery.info().sequence, delivery.info().delivery_count), (Some(sequence), 1));
+        assert_eq!((delivery.info().sequence, delivery.info().delivery_count), (Some(sequence), 2));
         delivery.ack().await.unwrap();
     }
     assert_eq!(fixture.backlog(client).await, 0);
@@ -53,14 +61,13 @@ async fn assert_buffer_is_delivered_once(
 
 #[tokio::test]
 async fn close_counts_the_buffer_of_a_dropped_stream_as_released() {
-    let fixture = Fixture::start().await;
+    let fixture = start_ordered(NEVER).await;
     let client = fixture.connect("mail").await;
-    let mut events = client.consume(fixture.consumer_config, 1).await;
-    fill_buffer(&fixture, &client).await;
+    let mut events = fill_buffer(&fixture, &client).await;
     let _held = next(&mut events).await;
     drop(events);
     client.flush().await;
-    assert_eq!(client.close().await.released, BACKLOG);
+    assert_eq!(client.close().await.released, BACKLOG - 1);
 }
 
 #[tokio::test]
@@ -151,32 +158,44 @@ async fn acks_and_naks_wait_for_the_next_session() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buffered_deliveries_survive_a_disconnect() {
-    let fixture = Fixture::start().await;
+    let fixture = start_ordered(NEVER).await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
-    let events = client.consume(fixture.consumer_config, 1).await;
-    fill_buffer(&fixture, &client).await;
+    let events = fill_buffer(&fixture, &client).await;
     client.reconnect_after(proxy.cut()).await;
     assert_buffer_is_delivered_once(&fixture, &client, events).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buffered_deliveries_keep_their_ack_wait() {
-    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(4))).await;
+    let fixture = start_ordered(Duration::from_secs(4)).await;
     let client = fixture.connect("mail").await;
-    let events = client.consume(fixture.consumer_config, 1).await;
+    let events = fill_buffer(&fixture, &client).await;
     let mut observer = fixture.raw(USER).await;
     observer.subscribe("$JS.ACK.EVENTS.n1_mail.>", None).await.unwrap();
     observer.flush().await.unwrap();
-    fill_buffer(&fixture, &client).await;
     // Wait until each delivery's ack deadline has been extended five times, which takes longer than
     // the original ack wait.
     let mut extensions = BTreeMap::<u64, u32>::new();
-    while extensions.len() < BACKLOG as usize || extensions.values().any(|count| *count < 5) {
+    while extensions.len() < BACKLOG as usize - 1 || extensions.values().any(|count| *count < 5) {
         let ack = AckAddress::parse(&subject(&observer.next().await.unwrap().subject)).unwrap();
-        assert_eq!(ack.delivered, 1);
         if ack.stream_sequence <= BACKLOG {
             *extensions.entry(ack.stream_sequence).or_default() += 1;
         }
     }
     assert_buffer_is_delivered_once(&fixture, &client, events).await;
+}
+
+#[tokio::test]
+async fn events_that_a_stalled_subscriber_read_ahead_go_to_its_replica() {
+    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(4))).await;
+    let client = fixture.connect("mail").await;
+    join_all((0..40).map(|id| client.append(id))).await;
+    let mut stalled = client.consume(fixture.consumer_config, 100).await;
+    let mut replica = client.consume(fixture.consumer_config, 100).await;
+    for events in [&mut stalled, &mut replica] {
+        for _ in 0..20 {
+            next(events).await.ack().await.unwrap();
+        }
+    }
+    assert_eq!(fixture.backlog(&client).await, 0);
 }

@@ -114,7 +114,7 @@ async fn deliveries_outlive_their_stream_and_a_reconnect() {
         client.flush().await;
     }
     client.reconnect_after(proxy.cut()).await;
-    assert_eq!(fixture.consumer_state().await.has_subscriber, Some(false));
+    assert_eq!(client.counter("subscriptions"), 0);
     for delivery in &held {
         delivery.progress().await.unwrap();
     }

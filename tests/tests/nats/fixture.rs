@@ -95,7 +95,13 @@ pub(crate) fn consumer() -> ConsumerRef {
 }
 
 pub(crate) fn consumer_config(ack_wait: Duration) -> ConsumerConfig {
-    ConsumerConfig { ack_wait, max_deliver: None, max_ack_pending: 1000, shared: true }
+    ConsumerConfig {
+        ack_wait,
+        max_deliver: None,
+        max_ack_pending: 1000,
+        shared: true,
+        ordered: false,
+    }
 }
 
 /// Creates the `EVENTS` stream and [`consumer`].

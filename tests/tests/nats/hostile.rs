@@ -203,9 +203,9 @@ async fn no_header_block_closes_the_connection() {
 
 #[tokio::test]
 async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowledged() {
-    async fn inject(attacker: &mut RawNats, count: u32) {
+    async fn inject(attacker: &mut RawNats, subject: &str, count: u32) {
         for _ in 0..count {
-            attacker.publish("mesh.deliver.EVENTS.n1_mail", Some("evil"), &[], b"").await.unwrap();
+            attacker.publish(subject, Some("evil"), &[], b"").await.unwrap();
         }
         attacker.flush().await.unwrap();
     }
@@ -221,7 +221,7 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
         }
     }
 
-    let fixture = Fixture::with_config(config(), consumer_config(Duration::from_secs(8))).await;
+    let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;
     let mut events = client.consume(fixture.consumer_config, 1).await;
     let (mut attacker, mut observer) = (fixture.raw(USER).await, fixture.raw(USER).await);
@@ -232,11 +232,14 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
     client.append("held").await;
     let held = next(&mut events).await;
 
-    // The adapter keeps extending the ack deadline of a delivery that is queued behind the injected
-    // messages.
-    inject(&mut attacker, 300).await;
+    attacker.subscribe("mesh.deliver.>", None).await.unwrap();
+    let address = attacker.next().await.unwrap().subject;
+    inject(&mut attacker, &address, 300).await;
     client.append("queued").await;
-    wait_for_ack(&mut observer, b"+WPI").await;
+    // The adapter has read the injected messages by the time that it has sent two more pulls.
+    for _ in 0..2 {
+        attacker.next().await.unwrap();
+    }
     let errors = std::iter::from_fn(|| events.next().now_or_never().flatten());
     let refused = |item: &Result<_, _>| matches!(item, Err(ReceiveError::Refused { .. }));
     assert_eq!(errors.filter(refused).count(), 256);
@@ -247,7 +250,7 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
         ("queued", 1)
     );
 
-    inject(&mut attacker, 10).await;
+    inject(&mut attacker, &address, 10).await;
     client.flush().await;
     drop((events, queued));
     client.flush().await;

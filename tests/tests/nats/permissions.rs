@@ -109,8 +109,8 @@ async fn revoked_permission_is_counted_and_fails_later_calls() {
 
 #[tokio::test]
 async fn connection_recovers_from_a_flood_of_denied_acks() {
-    let subscribe = [INBOX, "mesh.deliver.EVENTS.n1_mail n1_mail"];
-    let config = restricted(&["$JS.ACK.EVENTS.n1_mail.>", TOOLS], &subscribe);
+    let subscribe = [INBOX, "mesh.deliver.EVENTS.n1_mail.>"];
+    let config = restricted(&["$JS.>", TOOLS], &subscribe);
     let fixture = Fixture::with_config(config, consumer_config(NEVER)).await;
     // The adapter confirms its commands with a round trip. The flood of denials pushes that
     // response out of the client's event channel, so the adapter reconnects after two ping

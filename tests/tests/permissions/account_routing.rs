@@ -107,7 +107,10 @@ async fn memory_broker_routes_between_accounts_like_nats_server() {
                 let publisher = memory.connection(user.name());
                 let actual = route_in_memory(publisher, &mut subscriptions, &subject).await;
                 // The server consumes these subjects itself, so a tap does not see them.
-                if !["$JS.", "$SYS."].iter().any(|prefix| subject.as_str().starts_with(prefix)) {
+                if !["$JS.", "$SYS.", "mesh.info."]
+                    .iter()
+                    .any(|prefix| subject.as_str().starts_with(prefix))
+                {
                     assert_eq!(
                         actual,
                         expected,

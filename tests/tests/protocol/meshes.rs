@@ -8,7 +8,7 @@ use mesh_core::port::QueueGroup;
 use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
 use mesh_core::subject::{Filter, Subject, overlaps};
 use mesh_core::topology::{
-    AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, StreamName,
+    AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, PullSubjects, StreamName,
 };
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
@@ -197,10 +197,11 @@ proptest! {
             for other in &instances {
                 let own = consumes && *other == instance;
                 let consumer = consumer_of(other);
-                let group = QueueGroup::new(consumer.consumer.as_str()).unwrap();
-                let delivery = DeliverySubject::new(consumer.clone()).to_subject().into();
-                prop_assert_eq!(permissions.subscribe.permits_filter(&delivery, Some(&group)), own);
-                prop_assert!(!permissions.subscribe.permits_filter(&delivery, None));
+                let delivery = DeliverySubject::new(consumer.clone()).rule(true).filter;
+                prop_assert_eq!(permissions.subscribe.permits_filter(&delivery, None), own);
+                let requests = PullSubjects::new(&consumer.consumer);
+                prop_assert_eq!(permissions.publish.permits(&requests.next), own);
+                prop_assert_eq!(permissions.publish.permits(&requests.imported_info), own);
                 let v1 = format!("$JS.ACK.EVENTS.{}.1.2.3.4.5", consumer.consumer);
                 let v2 = format!("$JS.ACK.hub.hash.EVENTS.{}.1.2.3.4.5.x", consumer.consumer);
                 for ack in [v1, v2] {
@@ -253,7 +254,9 @@ proptest! {
             prop_assert!(!permissions.publish.allowed().is_empty());
             for forbidden in ["$JS.API.>", "mesh.deliver.>", "mesh.node.>", "mesh.replay.>", "mesh.events.dead", "mesh.build.>", "_INBOX.*.*.ack.>"] {
                 let forbidden = filter(forbidden);
-                let overlapping = permissions.publish.allowed().iter().find(|rule| rule.filter.overlaps(&forbidden));
+                let pulls = filter("$JS.API.CONSUMER.MSG.NEXT.EVENTS.*");
+                let mut rules = permissions.publish.allowed().iter().filter(|rule| !pulls.contains(&rule.filter));
+                let overlapping = rules.find(|rule| rule.filter.overlaps(&forbidden));
                 prop_assert_eq!(overlapping, None, "{} may publish to {}", principal, forbidden);
             }
             for wide in [">", "mesh.>", "_INBOX.>", "$JS.>", "$JS.EVENT.>", "mesh.events.>", "mesh.tools.>"] {

@@ -13,7 +13,7 @@ use mesh_sdk::{Broker, BrokerBuilder};
 use mesh_testkit::fixtures::{controller, module_name, node};
 use mesh_tests::amqp::{self, Fixture};
 use mesh_tests::servers::Proxy;
-use mesh_tests::servers::nats::{self, Account, MeshServer, User};
+use mesh_tests::servers::nats::{self, Account, MeshCluster, MeshServer, User};
 use mesh_tests::servers::rabbit::{self, RabbitServer};
 use serde_json::json;
 use tempfile::TempDir;
@@ -24,6 +24,7 @@ use crate::{AUDIT, MAIL, manifest};
 pub(crate) enum Kind {
     Memory,
     Nats,
+    Cluster,
     Amqp,
 }
 
@@ -36,6 +37,7 @@ pub(crate) enum Server {
     /// A server with separate accounts for the streams (BUS) and the clients (EDGE). The extra
     /// users `tap-bus` and `tap-edge` may read everything.
     Nats(Box<MeshServer>),
+    Cluster(Box<MeshCluster>),
     /// A virtual host on the RabbitMQ node that all tests share, and the proxy through which `mail`
     /// reaches it.
     Amqp(Fixture, Proxy),
@@ -86,6 +88,11 @@ impl Backend {
                 }
                 Server::Nats(Box::new(MeshServer::launch(layout).await.unwrap()))
             }
+            Kind::Cluster => {
+                let cluster =
+                    MeshCluster::launch_with(nats::Layout::split(&mesh).unwrap(), |_, file| file);
+                Server::Cluster(Box::new(cluster.await.unwrap()))
+            }
             Kind::Amqp => {
                 let fixture = match rabbit {
                     Some(server) => Fixture::empty(server).await,
@@ -112,6 +119,7 @@ impl Backend {
         let credential = match &self.server {
             Server::Memory { mesh, .. } => return mesh.controller().clone(),
             Server::Nats(server) => server.credential(nats_user).unwrap(),
+            Server::Cluster(cluster) => cluster.credential(nats_user).unwrap(),
             Server::Amqp(fixture, _) => fixture.credential("substrate"),
         };
         mesh_sdk::connect(self.write(nats_user, &credential)).await.unwrap()
@@ -126,6 +134,7 @@ impl Backend {
                 Credential::parse(document.to_string()).unwrap()
             }
             Server::Nats(server) => server.credential(&format!("{module}.{node}")).unwrap(),
+            Server::Cluster(cluster) => cluster.credential(&format!("{module}.{node}")).unwrap(),
             Server::Amqp(fixture, proxy) => {
                 let address = if module == "mail" { proxy.address() } else { fixture.address };
                 fixture.credential_at(&format!("{node}.{module}"), address)

@@ -48,7 +48,7 @@ async fn rotate(backend: &mut Backend) -> Credential {
             let url = url.replace(&fixture.address.to_string(), &proxy.address().to_string());
             amqp::credential(&url, &fixture.fingerprint, &user)
         }
-        Server::Memory { .. } => panic!("the in-memory broker has no passwords"),
+        _ => unreachable!("not a single server"),
     }
 }
 
@@ -83,7 +83,7 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
     match &backend.server {
         Server::Nats(server) => server.server().restart().await.unwrap(),
         Server::Amqp(_, proxy) => proxy.cut().await,
-        Server::Memory { .. } => {}
+        _ => {}
     }
     wait_for_disconnect(&mail, &format!("module audit on {NODE}")).await;
     assert_eq!(mail.principal(), &module(NODE, "mail"));

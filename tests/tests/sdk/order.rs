@@ -10,6 +10,7 @@ use mesh_tests::amqp::{TIMEOUT, wait};
 use tokio::sync::watch;
 
 use crate::backend::{Backend, Kind};
+use crate::{AUDIT, MAIL};
 
 const EVENTS: u32 = 240;
 
@@ -67,17 +68,16 @@ async fn consume(backend: &Backend, history: &Shared, count: u32) -> Broker {
 
 on_backends!(events_of_a_key_are_handled_in_order: memory => Memory, nats => Nats, amqp => Amqp);
 async fn events_of_a_key_are_handled_in_order(kind: Kind) {
-    let backend = Backend::start(kind).await;
+    let backend =
+        Backend::with_modules(kind, "n1", &[MAIL, &format!("{AUDIT}[delivery]\nordered = true")])
+            .await;
     let (mail, history) = (backend.broker("mail").await, Shared::default());
     for number in 0..EVENTS {
         mail.publish("sent", &number).await.unwrap();
     }
-    // The order is preserved when another reader takes over, except on RabbitMQ, where a quorum
-    // queue reorders requeued messages.
-    if kind != Kind::Amqp {
-        let report = consume(&backend, &history, EVENTS / 3).await.close(TIMEOUT).await;
-        assert!(report.released > 0, "{report:?}");
-    }
+    // The order is preserved when another reader takes over.
+    let report = consume(&backend, &history, EVENTS / 3).await.close(TIMEOUT).await;
+    assert!(report.released > 0, "{report:?}");
     consume(&backend, &history, EVENTS).await.close(TIMEOUT).await;
 
     let history = history.borrow();

@@ -154,6 +154,7 @@ async fn capture(kind: Kind) -> Vec<Captured> {
     let backend = Backend::start(kind).await;
     let mut captured = Vec::new();
     match &backend.server {
+        Server::Cluster(_) => unreachable!("not captured"),
         Server::Memory { mesh, .. } => {
             let tap = mesh.broker().connect(controller(), Permissions::allow_all()).unwrap();
             let mut subscriptions = Vec::new();

@@ -16,7 +16,6 @@
 //! In the watch commands, `id` identifies the watch and is chosen by the client.
 
 use std::collections::{BTreeMap, HashMap};
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use mesh_core::json::RawJson;
 use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, MxUri, Profile, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, ErrorKind, SubscribeOptions, TransportError};
+use mesh_core::text::error_chain;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -350,14 +350,6 @@ fn watch_path(id: &str) -> Option<MxPath<'static>> {
 
 fn raw_value(json: &RawJson<'_>) -> serde_json::Result<Box<RawValue>> {
     RawValue::from_string(json.as_str().to_owned())
-}
-
-/// Formats an error with the causes that its message does not already contain.
-fn error_chain(error: &(dyn Error + 'static)) -> String {
-    let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    causes.map(ToString::to_string).fold(error.to_string(), |text, cause| {
-        if text.contains(&cause) { text } else { format!("{text}: {cause}") }
-    })
 }
 
 /// An error from an [`AdminClient`].

@@ -229,10 +229,9 @@ pub fn sync_warning(snapshot: &Snapshot) -> Option<&'static str> {
 #[must_use]
 pub fn check_imports(subscriptions: &[String], accounts: &ManagedAccounts) -> Option<Finding> {
     let ManagedAccounts { modules, streams, .. } = accounts;
-    let inactive = Export::all().into_iter().find_map(|export| match export {
-        Export::Service(filter) if !subscriptions.contains(&filter.to_string()) => Some(filter),
-        _ => None,
-    });
+    let exports = Export::all();
+    let mut services = exports.iter().filter_map(Export::service);
+    let inactive = services.find(|filter| !subscriptions.contains(&filter.to_string()));
     let subject = inactive.filter(|_| modules != streams)?;
     let message =
         format!("modules cannot publish: {subject} is not routed from {modules} to {streams}");

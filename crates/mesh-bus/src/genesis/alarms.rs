@@ -19,6 +19,10 @@ use super::run::{Genesis, Report, if_supported};
 const ALARM_PERCENT: u64 = 80;
 /// The time within which maintenance normally forwards a failure record.
 const FORWARDING_TIME: Duration = Duration::from_secs(5);
+/// How long a consumer with a backlog may go without an acknowledgement.
+const STALL_TIME: Duration = Duration::from_secs(30);
+/// The number of stored events from which their average size is trusted.
+const MIN_SAMPLE: u64 = 1000;
 const PAUSED: &str = "paused for a cutover";
 const PAUSED_HINT: &str = "run `mesh cutover status` to see what the cutover is waiting for";
 
@@ -70,11 +74,11 @@ pub(super) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
 
 /// Describes the process that receives from a consumer.
 fn subscriber(ConsumerRef { stream, consumer }: &ConsumerRef) -> String {
-    match (stream, consumer.module()) {
-        (StreamName::Events, Some((node, module))) => format!("{module} on {node}"),
-        (StreamName::Events, None) => format!("the subscriber of {consumer}"),
-        (StreamName::Nodes, _) => format!("the host of {consumer}"),
-        (StreamName::Builds, _) => "a builder".to_owned(),
+    match stream {
+        // The name of an event consumer need not be that of its current module or node.
+        StreamName::Events => format!("the module that reads {consumer}"),
+        StreamName::Nodes => format!("the host of {consumer}"),
+        StreamName::Builds => "a builder".to_owned(),
         _ => "the controller".to_owned(),
     }
 }
@@ -89,6 +93,14 @@ pub(super) struct Progress<'a> {
 
 impl Progress<'_> {
     pub(super) fn alarm(&self) -> Option<Alarm> {
+        let mut alarm = self.condition()?;
+        if let Some(event) = &self.status.oldest_event {
+            alarm.message += &format!("; the oldest is {event}");
+        }
+        Some(alarm)
+    }
+
+    fn condition(&self) -> Option<Alarm> {
         let Self { status, config, since_ack } = self;
         let (consumer, subscriber) = (&status.consumer, subscriber(&status.consumer));
         let pending = status.pending.filter(|pending| *pending > 0)?;
@@ -100,38 +112,60 @@ impl Progress<'_> {
         }
         let in_flight = status.in_flight.unwrap_or(0);
         let acked_within = |limit| since_ack.is_some_and(|elapsed| elapsed < limit);
-        // A saturated process unsubscribes while it works through its deliveries.
-        let is_busy = in_flight > 0 && acked_within(config.ack_wait);
         // A host may still be starting. If it stays away, the controller reports a quiet node.
-        if status.has_subscriber == Some(false) && !is_busy && consumer.stream != StreamName::Nodes
-        {
+        if status.has_subscriber == Some(false) && consumer.stream != StreamName::Nodes {
             return Some(Alarm::new(
                 format!("consumer {consumer} has {pending} pending messages and no subscriber"),
-                format!("check that {subscriber} is connected and that its handlers are not hung"),
+                format!("check that {subscriber} is running and connected"),
             ));
         }
         let seconds = status.oldest_unsettled_seconds?;
         let age = Duration::from_secs(seconds);
         let hint = format!(
-            "check the log of {subscriber} for failing or hung handlers, and that it runs the \
+            "check the log of {subscriber} for failing, hung or crashing handlers, and that it runs the \
              current manifest"
         );
-        if in_flight >= config.max_ack_pending as u64 && age >= config.ack_wait && !is_busy {
-            let message = format!(
-                "consumer {consumer} is making no progress: {in_flight} unacknowledged events fill \
-                 its `max_in_flight` window"
-            );
-            return Some(Alarm::new(message, hint));
-        }
+        let redelivered = status.redelivered.unwrap_or(0);
+        let is_stalled = age >= STALL_TIME && !acked_within(STALL_TIME);
+        // The redeliveries of an ordered consumer come from a takeover, not from retries.
+        let is_mostly_retries = !config.ordered && age >= STALL_TIME && redelivered * 2 > in_flight;
+        let is_full = in_flight >= config.max_ack_pending as u64;
         // While events are undelivered, an old one may only be the head of a long backlog.
-        (in_flight == pending && age >= config.ack_wait * 2 && acked_within(age)).then(|| {
-            let message = format!(
-                "consumer {consumer} has not acknowledged an event from {seconds} s ago, while \
-                 later events proceed"
-            );
-            Alarm::new(message, hint)
-        })
+        let is_left_behind = in_flight == pending && age >= STALL_TIME * 2;
+        let condition = if is_full && (is_stalled || is_mostly_retries) {
+            format!(
+                "is making no progress: {in_flight} unacknowledged events fill its `max_in_flight` window"
+            )
+        } else if is_stalled && (1..pending).contains(&in_flight) {
+            // A process also stops pulling when its handlers are busy, or when it holds 64 MiB.
+            let waiting = pending - in_flight;
+            format!(
+                "is making no progress: {waiting} events wait behind {in_flight} unacknowledged ones"
+            )
+        } else if is_left_behind && acked_within(age) {
+            format!(
+                "has not acknowledged an event from {seconds} s ago, while later events proceed"
+            )
+        } else if is_left_behind && redelivered > 0 {
+            format!("keeps redelivering {redelivered} events")
+        } else {
+            return None;
+        };
+        Some(Alarm::new(format!("consumer {consumer} {condition}"), hint))
     }
+}
+
+/// Returns an alarm if the backlog on one subject could fill EVENTS, and so block all publishers.
+/// A stream that has never been busy raises none, because a few events give no useful average.
+fn subject_share(events: &Log) -> Option<Alarm> {
+    let average = events.bytes.checked_div(events.messages).filter(|average| *average > 0)?;
+    let safe_limit = events.max_bytes / 2 / average;
+    (events.messages >= MIN_SAMPLE && events.max_per_subject > safe_limit).then(|| {
+        Alarm::new(
+            format!("events average {average} bytes, so a stopped consumer's backlog on one subject can take over half of EVENTS"),
+            format!("lower `max_messages_per_subject` to {safe_limit} or raise `max_bytes` in `[bus.events]`"),
+        )
+    })
 }
 
 /// Returns an alarm if the consumer's oldest unsettled event is about to age out.
@@ -167,6 +201,7 @@ pub(super) async fn trimming(
             }
         }
     }
+    alarms.extend(subject_share(&events));
     let is_stream_full = percent(events.bytes, events.max_bytes) >= ALARM_PERCENT;
     if !is_stream_full && percent(events.messages, events.max_per_subject) < ALARM_PERCENT {
         return Ok(alarms);
@@ -295,26 +330,46 @@ mod tests {
     use super::*;
 
     #[test]
+    fn large_events_need_a_lower_limit_per_subject() {
+        let hint = |messages: u64, size: u64| {
+            let events = Log {
+                created: Timestamp::from_millis(0),
+                first: 1,
+                last: messages,
+                messages,
+                bytes: messages * size,
+                max_bytes: 1 << 30,
+                max_per_subject: 250_000,
+            };
+            subject_share(&events).map(|alarm| alarm.hint)
+        };
+        assert_eq!([hint(1000, 2048), hint(10, 8192), hint(0, 0)], [None, None, None]);
+        assert!(hint(1000, 8192).unwrap().contains("to 65536"));
+    }
+
+    #[test]
     fn progress_alarm_distinguishes_stalled_from_busy_consumers() {
-        // Pending, in flight, subscribed, oldest event's age, seconds since the last ack, alarm.
-        for (pending, in_flight, has_subscriber, age, since_ack, expected) in [
-            (900, 0, false, 5, Some(1), Some("no subscriber")),
-            (900, 256, false, 500, Some(30), Some("no subscriber")),
-            (900, 256, false, 500, Some(29), None),
-            (900, 256, true, 500, Some(30), Some("no progress")),
-            (900, 256, true, 30, None, Some("no progress")),
-            (900, 256, true, 29, None, None),
-            (900, 255, true, 500, Some(1), None),
-            (3, 3, true, 60, Some(40), Some("later events proceed")),
-            (3, 3, true, 59, Some(40), None),
-            (1, 1, true, 60, Some(600), None),
+        // Pending, in flight, redelivered, subscribed, oldest event's age, seconds since the last ack.
+        for (pending, in_flight, redelivered, has_subscriber, age, since_ack, expected) in [
+            (900, 0, 0, false, 5, Some(1), Some("no subscriber")),
+            (9000, 4096, 0, true, 500, Some(29), None),
+            (9000, 4096, 4000, true, 500, Some(1), Some("`max_in_flight`")),
+            (9000, 4096, 0, true, 30, None, Some("`max_in_flight`")),
+            (9000, 4096, 0, true, 29, None, None),
+            (9000, 4095, 4000, true, 500, Some(1), None),
+            (900, 70, 0, true, 500, Some(30), Some("830 events wait behind 70")),
+            (3, 3, 0, true, 60, Some(40), Some("later events proceed")),
+            (3, 3, 0, true, 59, Some(40), None),
+            (1, 1, 0, true, 60, Some(600), None),
+            (2, 2, 2, true, 60, None, Some("keeps redelivering 2 events; the oldest is e1")),
         ] {
             let status = ConsumerStatus {
                 consumer: consumer(StreamName::Events, "n1_mail"),
                 exists: true,
                 pending: Some(pending),
                 in_flight: Some(in_flight),
-                redelivered: None,
+                redelivered: Some(redelivered),
+                oldest_event: Some("e1".to_owned()),
                 has_subscriber: Some(has_subscriber),
                 paused: false,
                 dead_letters: None,

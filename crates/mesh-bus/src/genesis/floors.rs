@@ -224,6 +224,25 @@ pub async fn oldest_unsettled(
     Ok(found.pop_first())
 }
 
+/// Returns the floor of a consumer that starts with the first event stored at or after `time`.
+pub(crate) async fn floor_at(
+    admin: &dyn Administration,
+    events: &Log,
+    time: Timestamp,
+) -> Result<u64, TransportError> {
+    // A binary search. Events through `low` are older, and those after `high` are not.
+    let mut low = events.first.saturating_sub(1);
+    let mut high = events.last;
+    while low < high {
+        let from = low.midpoint(high) + 1;
+        match admin.read(StreamName::Events, Position::Next { from, filter: None }).await? {
+            Some(event) if event.time < time => low = from,
+            _ => high = from - 1,
+        }
+    }
+    Ok(low)
+}
+
 /// The state of a stream on a broker that has sequence numbers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Log {

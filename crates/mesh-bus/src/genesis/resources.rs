@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt as _, stream};
 use mesh_core::dead_letter::DeadLetter;
-use mesh_core::port::{AckFloor, Administration, ErrorKind, Position, TransportError};
+use mesh_core::event::EVENT_ID;
+use mesh_core::port::{
+    AckFloor, Administration, ErrorKind, Position, StoredMessage, TransportError,
+};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec};
 use serde::Serialize;
@@ -86,6 +89,9 @@ pub struct ConsumerStatus {
     pub dead_letters: Option<u64>,
     /// For an event consumer with a backlog, the age in seconds of its oldest unsettled event.
     pub oldest_unsettled_seconds: Option<u64>,
+    /// The subject and ID of that event, if it has been delivered. The ID is untrusted, so escape it
+    /// for display.
+    pub oldest_event: Option<String>,
 }
 
 impl ConsumerStatus {
@@ -105,7 +111,18 @@ impl ConsumerStatus {
             Some(floor) => oldest_unsettled(admin, floor).await?,
             None => None,
         };
+        let oldest_event =
+            match oldest.filter(|_| state.is_some_and(|state| state.in_flight > Some(0))) {
+                Some(event) => {
+                    admin.read(StreamName::Events, Position::Sequence(event.sequence)).await?
+                }
+                None => None,
+            };
         Ok(Self {
+            oldest_event: oldest_event.map(|StoredMessage { message, .. }| {
+                let id = message.headers().value(EVENT_ID).unwrap_or("unknown");
+                format!("{} with ID {id:.100}", message.subject())
+            }),
             consumer: consumer.clone(),
             exists,
             pending: state.map(|state| state.backlog()),

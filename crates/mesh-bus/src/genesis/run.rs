@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::drift::{Approval, DriftReport, DriftStatus, Usage};
 use super::fence::is_events_subjects;
-use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers};
+use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers, floor_at};
 use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
 use super::serde_text;
 
@@ -152,7 +152,8 @@ impl<'a> Genesis<'a> {
     }
 
     /// Records the event consumers in `floors`, and recreates a recorded consumer after its ack
-    /// floor. By default, a missing event consumer starts at new events.
+    /// floor. A consumer without a record starts at its [start time](Topology::start_time). By
+    /// default, every missing event consumer starts at new events.
     ///
     /// The file is not used on a broker without sequence numbers, and a dry run does not change it.
     #[must_use]
@@ -210,6 +211,12 @@ impl<'a> Genesis<'a> {
             let mut drift = admin.assert(&part, DriftMode::Report).await?;
             drift.retain(|drift| !(opens_events && is_events_size(drift)));
             drift.retain(|drift| !(self.fenced && is_events_subjects(drift)));
+            if mode == Mode::Reconcile {
+                let removed = self.remove_push_consumers(connection, &mut drift).await;
+                for consumer in removed.map_err(during("replacing push consumers"))? {
+                    existing.remove(&Resource::Consumer(consumer));
+                }
+            }
             let usage = Usage { admin, topology, now: connection.clock().now() };
             report.drift = self.handle_drift(&usage, &part, drift, mode).await?;
         }
@@ -274,6 +281,32 @@ impl<'a> Genesis<'a> {
         Ok(existing)
     }
 
+    /// Deletes the event consumers that are push consumers, which the server cannot convert, and
+    /// removes their drift. The run then recreates them after their recorded floors.
+    async fn remove_push_consumers(
+        &self,
+        connection: &Connection,
+        drift: &mut Vec<Drift>,
+    ) -> Result<Vec<ConsumerRef>, TransportError> {
+        let admin = connection.administration()?;
+        let mut removed = Vec::new();
+        for consumer in event_consumers(self.topology).map(|spec| &spec.reference) {
+            let name = consumer.to_string();
+            let is_push =
+                drift.iter().any(|drift| drift.object == name && drift.field == "deliver_subject");
+            // A new consumer would have the new filters, and would not be paused for a cutover.
+            let is_replaceable = is_push
+                && !drift.iter().any(|drift| drift.object == name && drift.field == "filters")
+                && admin.inspect_consumer(consumer).await?.is_some_and(|state| !state.paused);
+            if is_replaceable && self.record_floors(connection).await?.is_some() {
+                admin.retire(consumer).await?;
+                drift.retain(|drift| drift.object != name);
+                removed.push(consumer.clone());
+            }
+        }
+        Ok(removed)
+    }
+
     async fn handle_drift(
         &self,
         usage: &Usage<'_>,
@@ -324,12 +357,18 @@ impl<'a> Genesis<'a> {
         let listed = admin.ack_floors(StreamName::Events).await?;
         let mut known: BTreeSet<_> = listed.iter().filter_map(consumer_name).collect();
         for spec in event_consumers(self.topology) {
-            let start =
-                Floor { sequence: events.last, filters: spec.filters.clone(), oldest: None };
-            let record = floors.consumers.entry(spec.reference.consumer.clone()).or_insert(start);
+            let name = &spec.reference.consumer;
+            let sequence = match self.topology.start_time(name) {
+                Some(time) if !floors.consumers.contains_key(name) => {
+                    floor_at(admin, &events, time).await?
+                }
+                _ => events.last,
+            };
+            let start = Floor { sequence, filters: spec.filters.clone(), oldest: None };
+            let record = floors.consumers.entry(name.clone()).or_insert(start);
             // A stream that was restored from a backup can end before the recorded floor.
             record.sequence = record.sequence.min(events.last);
-            known.insert(&spec.reference.consumer);
+            known.insert(name);
         }
         floors.record(&listed);
         floors.consumers.retain(|name, _| known.contains(name));

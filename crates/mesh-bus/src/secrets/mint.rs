@@ -1,5 +1,7 @@
 //! Secret generation.
 
+use std::collections::BTreeMap;
+
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use mesh_core::credential::{
@@ -7,7 +9,7 @@ use mesh_core::credential::{
 };
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Bus;
-use mesh_core::name::{InstanceName, UserName};
+use mesh_core::name::{ConsumerName, InstanceName, ModuleName, UserName};
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use rustls_pki_types::CertificateDer;
@@ -69,7 +71,7 @@ impl Method {
     }
 }
 
-/// The broker address, certificate pins and legacy modules that go into a credential.
+/// The broker address, certificate pins, legacy modules and consumers that go into a credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// A URL without a login: `tls://host:port` or `amqps://host:port/vhost`.
@@ -80,6 +82,30 @@ pub struct Endpoint {
     pub fingerprints: Fingerprints,
     /// The legacy modules of an AMQP bus.
     pub legacy: LegacyModules,
+    /// The consumers that assignments name, on a NATS bus.
+    pub consumers: BTreeMap<ModuleName, ConsumerName>,
+}
+
+impl Endpoint {
+    /// Returns the credential with which `principal` logs in at this endpoint.
+    ///
+    /// # Errors
+    /// Fails if the URL needs a login and `login` is `None`.
+    pub fn credential(
+        &self,
+        principal: &Principal,
+        login: Option<&Login>,
+    ) -> Result<Credential, StoreError> {
+        let url = login.cloned().into_iter().fold(self.url.clone(), BrokerUrl::with_login);
+        let consumer = match principal {
+            Principal::Module { module, .. } => self.consumers.get(module).cloned(),
+            _ => None,
+        };
+        Ok(Credential::new(principal.clone(), url, self.fingerprints.clone())?
+            .with_servers(self.servers.clone())
+            .with_legacy(self.legacy.clone())
+            .with_consumer(consumer))
+    }
 }
 
 /// Returns the fingerprint of the first certificate in a PEM file.
@@ -121,11 +147,7 @@ impl Minted {
         endpoint: &Endpoint,
         recipients: &[Recipient],
     ) -> Result<Secret, StoreError> {
-        let url = endpoint.url.clone().with_login(self.login.clone());
-        let mut credential =
-            Credential::new(principal.clone(), url, endpoint.fingerprints.clone())?
-                .with_servers(endpoint.servers.clone())
-                .with_legacy(endpoint.legacy.clone());
+        let mut credential = endpoint.credential(principal, Some(&self.login))?;
         if matches!(principal, Principal::Module { .. }) {
             credential = credential.with_mesh(self.mesh_id.clone());
         }

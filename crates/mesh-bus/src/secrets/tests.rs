@@ -42,6 +42,7 @@ fn endpoint() -> Endpoint {
         servers: vec!["bus.example:4222".parse().unwrap(), "b.example:4222".parse().unwrap()],
         fingerprints: pin.into(),
         legacy: mesh_core::credential::LegacyModules::default(),
+        consumers: [].into(),
     }
 }
 

@@ -414,8 +414,9 @@ accounts {
     #[test]
     fn cluster_block_must_require_mutual_tls_and_protect_the_jetstream_api() {
         let cluster = "cluster { name: m, listen: a, routes: [b], no_advertise: true, \
-                       permissions { import { deny: ['$JS.API.STREAM.>', '$JS.API.CONSUMER.>'] } }, \
+                       permissions { import { deny: DENY } }, \
                        tls { cert_file: c, key_file: k, ca_file: r, verify: true, timeout: 5 } }";
+        let cluster = &cluster.replace("DENY", &format!("{ROUTE_DENY:?}").replace('"', "'"));
         let errors = |cluster| Lint::check(edited("", &format!("{cluster}\n")).root()).errors;
         assert_eq!(errors(cluster.to_owned()), [""; 0]);
         for (from, to) in [

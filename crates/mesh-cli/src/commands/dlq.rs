@@ -91,6 +91,16 @@ fn parse_consumer(text: &str) -> Result<ConsumerName, NameError> {
     }
 }
 
+/// Returns the `consumer` of the assignment that `name` refers to by its module.
+fn named_consumer(files: &MeshFiles, name: &ConsumerName) -> Option<ConsumerName> {
+    let (node, module) = match name.module() {
+        Some((node, module)) => (Some(node), module),
+        None => (None, name.as_str().parse().ok()?),
+    };
+    let assigned = files.mesh().module(&module)?;
+    assigned.consumer.clone().filter(|_| node.is_none_or(|node| assigned.nodes.contains(&node)))
+}
+
 fn parse_reason(name: &str) -> Result<DeadLetterReason, &'static str> {
     DeadLetterReason::ALL.into_iter().find(|reason| reason.as_str() == name).ok_or("unknown reason")
 }
@@ -106,7 +116,7 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         Command::List(args) | Command::Show(args) => (args, false),
         Command::Replay(args) | Command::Drop(args) => (&args.select, !args.all),
     };
-    let selection = Selection {
+    let mut selection = Selection {
         ids: args.ids.iter().cloned().collect(),
         consumer: args.consumer.clone(),
         reason: args.reason,
@@ -119,6 +129,8 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
     }
     let project = args.mesh.project(shell)?;
     let files = project.files()?;
+    selection.consumer =
+        selection.consumer.map(|name| named_consumer(&files, &name).unwrap_or(name));
     if matches!(command, Command::Replay(_)) {
         project.check_replay()?;
     }

@@ -12,10 +12,11 @@ use serde::Serialize;
 use crate::shell::style::{ERROR, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit};
 
-/// Returns `n1.shop` for a module's consumer, and the name on the broker for any other.
+/// Returns `n1.shop` or `shop` for an event consumer, and the name on the broker for any other.
 pub(crate) fn consumer_name(consumer: &ConsumerRef) -> String {
     match consumer.consumer.module().filter(|_| consumer.stream == StreamName::Events) {
         Some((node, module)) => format!("{node}.{module}"),
+        None if consumer.stream == StreamName::Events => consumer.consumer.to_string(),
         None => consumer.to_string(),
     }
 }

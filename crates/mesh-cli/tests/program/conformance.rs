@@ -100,6 +100,7 @@ fn careless_sdk_fails_exactly_the_cases_for_its_defects() {
         ("tools/refuses-expired-request", "expected `MESH.TIMED_OUT`"),
         ("tools/refuses-non-json-input", "expected `MESH.BAD_REQUEST`"),
         ("tools/checks-reply-address", "the reply address is not an inbox"),
+        ("tools/drops-redirected-deliveries", r#"actual `"redirected"`"#),
         ("tools/calls-tool", "headers.content-type: - expected"),
         ("tools/reports-tool-failure", "reply: - expected `_INBOX.sample."),
         ("tools/distinguishes-call-failures", "expected `no-responders`"),

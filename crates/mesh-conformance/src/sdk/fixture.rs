@@ -48,6 +48,7 @@ pub(crate) enum Step {
     Send(Value),
     Expect(Value),
     Inject(Value),
+    Redirect(Value),
     Observe(Value),
     Backlog(u64),
     Stop,

@@ -24,6 +24,7 @@ const LIBRARY_TIMEOUT: Duration = Duration::from_secs(3600);
 pub struct NatsWire {
     node: NodeName,
     peer: Client,
+    controller: jetstream::Context,
     controller_edge: Client,
     events: Stream,
     advisories: Stream,
@@ -52,6 +53,7 @@ impl NatsWire {
                 controller_edge.subscribe(format!("_INBOX.controller.{node}.sample.>")).await?,
             ),
             node,
+            controller: jetstream,
             peer,
             controller_edge,
             last_injected: None,
@@ -91,6 +93,22 @@ impl Wire for NatsWire {
             client.publish_with_reply_and_headers(subject, reply, headers, body).await?;
         } else {
             client.publish_with_headers(subject, headers, body).await?;
+        }
+        Ok(())
+    }
+
+    async fn redirect(&mut self, address: &str) -> Result<(), WireError> {
+        let consumer = format!("{}_peer", self.node);
+        let subject = format!("mesh.replay.{consumer}.sample.order.placed");
+        self.controller.publish(subject, "\"redirected\"".into()).await?.await?;
+        let pull = format!("$JS.API.CONSUMER.MSG.NEXT.EVENTS.{consumer}");
+        let delivered = async || {
+            self.events.consumer_info(&consumer).await.map(|info| info.delivered.consumer_sequence)
+        };
+        let before = delivered().await?;
+        self.peer.publish_with_reply(pull, address.to_owned(), "1".into()).await?;
+        while delivered().await? == before {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

@@ -16,6 +16,7 @@ pub(crate) enum Command {
     Connect,
     Publish { event: String, body: String, id: Option<String> },
     Subscribe { pattern: String, outcome: HandlerOutcome },
+    SubscribeAll { patterns: Vec<String> },
     Serve { tool: String, failure: Option<Failure> },
     Call { module: String, tool: String, body: String, timeout_ms: u64 },
     Provide,

@@ -17,7 +17,8 @@ use mesh_sdk::core::provision::ProvisionKey;
 use mesh_sdk::core::tool::ToolFailure;
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};
 use mesh_sdk::{
-    Broker, HandlerError, OutgoingEvent, ReceivedEvent, RequestError, ToolCall, ToolRequest,
+    Broker, HandlerError, Handlers, OutgoingEvent, ReceivedEvent, RequestError, ToolCall,
+    ToolRequest,
 };
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -75,6 +76,14 @@ async fn execute(broker: &mut Option<Broker>, line: &str) -> Result<Reply, Comma
             let filter = pattern.clone();
             let handler = move |event| handle_event(pattern.clone(), event, outcome);
             connected?.subscribe(filter, handler).await?;
+        }
+        Command::SubscribeAll { patterns } => {
+            let handlers = patterns.into_iter().fold(Handlers::new(), |handlers, pattern| {
+                handlers.on(pattern.clone(), move |event| {
+                    handle_event(pattern.clone(), event, HandlerOutcome::Succeed)
+                })
+            });
+            connected?.subscribe_all(handlers).await?;
         }
         Command::Serve { tool, failure } => {
             let name = tool.clone();

@@ -57,6 +57,10 @@ impl Interpreter<'_> {
             Step::Send(command) => self.driver.send(&substitute(command, &self.variables)).await,
             Step::Expect(lines) => self.expect(substitute(lines, &self.variables)).await?,
             Step::Inject(message) => self.inject(self.message(message)).await?,
+            Step::Redirect(address) => {
+                let address = substitute(address, &self.variables);
+                self.wire.redirect(address.as_str().unwrap_or_default()).await?;
+            }
             Step::Observe(message) => self.observe(self.message(message)).await?,
             Step::Backlog(count) => self.await_backlog(*count).await?,
             Step::Stop => {

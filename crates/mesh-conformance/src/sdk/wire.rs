@@ -63,6 +63,11 @@ pub trait Wire: Send {
     /// Publishes a message, and waits for its confirmation if it is an event.
     async fn inject(&mut self, sender: Sender, message: Message) -> Result<(), WireError>;
 
+    /// Makes the broker deliver an event of `peer`'s consumer to `address`, if a client can do that.
+    async fn redirect(&mut self, _address: &str) -> Result<(), WireError> {
+        Ok(())
+    }
+
     /// Waits for the next message from `source`.
     async fn observe(&mut self, source: Source) -> Result<Message, WireError>;
 

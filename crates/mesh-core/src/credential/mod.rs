@@ -43,7 +43,7 @@ use serde::Serialize;
 
 use crate::identity::Principal;
 use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
-use crate::name::{InstanceName, ModuleName, NameError, NodeName, TokenId};
+use crate::name::{ConsumerName, InstanceName, ModuleName, NameError, NodeName, TokenId};
 
 pub use address::ServerAddress;
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
@@ -68,6 +68,7 @@ pub struct Credential {
     servers: Vec<ServerAddress>,
     fingerprints: Fingerprints,
     mesh: Option<InstanceName>,
+    consumer: Option<ConsumerName>,
     legacy: LegacyModules,
 }
 
@@ -182,7 +183,15 @@ impl Credential {
         fingerprints: Fingerprints,
     ) -> Result<Self, CredentialError> {
         let (url, legacy) = (require_login(url)?, LegacyModules::default());
-        Ok(Self { principal, url, servers: Vec::new(), fingerprints, mesh: None, legacy })
+        Ok(Self {
+            principal,
+            url,
+            servers: Vec::new(),
+            fingerprints,
+            mesh: None,
+            consumer: None,
+            legacy,
+        })
     }
 
     /// Parses a scoped credential document.
@@ -217,9 +226,10 @@ impl Credential {
             }
         };
         let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
+        let consumer = fields.has("consumer").then(|| fields.name("consumer")).transpose()?;
         let legacy = fields.legacy()?;
         let credential = Self::new(principal, fields.url()?, fields.fingerprints()?)?;
-        Ok(Self { mesh, legacy, servers: fields.servers()?, ..credential })
+        Ok(Self { mesh, consumer, legacy, servers: fields.servers()?, ..credential })
     }
 
     /// Sets the [members of the cluster](Self::servers).
@@ -245,6 +255,18 @@ impl Credential {
     #[must_use]
     pub fn legacy(&self) -> &LegacyModules {
         &self.legacy
+    }
+
+    /// Sets the [`consumer`](Self::consumer).
+    #[must_use]
+    pub fn with_consumer(self, consumer: Option<ConsumerName>) -> Self {
+        Self { consumer, ..self }
+    }
+
+    /// Returns the module's event consumer on NATS, or `None` for the default, `<node>_<module>`.
+    #[must_use]
+    pub fn consumer(&self) -> Option<&ConsumerName> {
+        self.consumer.as_ref()
     }
 
     /// Sets the [ID of the mesh](Self::mesh).
@@ -320,6 +342,8 @@ impl Credential {
             #[serde(skip_serializing_if = "Option::is_none")]
             mesh: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
+            consumer: Option<&'a ConsumerName>,
+            #[serde(skip_serializing_if = "Option::is_none")]
             legacy: Option<serde_json::Value>,
         }
         let (kind, name) = self.principal.inbox_tokens();
@@ -329,6 +353,7 @@ impl Credential {
             servers: &self.servers,
             fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
             mesh: self.mesh.as_ref().map(InstanceName::as_str),
+            consumer: self.consumer.as_ref(),
             legacy: match &self.legacy {
                 LegacyModules::All => Some(true.into()),
                 LegacyModules::Listed(modules) if modules.is_empty() => None,

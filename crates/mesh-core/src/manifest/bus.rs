@@ -125,7 +125,7 @@ pub struct EventLimits {
     /// [`MAX_AGE`](Self::MAX_AGE). Default: 7 days.
     pub max_age: Duration,
     /// The number of stored events per subject, above which new events on that subject are
-    /// rejected. Default: 1,000,000. It has no effect on RabbitMQ.
+    /// rejected. Default: 250,000. It has no effect on RabbitMQ.
     pub max_messages_per_subject: u64,
 }
 
@@ -231,7 +231,7 @@ impl Default for EventLimits {
         Self {
             max_bytes: 1024 * 1024 * 1024,
             max_age: Duration::from_secs(7 * 24 * 60 * 60),
-            max_messages_per_subject: 1_000_000,
+            max_messages_per_subject: 250_000,
         }
     }
 }

@@ -13,19 +13,42 @@ pub struct DeliverySettings {
     /// The keys `max_attempts`, `initial_delay` and `max_delay`.
     pub retry: RetryPolicy,
     /// The maximum number of events that are delivered and not yet settled, including those that
-    /// wait for a retry. On NATS, all replicas of the module on a node share it. From 1 to
-    /// 10,000. Default: 256.
-    pub max_in_flight: usize,
+    /// wait for a retry. From 1 to 10,000.
+    ///
+    /// On NATS, the limit applies to the consumer, and defaults to 4,096. On AMQP, it is the prefetch
+    /// of each process, and defaults to the number of concurrent handlers plus 64.
+    pub max_in_flight: Option<usize>,
+    /// Whether one process handles the events while the others stand by. Ordering by key requires
+    /// this. Default: `false`.
+    pub ordered: bool,
     /// How long a handler may run before it is cancelled, which counts as a failure. From 10 ms to
     /// 24 hours. Default: 5 minutes.
     pub handler_timeout: Duration,
+}
+
+impl DeliverySettings {
+    /// The upper limit of `max_in_flight`.
+    pub const MAX_IN_FLIGHT: u16 = 10_000;
+
+    /// Returns the settings of the module's consumer.
+    #[must_use]
+    pub fn consumer_config(&self) -> ConsumerConfig {
+        let default = ConsumerConfig::for_stream(StreamName::Events);
+        ConsumerConfig {
+            ack_wait: if self.ordered { ORDERED_ACK_WAIT } else { default.ack_wait },
+            max_ack_pending: self.max_in_flight.unwrap_or(default.max_ack_pending),
+            ordered: self.ordered,
+            ..default
+        }
+    }
 }
 
 impl Default for DeliverySettings {
     fn default() -> Self {
         Self {
             retry: RetryPolicy::default(),
-            max_in_flight: ConsumerConfig::for_stream(StreamName::Events).max_ack_pending,
+            max_in_flight: None,
+            ordered: false,
             handler_timeout: Duration::from_secs(5 * 60),
         }
     }
@@ -84,14 +107,22 @@ impl RetryPolicy {
 }
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
-const MAX_IN_FLIGHT: i64 = 10_000;
+/// A standby waits this long for the events of a process that was killed.
+const ORDERED_ACK_WAIT: Duration = Duration::from_secs(5);
 const MIN_HANDLER_TIMEOUT: Duration = Duration::from_millis(10);
 const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
     table.expect_keys(
         &[],
-        &["max_attempts", "initial_delay", "max_delay", "max_in_flight", "handler_timeout"],
+        &[
+            "max_attempts",
+            "initial_delay",
+            "max_delay",
+            "max_in_flight",
+            "handler_timeout",
+            "ordered",
+        ],
     );
     let default = DeliverySettings::default();
     let max_attempts = table.get("max_attempts").integer(1..=RetryPolicy::MAX_ATTEMPTS.into());
@@ -110,8 +141,8 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
         },
         max_in_flight: table
             .get("max_in_flight")
-            .integer(1..=MAX_IN_FLIGHT)
-            .unwrap_or(default.max_in_flight),
+            .integer(1..=DeliverySettings::MAX_IN_FLIGHT.into()),
+        ordered: table.get("ordered").bool().unwrap_or(default.ordered),
         handler_timeout: table
             .get("handler_timeout")
             .duration(MIN_HANDLER_TIMEOUT..=MAX_HANDLER_TIMEOUT)

@@ -15,7 +15,8 @@ use super::{
 };
 use crate::mx::{PathError, Plane};
 use crate::name::{
-    EventName, ModuleName, NameError, NameErrorKind, NodeName, ProvisionName, SdkName, SeatName,
+    ConsumerName, EventName, ModuleName, NameError, NameErrorKind, NodeName, ProvisionName,
+    SdkName, SeatName,
 };
 use crate::text::Printable;
 
@@ -410,6 +411,26 @@ diagnostic_kinds! {
     /// A module is assigned to no node.
     #[error("{0} is not assigned to any node")]
     NoNodes(ModuleName) => "no-nodes", "add a node if the module should run";
+    /// A consuming module has several nodes, and the assignment does not say whether they share events.
+    #[error("each node of {0} handles its own copy of every event")]
+    CopyPerNode(ModuleName) => "copy-per-node", "add `shared = true` to handle each event once (only on NATS), or `shared = false` to keep the copies";
+    /// Two assignments use the same consumer.
+    #[error("the consumer {consumer} already belongs to {owner}")]
+    ConsumerTaken {
+        /// The consumer.
+        consumer: ConsumerName,
+        /// The module of the earlier assignment.
+        owner: ModuleName,
+    } => "consumer-taken", "give one of the assignments another `consumer`";
+    /// The consumer's name is reserved.
+    #[error("the consumer name {0} is reserved")]
+    ReservedConsumer(ConsumerName) => "reserved-consumer", "set `consumer` to another name";
+    /// An assignment has both `consumer` and `shared = false`.
+    #[error("the nodes of an assignment always share a named consumer")]
+    UnsharedConsumer => "unshared-consumer", "remove `consumer` or `shared = false`";
+    /// `start_from` is neither a keyword nor a time.
+    #[error("not a start position")]
+    StartFrom => "start-from", "write \"new\", \"oldest\" or a time such as \"2026-01-31T12:00:00Z\"";
     /// A pattern that no module's events match.
     #[error("no module emits an event that matches {0}")]
     UnmatchedPattern(EventPattern) => "unmatched-pattern", "add such an event to a module's `emits`, or remove the pattern";

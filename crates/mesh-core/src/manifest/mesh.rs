@@ -4,17 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use super::{
-    Access, Bus, Diagnostic, Diagnostics, EventPattern, MeshFile, ModuleManifest, Provision,
-    Requirement, Tool, ToolRef,
+    Access, Bus, Diagnostic, Diagnostics, MeshFile, ModuleManifest, Provision, Requirement, Tool,
+    ToolRef,
 };
 use crate::catalog;
 use crate::identity::{Instance, Principal};
-use crate::name::{EventName, ModuleName, NodeName, PersonName, ToolName};
+use crate::name::{ConsumerName, EventName, ModuleName, NodeName, PersonName, ToolName};
 use crate::permissions::{
     AnnotatedPermissions, ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget,
 };
 use crate::provision::is_reserved_tool;
 use crate::subject::{Filter, Subject, SubjectError};
+use crate::time::Timestamp;
 use crate::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
 
 /// A mesh whose files are consistent with each other.
@@ -36,6 +37,30 @@ pub struct AssignedModule {
     pub manifest: ModuleManifest,
     /// The nodes that run the module. May be empty.
     pub nodes: Vec<NodeName>,
+    /// The [consumer that the nodes share](super::Assignment::consumer).
+    pub consumer: Option<ConsumerName>,
+    /// The [start of a new consumer](super::Assignment::start_from).
+    pub start_from: Option<Timestamp>,
+}
+
+impl AssignedModule {
+    /// Returns the names of the module's event consumers: the shared one, or one for each node. A
+    /// shared consumer exists even while the module has no node.
+    #[must_use]
+    pub fn consumers(&self) -> Vec<ConsumerName> {
+        let per_node = |node| ConsumerName::for_module(node, &self.manifest.name);
+        match &self.consumer {
+            _ if self.manifest.consumes.is_empty() => Vec::new(),
+            Some(shared) => vec![shared.clone()],
+            None => self.nodes.iter().map(per_node).collect(),
+        }
+    }
+
+    /// Returns the parts of the manifest and the assignment that determine the permissions.
+    #[must_use]
+    pub fn grants(&self) -> ModuleGrants {
+        ModuleGrants { consumer: self.consumer.clone(), ..self.manifest.grants() }
+    }
 }
 
 impl Mesh {
@@ -95,7 +120,15 @@ impl Mesh {
         })
     }
 
-    /// Returns the instances that receive a copy of this event.
+    /// Returns the name of the consumer from which `instance` reads its events.
+    #[must_use]
+    pub fn consumer_name(&self, instance: &Instance) -> ConsumerName {
+        let shared = self.module(&instance.module).and_then(|module| module.consumer.clone());
+        shared.unwrap_or_else(|| instance.consumer())
+    }
+
+    /// Returns the instances that consume this event. Of those that share a consumer, only one
+    /// receives each event.
     pub fn consumers_of<'a>(
         &'a self,
         module: &'a ModuleName,
@@ -193,26 +226,14 @@ impl Mesh {
         Self::resolve(&MeshFile::parse("(one node)", &file)?, &manifests)
     }
 
-    /// Returns the mesh's streams, with a consumer for each node and for each instance of a module
-    /// that consumes events.
+    /// Returns the mesh's streams, with a consumer for each node and the
+    /// [consumers of each module](AssignedModule::consumers).
     ///
     /// # Errors
     /// Returns `TooLong` if a filter exceeds the maximum subject length once `mesh.events` is
     /// prepended.
     pub fn topology(&self) -> Result<Topology, SubjectError> {
-        let modules = self
-            .modules()
-            .map(|module| (module, EventPattern::minimal_filters(&module.manifest.consumes)));
-        let modules: Vec<(&AssignedModule, Vec<Filter>)> = modules.collect();
-        let instances = modules.iter().flat_map(|(module, filters)| {
-            let ModuleManifest { name, delivery, .. } = &module.manifest;
-            module
-                .nodes
-                .iter()
-                .map(move |node| (node, name, filters.as_slice(), delivery.max_in_flight))
-        });
-        let topology =
-            Topology::from_distinct(self.nodes(), instances, &self.file.legacy_modules())?;
+        let topology = Topology::for_mesh(self)?;
         let replicas = if self.bus().servers.is_empty() { 1 } else { 3 };
         Ok(topology.with_event_limits(self.bus().events).with_replicas(replicas))
     }
@@ -226,7 +247,7 @@ impl Mesh {
             Principal::Module { node, module } => match self.module(module) {
                 Some(assigned) if assigned.nodes.contains(node) => {
                     let reply_mode = assigned.manifest.reply_mode(self.bus().reply_mode);
-                    let grants = assigned.manifest.grants();
+                    let grants = assigned.grants();
                     Ok(AnnotatedPermissions::for_module(node, module, &grants, reply_mode)?
                         .permissions())
                 }
@@ -271,6 +292,7 @@ impl ModuleManifest {
             calls: tool_pairs(&self.calls),
             tools: self.tools.iter().map(|tool| tool.name.clone()).collect(),
             provides: !self.provides.is_empty(),
+            ..ModuleGrants::default()
         }
     }
 }
@@ -376,7 +398,7 @@ impl Mesh {
         let Principal::Module { node, module } = principal else {
             return None;
         };
-        let own = crate::name::ConsumerName::for_module(node, module);
+        let own = self.consumer_name(&Instance { node: node.clone(), module: module.clone() });
         if *consumer != ConsumerRef::new(StreamName::Events, own) {
             return None;
         }

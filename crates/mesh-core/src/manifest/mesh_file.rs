@@ -10,7 +10,8 @@ use super::sdk::read_sdks;
 use super::source::Source;
 use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Sdk, Severity, ToolRef};
 use crate::credential::LegacyModules;
-use crate::name::{ModuleName, NodeName, PersonName};
+use crate::name::{ConsumerName, ModuleName, NodeName, PersonName};
+use crate::time::Timestamp;
 
 /// A parsed mesh file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,6 +50,15 @@ pub struct Assignment {
     /// Whether the module implements only the legacy AMQP protocol (protocol §7). Default: `false`.
     /// It has no effect on NATS.
     pub legacy: bool,
+    /// The consumer that the nodes share, so that one of them handles each event. It is the key
+    /// `consumer`, or the module's name with `shared = true`. By default, each node receives a copy
+    /// through its own consumer, `<node>_<module>`. Only for NATS.
+    pub consumer: Option<ConsumerName>,
+    /// The key `shared`, if it is present.
+    pub shared: Option<bool>,
+    /// The time from which a new consumer receives retained events. `"oldest"` is the Unix epoch.
+    /// The default, `"new"`, is `None`. Only for NATS.
+    pub start_from: Option<Timestamp>,
 }
 
 /// A person and their access.
@@ -123,7 +133,9 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
     );
     let nodes = root.get("nodes").tables(&["name"], &["builder"]);
     let builders = nodes.iter().filter(|table| table.get("builder").bool() == Some(true));
-    let assignments = root.get("assignments").tables(&["module", "manifest", "nodes"], &["legacy"]);
+    let assignments = root
+        .get("assignments")
+        .tables(&["module", "manifest", "nodes"], &["legacy", "consumer", "shared", "start_from"]);
     let people = root.get("people").tables(&["name"], &["administrator", "tools"]);
     for (tables, key) in [(&nodes, "name"), (&assignments, "module"), (&people, "name")] {
         expect_unique(strings_at_key(tables, key));
@@ -150,7 +162,43 @@ fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
     let (module, manifest) = (read_module_name(&table.get("module")), table.get("manifest").text());
     let nodes = table.get("nodes").list(Field::parse);
     let legacy = table.get("legacy").bool().unwrap_or_default();
-    Some(Assignment { module: module?, manifest: manifest?, nodes, legacy })
+    let shared = table.get("shared").bool();
+    let consumer = read_consumer(table, shared, module.as_ref());
+    let start_from = read_start(&table.get("start_from"));
+    Some(Assignment {
+        module: module?,
+        manifest: manifest?,
+        nodes,
+        legacy,
+        consumer,
+        shared,
+        start_from,
+    })
+}
+
+fn read_consumer(
+    table: &Field<'_>,
+    shared: Option<bool>,
+    module: Option<&ModuleName>,
+) -> Option<ConsumerName> {
+    let field = table.get("consumer");
+    let consumer: ConsumerName = match shared {
+        Some(true) if field.value.is_none() => module?.as_str().parse().ok()?,
+        _ => field.parse()?,
+    };
+    field.check(match consumer.as_str() {
+        _ if shared == Some(false) => Err(DiagnosticKind::UnsharedConsumer),
+        "cutover" => Err(DiagnosticKind::ReservedConsumer(consumer)),
+        _ => Ok(consumer),
+    })
+}
+
+fn read_start(field: &Field<'_>) -> Option<Timestamp> {
+    match field.text()?.as_str() {
+        "new" => None,
+        "oldest" => Some(Timestamp::from_millis(0)),
+        time => field.check(time.parse().or(Err(DiagnosticKind::StartFrom))),
+    }
 }
 
 fn read_person(table: &Field<'_>) -> Option<Person> {

@@ -96,8 +96,7 @@ impl EventPattern {
 
     /// Restricts `filter` to event subjects, which have at least two tokens: `>` becomes `*.>`, and
     /// any other single-token filter gives `None`.
-    #[must_use]
-    pub fn restrict_to_events(filter: Filter) -> Option<Filter> {
+    fn restrict_to_events(filter: Filter) -> Option<Filter> {
         match filter.as_str() {
             ">" => Some(Filter::from_checked("*.>".into())),
             _ if filter.tokens().count() == 1 => None,
@@ -122,6 +121,12 @@ impl EventPattern {
     pub fn matches(&self, module: &ModuleName, event: &EventName) -> bool {
         Subject::new(format!("{module}.{event}"))
             .is_ok_and(|subject| self.filters.iter().any(|filter| filter.matches(&subject)))
+    }
+
+    /// Returns `true` if each filter of `other` is contained in a filter of this pattern.
+    #[must_use]
+    pub fn contains(&self, other: &Self) -> bool {
+        other.filters.iter().all(|inner| self.filters.iter().any(|outer| outer.contains(inner)))
     }
 
     /// Returns the filters of all `patterns`, [normalised](normalise) for use in a consumer.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::identity::Instance;
 use crate::index::FilterIndex;
-use crate::name::{ModuleName, NodeName, ProvisionName, SeatName};
+use crate::name::{ConsumerName, ModuleName, NodeName, ProvisionName, SeatName};
 use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
 
 impl Mesh {
@@ -231,6 +231,7 @@ fn assigned_modules(
     diagnostics: &mut Vec<Diagnostic>,
 ) -> BTreeMap<ModuleName, AssignedModule> {
     let mut modules = BTreeMap::new();
+    let mut owners: HashMap<ConsumerName, &ModuleName> = HashMap::new();
     let known_nodes: HashSet<&NodeName> = file.nodes.iter().collect();
     for (index, assignment) in file.assignments.iter().enumerate() {
         let path = format!("assignments[{index}]");
@@ -265,7 +266,31 @@ fn assigned_modules(
             Some(&manifest) => {
                 let nodes =
                     assignment.nodes.iter().filter(|node| known_nodes.contains(node)).cloned();
-                let module = AssignedModule { manifest: manifest.clone(), nodes: nodes.collect() };
+                let module = AssignedModule {
+                    manifest: manifest.clone(),
+                    nodes: nodes.collect(),
+                    consumer: assignment.consumer.clone(),
+                    start_from: assignment.start_from,
+                };
+                let consumers = module.consumers();
+                if consumers.len() > 1 && assignment.shared.is_none() {
+                    push(
+                        Severity::Warning,
+                        "nodes",
+                        DiagnosticKind::CopyPerNode(assignment.module.clone()),
+                    );
+                }
+                // The module is left out, or a partial mesh would let it read the other's events.
+                let taken = consumers.iter().find_map(|name| owners.get_key_value(name));
+                if let Some((consumer, &owner)) = taken {
+                    let kind = DiagnosticKind::ConsumerTaken {
+                        consumer: consumer.clone(),
+                        owner: owner.clone(),
+                    };
+                    push(Severity::Error, "consumer", kind);
+                    continue;
+                }
+                owners.extend(consumers.into_iter().map(|name| (name, &assignment.module)));
                 modules.insert(assignment.module.clone(), module);
             }
         }
@@ -286,7 +311,7 @@ pub(super) fn warning(manifest: &ModuleManifest, field: &str, kind: DiagnosticKi
 #[derive(Default)]
 struct FilterUsage {
     matched: bool,
-    /// The length of the longest consumer name, `<node>_<module>`, if any instance runs.
+    /// The length of the longest consumer name, if there is a consumer.
     max_consumer_len: Option<usize>,
 }
 
@@ -297,7 +322,7 @@ impl Mesh {
         let mut filter_ids: HashMap<&Filter, usize> = HashMap::new();
         let mut usage: Vec<FilterUsage> = Vec::new();
         for module in self.modules() {
-            let consumer_len = longest_consumer_name(module);
+            let consumer_len = module.consumers().iter().map(|name| name.as_str().len()).max();
             for filter in module.manifest.consumes.iter().flat_map(EventPattern::filters) {
                 let number = *filter_ids.entry(filter).or_insert(usage.len());
                 if number == usage.len() {
@@ -351,12 +376,6 @@ impl Mesh {
             }
         }
     }
-}
-
-/// Returns the length of the longest consumer name, `<node>_<module>`, if any instance runs.
-fn longest_consumer_name(module: &AssignedModule) -> Option<usize> {
-    let node = module.nodes.iter().map(|node| node.as_str().len()).max();
-    node.map(|node| node + "_".len() + module.manifest.name.as_str().len())
 }
 
 impl Mesh {

@@ -198,8 +198,9 @@ impl RealmName {
 }
 
 name_type!(
-    /// The name of a durable consumer: `<node>_<module>` for a module's events, the node name for a
-    /// node's declarations, or `controller` or `builder`. One subject token.
+    /// The name of a durable consumer: `<node>_<module>` or the assignment's `consumer` for a
+    /// module's events, the node name for a node's declarations, or `controller` or `builder`. One
+    /// subject token.
     ConsumerName, "consumer name", |text| check_one_or_two_labels(text, '_')
 );
 

@@ -9,8 +9,8 @@ use crate::port::QueueGroup;
 use crate::provision::{GRANT_TOOL, WITHDRAW_TOOL, is_reserved_tool};
 use crate::subject::{Filter, SubjectError};
 use crate::topology::{
-    AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, ReplyAddress, StreamName,
-    api_filter,
+    AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, PullSubjects, ReplyAddress,
+    StreamName, api_filter,
 };
 
 /// The operation that a rule applies to.
@@ -239,7 +239,12 @@ impl AnnotatedPermissions {
             annotated.allow_publish(tool_filter(other, tool)?, Origin::Calls(index));
         }
         if grants.consumes {
-            let name = ConsumerName::for_module(node, module);
+            let name =
+                grants.consumer.clone().unwrap_or_else(|| ConsumerName::for_module(node, module));
+            let PullSubjects { next, info, imported_info } = PullSubjects::new(&name);
+            let info = if grants.in_stream_account { info } else { imported_info };
+            annotated.allow_publish(next.into(), Origin::Consumes);
+            annotated.allow_publish(info.into(), Origin::Consumes);
             annotated.allow_publish(FailureRecord::subject(&name).into(), Origin::Consumes);
             annotated.allow_consume(
                 ConsumerRef::new(StreamName::Events, name),
@@ -406,9 +411,7 @@ impl AnnotatedPermissions {
         for filter in AckAddress::filters(&consumer) {
             self.allow_publish(filter, origin);
         }
-        let group = shared.then(|| QueueGroup::for_consumer(&consumer.consumer));
-        let filter = DeliverySubject::new(consumer).to_subject().into();
-        self.allow_subscribe(Rule { filter, group }, origin);
+        self.allow_subscribe(DeliverySubject::new(consumer).rule(shared), origin);
     }
 }
 

@@ -4,7 +4,8 @@ use super::{AnnotatedPermissions, Permissions, ReplyMode, Rule, Rules};
 use crate::identity::Principal;
 use crate::mx::{MailboxKind, MxPath, Shard, Topic, TopicError};
 use crate::name::{
-    EventName, InstanceName, ModuleName, NodeName, PersonName, RealmName, TokenId, ToolName,
+    ConsumerName, EventName, InstanceName, ModuleName, NodeName, PersonName, RealmName, TokenId,
+    ToolName,
 };
 use crate::port::QueueGroup;
 use crate::store::BucketName;
@@ -18,6 +19,10 @@ pub struct ModuleGrants {
     pub emits: Vec<EventName>,
     /// Whether the module consumes events.
     pub consumes: bool,
+    /// The consumer from which the module reads, if it is not `<node>_<module>`.
+    pub consumer: Option<ConsumerName>,
+    /// Whether the module is in the NATS account that holds the streams.
+    pub in_stream_account: bool,
     /// The tools that the module calls.
     pub calls: Vec<(ModuleName, ToolName)>,
     /// The tools that the module serves.

@@ -25,6 +25,7 @@ fn mail() -> Permissions {
         calls: vec![(ModuleName::new("vault").unwrap(), ToolName::new("open").unwrap())],
         tools: vec![ToolName::new("send").unwrap()],
         provides: false,
+        ..ModuleGrants::default()
     };
     let (node, module) = (NodeName::new("n1").unwrap(), ModuleName::new("mail").unwrap());
     Permissions::for_module(&node, &module, &grants).unwrap()
@@ -40,9 +41,8 @@ fn default_permissions_deny_everything() {
 #[test]
 fn module_subscriptions_are_limited_to_their_queue_groups() {
     let rules = mail().subscribe;
-    assert!(rules.permits_filter(&filter("mesh.deliver.EVENTS.n1_mail"), Some(&group("n1_mail"))));
-    assert!(!rules.permits_filter(&filter("mesh.deliver.EVENTS.n1_mail"), None));
-    assert!(!rules.permits_filter(&filter("mesh.deliver.EVENTS.n1_mail"), Some(&group("x"))));
+    assert!(rules.permits_filter(&filter("mesh.deliver.EVENTS.n1_mail.x.*"), None));
+    assert!(!rules.permits_filter(&filter("mesh.deliver.EVENTS.*.x"), None));
     assert!(rules.permits_filter(&filter("mesh.tools.mail.send"), Some(&group("serve"))));
     assert!(!rules.permits_filter(&filter("mesh.tools.mail.send"), None));
     assert!(!rules.permits_filter(&filter("mesh.tools.mail.*"), Some(&group("serve"))));
@@ -332,6 +332,7 @@ fn module_rules_record_their_origin() {
         calls: ["x", "provision_grant", "y"].map(|t| ("vault".parse().unwrap(), tool(t))).to_vec(),
         tools: vec![tool("provision_withdraw"), tool("send")],
         provides: true,
+        ..ModuleGrants::default()
     };
     let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
     let annotated =
@@ -345,7 +346,7 @@ fn module_rules_record_their_origin() {
         ("mesh.tools.vault.y", Some("calls[2]")),
         ("mesh.tools.mail.send", Some("tools[1]")),
         ("mesh.tools.mail.provision_withdraw", Some("provides")),
-        ("mesh.deliver.EVENTS.n1_mail", Some("consumes")),
+        ("mesh.deliver.EVENTS.n1_mail.>", Some("consumes")),
         ("_INBOX.*.*.mail.>", Some("tools")),
         ("_INBOX.mail.n1.>", None),
     ] {

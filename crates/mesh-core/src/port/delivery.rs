@@ -40,6 +40,9 @@ pub struct DeliveryInfo {
     pub ack_wait: Option<Duration>,
     /// The sequence number in the stream ([`Sequences`](super::Capability::Sequences)).
     pub sequence: Option<u64>,
+    /// Whether the consumer is [ordered](crate::topology::ConsumerConfig::ordered). Retry such a
+    /// delivery without a nak, because a delayed message holds up the next subscriber.
+    pub ordered: bool,
 }
 
 impl DeliveryInfo {
@@ -79,6 +82,11 @@ pub trait Acker: Send + Sync {
     /// dead-letters every terminated message reliably.
     async fn record_failure(&self, _reason: &Reason) -> Result<(), TransportError> {
         Ok(())
+    }
+
+    /// Implements [`Delivery::revoked`]. The default never completes.
+    async fn revoked(&self) {
+        std::future::pending::<()>().await;
     }
 
     /// Releases the message for redelivery. This is called from `Drop` and must not block.
@@ -183,6 +191,16 @@ impl Delivery {
         match self.acker.take() {
             Some(acker) => acker.settle(kind).await,
             None => Ok(()),
+        }
+    }
+
+    /// Completes when the message may have passed to another subscriber: the session has ended, or
+    /// this subscriber of an ordered consumer is no longer the active one.
+    ///
+    /// Work that has started can finish. Otherwise, release the delivery.
+    pub async fn revoked(&self) {
+        if let Some(acker) = &self.acker {
+            acker.revoked().await;
         }
     }
 

@@ -105,8 +105,8 @@ pub enum RefusalReason {
     /// to (protocol §4).
     #[error("the reply address is not an inbox that names this responder")]
     ForeignReply,
-    /// The delivery's subject matches none of the consumer's patterns (protocol §7).
-    #[error("the subject matches none of the consumer's patterns")]
+    /// The message's subject does not match the subscription (protocol §4, §7).
+    #[error("the subject does not match the subscription")]
     UnexpectedSubject,
     /// The delivery's acknowledgement address does not belong to this consumer (protocol §4).
     #[error("the acknowledgement address does not belong to this consumer")]

@@ -118,21 +118,20 @@ impl Default for AppendOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct ConsumeOptions {
-    /// The subjects to accept. A delivery that matches none of them is reported as
-    /// [`ReceiveError::Refused`](super::ReceiveError::Refused). Default: empty, which accepts every
-    /// delivery.
+    /// The subjects to bind, where a subscriber declares its own queue (protocol §7). Every message
+    /// of the consumer is delivered, whether or not it matches. Default: none.
     pub patterns: Vec<Filter>,
     /// The maximum number of unsettled deliveries. Default: 50.
     pub prefetch: NonZeroUsize,
-    /// Whether to start by delivering one message at a time, for as long as the messages are
-    /// redeliveries. If one of them kills the process, the others then do not approach the broker's
-    /// delivery limit. Set it only for the first subscription of a process.
+    /// Whether to start by delivering one message at a time, for as long as the messages have used
+    /// half of the delivery limit. If one of them kills the process, the others then do not reach
+    /// that limit. Set it only for the first subscription of a process.
     ///
     /// It has no effect on a broker that limits unsettled deliveries per consumer instead of per
-    /// subscriber, such as NATS. Default: `false`.
+    /// subscriber, such as NATS, or on an ordered consumer. Default: `false`.
     pub isolate_redeliveries: bool,
-    /// The configuration that the consumer was created with. Subscribers have no permission to
-    /// query it from the broker. Default: [`ConsumerConfig::for_stream`].
+    /// The configuration that the consumer was created with, for a subscriber that cannot query
+    /// the broker. Default: [`ConsumerConfig::for_stream`].
     pub config: Option<ConsumerConfig>,
     /// How long to wait for the broker. Default: 5 s.
     pub timeout: Duration,

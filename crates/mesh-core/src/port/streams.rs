@@ -4,6 +4,8 @@ use async_trait::async_trait;
 
 use super::{AppendOptions, ConsumeOptions, Delivery, Incoming, TransportError};
 use crate::message::Message;
+use crate::name::ConsumerName;
+use crate::subject::Filter;
 use crate::topology::{ConsumerRef, StreamName};
 
 /// The stream of deliveries returned by [`Streams::consume`].
@@ -20,6 +22,22 @@ pub struct AppendAck {
     /// Whether the stream already had a message with this ID, in which case the new one was
     /// discarded.
     pub duplicate: bool,
+}
+
+/// What a subscriber knows about its consumer. On NATS, the values are up to 5 s old.
+#[derive(Debug, Clone, Default)]
+#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
+pub struct SubscriberState {
+    /// Whether the consumer is [ordered](crate::topology::ConsumerConfig::ordered).
+    pub ordered: bool,
+    /// Whether another subscriber of an ordered consumer is the active one.
+    pub standby: bool,
+    /// Whether the limit on unsettled messages is reached, so that only redeliveries arrive.
+    pub full: bool,
+    /// The consumer's filters, if the broker reveals them.
+    pub filters: Option<Vec<Filter>>,
+    /// Why the broker delivers nothing, although the subscription is open.
+    pub error: Option<TransportError>,
 }
 
 /// At-least-once messaging. The broker stores each message until its consumers have settled it.
@@ -88,8 +106,8 @@ pub trait Streams: Send + Sync + fmt::Debug {
     ///   \[`AckWait`]
     /// - `consume_progress_resets_ack_wait`: a message is not redelivered while progress is
     ///   reported in time. \[`AckWait`]
-    /// - `consume_buffering_causes_no_redelivery`: a message that waits in a client buffer or on
-    ///   the broker arrives as delivery 1, however long it waited. \[`AckWait`]
+    /// - `consume_buffering_causes_no_redelivery`: a message beyond `prefetch` arrives as delivery
+    ///   1, however long it waited. \[`AckWait`]
     /// - `consume_dropped_deliveries_are_released`: dropping an unsettled delivery causes a
     ///   redelivery.
     /// - `consume_respects_prefetch`: a subscriber never holds more than `prefetch` unsettled
@@ -98,8 +116,10 @@ pub trait Streams: Send + Sync + fmt::Debug {
     /// - `consume_consumers_are_independent`: each consumer of a stream receives every message.
     /// - `consume_requeues_buffer_of_dropped_subscriber`: its buffered messages go to another
     ///   subscriber. Deliveries that it has already returned remain valid.
-    /// - `consume_refuses_unexpected_subject`: a message that matches none of `patterns` is
-    ///   reported as `Refused` and is never acknowledged.
+    /// - `consume_ignores_patterns`: a message that matches none of `patterns` is delivered too.
+    /// - `consume_ordered_has_one_active_subscriber`: a standby receives nothing until the active
+    ///   subscriber has left and holds no delivery. The standby then receives the unsettled
+    ///   messages in stream order. \[if `subscriber_state` reports an ordered consumer]
     /// - `consume_stops_after_max_deliver`: the message is not redelivered after `max_deliver`
     ///   deliveries. The broker may not dead-letter it until the consumer has a subscriber.
     /// - `consume_dead_letters_after_max_deliver`: the message is appended to the dead-letter
@@ -137,4 +157,19 @@ pub trait Streams: Send + Sync + fmt::Debug {
         consumer: ConsumerRef,
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError>;
+
+    /// Returns the state of this connection's latest subscription to `consumer`, without network
+    /// traffic. Returns `None` if there is none, and by default.
+    ///
+    /// A transport that implements ordered consumers must override this method, and a decorator
+    /// must forward it.
+    fn subscriber_state(&self, _consumer: &ConsumerRef) -> Option<SubscriberState> {
+        None
+    }
+
+    /// Returns the event consumer that the module's current credential names. The default, `None`,
+    /// stands for `<node>_<module>`. A decorator must forward this method.
+    fn event_consumer(&self) -> Option<ConsumerName> {
+        None
+    }
 }

@@ -30,7 +30,7 @@ pub use key_value::{
 /// the verified emitting module, because event IDs are unique only per emitter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct DedupKey {
-    /// The consumer: `<node>_<module>`.
+    /// The consumer, by default `<node>_<module>`.
     pub consumer: ConsumerName,
     /// The handler's pattern.
     pub handler: Filter,
@@ -132,8 +132,8 @@ pub trait DedupStore: Send + Sync + fmt::Debug {
     /// Returns [`StoreError`] if the state is unknown. The handler must not run.
     async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError>;
 
-    /// Ends a run and updates its history as [`RunHistory::after`] does. A durable store syncs a
-    /// success to disk before it returns.
+    /// Ends a run and updates its history as [`RunHistory::after`] does. In a durable store, the
+    /// outcome survives a crash of the process.
     ///
     /// [`Cancelled`](RunOutcome::Cancelled) has no effect on a run that this process has not
     /// started.

@@ -7,6 +7,8 @@ use super::{ConsumerRef, StreamName};
 use crate::catalog;
 use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName};
+use crate::permissions::Rule;
+use crate::port::QueueGroup;
 use crate::provision::is_reserved_tool;
 use crate::subject::{Filter, Subject};
 use crate::text::parse_hex;
@@ -195,6 +197,8 @@ fn is_label(token: &str) -> bool {
 }
 
 /// The delivery subject of a durable consumer: `mesh.deliver.<stream>.<consumer>`.
+///
+/// A push consumer delivers to this subject. The reply address of a pull request has further tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeliverySubject(ConsumerRef);
 
@@ -205,7 +209,7 @@ impl DeliverySubject {
         Self(consumer)
     }
 
-    /// Parses a delivery subject.
+    /// Parses a delivery subject, or the reply address of a pull.
     ///
     /// # Errors
     /// Returns [`AddressError::NotADelivery`] for any other subject.
@@ -213,9 +217,21 @@ impl DeliverySubject {
         let rest = subject.as_str().strip_prefix("mesh.deliver.");
         let parsed = rest.and_then(|rest| rest.split_once('.')).and_then(|(stream, consumer)| {
             let stream = StreamName::from_name(stream)?;
+            let consumer = if stream.is_pulled() { consumer.split('.').next()? } else { consumer };
             Some(ConsumerRef::new(stream, ConsumerName::new(consumer).ok()?))
         });
         parsed.map(Self).ok_or(AddressError::NotADelivery)
+    }
+
+    /// Returns the subscribe permission that a subscriber of the consumer needs. A push consumer
+    /// that is [`shared`](super::ConsumerConfig::shared) requires its queue group.
+    #[must_use]
+    pub fn rule(&self, shared: bool) -> Rule {
+        if self.0.stream.is_pulled() {
+            return Filter::from_checked(format!("{}.>", self.to_subject())).into();
+        }
+        let group = shared.then(|| QueueGroup::for_consumer(&self.0.consumer));
+        Rule { filter: self.to_subject().into(), group }
     }
 
     /// Returns the consumer.

@@ -34,7 +34,7 @@ pub use inbox::{
 };
 pub use nats::{
     Account, AckAddress, AckMetadata, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Export,
-    SeatAddress,
+    PullSubjects, SeatAddress,
 };
 pub use streams::{
     ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, Retention, StreamName, StreamSpec,

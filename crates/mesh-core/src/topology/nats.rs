@@ -148,6 +148,44 @@ fn parse_metadata(text: &str, allow_extra: bool) -> Option<AckMetadata> {
     complete.then_some(AckMetadata { delivered, stream_sequence, consumer_sequence, time, pending })
 }
 
+/// The subjects to which a subscriber of an event consumer sends requests (protocol §4).
+///
+/// ```
+/// use mesh_core::topology::PullSubjects;
+///
+/// let subjects = PullSubjects::new(&"n1_mail".parse()?);
+/// assert_eq!(subjects.next.as_str(), "$JS.API.CONSUMER.MSG.NEXT.EVENTS.n1_mail");
+/// assert_eq!(subjects.imported_info.as_str(), "mesh.info.n1_mail");
+/// # Ok::<(), mesh_core::name::NameError>(())
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PullSubjects {
+    /// Pulls events.
+    pub next: Subject,
+    /// Reads the consumer's settings and state, in the account that holds the streams.
+    pub info: Subject,
+    /// Replaces `info` in EDGE, where the server itself would answer that JetStream is disabled.
+    pub imported_info: Subject,
+}
+
+impl PullSubjects {
+    const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.EVENTS";
+    const INFO: &str = "$JS.API.CONSUMER.INFO.EVENTS";
+    const IMPORTED_INFO: &str = "mesh.info";
+
+    /// Returns the subjects of `consumer`.
+    #[must_use]
+    pub fn new(consumer: &ConsumerName) -> Self {
+        let subject = |prefix| Subject::from_checked(format!("{prefix}.{consumer}"));
+        Self {
+            next: subject(Self::NEXT),
+            info: subject(Self::INFO),
+            imported_info: subject(Self::IMPORTED_INFO),
+        }
+    }
+}
+
 /// The subject of a dead-letter advisory: `$JS.EVENT.ADVISORY.CONSUMER.<kind>.<stream>.<consumer>`.
 /// Trust the consumer in the subject, not the one in the body.
 ///
@@ -415,6 +453,15 @@ pub enum Account {
 pub enum Export {
     /// A service export, for publications from EDGE to BUS.
     Service(Filter),
+    /// A service export that sends several responses to each request.
+    StreamedService(Filter),
+    /// A service export that EDGE imports under another subject.
+    MappedService {
+        /// The subject in BUS.
+        subject: Filter,
+        /// The subject in EDGE.
+        to: Filter,
+    },
     /// A stream export, for deliveries from BUS to EDGE.
     Stream(Filter),
 }
@@ -443,17 +490,33 @@ impl Export {
         let acks = EDGE_STREAMS.map(|stream| format!("$JS.ACK.{stream}.>"));
         let v2_acks = EDGE_STREAMS.map(|stream| format!("$JS.ACK.*.*.{stream}.>"));
         let services = services.chain(acks).chain(v2_acks).map(to_filter).map(Self::Service);
-        let deliveries = EDGE_STREAMS.map(|stream| format!("mesh.deliver.{stream}.*"));
-        services.chain(deliveries.into_iter().map(to_filter).map(Self::Stream)).collect()
+        let any_consumer = |prefix| to_filter(format!("{prefix}.*"));
+        let pulls = [
+            Self::StreamedService(any_consumer(PullSubjects::NEXT)),
+            Self::MappedService {
+                subject: any_consumer(PullSubjects::INFO),
+                to: any_consumer(PullSubjects::IMPORTED_INFO),
+            },
+        ];
+        let pushed = EDGE_STREAMS.into_iter().filter(|stream| !stream.is_pulled());
+        let deliveries = pushed.map(|stream| to_filter(format!("mesh.deliver.{stream}.*")));
+        services.chain(pulls).chain(deliveries.map(Self::Stream)).collect()
+    }
+
+    /// Returns the subject in EDGE of any kind of service, or `None` for a stream export.
+    #[must_use]
+    pub fn service(&self) -> Option<&Filter> {
+        match self {
+            Self::Service(filter) | Self::StreamedService(filter) => Some(filter),
+            Self::MappedService { to, .. } => Some(to),
+            Self::Stream(_) => None,
+        }
     }
 
     /// Returns `true` if publishing `subject` in EDGE reaches BUS.
     #[must_use]
     pub fn reaches_bus(subject: &Subject) -> bool {
-        Self::all().iter().any(|export| match export {
-            Self::Service(filter) => filter.matches(subject),
-            Self::Stream(_) => false,
-        })
+        Self::all().iter().filter_map(Self::service).any(|filter| filter.matches(subject))
     }
 
     /// Returns `true` if publishing `subject` in BUS reaches EDGE.
@@ -461,7 +524,7 @@ impl Export {
     pub fn reaches_edge(subject: &Subject) -> bool {
         Self::all().iter().any(|export| match export {
             Self::Stream(filter) => filter.matches(subject),
-            Self::Service(_) => false,
+            _ => false,
         })
     }
 }

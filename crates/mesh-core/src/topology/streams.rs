@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::credential::LegacyModules;
 use crate::dead_letter::FailureRecord;
-use crate::manifest::EventLimits;
+use crate::manifest::{EventLimits, EventPattern, Mesh};
 use crate::name::{ConsumerName, ModuleName, NodeName};
 use crate::subject::{Filter, SubjectError, normalise};
 use crate::text::impl_display;
+use crate::time::Timestamp;
 
 const MIB: u64 = 1024 * 1024;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -22,6 +22,7 @@ const HEADER_RESERVE: usize = 64 * 1024;
 pub struct Topology {
     streams: Vec<StreamSpec>,
     consumers: Vec<ConsumerSpec>,
+    start_times: BTreeMap<ConsumerName, Timestamp>,
 }
 
 impl Topology {
@@ -30,7 +31,7 @@ impl Topology {
     #[must_use]
     pub fn new() -> Self {
         let streams = StreamName::ALL.into_iter().map(default_stream).collect();
-        let mut topology = Self { streams, consumers: Vec::new() };
+        let mut topology = Self { streams, consumers: Vec::new(), start_times: BTreeMap::new() };
         for (stream, name) in [(StreamName::Control, "controller"), (StreamName::Builds, "builder")]
         {
             let consumer = work_consumer(&topology, stream, name);
@@ -56,21 +57,19 @@ impl Topology {
         module: &ModuleName,
         consumes: &[Filter],
     ) -> Result<Self, SubjectError> {
-        match Self::module_consumer(node, module, consumes)? {
+        match Self::event_consumer(ConsumerName::for_module(node, module), consumes)? {
             Some(consumer) => Ok(self.with_consumer(consumer)),
             None => Ok(self),
         }
     }
 
-    fn module_consumer(
-        node: &NodeName,
-        module: &ModuleName,
+    fn event_consumer(
+        name: ConsumerName,
         consumes: &[Filter],
     ) -> Result<Option<ConsumerSpec>, SubjectError> {
         if consumes.is_empty() {
             return Ok(None);
         }
-        let name = ConsumerName::for_module(node, module);
         let filters = Self::event_filters(&name, consumes)?;
         Ok(Some(ConsumerSpec {
             reference: ConsumerRef::new(StreamName::Events, name),
@@ -91,23 +90,30 @@ impl Topology {
         }
     }
 
-    /// Builds a topology in linear time from nodes and instances that are known to be distinct. Each
-    /// instance comes with its filters and its `max_in_flight`.
-    pub(crate) fn from_distinct<'a>(
-        nodes: &[NodeName],
-        modules: impl Iterator<Item = (&'a NodeName, &'a ModuleName, &'a [Filter], usize)>,
-        legacy: &LegacyModules,
-    ) -> Result<Self, SubjectError> {
+    /// Returns the default streams with the consumers of `mesh`, in linear time.
+    pub(crate) fn for_mesh(mesh: &Mesh) -> Result<Self, SubjectError> {
+        let legacy = mesh.file().legacy_modules();
         let mut topology = Self::new();
-        topology.consumers.extend(nodes.iter().map(Self::node_consumer));
-        for (node, module, consumes, max_in_flight) in modules {
-            if let Some(mut consumer) = Self::module_consumer(node, module, consumes)? {
-                consumer.config.max_ack_pending = max_in_flight;
-                consumer.legacy = legacy.contains(module);
-                topology.consumers.push(consumer);
+        topology.consumers.extend(mesh.nodes().iter().map(Self::node_consumer));
+        for module in mesh.modules() {
+            let filters = EventPattern::minimal_filters(&module.manifest.consumes);
+            for name in module.consumers() {
+                topology.start_times.extend(module.start_from.map(|time| (name.clone(), time)));
+                if let Some(mut consumer) = Self::event_consumer(name, &filters)? {
+                    consumer.config = module.manifest.delivery.consumer_config();
+                    consumer.legacy = legacy.contains(&module.manifest.name);
+                    topology.consumers.push(consumer);
+                }
             }
         }
         Ok(topology)
+    }
+
+    /// Returns the time of the earliest retained event that an event consumer receives when genesis
+    /// first creates it, or `None` if the consumer starts at new events.
+    #[must_use]
+    pub fn start_time(&self, consumer: &ConsumerName) -> Option<Timestamp> {
+        self.start_times.get(consumer).copied()
     }
 
     /// Adds or replaces a consumer.
@@ -329,7 +335,7 @@ pub enum StreamName {
     Nodes,
     /// Build requests: a work queue with one consumer.
     Builds,
-    /// Events: a log with limits, one durable consumer per node and module.
+    /// Events: a log with limits, and durable consumers for each consuming module.
     Events,
     /// Dead letters: a small log.
     EventsDead,
@@ -360,6 +366,12 @@ impl StreamName {
             Self::EventsDead => "EVENTS_DEAD",
             Self::Advisories => "ADVISORIES",
         }
+    }
+
+    /// Returns `true` if the stream has pull consumers on NATS. The others have push consumers.
+    #[must_use]
+    pub const fn is_pulled(self) -> bool {
+        matches!(self, Self::Events)
     }
 
     /// Parses the name on the broker.
@@ -460,8 +472,7 @@ pub struct ConsumerSpec {
     pub legacy: bool,
 }
 
-/// A consumer's acknowledgement and retry settings. Clients derive them from the stream name, since
-/// they may not query the broker.
+/// A consumer's acknowledgement and retry settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerConfig {
     /// The time after which an unsettled message is redelivered.
@@ -472,6 +483,9 @@ pub struct ConsumerConfig {
     pub max_ack_pending: usize,
     /// Whether subscribers share a queue group named after the consumer.
     pub shared: bool,
+    /// Whether only one subscriber is active at a time, while the others stand by. A subscriber
+    /// that takes over receives the unsettled messages first, in stream order. Only for events.
+    pub ordered: bool,
 }
 
 impl ConsumerConfig {
@@ -486,9 +500,10 @@ impl ConsumerConfig {
             max_deliver: None,
             max_ack_pending: 1,
             shared: true,
+            ordered: false,
         };
         match stream {
-            StreamName::Events => Self { max_deliver: Some(100), max_ack_pending: 256, ..work },
+            StreamName::Events => Self { max_deliver: Some(100), max_ack_pending: 4096, ..work },
             StreamName::Nodes => Self { shared: false, ..work },
             // A controller that crashes with a report unsettled delays all nodes for this long.
             StreamName::Control => Self { ack_wait: Duration::from_secs(5), ..work },

@@ -70,6 +70,11 @@ async fn health_alarm(monitor: &Monitor) -> Option<Alarm> {
             error,
             "back up the stream's directory if it held data, then run `mesh apply`",
         )),
+        Health::Unhealthy(error) if error.contains("write error") => Some(Alarm::new(
+            error,
+            "free some space or repair the disk, then restart nats-server (or `mesh up`); \
+             the stream accepts nothing until then",
+        )),
         Health::Unhealthy(error) => Some(Alarm::new(error, "check the server's log")),
         _ => None,
     }

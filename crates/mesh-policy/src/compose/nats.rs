@@ -287,12 +287,15 @@ impl Accounts {
             match account {
                 Account::Bus => {
                     text.push_str("    jetstream: enabled\n    exports: [\n");
-                    for (kind, subject) in self.exports() {
+                    for ExportEntry { kind, subject, export_options, .. } in self.exports() {
                         let (subject, edge) = (
                             quoted("service subject", &subject)?,
                             self.quoted_name(Account::Edge)?,
                         );
-                        _ = writeln!(text, "      {{ {kind}: {subject}, accounts: [{edge}] }}");
+                        _ = writeln!(
+                            text,
+                            "      {{ {kind}: {subject}, accounts: [{edge}]{export_options} }}"
+                        );
                     }
                     text.push_str("    ]\n");
                 }
@@ -304,12 +307,12 @@ impl Accounts {
                          max_subscriptions: {edge_subscriptions} }}"
                     );
                     text.push_str("    imports: [\n");
-                    for (kind, subject) in self.exports() {
+                    for ExportEntry { kind, subject, import_options, .. } in self.exports() {
                         let (subject, bus) =
                             (quoted("service subject", &subject)?, self.quoted_name(Account::Bus)?);
                         _ = writeln!(
                             text,
-                            "      {{ {kind}: {{ account: {bus}, subject: {subject} }} }}"
+                            "      {{ {kind}: {{ account: {bus}, subject: {subject} }}{import_options} }}"
                         );
                     }
                     text.push_str("    ]\n");
@@ -334,19 +337,44 @@ impl Accounts {
     }
 
     /// Returns the exports between EDGE and BUS, which exist only if both accounts do.
-    fn exports(&self) -> Vec<(&'static str, String)> {
+    fn exports(&self) -> Vec<ExportEntry> {
         if !self.users.contains_key(&Account::Bus) || !self.users.contains_key(&Account::Edge) {
             return Vec::new();
         }
-        let (mut services, mut deliveries) = (Vec::new(), Vec::new());
-        for export in Export::all() {
-            match export {
-                Export::Service(subject) => services.push(("service", subject.to_string())),
-                Export::Stream(subject) => deliveries.push(("stream", subject.to_string())),
+        let extra_services = self.services.iter().map(ExportEntry::service);
+        Export::all().into_iter().map(ExportEntry::from).chain(extra_services).collect()
+    }
+}
+
+/// The parts of an export and of the matching import. Each option starts with a comma.
+#[derive(Default)]
+struct ExportEntry {
+    kind: &'static str,
+    subject: String,
+    export_options: &'static str,
+    import_options: String,
+}
+
+impl ExportEntry {
+    fn service(subject: &impl ToString) -> Self {
+        Self { kind: "service", subject: subject.to_string(), ..Self::default() }
+    }
+}
+
+impl From<Export> for ExportEntry {
+    fn from(export: Export) -> Self {
+        match export {
+            Export::Service(subject) => Self::service(&subject),
+            // The server remembers each request for the threshold, which must outlast a pull.
+            Export::StreamedService(subject) => Self {
+                export_options: ", response_type: stream, response_threshold: \"5s\"",
+                ..Self::service(&subject)
+            },
+            Export::MappedService { subject, to } => {
+                Self { import_options: format!(", to: \"{to}\""), ..Self::service(&subject) }
             }
+            Export::Stream(subject) => Self { kind: "stream", ..Self::service(&subject) },
         }
-        let extra_services = self.services.iter().map(|subject| ("service", subject.clone()));
-        services.into_iter().chain(extra_services).chain(deliveries).collect()
     }
 }
 

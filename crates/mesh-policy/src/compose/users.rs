@@ -7,7 +7,9 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{AssignedModule, Bus, Component, Isolation, Mesh, MeshFile, Realm};
 use mesh_core::mx::{MailboxKind, MxPath, Shard, Topic};
 use mesh_core::name::{InstanceName, ModuleName, NodeName, PersonName, RealmName};
-use mesh_core::permissions::{AnnotatedPermissions, Origin, Permissions, RealmGrants, ReplyMode};
+use mesh_core::permissions::{
+    AnnotatedPermissions, ModuleGrants, Origin, Permissions, RealmGrants, ReplyMode,
+};
 use mesh_core::port::QueueGroup;
 use mesh_core::store::BucketName;
 use mesh_core::subject::SubjectError;
@@ -103,7 +105,8 @@ fn module_users(
     locator: &Locator<'_>,
 ) -> Result<Vec<User>, SubjectError> {
     let manifest = &module.manifest;
-    let (grants, reply_mode) = (manifest.grants(), manifest.reply_mode(reply_mode));
+    let grants = ModuleGrants { in_stream_account: account == Account::Mesh, ..module.grants() };
+    let reply_mode = manifest.reply_mode(reply_mode);
     let path: Arc<str> = manifest.file().into();
     let locate = |field: String| {
         let (line_number, column) = manifest.location(&field);

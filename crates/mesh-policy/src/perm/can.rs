@@ -319,12 +319,11 @@ fn subscribe_notes(
 
 fn suggest_for_subscribe(mesh: &Composition, user: &User, filter: &Filter) -> Option<Note> {
     let Principal::Module { node, module } = user.principal() else { return None };
-    let subject = filter.as_subject()?;
     let own = ConsumerRef::new(StreamName::Events, ConsumerName::for_module(node, module));
-    if subject == DeliverySubject::new(own).to_subject() {
+    if DeliverySubject::new(own).rule(true).filter.contains(filter) {
         return suggest_entry(mesh, user, "consumes", "<module>.<event>".to_owned());
     }
-    match MeshSubject::parse(&subject).ok()? {
+    match MeshSubject::parse(&filter.as_subject()?).ok()? {
         MeshSubject::Event { .. } => Some(Note::EventsRequireConsumer),
         MeshSubject::Tool { module: served, tool } if served == *module => {
             let field = if is_reserved_tool(tool.as_str()) { "provides" } else { "tools" };
@@ -514,7 +513,9 @@ fn recipients(mesh: &Composition, user: &User, subject: &Subject) -> Recipients 
     let has_streams = accounts.iter().any(|account| has_streams(*account));
     let captures = |filters: &[Filter]| filters.iter().any(|filter| filter.matches(subject));
     let mut streams = mesh.topology().streams().iter().filter(|_| has_streams);
-    let server = ["$JS.API.", "$JS.ACK."].iter().any(|prefix| subject.as_str().starts_with(prefix));
+    let server = ["$JS.API.", "$JS.ACK.", "mesh.info."]
+        .iter()
+        .any(|prefix| subject.as_str().starts_with(prefix));
     Recipients {
         users: others.into_iter().map(User::display_name).collect(),
         stream: streams.find(|stream| captures(&stream.subjects)).map(|stream| stream.name),
@@ -547,9 +548,11 @@ fn publishers(mesh: &Composition, user: &User, filter: &Filter) -> Vec<String> {
         .collect();
     let delivers = has_streams(user.account()) || user.account() == Account::Edge;
     for consumer in mesh.topology().consumers().iter().filter(|_| delivers) {
-        let subject = DeliverySubject::new(consumer.reference.clone()).to_subject();
-        let arrives = has_streams(user.account()) || Export::reaches_edge(&subject);
-        if arrives && filter.matches(&subject) {
+        let delivery = DeliverySubject::new(consumer.reference.clone());
+        let arrives = has_streams(user.account())
+            || consumer.reference.stream.is_pulled()
+            || Export::reaches_edge(&delivery.to_subject());
+        if arrives && filter.overlaps(&delivery.rule(consumer.config.shared).filter) {
             names.push(format!("the stream {}", consumer.reference.stream));
         }
     }
@@ -599,15 +602,23 @@ fn declared_purpose(grant: &Grant) -> Option<String> {
         (Direction::Publish, text) if text.starts_with("$JS.ACK.") => {
             return Some("acknowledges its events".to_owned());
         }
+        (Direction::Publish, text) if text.starts_with("$JS.API.CONSUMER.MSG.NEXT.") => {
+            return Some("pulls the events that it consumes".to_owned());
+        }
+        (Direction::Publish, text)
+            if text.starts_with("mesh.info.") || text.starts_with("$JS.API.CONSUMER.INFO.") =>
+        {
+            return Some("reads the state of its consumer".to_owned());
+        }
+        (Direction::Subscribe, text) if text.starts_with("mesh.deliver.") => {
+            return Some("receives the events that it consumes".to_owned());
+        }
         (Direction::Publish, text) if text.starts_with("_INBOX.*.*.") => {
             return Some("replies to its callers".to_owned());
         }
         _ => {}
     }
     let subject = filter.as_subject()?;
-    if grant.direction == Direction::Subscribe && DeliverySubject::parse(&subject).is_ok() {
-        return Some("receives the events that it consumes".to_owned());
-    }
     Some(match (grant.direction, MeshSubject::parse(&subject).ok()?) {
         (Direction::Publish, MeshSubject::Event { module, event }) => {
             format!("emits the event {module}.{event}")

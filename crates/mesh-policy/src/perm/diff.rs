@@ -8,7 +8,7 @@ use mesh_core::manifest::{
     Assignment, Bus, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SyncInterval,
 };
 use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
-use mesh_core::subject::{Filter, Subject};
+use mesh_core::subject::Filter;
 use mesh_core::topology::DeliverySubject;
 
 use super::gain::{Comparison, Gain, gains};
@@ -145,7 +145,7 @@ impl<'c> UserDiff<'c> {
 }
 
 /// Maps each consumer's delivery subject to the filters that select its events.
-struct Deliveries<'m>(HashMap<Subject, &'m [Filter]>);
+struct Deliveries<'m>(HashMap<Filter, &'m [Filter]>);
 
 impl<'m> Deliveries<'m> {
     fn new(mesh: &'m Composition) -> Self {
@@ -153,8 +153,9 @@ impl<'m> Deliveries<'m> {
         Self(
             consumers
                 .map(|spec| {
-                    let subject = DeliverySubject::new(spec.reference.clone()).to_subject();
-                    (subject, spec.filters.as_slice())
+                    let rule =
+                        DeliverySubject::new(spec.reference.clone()).rule(spec.config.shared);
+                    (rule.filter, spec.filters.as_slice())
                 })
                 .collect(),
         )
@@ -170,7 +171,7 @@ impl<'m> Deliveries<'m> {
 
     fn filters_for(&self, grant: &Grant) -> Option<&'m [Filter]> {
         let received = grant.direction == Direction::Subscribe && grant.effect == Effect::Allow;
-        self.0.get(&grant.rule.filter.as_subject().filter(|_| received)?).copied()
+        self.0.get(&grant.rule.filter).filter(|_| received).copied()
     }
 
     /// Returns the events that a user with `new_grants` receives now, but did not receive with

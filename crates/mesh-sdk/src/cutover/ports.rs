@@ -9,10 +9,12 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AppendAck, AppendOptions, Calls, Capabilities, Capability, CloseReport, ConnectionStates,
     ConsumeOptions, CutoverState, Deliveries, ErrorKind, Incoming, Operation, PublishOptions,
-    Requests, ServeOptions, Streams, SubscribeOptions, Subscription, Transport, TransportError,
+    Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
+    TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, MeshSubject};
@@ -203,8 +205,8 @@ impl Streams for Ports {
         merge(&self.0, Operation::Consume, move |side, is_first| {
             let (consumer, mut options) = (consumer.clone(), options.clone());
             options.isolate_redeliveries &= is_first;
-            // The prefetch was chosen for the source. A broker with an ack wait pushes the
-            // consumer's whole limit in any case.
+            // The prefetch was chosen for the source. A broker with an ack wait limits the
+            // consumer itself.
             if side.has(Capability::AckWait) && !declares_ack_wait {
                 let limit = options.config.and_then(|c| NonZeroUsize::new(c.max_ack_pending));
                 options.prefetch = limit.unwrap_or(options.prefetch);
@@ -217,6 +219,24 @@ impl Streams for Ports {
             }
         })
         .await
+    }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        let sides = self.0.route().sides();
+        let states = sides
+            .iter()
+            .filter_map(|side| side.connection.streams().ok()?.subscriber_state(consumer));
+        states.reduce(|first, second| SubscriberState {
+            ordered: first.ordered && second.ordered,
+            standby: first.standby || second.standby,
+            full: first.full || second.full,
+            filters: first.filters.or(second.filters),
+            error: first.error.and(second.error),
+        })
+    }
+
+    fn event_consumer(&self) -> Option<ConsumerName> {
+        self.0.route().publisher().connection.streams().ok()?.event_consumer()
     }
 }
 

@@ -8,19 +8,6 @@ async fn publish_many(fixture: &Fixture, count: usize) {
     }
 }
 
-/// Subscribes a handler that takes `duration`.
-async fn listen_slowly(fixture: &Fixture, audit: &Broker, duration: Duration) -> Recorder {
-    let clock = fixture.clock.clone();
-    let handler = move |_| {
-        let clock = clock.clone();
-        async move {
-            clock.sleep(duration).await;
-            Ok(())
-        }
-    };
-    listen(audit, "mail.sent", attempt, handler).await
-}
-
 #[tokio::test]
 async fn timeout_is_a_failure_and_shows_in_health() {
     let fixture = Fixture::new().await;
@@ -39,67 +26,62 @@ async fn timeout_is_a_failure_and_shows_in_health() {
 }
 
 #[tokio::test]
-async fn hung_replica_releases_its_waiting_events_until_a_handler_finishes() {
-    let (fixture, hung, fake) = Fixture::with_fake(&[], 2).await;
+async fn hung_replica_holds_only_its_running_events() {
+    let (fixture, hung, _) = Fixture::with_fake(&[], 2).await;
     listen(&hung, "mail.sent", attempt, hang).await;
     publish_many(&fixture, 600).await;
-    fixture.run_until_idle().await;
-    let healthy = fixture.audit().build().unwrap();
-    let runs = listen(&healthy, "mail.sent", attempt, ok).await;
+    assert_eq!(fixture.backlog().await, (2, 598));
     fixture.advance(29 * SECOND).await;
-    assert_eq!((runs.read().len(), hung.health().stalled), (0, false));
+    assert!(!hung.health().stalled);
     fixture.advance(SECOND).await;
-    assert_eq!((runs.count("#1"), hung.health().stalled), (598, true));
-    assert_eq!((fake.calls.count("consume"), fake.calls.count("dropped")), (1, 1));
-    fixture.advance(270 * SECOND).await;
-    assert_eq!((hung.health().timed_out_handlers, fake.calls.count("consume")), (2, 2));
+    assert!(hung.health().stalled);
 }
 
 #[tokio::test]
-async fn releases_never_approach_the_delivery_limit() {
-    // Each run stalls the process, which then has no other replica to release its events to.
-    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
-    let runs = listen_slowly(&fixture, &audit, 40 * SECOND).await;
-    publish_many(&fixture, 110).await;
-    fixture.advance(110 * 40 * SECOND).await;
-    assert_eq!((runs.count("#1"), fixture.dead_letters().await), (110, 0));
-    assert!((1..110 * 25).contains(&fake.calls.count("nak")));
+async fn many_retries_are_spread_out() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let runs = listen(&audit, "mail.sent", attempt, failing(1, retry())).await;
+    publish_many(&fixture, 300).await;
+    fixture.advance(16 * SECOND).await;
+    // One retry is due every 0.16 s.
+    assert_eq!((runs.count("#2"), audit.health().events_awaiting_retry), (101, 199));
+    assert!(audit.health().is_healthy());
 }
 
 #[tokio::test]
-async fn work_follows_capacity() {
-    // The slow replica has one window, or its concurrency plus the allowance for retries.
-    for (without, held) in [(&[][..], 256), (&[Capability::AckWait], 65)] {
-        let (fixture, slow, _) = Fixture::with_fake(without, 1).await;
-        listen_slowly(&fixture, &slow, 3 * SECOND).await;
-        publish_many(&fixture, 600).await;
-        assert_eq!(fixture.backlog().await, (held, 600 - held));
-        let fast = fixture.audit().build().unwrap();
-        let runs = listen(&fast, "mail.sent", attempt, ok).await;
-        fixture.advance(3 * SECOND).await;
-        assert_eq!(runs.read().len() as u64, 600 - held);
+async fn retries_that_fill_the_window_show_in_health() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    fixture.configure(|spec| spec.config.max_ack_pending = 3).await;
+    listen(&audit, "mail.sent", attempt, failing(1, retry())).await;
+    publish_many(&fixture, 4).await;
+    assert_eq!(fixture.backlog().await, (3, 1));
+    assert!(audit.health().blocked && !audit.health().is_healthy());
+    fixture.advance(SECOND).await;
+    assert!(audit.health().is_healthy());
+}
+
+#[tokio::test]
+async fn process_holds_at_most_64_mib() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    fixture.make_ordered().await;
+    listen(&audit, "mail.sent", attempt, failing(1, retry())).await;
+    for _ in 0..80 {
+        fixture.publish("x".repeat(900_000)).await;
     }
+    assert_eq!((fixture.backlog().await, audit.health().blocked), ((75, 5), true));
 }
 
 #[tokio::test]
-async fn stalled_process_keeps_ordered_events() {
-    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
-    let ordered = SubscribeOptions::new(filter("mail.sent")).ordered_by(data);
-    listen(&audit, ordered, attempt, hang).await;
-    publish_many(&fixture, 3).await;
-    fixture.advance(60 * SECOND).await;
-    assert_eq!((fake.calls.count("nak"), fake.calls.count("dropped")), (0, 0));
-}
-
-#[tokio::test]
-async fn waiting_event_from_a_lost_channel_is_not_run() {
-    let (fixture, audit, fake) = Fixture::with_fake(&[Capability::AckWait], 1).await;
+async fn revoked_event_is_not_run() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 2).await;
+    fixture.make_ordered().await;
     let gate = Gate::default();
-    let runs = listen(&audit, "mail.sent", data, gate.handler()).await;
-    publish_many(&fixture, 2).await;
+    let one_key = SubscribeOptions::new(filter("mail.sent")).ordered_by(|_| 0);
+    let runs = listen(&audit, one_key, data, gate.handler()).await;
+    publish_many(&fixture, 3).await;
     fixture.run_until_idle().await;
-    fake.faults.lock().deliveries_lost = true;
-    // A lost channel delivers nothing more.
+    fake.faults.lock().revoked = true;
+    // A subscriber that has lost its turn receives nothing more.
     fixture.retire_consumer().await;
     gate.open();
     fixture.run_until_idle().await;

@@ -133,14 +133,14 @@ async fn restarts_during_a_backlog_use_no_attempts() {
     for number in 0..30 {
         fixture.publish(number).await;
     }
-    for handled in 1..=30 {
+    for _ in 0..30 {
         let (audit, gate) = (fixture.audit().concurrency(1).build().unwrap(), Gate::default());
         runs.listen(&audit, "mail.sent", attempt, gate.handler()).await;
         fixture.run_until_idle().await;
         let close = spawn_close(&audit, SECOND);
         fixture.run_until_idle().await;
         gate.open();
-        assert_shutdown(close.await.unwrap(), 1, 30 - handled);
+        assert_shutdown(close.await.unwrap(), 1, 0);
     }
     assert_eq!((runs.count("#1"), fixture.backlog().await), (30, (0, 0)));
 }

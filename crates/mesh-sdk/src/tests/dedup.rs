@@ -136,9 +136,9 @@ fn interrupted(id: &str, interruptions: u32) -> Contents {
 }
 
 #[tokio::test]
-async fn interrupted_event_runs_alone_after_a_flush() {
+async fn event_interrupted_twice_runs_alone_after_a_flush() {
     let ((fixture, audit, _, fake), gate) =
-        (with_store(interrupted("b", 1)).await, Gate::default());
+        (with_store(interrupted("b", 2)).await, Gate::default());
     let describe = |event: &ReceivedEvent| format!("{} {}", event.event.id(), attempt(event));
     let runs = listen(&audit, "mail.sent", describe, gate.handler()).await;
     for id in ["a", "b", "c"] {
@@ -154,11 +154,11 @@ async fn interrupted_event_runs_alone_after_a_flush() {
 }
 
 #[tokio::test]
-async fn event_interrupted_twice_is_dead_lettered_until_replayed() {
-    let (fixture, audit, ..) = with_store(interrupted("e-1", 2)).await;
+async fn event_interrupted_three_times_is_dead_lettered_until_replayed() {
+    let (fixture, audit, ..) = with_store(interrupted("e-1", 3)).await;
     let runs = listen(&audit, "mail.sent", attempt, ok).await;
     fixture.append(fixture.event("mail", "e-1")).await;
-    fixture.expect_dead_letter(DeadLetterReason::Crashed, 1, "died twice").await;
+    fixture.expect_dead_letter(DeadLetterReason::Crashed, 1, "died three times").await;
     assert!(runs.read().is_empty());
     fixture.replay("e-1", 1).await;
     assert_eq!(runs.wait(1).await, ["#1"]);

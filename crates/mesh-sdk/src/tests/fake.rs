@@ -29,12 +29,11 @@ pub(super) struct Faults {
     /// This operation never returns.
     pub(super) hang: Option<Operation>,
     pub(super) panic_on_delivery: bool,
+    pub(super) revoked: bool,
     pub(super) is_clustered: bool,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
     pub(super) append_errors: VecDeque<ErrorKind>,
     pub(super) refuse_failure_records: bool,
-    /// Whether progress reports fail, as on a lost AMQP channel.
-    pub(super) deliveries_lost: bool,
     /// Whether deliveries and calls are refused, as AMQP messages without `user_id` are.
     pub(super) refuse_messages: bool,
 }
@@ -153,6 +152,10 @@ impl Streams for FakeTransport {
             Ok(Delivery::new(message, info, Box::new(Wrapped(inner, fake.clone()))))
         })))
     }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<port::SubscriberState> {
+        self.inner.streams().ok()?.subscriber_state(consumer)
+    }
 }
 
 #[async_trait]
@@ -208,9 +211,6 @@ impl Acker for Wrapped<Delivery> {
 
     async fn progress(&self) -> Result<(), TransportError> {
         self.1.calls.push("progress");
-        if self.1.faults.lock().deliveries_lost {
-            return Err(TransportError::new(ErrorKind::Disconnected, Operation::Progress));
-        }
         self.1.begin(Operation::Progress).await;
         self.0.progress().await
     }
@@ -220,6 +220,12 @@ impl Acker for Wrapped<Delivery> {
             return Err(TransportError::new(ErrorKind::Full, Operation::Append));
         }
         Ok(())
+    }
+
+    async fn revoked(&self) {
+        if !self.1.faults.lock().revoked {
+            self.0.revoked().await;
+        }
     }
 
     fn release(self: Box<Self>) {

@@ -83,8 +83,8 @@ impl Subscriber for ThreadLocalSubscriber {
     fn event(&self, event: &Event<'_>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let message = fields.0.into_iter().find(|(name, _)| *name == "message");
-        with_log(|log| log.warnings.extend(message.map(|(_, line)| line)));
+        let values = Vec::from_iter(fields.0.into_iter().map(|(_, value)| value));
+        with_log(|log| log.warnings.push(values.join(" ")));
     }
 
     fn record_follows_from(&self, _: &Id, _: &Id) {}

@@ -34,7 +34,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::tool::ToolFailure;
-use mesh_core::topology::{StreamName, Topology};
+use mesh_core::topology::{ConsumerSpec, StreamName, Topology};
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{
     consumer, controller, event, event_name, filter, module, module_name, node, subject, tool,
@@ -48,8 +48,8 @@ use tokio::task::JoinHandle;
 
 use self::fake::FakeTransport;
 use crate::{
-    Broker, BrokerBuilder, HandlerError, OutgoingEvent, ReceivedEvent, RequestError, RetryPolicy,
-    ShutdownReport, SubscribeOptions, ToolCall, ToolRequest,
+    Broker, BrokerBuilder, HandlerError, Handlers, OutgoingEvent, ReceivedEvent, RequestError,
+    RetryPolicy, ShutdownReport, SubscribeOptions, ToolCall, ToolRequest,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -156,10 +156,22 @@ impl Fixture {
     }
 
     async fn create_consumer(&self) {
+        self.configure(|_| {}).await;
+    }
+
+    async fn make_ordered(&self) {
+        self.configure(|spec| spec.config.ordered = true).await;
+    }
+
+    /// Gives the consumer of `audit` its default settings, changed by `change`.
+    async fn configure(&self, change: impl FnOnce(&mut ConsumerSpec)) {
         let consumes = [filter("mail.>")];
-        let topology = Topology::new().with_module(&node("n1"), &module_name("audit"), &consumes);
+        let topology =
+            Topology::new().with_module(&node("n1"), &module_name("audit"), &consumes).unwrap();
+        let mut spec = topology.consumers().last().unwrap().clone();
+        change(&mut spec);
         let admin = self.controller.administration().unwrap();
-        admin.assert(&topology.unwrap(), DriftMode::Report).await.unwrap();
+        admin.assert(&topology.with_consumer(spec), DriftMode::Reconcile).await.unwrap();
     }
 
     async fn retire_consumer(&self) {

@@ -37,6 +37,7 @@ async fn publish_series(fixture: &Fixture, count: u32) {
 async fn retry_blocks_only_later_events_with_same_key() {
     for without in TRANSPORTS {
         let (fixture, audit, fake) = Fixture::with_fake(without, 1).await;
+        fixture.make_ordered().await;
         let runs = listen_in_order(&audit).await;
         for data in [('a', 1, 2), ('a', 2, 0), ('b', 1, 0), ('a', 3, 1)] {
             fixture.publish(data).await;
@@ -54,6 +55,7 @@ async fn retry_blocks_only_later_events_with_same_key() {
 #[tokio::test]
 async fn dead_lettered_event_unblocks_its_key() {
     let (fixture, audit) = Fixture::with_audit().await;
+    fixture.make_ordered().await;
     let runs = listen_in_order(&audit).await;
     fixture.publish("has no key").await;
     fixture
@@ -69,6 +71,7 @@ async fn dead_lettered_event_unblocks_its_key() {
 #[tokio::test]
 async fn blocked_events_are_bounded_by_prefetch() {
     let (fixture, audit, _) = Fixture::with_fake(&[Capability::AckWait], 1).await;
+    fixture.make_ordered().await;
     let runs = listen_in_order(&audit).await;
     publish_series(&fixture, 200).await;
     assert_eq!((fixture.backlog().await, audit.health().ordering_blocked_events), ((65, 135), 64));
@@ -80,6 +83,7 @@ async fn blocked_events_are_bounded_by_prefetch() {
 #[tokio::test]
 async fn failing_unordered_handler_does_not_rerun_an_ordered_one() {
     let (fixture, audit) = Fixture::with_audit().await;
+    fixture.make_ordered().await;
     let ordered = listen_in_order(&audit).await;
     let unordered = listen(&audit, "mail.*", attempt, failing(1, retry())).await;
     publish_series(&fixture, 2).await;
@@ -91,6 +95,7 @@ async fn failing_unordered_handler_does_not_rerun_an_ordered_one() {
 #[tokio::test]
 async fn close_requeues_in_order_after_dropping_the_consumer() {
     let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+    fixture.make_ordered().await;
     listen_in_order(&audit).await;
     publish_series(&fixture, 4).await;
     fixture.run_until_idle().await;
@@ -102,8 +107,9 @@ async fn close_requeues_in_order_after_dropping_the_consumer() {
 }
 
 #[tokio::test]
-async fn close_keeps_later_events_while_an_earlier_one_runs() {
+async fn standby_waits_for_the_running_handler() {
     let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    fixture.make_ordered().await;
     let runs = listen(&audit, by_key(), describe, gate.handler()).await;
     publish_series(&fixture, 2).await;
     fixture.run_until_idle().await;
@@ -111,10 +117,22 @@ async fn close_keeps_later_events_while_an_earlier_one_runs() {
     let other_runs = listen_in_order(&other).await;
     let close = spawn_close(&audit, 10 * SECOND);
     fixture.advance(SECOND).await;
-    assert!(other_runs.read().is_empty());
+    assert!(other_runs.read().is_empty() && other.health().standby && other.health().is_healthy());
     gate.open();
     assert_shutdown(close.await.unwrap(), 1, 1);
     assert_eq!([runs.read(), other_runs.wait(1).await], [["a0 #1"], ["a1 #1"]]);
+}
+
+#[tokio::test]
+async fn ordering_needs_an_ordered_consumer() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    publish_series(&fixture, 1).await;
+    assert_error(audit.subscribe(by_key(), ok).await, "set `ordered = true`");
+    assert_eq!(fixture.backlog().await, (0, 1));
+    fixture.make_ordered().await;
+    audit.subscribe(by_key(), ok).await.unwrap();
+    fixture.create_consumer().await;
+    assert!(!audit.health().is_healthy());
 }
 
 #[derive(Default)]
@@ -152,6 +170,7 @@ async fn order_holds_under_random_keys_failures_and_timing() {
         let mut rng = StdRng::seed_from_u64(seed);
         let (without, concurrency) = (TRANSPORTS[rng.random_range(0..2)], rng.random_range(1..9));
         let fixture = Fixture::new().await;
+        fixture.make_ordered().await;
         let policy = RetryPolicy { max_attempts: 5, ..RetryPolicy::default() };
         let builder = fixture.fake("audit").without(without).builder();
         let audit = builder.concurrency(concurrency).retry(policy).build().unwrap();

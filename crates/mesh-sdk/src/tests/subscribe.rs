@@ -102,25 +102,17 @@ async fn event_waits_for_its_handler_and_respects_the_concurrency_limit() {
 }
 
 #[tokio::test]
-async fn unhandled_events_block_others_only_at_the_brokers_limit() {
+async fn unhandled_events_do_not_block_others() {
     let (fixture, audit, _) = Fixture::with_fake(&[], 1).await;
     let runs = listen(&audit, "mail.sent", attempt, ok).await;
-    publish_unhandled(&fixture, 255).await;
+    publish_unhandled(&fixture, 300).await;
     fixture.publish(()).await;
     runs.wait(1).await;
-    assert_eq!((fixture.backlog().await, audit.health().events_awaiting_handler), ((255, 0), 255));
-    publish_unhandled(&fixture, 1).await;
-    fixture.publish(()).await;
-    assert_eq!(fixture.backlog().await, (256, 1));
-    // Ten attempts of 30 s, and 367 s of delays between them.
-    fixture.advance(666 * SECOND).await;
-    assert_eq!(runs.read().len(), 1);
-    fixture.advance(SECOND).await;
-    runs.wait(2).await;
+    assert_eq!((fixture.backlog().await, audit.health().events_awaiting_handler), ((300, 0), 300));
 }
 
 #[tokio::test]
-async fn unhandled_event_is_requeued_with_backoff_and_logged_once() {
+async fn unhandled_event_is_retried_after_startup() {
     Log::start_capture();
     let fixture = Fixture::new().await;
     let policy = RetryPolicy { max_attempts: 4, ..RetryPolicy::default() };
@@ -129,14 +121,66 @@ async fn unhandled_event_is_requeued_with_backoff_and_logged_once() {
     publish_unhandled(&fixture, 1).await;
     fixture.run_until_idle().await;
     assert!(Log::read().warnings.is_empty(), "a handler may still be registered");
-    for delay in [1, 2, 4] {
-        fixture.advance((30 + delay) * SECOND - MILLISECOND).await;
-        assert_eq!(audit.health().events_awaiting_handler, 0);
+    for (failures, delay) in [30, 1, 2, 4].into_iter().enumerate() {
+        fixture.advance(delay * SECOND - MILLISECOND).await;
+        assert_eq!(Log::read().warnings.len(), failures);
         fixture.advance(MILLISECOND).await;
-        assert_eq!(audit.health().events_awaiting_handler, 1);
     }
-    let warnings = Log::read().warnings;
-    assert!(matches!(&*warnings, [only] if only.contains("mail.lost")), "{warnings:?}");
-    fixture.advance(30 * SECOND).await;
     fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 4, "no handler for mail.lost").await;
+}
+
+#[tokio::test]
+async fn backlog_waits_for_a_handler_of_each_consumed_pattern() {
+    for [first, second] in [["mail.>", "mail.sent"], ["mail.sent", "mail.>"]] {
+        let fixture = Fixture::new().await;
+        fixture.publish(()).await;
+        let audit = fixture.audit().consumes([first, second].map(filter)).build().unwrap();
+        let runs = listen(&audit, first, attempt, ok).await;
+        fixture.advance(500 * MILLISECOND).await;
+        runs.listen(&audit, second, attempt, ok).await;
+        assert_eq!((fixture.backlog().await, runs.count("#1")), ((0, 0), 2));
+    }
+}
+
+#[tokio::test]
+async fn handlers_are_registered_together_or_not_at_all() {
+    let (_fixture, audit) = Fixture::with_audit().await;
+    let with = |pattern: &str| Handlers::new().on("mail.>", ok).on(pattern, ok);
+    assert_error(audit.subscribe_all(with("mail.#")).await, "already has a handler");
+    assert_error(audit.subscribe_all(with("mail.#.x")).await, "is not last");
+    audit.subscribe_all(with("mail.sent")).await.unwrap();
+}
+
+#[tokio::test]
+async fn patterns_mean_the_same_as_in_a_manifest() {
+    for pattern in ["#", "mail.#", "mail.sent.#"] {
+        let fixture = Fixture::new().await;
+        let audit = fixture.audit().consumes([filter(pattern)]).build().unwrap();
+        let runs = listen(&audit, pattern, attempt, ok).await;
+        fixture.publish(()).await;
+        assert_eq!((fixture.backlog().await, runs.count("#1")), ((0, 0), 1), "{pattern}");
+    }
+}
+
+#[tokio::test]
+async fn event_of_a_newer_manifest_waits_like_a_retry() {
+    let fixture = Fixture::new().await;
+    let audit = fixture.audit().consumes([filter("mail.lost")]).build().unwrap();
+    audit.subscribe("mail.lost", ok).await.unwrap();
+    fixture.advance(30 * SECOND).await;
+    fixture.publish(()).await;
+    fixture.advance(367 * SECOND).await;
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, "no handler for mail.sent").await;
+}
+
+#[tokio::test]
+async fn health_reports_a_pattern_that_the_consumer_lacks() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    fixture.configure(|spec| spec.filters = vec![filter("mesh.events.mail.sent")]).await;
+    audit.subscribe_all(Handlers::new().on("mail.sent", ok).on("mail.lost", ok)).await.unwrap();
+    let states = audit.health().subscriptions;
+    assert!(states[&filter("mail.sent")].is_active());
+    assert!(states[&filter("mail.lost")].error().unwrap().to_string().contains("mesh apply"));
+    fixture.create_consumer().await;
+    assert!(audit.health().is_healthy());
 }

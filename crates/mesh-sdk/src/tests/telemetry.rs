@@ -51,13 +51,14 @@ fn manifest(text: &str) -> ModuleManifest {
 /// Exercises every operation and outcome on a manual clock.
 async fn run_scenario() {
     let fixture = Fixture::new().await;
+    fixture.make_ordered().await;
     let mail = manifest("name = 'mail'\nversion = '1'\nemits = ['sent', 'lost']");
     let mail = mail_builder(&fixture.broker).manifest(&mail).concurrency(1).build().unwrap();
     let audit =
         manifest("name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\ncalls = ['mail.send']");
     let audit = fixture.audit().manifest(&audit).build().unwrap();
 
-    // The second handler fails once, so the first is skipped as a duplicate on redelivery. The
+    // The second handler fails once, so the first is skipped as a duplicate on the retry. The
     // first handler rejects event 1.
     let ordered = SubscribeOptions::new(filter("mail.sent")).ordered_by(|_| "all");
     let clock = fixture.clock.clone();
@@ -161,4 +162,43 @@ async fn late_recorder_receives_current_gauge_values() {
     let in_flight = "mesh.events.in_flight count 2 messaging.system=mesh_memory \
         messaging.consumer.group.name=n1_audit";
     assert!(lines.iter().any(|line| line == in_flight), "{lines:?}");
+}
+
+#[tokio::test]
+async fn failures_and_late_overlapping_handlers_are_logged() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("db error")]
+    struct DbError(#[source] std::io::Error);
+
+    Log::start_capture();
+    let (fixture, audit) = Fixture::with_audit().await;
+    let fail = async |_| Err(DbError(std::io::Error::other("table is missing")).into());
+    audit.subscribe("mail.sent", fail).await.unwrap();
+    let id = fixture.mail.publish("sent", &()).await.unwrap().id;
+    fixture.run_until_idle().await;
+    audit.subscribe("mail.*", async |_| Ok(())).await.unwrap();
+
+    let [failure, overlap] = &Log::read().warnings[..] else {
+        panic!("{:?}", Log::read().warnings)
+    };
+    assert!(
+        failure.contains(id.as_str()) && failure.contains("db error: table is missing"),
+        "{failure}"
+    );
+    assert!(overlap.contains("subscribe_all"), "{overlap}");
+}
+
+#[tokio::test]
+async fn retry_on_an_unordered_consumer_counts_as_a_redelivery() {
+    let recorder = DebuggingRecorder::new();
+    let _local = ::metrics::set_default_local_recorder(&recorder);
+    let (fixture, audit) = Fixture::with_audit().await;
+    audit.subscribe("mail.sent", async |_| Err(HandlerError::retry("down"))).await.unwrap();
+    fixture.publish(()).await;
+    fixture.advance(SECOND).await;
+    let lines = metric_lines(&recorder.snapshotter());
+    assert!(
+        lines.iter().any(|line| line.starts_with("mesh.events.redelivered count 1 ")),
+        "{lines:?}"
+    );
 }

@@ -70,12 +70,17 @@ async fn cancelled_or_timed_out_handle_releases_the_tool() {
 #[tokio::test]
 async fn hanging_settlement_or_progress_report_does_not_block_handlers() {
     for operation in [Operation::Settle, Operation::Progress] {
-        let ((fixture, audit), gate) = (hanging(operation).await, Gate::default());
+        let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+        fake.faults.lock().hang = Some(operation);
+        let gate = Gate::default();
         let runs = listen(&audit, "mail.sent", data, gate.handler()).await;
         fixture.publish(1).await;
         fixture.publish(2).await;
         fixture.advance(10 * SECOND).await;
         gate.open();
+        fixture.run_until_idle().await;
+        // The call that has started still hangs.
+        fake.faults.lock().hang = None;
         fixture.advance(5 * (DEFAULT_TIMEOUT + TIMEOUT_MARGIN)).await;
         assert!(runs.wait(2).await[1].starts_with("2 "), "{runs:?}");
     }

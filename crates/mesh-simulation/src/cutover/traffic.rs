@@ -19,9 +19,10 @@ use super::{Checker, Rehearsal, Totals};
 const MANIFESTS: [&str; 4] = [
     "name = 'shop'\nemits = ['order.placed']\ncalls = ['stock.count']",
     "name = 'stock'\ntools = [{ name = 'count', description = 'Returns the stock.' }]",
-    "name = 'billing'\nconsumes = ['shop.order.placed']\nemits = ['invoice.sent']",
+    "name = 'billing'\nconsumes = ['shop.order.placed']\nemits = ['invoice.sent']\n\
+     delivery = { ordered = true }",
     "name = 'mail'\nconsumes = ['shop.order.placed', 'billing.invoice.sent']\n\
-     delivery = { max_in_flight = 16 }",
+     delivery = { max_in_flight = 16, ordered = true }",
 ];
 const ORDER_INTERVAL: Duration = Duration::from_millis(20);
 const CALL_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,12 +9,13 @@ use async_trait::async_trait;
 use futures_util::stream::unfold;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AckFloor, Administration, AppendAck, AppendOptions, Calls, Capabilities, Clock, CloseReport,
     Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries,
     Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions, Requests, Resource,
-    ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions, Subscription, Transport,
-    TransportError,
+    ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions, SubscriberState,
+    Subscription, Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::ToolFailure;
@@ -239,6 +240,14 @@ impl Streams for Port {
     async fn consume(&self, consumer: ConsumerRef, options: ConsumeOptions) -> Result<Deliveries> {
         let name = consumer.to_string();
         self.open(&name, self.inner.streams()?.consume(consumer, options)).await
+    }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        self.inner.streams().ok()?.subscriber_state(consumer)
+    }
+
+    fn event_consumer(&self) -> Option<ConsumerName> {
+        self.inner.streams().ok()?.event_consumer()
     }
 }
 

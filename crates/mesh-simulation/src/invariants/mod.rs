@@ -8,7 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::identity::Principal;
+use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::{Mesh, ToolRef};
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{AckKind, ErrorKind};
@@ -106,7 +106,8 @@ impl Backlog {
         let Some(entry) = self.0.get_mut(&id) else {
             if matches!(event.kind, TraceKind::Appending) {
                 let instances = mesh.mesh().consumers_of(&key.module, &key.name);
-                let consumers = instances.map(|instance| instance.consumer()).collect();
+                let consumers =
+                    instances.map(|instance| mesh.mesh().consumer_name(&instance)).collect();
                 self.0.insert(id, Unsettled { key: key.clone(), confirmed: false, consumers });
             }
             return;
@@ -114,7 +115,7 @@ impl Backlog {
         match &event.kind {
             TraceKind::Appended(appended) if !appended.duplicate => entry.confirmed = true,
             kind if settles(kind) => {
-                let actor = event.instance().map(|instance| instance.consumer());
+                let actor = event.instance().map(|instance| mesh.mesh().consumer_name(&instance));
                 entry.consumers.retain(|name| Some(name) != actor.as_ref());
             }
             // Nothing will be delivered for a rejected publish or for a repeat of a settled event.
@@ -392,7 +393,7 @@ fn may_receive(mesh: &Mesh, principal: &Principal, subject: MeshSubject) -> bool
             consumes.is_some_and(|patterns| patterns.iter().any(|p| p.matches(&module, &event)))
         }
         (Principal::Module { node, module }, MeshSubject::Replay { consumer, .. }) => {
-            consumer == ConsumerName::for_module(node, module)
+            consumer == mesh.consumer_name(&Instance { node: node.clone(), module: module.clone() })
         }
         (Principal::Module { module: own, .. }, MeshSubject::Tool { module, tool }) => {
             *own == module && mesh.is_served(&ToolRef { module, tool })

@@ -14,7 +14,8 @@ use mesh_core::store::{
 use super::table::KvTable;
 use super::{BucketOptions, ttl_millis, watch};
 use crate::key::{Digest, digest_parts};
-use crate::writer::{Durability, Writer};
+use crate::options::Durability;
+use crate::writer::Writer;
 
 /// A key-value bucket in a [`Store`](crate::Store). Clones share the bucket.
 ///

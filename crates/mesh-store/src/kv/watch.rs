@@ -9,7 +9,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use super::StoreBucket;
 use super::table::{KvTable, SequencedChange, Snapshot};
-use crate::writer::Durability;
+use crate::options::Durability;
 
 /// The maximum number of expired entries that a watcher deletes per transaction.
 const EXPIRE_BATCH: i64 = 256;

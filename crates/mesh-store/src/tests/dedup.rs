@@ -104,7 +104,8 @@ async fn expired_entries_are_deleted() {
     fixture.clock.advance(SECOND).await;
     assert_eq!(status(&store, 0).await, unknown());
     assert_eq!(status(&store, 1).await, DedupStatus::Processed, "the entry was refreshed");
-    // A write to any key triggers the cleanup.
+    // A write to any key triggers the cleanup, at most once a second.
+    fixture.clock.advance(SECOND).await;
     handle(&store, "other").await;
     assert_eq!(store.dedup_stats().await.unwrap().entries, 2);
     assert_eq!(store.dedup_stats().await.unwrap().evicted, 0);

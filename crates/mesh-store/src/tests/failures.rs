@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::key::Digest;
-use crate::writer::Durability;
+use crate::options::Durability;
 
 impl Store {
     /// Limits the number of database pages and returns the effective limit.

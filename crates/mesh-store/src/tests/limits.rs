@@ -2,6 +2,13 @@
 
 use super::*;
 
+/// Returns the statistics after the next eviction, which runs at the end of a transaction.
+async fn after_eviction(fixture: &Fixture, store: &Store) -> crate::DedupStats {
+    fixture.clock.advance(SECOND).await;
+    store.dedup_stats().await.unwrap();
+    store.dedup_stats().await.unwrap()
+}
+
 #[tokio::test]
 async fn capacity_evicts_and_counts_oldest_entries() {
     let fixture = Fixture::new();
@@ -10,7 +17,7 @@ async fn capacity_evicts_and_counts_oldest_entries() {
     for number in 0..150 {
         handle(&store, number).await;
     }
-    let stats = store.dedup_stats().await.unwrap();
+    let stats = after_eviction(&fixture, &store).await;
     assert_eq!((stats.entries, stats.evicted), (100, 50));
     assert_eq!(status(&store, 149).await, DedupStatus::Processed);
     assert_eq!(status(&store, 51).await, DedupStatus::Processed);
@@ -20,7 +27,7 @@ async fn capacity_evicts_and_counts_oldest_entries() {
     for number in 150..250 {
         store.finish(&key(number), failure()).await.unwrap();
     }
-    let stats = store.dedup_stats().await.unwrap();
+    let stats = after_eviction(&fixture, &store).await;
     assert_eq!((stats.entries, stats.runs, stats.evicted), (100, 100, 51));
     assert_eq!(status(&store, "failing").await, unknown());
 }
@@ -34,6 +41,7 @@ async fn recording_again_refreshes_entry() {
     }
     succeed(&store, 1).await.unwrap();
     handle(&store, 3).await;
+    assert_eq!(after_eviction(&fixture, &store).await.evicted, 1);
     assert_eq!(status(&store, 1).await, DedupStatus::Processed);
 }
 
@@ -44,9 +52,9 @@ async fn max_bytes_evicts_oldest_entries_and_bounds_file_size() {
     let store = fixture.open_with(StoreOptions { max_bytes, ..StoreOptions::default() }).await;
     store.finish(&key("failing"), failure()).await.unwrap();
     for round in 0..60 {
-        // Concurrent calls share one sync.
         let calls = (0..100).map(|number| succeed(&store, round * 100 + number));
         futures_util::future::try_join_all(calls).await.unwrap();
+        after_eviction(&fixture, &store).await;
     }
     let stats = store.dedup_stats().await.unwrap();
     assert!(stats.entries < 4000 && stats.entries + stats.evicted == 6000, "{stats:?}");
@@ -56,6 +64,9 @@ async fn max_bytes_evicts_oldest_entries_and_bounds_file_size() {
     // Unfinished runs are evicted only when no success remains.
     for number in 6000..12_000 {
         begin(&store, number).await.unwrap();
+        if number % 100 == 0 {
+            after_eviction(&fixture, &store).await;
+        }
     }
     assert_eq!(store.dedup_stats().await.unwrap().entries, 0);
     store.close().await;
@@ -72,7 +83,8 @@ async fn lower_capacity_applies_after_reopen() {
     let store = fixture.open_with_limits(1000 * SECOND, 100).await;
     for number in 500..510 {
         handle(&store, number).await;
+        fixture.clock.advance(SECOND).await;
     }
-    assert_eq!(store.dedup_stats().await.unwrap().entries, 100);
+    assert_eq!(after_eviction(&fixture, &store).await.entries, 100);
     assert_eq!(status(&store, 509).await, DedupStatus::Processed);
 }

@@ -210,7 +210,8 @@ impl<'a> EventTrace<'a> {
             .collect()
     }
 
-    /// Returns the instances that consume the event according to their manifests.
+    /// Returns the instances that consume the event according to their manifests. Of those that
+    /// share a consumer, only one receives the event.
     #[must_use]
     pub fn declared_consumers(&self) -> BTreeSet<Instance> {
         let key = self.entries().find_map(|entry| entry.key.as_ref());
@@ -263,7 +264,11 @@ impl<'a> EventTrace<'a> {
     #[track_caller]
     pub fn assert_delivered_to_consumers(&self) {
         let (delivered_to, declared_consumers) = (self.delivered_to(), self.declared_consumers());
-        let ok = &delivered_to | &self.stopped() == declared_consumers;
+        // Instances that share a consumer need only one delivery between them.
+        let names = |instances: &BTreeSet<Instance>| -> BTreeSet<_> {
+            instances.iter().map(|instance| self.history.mesh.consumer_name(instance)).collect()
+        };
+        let ok = names(&(&delivered_to | &self.stopped())) == names(&declared_consumers);
         assert!(
             ok,
             "delivered to: {}; expected: {}\n{self}",

@@ -364,7 +364,8 @@ impl TestMesh {
     async fn backlogs(mesh: &InMemoryMesh) -> Vec<Backlog> {
         let mut all = Vec::new();
         for instance in mesh.mesh().instances() {
-            let consumer = ConsumerRef::new(StreamName::Events, instance.consumer());
+            let consumer =
+                ConsumerRef::new(StreamName::Events, mesh.mesh().consumer_name(&instance));
             let Ok(administration) = mesh.controller().administration() else { continue };
             // A module that consumes no events has no consumer.
             let Ok(Some(state)) = administration.inspect_consumer(&consumer).await else {
@@ -398,7 +399,8 @@ impl TestMesh {
                 continue;
             }
             let mut instances = self.composition.mesh().instances();
-            let Some(instance) = instances.find(|i| i.consumer() == letter.consumer.consumer)
+            let Some(instance) = instances
+                .find(|i| self.composition.mesh().consumer_name(i) == letter.consumer.consumer)
             else {
                 continue;
             };

@@ -215,10 +215,10 @@ fn events_are_stored_until_module_starts() {
 }
 
 #[test]
-fn restarts_redeliver_prefetched_events_without_using_attempts() {
+fn restarts_redeliver_running_events_without_using_attempts() {
     run(async {
         let mesh = shop_and_mail().await;
-        let events = Broker::DEFAULT_CONCURRENCY + 10;
+        let events = Broker::DEFAULT_CONCURRENCY;
         for _ in 0..events {
             mesh.broker("shop").publish("sold", &()).await.unwrap();
         }

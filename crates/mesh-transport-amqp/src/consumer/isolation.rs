@@ -1,4 +1,4 @@
-//! Fetching redelivered events one at a time.
+//! Fetching events one at a time once they have used half of the delivery limit.
 //!
 //! A crash counts as a delivery of every unacknowledged message. With a full prefetch, an event that
 //! keeps crashing the process would therefore take healthy events to the delivery limit with it.

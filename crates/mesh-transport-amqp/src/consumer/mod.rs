@@ -4,11 +4,14 @@
 //! acknowledgements and delayed naks, and opens a new channel when the current one is lost. The
 //! broker then redelivers everything that was unsettled, and settling an old delivery fails with
 //! `Disconnected`. During [isolation], the task also fetches the messages.
+//!
+//! The subscribers of an ordered consumer hold an [election]. A standby has no channel.
 
 mod acks;
 mod channel;
 mod declare;
 mod decode;
+mod election;
 mod isolation;
 
 use std::collections::HashSet;
@@ -22,7 +25,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
 use mesh_core::port::{
     AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
-    Operation, ReceiveError, RefusalReason, TransportError,
+    Operation, ReceiveError, RefusalReason, SubscriberState, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
@@ -64,8 +67,10 @@ impl Consumers {
             StreamName::Nodes => options.prefetch.get(),
             _ => options.prefetch.get().min(config.max_ack_pending.max(1)),
         };
-        // Only event queues have a delivery limit.
-        let isolating = options.isolate_redeliveries && reference.stream == StreamName::Events;
+        // Only event queues have a delivery limit. The election cannot see a channel that fetches.
+        let isolating = options.isolate_redeliveries
+            && !config.ordered
+            && reference.stream == StreamName::Events;
         client.requeued.lock().remove(&reference);
         let consumer = Arc::new(Consumer {
             client: Arc::clone(client),
@@ -92,6 +97,18 @@ impl Consumers {
 
     pub(crate) fn active(&self) -> Vec<Arc<Consumer>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn state(&self, reference: &ConsumerRef) -> Option<SubscriberState> {
+        let consumer = self.active().into_iter().rfind(|other| other.reference == *reference)?;
+        let state = consumer.state.lock();
+        let delayed = state.channel.as_ref().map_or(0, |current| current.delayed.len());
+        Some(SubscriberState {
+            ordered: consumer.config.ordered,
+            standby: consumer.config.ordered && state.channel.is_none(),
+            full: state.in_flight.len() + delayed >= consumer.max_in_flight,
+            ..SubscriberState::default()
+        })
     }
 }
 
@@ -121,6 +138,10 @@ struct State {
     channel: Option<ConsumerChannel>,
     /// Incremented for each new channel.
     generation: u64,
+    /// Notified when `generation` changes.
+    replaced: Arc<Notify>,
+    /// Whether the active subscriber of an ordered consumer is about to close its channel.
+    resigning: bool,
     /// Deliveries that the application holds, including those from lost channels.
     in_flight: HashSet<DeliveryId>,
     ack_counter: AckCounter,
@@ -142,6 +163,7 @@ impl State {
             old.send_acks();
         }
         self.generation += 1;
+        self.replaced.notify_waiters();
         self.ack_counter.channel_lost();
         self.wake();
     }
@@ -175,6 +197,9 @@ impl Consumer {
     async fn open(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
         let queues = self.reference.amqp_queues();
         let with_context = |error: TransportError| error.with_subject(self.reference.to_string());
+        if self.config.ordered {
+            return self.try_attach(session, &queues, deadline).await.map_err(with_context);
+        }
         let isolate = self.state.lock().isolating;
         let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch(), isolate);
         let channel = channel.await.map_err(with_context)?;
@@ -183,7 +208,7 @@ impl Consumer {
         self.fetch(deadline).await.map_err(with_context)
     }
 
-    /// During isolation, fetches one message. If there is none or it is not a redelivery, ends
+    /// During isolation, fetches one message. Unless it is near the delivery limit, ends
     /// isolation and starts consuming with the full prefetch.
     async fn fetch(&self, deadline: Instant) -> Result<(), TransportError> {
         let _guard = self.subscribing.lock().await;
@@ -199,7 +224,7 @@ impl Consumer {
         let get = channel.basic_get(queue.as_str().into(), BasicGetOptions { no_ack: false });
         let delivery = session.call(CONSUME, deadline, get).await?.map(|message| message.delivery);
         let source = match &delivery {
-            Some(delivery) if delivery.redelivered => None,
+            Some(delivery) if self.is_near_limit(delivery) => None,
             _ => {
                 let consume = session.consume(&channel, &queue, BasicConsumeOptions::default());
                 Some(session.call(CONSUME, deadline, consume).await?)
@@ -218,6 +243,13 @@ impl Consumer {
         }
         current.fetched.extend(delivery);
         Ok(())
+    }
+
+    /// Returns whether a message has used more than half of the delivery limit, which retries and
+    /// ordinary restarts do not cause.
+    fn is_near_limit(&self, delivery: &lapin::message::Delivery) -> bool {
+        let count = decode::delivery_count(delivery, &mut self.state.lock().ignore_delivery_count);
+        self.config.max_deliver.is_some_and(|limit| count - 1 > limit / 2)
     }
 
     /// Validates a delivery. Returns `Ok(None)` if it is not meant for this consumer.
@@ -255,16 +287,14 @@ impl Consumer {
                 return Err(error);
             }
         };
-        let subject = message.subject();
-        if !self.patterns.is_empty() && !self.patterns.iter().any(|filter| filter.matches(subject))
-        {
-            // Another instance of this consumer may have a pattern for it.
-            self.send(state, id, requeue);
-            let reason = RefusalReason::UnexpectedSubject;
-            return Err(ReceiveError::Refused { subject: subject.clone(), reason });
-        }
         let max_deliveries = self.config.max_deliver;
-        let info = DeliveryInfo { delivery_count, max_deliveries, ack_wait: None, sequence: None };
+        let info = DeliveryInfo {
+            delivery_count,
+            max_deliveries,
+            ack_wait: None,
+            sequence: None,
+            ordered: self.config.ordered,
+        };
         state.in_flight.insert(id);
         let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at };
         Ok(Some(Delivery::new(message, info, Box::new(acker)).with_sender_verified(verified)))
@@ -272,6 +302,7 @@ impl Consumer {
 
     /// Settles a delivery on its channel. Returns `false` if that channel is lost.
     fn send(&self, state: &mut State, id: DeliveryId, action: Action) -> bool {
+        let resigning = state.resigning;
         let Some(channel) = state.channel_of(id) else { return false };
         if let Some(isolation) = &mut channel.isolation {
             isolation.settled(id.tag);
@@ -286,6 +317,7 @@ impl Consumer {
                 }
             }
             Action::Reject => channel.reject(id.tag),
+            Action::Requeue | Action::RequeueAt { .. } if resigning => return true,
             // A lost nak has the same effect as a delivered one, so naks are not counted.
             Action::Requeue => return channel.requeue(id.tag),
             Action::RequeueAt { due, outlives_stream } => {
@@ -341,6 +373,9 @@ impl Consumer {
     pub(crate) async fn release(&self, deadline: Instant) -> u64 {
         if self.client.slot.current_session().is_none() {
             return 0;
+        }
+        if self.config.ordered {
+            return self.resign(deadline).await;
         }
         self.cancel(deadline).await;
         let state = &mut *self.state.lock();
@@ -420,6 +455,12 @@ enum Action {
 struct DeliveryStream {
     consumer: Arc<Consumer>,
     _guard: StreamGuard,
+}
+
+impl Drop for DeliveryStream {
+    fn drop(&mut self) {
+        self.consumer.state.lock().resigning = self.consumer.config.ordered;
+    }
 }
 
 impl Stream for DeliveryStream {
@@ -523,6 +564,17 @@ impl Acker for AmqpAcker {
         Err(self.consumer.channel_lost(Operation::Progress))
     }
 
+    async fn revoked(&self) {
+        let replaced = {
+            let mut state = self.consumer.state.lock();
+            if state.channel_of(self.id).is_none() {
+                return;
+            }
+            Arc::clone(&state.replaced).notified_owned()
+        };
+        replaced.await;
+    }
+
     fn release(self: Box<Self>) {
         // If the channel is lost, the broker has requeued the message already.
         let _ = self.apply(&AckKind::Nak { delay: None });
@@ -558,6 +610,13 @@ impl Task {
         let consumer = &*Arc::clone(&self.consumer);
         let mut stream_dropped = false;
         loop {
+            if consumer.state.lock().channel.is_none() {
+                match self.stand_by(session).await? {
+                    Some(next) => session = next,
+                    None => return Ok(()),
+                }
+                continue;
+            }
             let (next_deadline, cancelled, settled, may_fetch) = {
                 let state = &mut *consumer.state.lock();
                 let Some(current) = &mut state.channel else { return Ok(()) };
@@ -569,6 +628,9 @@ impl Task {
             };
             if stream_dropped && settled {
                 self.confirm_acks(&session).await;
+                if consumer.config.ordered {
+                    consumer.resign(deadline(CANCEL_TIMEOUT)).await;
+                }
                 return Ok(());
             }
             if !session.is_open() || cancelled && !stream_dropped {
@@ -576,10 +638,7 @@ impl Task {
                     tracing::warn!(consumer = %consumer.reference, "consumer cancelled by the broker");
                 }
                 consumer.state.lock().set_channel(None);
-                let open = |session: Arc<Session>, deadline| async move {
-                    consumer.open(Arc::clone(&session), deadline).await.map(|()| session)
-                };
-                match self.registration.resubscribe(session, open, is_fatal).await? {
+                match self.reopen(session).await? {
                     Some(next) => session = next,
                     None => return Ok(()),
                 }
@@ -596,7 +655,9 @@ impl Task {
                 () = consumer.client.slot.wait_for_stage(CloseStage::Draining) => return Ok(()),
                 () = self.registration.stream_dropped(), if !stream_dropped => {
                     stream_dropped = true;
-                    consumer.cancel(deadline(CANCEL_TIMEOUT)).await;
+                    if !consumer.config.ordered {
+                        consumer.cancel(deadline(CANCEL_TIMEOUT)).await;
+                    }
                     self.registration.unregister();
                 }
                 _ = session.status.closed() => {}
@@ -611,6 +672,39 @@ impl Task {
                 () = consumer.changed.notified() => {}
                 () = timer => {}
             }
+        }
+    }
+
+    /// Returns the session of the new channel, or `None` if the stream or the client has closed.
+    async fn reopen(
+        &mut self,
+        session: Arc<Session>,
+    ) -> Result<Option<Arc<Session>>, TransportError> {
+        let consumer = &*self.consumer;
+        let open = |session: Arc<Session>, deadline| async move {
+            consumer.open(Arc::clone(&session), deadline).await.map(|()| session)
+        };
+        self.registration.resubscribe(session, open, is_fatal).await
+    }
+
+    /// Waits for the next round of the election, and takes part in it.
+    async fn stand_by(
+        &mut self,
+        session: Arc<Session>,
+    ) -> Result<Option<Arc<Session>>, TransportError> {
+        if self.consumer.state.lock().resigning {
+            return Ok(None);
+        }
+        let client = &self.consumer.client;
+        tokio::select! {
+            biased;
+            () = client.slot.wait_for_stage(CloseStage::Closing) => return Ok(None),
+            () = self.registration.stream_dropped() => return Ok(None),
+            () = tokio::time::sleep(election::poll_delay()) => {}
+        }
+        match self.consumer.open(Arc::clone(&session), client.default_deadline()).await {
+            Ok(()) => Ok(Some(session)),
+            Err(_) => self.reopen(session).await,
         }
     }
 

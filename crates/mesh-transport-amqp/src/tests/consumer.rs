@@ -116,20 +116,15 @@ async fn message_without_user_id_is_refused_and_dead_lettered() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn key_routed_by_cc_is_refused_and_requeued() {
+async fn event_routed_by_cc_keeps_its_own_subject() {
     let (fixture, _controller) = set_up("mail.sold").await;
     let mail = fixture.connect("n1.mail").await;
     let mut deliveries = try_consume(&mail, events_of("n1_mail"), &[SOLD]).await.unwrap();
     let raw = RawClient::connect(&fixture, "n1.mail").await;
     let copied = sent_by("n1.mail").with_headers(table([("CC", array(text("mail.sold")))]));
     raw.publish("mesh.events", "mail.opened", copied).await;
-    append(&mail, SOLD, "genuine").await;
-    expect_refused(&mut deliveries, "mesh.events.mail.opened", RefusalReason::UnexpectedSubject)
-        .await;
-    ack(next(&mut deliveries, "genuine").await).await;
-    drop(deliveries);
-    flush(&mail).await;
-    ack(next(&mut consume(&mail, events_of("n1_mail")).await, "raw").await).await;
+    let delivery = next(&mut deliveries, "raw").await;
+    assert_eq!(delivery.message().subject().as_str(), "mesh.events.mail.opened");
 }
 
 #[tokio::test]

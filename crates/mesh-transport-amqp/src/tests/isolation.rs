@@ -5,23 +5,22 @@ use super::*;
 
 const SOLD: &str = "mesh.events.mail.sold";
 
-/// Creates a queue of this type that holds redelivered messages, followed by new ones.
-async fn set_up(queue_type: &str, redelivered: &[&str], new: &[&str]) -> Fixture {
+/// Creates a queue whose first messages have been delivered `count` times, followed by new ones.
+async fn set_up(count: u32, redelivered: &[&str], new: &[&str]) -> Fixture {
     let fixture = Fixture::new().await.with_exchanges().await;
-    let arguments = match queue_type {
-        // Without a limit, a quorum queue may requeue at the back.
-        "quorum" => json!({ "x-queue-type": "quorum", "x-delivery-limit": 99 }),
-        _ => json!({}),
-    };
-    fixture.event_queue(arguments).await;
-    let mail = fixture.connect("n1.mail").await;
-    let mut deliveries = consume(&mail, events_of("n1_mail")).await;
-    let mut held = Vec::new();
-    for body in redelivered {
-        append(&mail, SOLD, body).await;
-        held.push(next(&mut deliveries, body).await);
+    fixture.event_queue(json!({ "x-queue-type": "quorum", "x-delivery-limit": 99 })).await;
+    for round in 0..count {
+        let mail = fixture.connect("n1.mail").await;
+        let mut deliveries = consume(&mail, events_of("n1_mail")).await;
+        let mut held = Vec::new();
+        for body in redelivered {
+            if round == 0 {
+                append(&mail, SOLD, body).await;
+            }
+            held.push(next(&mut deliveries, body).await);
+        }
+        mail.transport().close(TIMEOUT).await;
     }
-    mail.transport().close(TIMEOUT).await;
     let mail = fixture.connect("n1.mail").await;
     for body in new {
         append(&mail, SOLD, body).await;
@@ -46,25 +45,23 @@ async fn promptly<T>(future: impl Future<Output = T>) -> T {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn redeliveries_arrive_one_at_a_time_and_retries_do_not_block_them() {
-    for queue_type in ["quorum", "classic"] {
-        let fixture = set_up(queue_type, &["", "delayed", "retried"], &["1", "2"]).await;
-        let mail = fixture.connect("n1.mail").await;
-        let mut deliveries = start(&mail, 8).await;
-        let first = next(&mut deliveries, "").await;
-        expect_nothing(&mut deliveries).await;
-        ack(first).await;
-        promptly(next(&mut deliveries, "delayed")).await.nak(Some(TIMEOUT)).await.unwrap();
-        promptly(next(&mut deliveries, "retried")).await.nak(None).await.unwrap();
-        let _retried = promptly(next(&mut deliveries, "retried")).await;
-        let _first_new = promptly(next(&mut deliveries, "1")).await;
-        let _second_new = promptly(next(&mut deliveries, "2")).await;
-    }
+    let fixture = set_up(3, &["", "delayed", "retried"], &["1", "2"]).await;
+    let mail = fixture.connect("n1.mail").await;
+    let mut deliveries = start(&mail, 8).await;
+    let first = next(&mut deliveries, "").await;
+    expect_nothing(&mut deliveries).await;
+    ack(first).await;
+    promptly(next(&mut deliveries, "delayed")).await.nak(Some(TIMEOUT)).await.unwrap();
+    promptly(next(&mut deliveries, "retried")).await.nak(None).await.unwrap();
+    let _retried = promptly(next(&mut deliveries, "retried")).await;
+    let _first_new = promptly(next(&mut deliveries, "1")).await;
+    let _second_new = promptly(next(&mut deliveries, "2")).await;
 }
 
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn held_delivery_blocks_the_next_for_five_seconds_and_prefetch_still_applies() {
-    let fixture = set_up("quorum", &["1", "2", "3"], &[]).await;
+    let fixture = set_up(3, &["1", "2", "3"], &[]).await;
     let mail = fixture.connect("n1.mail").await;
     let mut deliveries = start(&mail, 2).await;
     let started = Instant::now();
@@ -80,7 +77,7 @@ async fn held_delivery_blocks_the_next_for_five_seconds_and_prefetch_still_appli
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn reconnect_does_not_restart_isolation_and_stale_deliveries_do_not_stall_it() {
-    let fixture = set_up("classic", &[], &["1", "2"]).await;
+    let fixture = set_up(3, &[], &["1", "2"]).await;
     let proxy = Proxy::start(fixture.address).await.unwrap();
     let mail = connect_with(&fixture, proxy.address(), AmqpOptions::default()).await;
     let mut deliveries = start(&mail, 2).await;
@@ -91,4 +88,14 @@ async fn reconnect_does_not_restart_isolation_and_stale_deliveries_do_not_stall_
     drop(stale);
     let _first = receive(&mut deliveries).await;
     let _second = promptly(receive(&mut deliveries)).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn events_within_half_of_the_delivery_limit_are_not_isolated() {
+    let fixture = set_up(2, &["1", "2"], &[]).await;
+    let mail = fixture.connect("n1.mail").await;
+    let mut deliveries = start(&mail, 8).await;
+    let _first = next(&mut deliveries, "1").await;
+    let _second = promptly(next(&mut deliveries, "2")).await;
 }

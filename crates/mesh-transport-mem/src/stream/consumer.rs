@@ -8,9 +8,9 @@ use std::time::Duration;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AckKind, ConsumeOptions, ConsumerState, DeliveryInfo, Reason, TransportError,
+    AckKind, ConsumeOptions, ConsumerState, DeliveryInfo, Reason, SubscriberState, TransportError,
 };
-use mesh_core::subject::{Filter, Subject};
+use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, DeliverFrom, StreamName};
 
 use super::log::Log;
@@ -69,8 +69,6 @@ pub(crate) struct DeliveryTag {
 #[derive(Debug)]
 pub(crate) enum Next {
     Message(Message, DeliveryInfo, DeliveryTag),
-    /// A message that matches none of the reader's patterns. It stays unacknowledged.
-    Unexpected(Subject),
     /// Nothing can be delivered now. The reader will be woken when it should poll again.
     Pending,
 }
@@ -97,7 +95,6 @@ pub(crate) struct Consumer {
 #[derive(Debug)]
 struct Reader {
     prefetch: usize,
-    patterns: Vec<Filter>,
     in_flight: usize,
     waker: Option<Waker>,
     /// Whether the last poll returned nothing.
@@ -121,10 +118,8 @@ struct Unacked {
 enum State {
     #[default]
     Ready,
-    /// `accepted` is false if the message matched none of the reader's patterns.
     Delivered {
         reader: u64,
-        accepted: bool,
     },
     Delayed,
     /// The dead letter has not been stored yet.
@@ -198,13 +193,12 @@ impl Consumer {
     }
 
     /// Adds a reader. Returns `false` if the consumer is exclusive and already has one.
-    pub(crate) fn add_reader(&mut self, id: u64, options: ConsumeOptions) -> bool {
+    pub(crate) fn add_reader(&mut self, id: u64, options: &ConsumeOptions) -> bool {
         if !self.spec.config.shared && !self.readers.is_empty() {
             return false;
         }
         let reader = Reader {
             prefetch: options.prefetch.get(),
-            patterns: options.patterns,
             in_flight: 0,
             waker: None,
             waiting: false,
@@ -229,7 +223,7 @@ impl Consumer {
             effects.wakers.extend(reader.waker);
             self.wake(effects);
         }
-        self.requeue_deliveries(id, requeue_all, log, effects)
+        if requeue_all { self.requeue_deliveries(id, log, effects) } else { 0 }
     }
 
     /// Requeues a reader's deliveries, and sends it no more until it is resumed.
@@ -237,7 +231,8 @@ impl Consumer {
         if let Some(reader) = self.readers.get_mut(&id) {
             (reader.suspended, reader.in_flight) = (true, 0);
         }
-        self.requeue_deliveries(id, true, log, effects);
+        self.requeue_deliveries(id, log, effects);
+        self.wake(effects);
     }
 
     pub(crate) fn resume_reader(&mut self, id: u64, effects: &mut Effects) {
@@ -245,15 +240,9 @@ impl Consumer {
         self.wake(effects);
     }
 
-    fn requeue_deliveries(
-        &mut self,
-        id: u64,
-        requeue_all: bool,
-        log: &mut Log,
-        effects: &mut Effects,
-    ) -> u64 {
+    fn requeue_deliveries(&mut self, id: u64, log: &mut Log, effects: &mut Effects) -> u64 {
         let sequences = self.select(|unacked| match unacked.state {
-            State::Delivered { reader, accepted } => reader == id && (requeue_all || !accepted),
+            State::Delivered { reader } => reader == id,
             _ => false,
         });
         for sequence in &sequences {
@@ -264,7 +253,30 @@ impl Consumer {
 
     pub(crate) fn has_unacked(&self, id: u64) -> bool {
         let mut states = self.unacked.values().map(|unacked| &unacked.state);
-        states.any(|state| matches!(state, State::Delivered { reader, .. } if *reader == id))
+        states.any(|state| matches!(state, State::Delivered { reader } if *reader == id))
+    }
+
+    /// Returns whether a reader of an ordered consumer must wait. The reader that was served last
+    /// stays active until it has left and all of its messages are settled or requeued.
+    fn is_standby(&self, id: u64) -> bool {
+        let other = self.last_reader.filter(|last| self.spec.config.ordered && *last != id);
+        other.is_some_and(|other| {
+            let mut states = self.unacked.values().map(|unacked| &unacked.state);
+            self.readers.get(&other).is_some_and(|reader| !reader.suspended)
+                || states.any(|state| matches!(state, State::Delivered { .. } | State::Delayed))
+        })
+    }
+
+    pub(crate) fn subscriber_state(&self, id: u64) -> Option<SubscriberState> {
+        let reader = self.readers.get(&id)?;
+        Some(SubscriberState {
+            ordered: self.spec.config.ordered,
+            standby: self.is_standby(id),
+            full: self.unacked.len() >= self.spec.config.max_ack_pending
+                || reader.in_flight >= reader.prefetch,
+            filters: Some(self.spec.filters.clone()),
+            error: None,
+        })
     }
 
     /// Returns the next delivery for a reader, or `None` if the reader was removed.
@@ -282,6 +294,7 @@ impl Consumer {
         let others_waiting = self.readers.iter().any(|(other, reader)| {
             *other != id && reader.waiting && reader.in_flight < reader.prefetch
         });
+        let is_standby = self.is_standby(id);
         let reader = self.readers.get_mut(&id)?;
         reader.waker = None;
         if others_waiting && self.last_reader == Some(id) && !reader.yielded {
@@ -290,7 +303,8 @@ impl Consumer {
             effects.wakers.push(waker.clone());
             return Some(Next::Pending);
         }
-        let is_ready = !self.paused && !reader.suspended && reader.in_flight < reader.prefetch;
+        let is_ready =
+            !self.paused && !is_standby && !reader.suspended && reader.in_flight < reader.prefetch;
         let next = if is_ready { self.take(log, effects) } else { None };
         let reader = self.readers.get_mut(&id)?;
         reader.waiting = next.is_none();
@@ -298,24 +312,20 @@ impl Consumer {
             reader.waker = Some(waker.clone());
             return Some(Next::Pending);
         };
-        let accepted = reader.patterns.is_empty()
-            || reader.patterns.iter().any(|pattern| pattern.matches(message.subject()));
         reader.yielded = false;
-        reader.in_flight += usize::from(accepted);
+        reader.in_flight += 1;
         self.last_reader = Some(id);
         let unacked = self.unacked.entry(sequence).or_default();
         unacked.deliveries += 1;
         let (delivery_count, config) = (unacked.deliveries, self.spec.config);
         let deadline = now.saturating_add(config.ack_wait);
-        self.set(sequence, State::Delivered { reader: id, accepted }, Some(deadline), effects);
-        if !accepted {
-            return Some(Next::Unexpected(message.subject().clone()));
-        }
+        self.set(sequence, State::Delivered { reader: id }, Some(deadline), effects);
         let info = DeliveryInfo {
             delivery_count,
             max_deliveries: config.max_deliver,
             ack_wait: Some(config.ack_wait),
             sequence: Some(sequence),
+            ordered: config.ordered,
         };
         Some(Next::Message(
             message,
@@ -515,7 +525,7 @@ impl Consumer {
     }
 
     fn remove(&mut self, sequence: u64, effects: &mut Effects) {
-        if self.unacked.len() >= self.spec.config.max_ack_pending {
+        if self.spec.config.ordered || self.unacked.len() >= self.spec.config.max_ack_pending {
             self.wake(effects);
         }
         self.unacked.remove(&sequence);
@@ -537,6 +547,7 @@ impl Consumer {
 
 #[cfg(test)]
 mod tests {
+    use mesh_core::subject::Filter;
     use mesh_core::topology::ConsumerConfig;
 
     use super::*;
@@ -554,7 +565,7 @@ mod tests {
         let event = Message::new(Subject::new("mesh.events.mail.sent").unwrap(), "a");
         let sequence = log.push(event, mesh_core::time::Timestamp::from_millis(0), now);
         let mut successor = Consumer::new(spec, 2, &log);
-        successor.add_reader(1, ConsumeOptions::default());
+        successor.add_reader(1, &ConsumeOptions::default());
         successor.next(1, &mut log, now, Waker::noop(), effects);
         for (instance, stored, in_flight) in [(1, true, 1), (1, false, 1), (2, true, 0)] {
             successor.dead_lettered((instance, sequence), stored, &mut log, now, effects);

@@ -178,6 +178,7 @@ impl DriftCollector<'_> {
         };
         self.immutable_field("deliver_from", &start(actual), &start(desired));
         self.mutable_field("shared", &mut actual.config.shared, &desired.config.shared);
+        self.mutable_field("ordered", &mut actual.config.ordered, &desired.config.ordered);
     }
 
     /// Compares a setting that can be updated in place.

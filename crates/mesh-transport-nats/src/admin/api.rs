@@ -7,6 +7,7 @@ use async_nats::jetstream::ErrorCode;
 use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_transport_util::deadline;
 use serde::Deserialize;
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::replicas::ClusterInfo;
-use super::settings::Config;
+use super::settings::{Config, DELIVER_SUBJECT};
 use crate::client::Handle;
 use crate::jetstream::{self, error_code};
 
@@ -110,13 +111,38 @@ pub(super) struct ConsumerInfo {
     pub(super) num_redelivered: u64,
     /// Whether the deliver subject has a subscriber.
     #[serde(default)]
-    pub(super) push_bound: bool,
+    push_bound: bool,
+    /// The number of pulls that wait for a message.
+    #[serde(default)]
+    num_waiting: u64,
+    /// The server's current time, in RFC 3339.
+    ts: Option<String>,
     #[serde(default)]
     pub(super) paused: bool,
     #[serde(default)]
     pub(super) delivered: ConsumerPosition,
     #[serde(default)]
     pub(super) ack_floor: ConsumerPosition,
+}
+
+impl ConsumerInfo {
+    pub(super) fn has_subscriber(&self) -> bool {
+        if self.config.contains_key(DELIVER_SUBJECT) {
+            return self.push_bound;
+        }
+        self.num_waiting > 0 || self.has_recent_progress().unwrap_or(false)
+    }
+
+    /// A busy subscriber has no waiting pull, but reports progress at every third of the ack wait.
+    /// The server records each report as the time of the last delivery.
+    fn has_recent_progress(&self) -> Option<bool> {
+        let now: Timestamp = self.ts.as_ref()?.parse().ok()?;
+        let last_active = self.delivered.last_active.as_ref()?.parse().ok()?;
+        let ack_wait = Duration::from_nanos(self.config.get("ack_wait")?.as_u64()?);
+        // Between two batches, a subscriber briefly has neither a pull nor a delivery.
+        let limit = if self.num_ack_pending > 0 { ack_wait / 2 } else { Duration::from_secs(1) };
+        Some(now.saturating_since(last_active) < limit)
+    }
 }
 
 #[derive(Default, Deserialize)]

@@ -179,7 +179,7 @@ impl<R: Requester> Administration for Admin<R> {
             pending: info.num_pending,
             in_flight: Some(info.num_ack_pending),
             redelivered: Some(info.num_redelivered),
-            has_subscriber: Some(info.push_bound && !info.paused),
+            has_subscriber: Some(info.has_subscriber() && !info.paused),
             paused: info.paused,
         }))
     }

@@ -10,8 +10,9 @@ use mesh_core::subject::{Filter, normalise, overlaps};
 use mesh_core::topology::{
     ConsumerSpec, DeliverFrom, DeliverySubject, Retention, StreamName, StreamSpec, Topology,
 };
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use crate::consumer::PIN_TIMEOUT;
 use crate::error::error;
 
 // Settings that need special handling in updates.
@@ -108,8 +109,7 @@ pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> 
     Ok(settings)
 }
 
-/// Returns the settings of a push consumer with explicit acks and no flow control. A subscriber then
-/// needs permissions only for the deliver subject and the ack subjects.
+/// Returns the settings of a consumer with explicit acks and no flow control.
 pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportError> {
     let (consumer_config, name) = (&spec.config, spec.reference.consumer.as_str());
     let positive =
@@ -119,15 +119,12 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
         DeliverFrom::New | DeliverFrom::After(_) => "new",
         DeliverFrom::LastPerSubject => "last_per_subject",
     };
-    let deliver_subject = DeliverySubject::new(spec.reference.clone()).to_subject();
     let max_deliver =
         consumer_config.max_deliver.map(|n| positive("max_deliver", n.into())).transpose()?;
     let max_ack_pending = positive("max_ack_pending", consumer_config.max_ack_pending as u128)?;
-    Ok(vec![
-        Setting::text(DURABLE_NAME, name, "").immutable(),
-        Setting::text(DELIVER_SUBJECT, deliver_subject.as_str(), ""),
-        Setting::text(DELIVER_GROUP, if consumer_config.shared { name } else { "" }, "")
-            .reported_as("shared"),
+    let mut settings = vec![Setting::text(DURABLE_NAME, name, "").immutable()];
+    settings.extend(if spec.reference.stream.is_pulled() { pull(spec) } else { push(spec) });
+    settings.extend([
         Setting::text(DELIVER_POLICY, deliver_policy, "all")
             .reported_as("deliver_from")
             .immutable(),
@@ -147,7 +144,37 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
         Setting::duration(INACTIVE_THRESHOLD, 0),
         Setting::flag("mem_storage", false),
         Setting::count("num_replicas", 0, 0),
-    ])
+    ]);
+    Ok(settings)
+}
+
+fn push(spec: &ConsumerSpec) -> Vec<Setting> {
+    let subject = DeliverySubject::new(spec.reference.clone()).to_subject();
+    let group = if spec.config.shared { spec.reference.consumer.as_str() } else { "" };
+    vec![
+        Setting::text(DELIVER_SUBJECT, subject.as_str(), ""),
+        Setting::text(DELIVER_GROUP, group, "").reported_as("shared"),
+    ]
+}
+
+fn pull(spec: &ConsumerSpec) -> Vec<Setting> {
+    vec![
+        Setting::text(DELIVER_SUBJECT, "", "").immutable(),
+        Setting::new("ordered", Kind::Ordered, spec.config.ordered.into(), false.into()),
+        // These limits would make the server refuse a subscriber's pulls.
+        Setting::unset("max_batch"),
+        Setting::unset("max_expires"),
+        Setting::unset(MAX_BYTES),
+    ]
+}
+
+/// Returns the settings of an ordered consumer, which the server accepts only together.
+fn priority_group() -> [(&'static str, Value); 3] {
+    [
+        ("priority_groups", json!(["ordered"])),
+        ("priority_policy", json!("pinned_client")),
+        ("priority_timeout", json!(PIN_TIMEOUT.as_nanos())),
+    ]
 }
 
 /// Rejects a topology that the server would refuse or silently reinterpret.
@@ -215,6 +242,8 @@ enum Kind {
     Set,
     /// Must be absent or empty.
     Unset,
+    /// A flag that stands for the settings of [`priority_group`].
+    Ordered,
 }
 
 impl Setting {
@@ -275,7 +304,12 @@ impl Setting {
 
     /// Sets the desired value. Defaults are omitted, because older servers reject unknown fields.
     pub(super) fn apply(&self, config: &mut Config) {
-        if self.desired == self.default {
+        if let Kind::Ordered = self.kind {
+            for (key, value) in priority_group() {
+                config.remove(key);
+                config.extend((self.desired == true).then(|| (key.to_owned(), value)));
+            }
+        } else if self.desired == self.default {
             config.remove(self.key);
         } else {
             config.insert(self.key.to_owned(), self.desired.clone());
@@ -295,6 +329,11 @@ impl Setting {
     /// Returns the value in `config`, normalized for comparison.
     fn actual(&self, config: &Config) -> Value {
         match (self.kind, config.get(self.key).unwrap_or(&Value::Null)) {
+            (Kind::Ordered, _) if config.contains_key("priority_groups") => {
+                let is_expected =
+                    priority_group().iter().all(|(key, value)| config.get(*key) == Some(value));
+                if is_expected { true.into() } else { "another priority group".into() }
+            }
             (_, Value::Null) => self.default.clone(),
             (Kind::Count | Kind::Text | Kind::Unset, value) if is_empty(value) => {
                 self.default.clone()

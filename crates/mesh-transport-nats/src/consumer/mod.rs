@@ -1,16 +1,20 @@
-//! JetStream push consumers.
+//! JetStream consumers: pull consumers for events, and push consumers for the other streams.
 //!
-//! The application polls the subscription directly. A background task extends the ack wait of buffered
-//! deliveries, checks that the consumer still exists, and resubscribes after a reconnect.
+//! A background task receives deliveries into a buffer, sends the [`requests`] of a pull consumer,
+//! checks that the consumer still exists, and resubscribes after a reconnect.
 //!
 //! Acknowledgements are repeated only on a cluster. If one is lost, the server redelivers the message.
 
+mod pull;
+mod requests;
+
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::fmt;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -22,19 +26,22 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use mesh_core::dead_letter::FailureRecord;
 use mesh_core::port::{
     AckKind, Acker, AppendOptions, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind,
-    Incoming, Operation, Reason, ReceiveError, RefusalReason, TransportError,
+    Incoming, Operation, Reason, ReceiveError, RefusalReason, SubscriberState, TransportError,
 };
-use mesh_core::subject::Filter;
 use mesh_core::topology::{
-    AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox, StreamName,
+    AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox, PullSubjects,
+    StreamName,
 };
 use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, MissedTickBehavior};
 
+pub(crate) use self::pull::PIN_TIMEOUT;
+use self::pull::{Held, Puller};
+use self::requests::Info;
 use crate::client::{Handle, Shared};
 use crate::convert::{Decoder, refused};
 use crate::error::error;
@@ -71,22 +78,36 @@ pub(crate) async fn consume(
     options: ConsumeOptions,
 ) -> Result<Deliveries, TransportError> {
     let (name, deadline) = (reference.to_string(), deadline(options.timeout));
+    let config = options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream));
+    let delivery_subject = DeliverySubject::new(reference.clone()).to_subject();
     let consumer = Arc::new(Consumer {
         id: handle.slot.next_id(),
         shared: Arc::clone(handle),
-        config: options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream)),
-        patterns: options.patterns,
         prefetch: options.prefetch.get(),
         ack_prefix: AckPrefix::new(&reference),
-        reference,
-        state: Mutex::default(),
+        state: Mutex::new(State::new(config)),
         unsubscribing: tokio::sync::Mutex::default(),
+        pull_subjects: PullSubjects::new(&reference.consumer),
+        info_subject: OnceLock::new(),
+        reply_prefix: format!("{delivery_subject}.{:032x}.", rand::random::<u128>()),
+        pull_due: Notify::new(),
+        info_due: Notify::new(),
+        turn: watch::Sender::new(0),
+        reference,
     });
     let attempt = |session: Arc<Session>| {
         let consumer = &consumer;
-        async move { Ok((consumer.subscribe(&session, deadline).await?, session)) }
+        async move {
+            let ended = consumer.subscribe(&session, deadline).await?;
+            if consumer.reference.stream.is_pulled() {
+                consumer.load_settings(&session, deadline).await?;
+            }
+            consumer.start_pulling(&session, deadline).await?;
+            Ok((ended, session))
+        }
     };
     let (ended, session) = handle.retry_on_disconnect(CONSUME, &name, deadline, attempt).await?;
+    handle.slot.register_subscription(consumer.id, &session);
     consumers.add(&consumer);
     let (alive, stream_dropped) = watch::channel(());
     let task = Task {
@@ -118,6 +139,11 @@ impl Consumers {
         consumers.retain(|consumer| !consumer.state.lock().stopped);
         consumers
     }
+
+    pub(crate) fn state(&self, reference: &ConsumerRef) -> Option<SubscriberState> {
+        let latest = self.list().into_iter().rfind(|consumer| consumer.reference == *reference);
+        latest.map(|consumer| consumer.subscriber_state())
+    }
 }
 
 impl fmt::Debug for Consumers {
@@ -130,25 +156,41 @@ pub(crate) struct Consumer {
     id: u64,
     shared: Arc<Shared>,
     reference: ConsumerRef,
-    config: ConsumerConfig,
-    patterns: Vec<Filter>,
     /// Maximum number of unacknowledged deliveries passed to the application.
     prefetch: usize,
     ack_prefix: AckPrefix,
     state: Mutex<State>,
     /// Serializes [`Consumer::unsubscribe`].
     unsubscribing: tokio::sync::Mutex<()>,
+
+    // The remaining fields are used only by pull consumers.
+    pull_subjects: PullSubjects,
+    info_subject: OnceLock<mesh_core::subject::Subject>,
+    /// The start of each pull's reply address. An address in the inbox would reach every replica.
+    reply_prefix: String,
+    pull_due: Notify,
+    info_due: Notify,
+    /// Incremented to revoke the deliveries that the application holds.
+    turn: watch::Sender<u64>,
 }
 
-#[derive(Default)]
+/// A delivery that waits for the application.
+struct Buffered {
+    message: Message,
+    metadata: AckMetadata,
+    received_at: Instant,
+    /// The start of the current ack wait.
+    extended_at: Instant,
+}
+
 struct State {
+    config: ConsumerConfig,
     subscriber: Option<Subscriber>,
-    /// Deliveries that wait for the application, with the time of their last ack wait extension.
-    buffered: VecDeque<(Message, Instant)>,
+    buffered: VecDeque<Buffered>,
     errors: VecDeque<ReceiveError>,
     decoder: Decoder,
     /// The ack subjects of the deliveries passed to the application.
-    unacked: FxHashMap<u64, Subject>,
+    unacked: FxHashMap<u64, (Subject, AckMetadata)>,
     next_delivery: u64,
     highest_sequence: u64,
     /// Number of acknowledgements sent, and how many of them preceded a successful ping.
@@ -166,30 +208,71 @@ struct State {
     /// application has read it.
     stopped: bool,
     error: Option<TransportError>,
+    /// Set while the application waits for a delivery.
     waker: Option<Waker>,
+
+    /// The session in which to pull. `None` for a push consumer, and once unsubscribing has begun.
+    session: Option<Arc<Session>>,
+    puller: Puller,
+    info: Info,
+    /// The status of the latest pull, if the server refused it.
+    refusal: Option<String>,
+    /// When unsubscribing stops waiting for the last pull.
+    stop_at: Option<Instant>,
 }
 
 impl State {
-    fn poll_subscriber(&mut self, context: &mut Context<'_>) -> Poll<Message> {
-        match self.subscriber.as_mut().map(|subscriber| subscriber.poll_next_unpin(context)) {
-            Some(Poll::Ready(Some(message))) => Poll::Ready(message),
-            // If the session has ended, the background task resubscribes and wakes the application.
-            _ => Poll::Pending,
+    fn new(config: ConsumerConfig) -> Self {
+        Self {
+            config,
+            subscriber: None,
+            buffered: VecDeque::new(),
+            errors: VecDeque::new(),
+            decoder: Decoder::default(),
+            unacked: FxHashMap::default(),
+            next_delivery: 0,
+            highest_sequence: 0,
+            acks_sent: 0,
+            acks_confirmed: 0,
+            recent_acks: RecentAcks::default(),
+            deferred_naks: None,
+            unsubscribed: false,
+            requeued: 0,
+            stopped: false,
+            error: None,
+            waker: None,
+            session: None,
+            puller: Puller::new(Instant::now()),
+            info: Info::default(),
+            refusal: None,
+            stop_at: None,
         }
     }
 
+    /// Returns whether an earlier delivery of this message is buffered or with the application.
+    fn holds(&self, metadata: AckMetadata) -> bool {
+        let buffered = self.buffered.iter().map(|next| &next.metadata);
+        let mut held = buffered.chain(self.unacked.values().map(|(_, held)| held));
+        held.any(|held| {
+            held.stream_sequence == metadata.stream_sequence && held.time == metadata.time
+        })
+    }
+
+    fn assume_acks_lost(&mut self) {
+        self.recent_acks.assume_lost(self.config.max_ack_pending);
+    }
+
     fn start_unsubscribing(&mut self) {
+        self.session = None;
         if !self.unsubscribed {
             self.deferred_naks.get_or_insert_default();
         }
     }
-}
 
-fn wake(mut state: MutexGuard<'_, State>) {
-    let waker = state.waker.take();
-    drop(state);
-    if let Some(waker) = waker {
-        waker.wake();
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -202,19 +285,51 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<Registration, TransportError> {
         session.require_reliable_consumers(CONSUME)?;
-        self.state.lock().recent_acks.assume_lost(self.config.max_ack_pending);
+        self.state.lock().assume_acks_lost();
         self.confirm(session, CONSUME, deadline).await?;
-        let subject = DeliverySubject::new(self.reference.clone()).to_subject();
-        let group = self.config.shared.then_some(self.reference.consumer.as_str());
-        let Subscription { messages, ended } =
-            session.subscribe(CONSUME, subject.as_str(), group, deadline).await?;
-        // Deliveries from the previous session can still be acknowledged.
-        self.buffer_received();
-        let mut state = self.state.lock();
-        state.subscriber = Some(messages);
-        wake(state);
-        self.shared.slot.register_subscription(self.id, session);
+        let Subscription { messages, ended } = if self.reference.stream.is_pulled() {
+            session.subscribe(CONSUME, &format!("{}*", self.reply_prefix), None, deadline).await?
+        } else {
+            let subject = DeliverySubject::new(self.reference.clone()).to_subject();
+            let group = self.config().shared.then_some(self.reference.consumer.as_str());
+            session.subscribe(CONSUME, subject.as_str(), group, deadline).await?
+        };
+        self.state.lock().subscriber = Some(messages);
         Ok(ended)
+    }
+
+    /// Sends the first pull of a session, which reveals a missing permission.
+    async fn start_pulling(
+        &self,
+        session: &Arc<Session>,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let pull = {
+            let mut state = self.state.lock();
+            let is_stopping = state.unsubscribed || state.deferred_naks.is_some();
+            if is_stopping || !self.reference.stream.is_pulled() {
+                return Ok(());
+            }
+            state.session = Some(Arc::clone(session));
+            state.puller.restart(Instant::now())
+        };
+        self.pull_due.notify_one();
+        session.publish_confirmed(self.pull_message(&pull), deadline).await
+    }
+
+    fn config(&self) -> ConsumerConfig {
+        self.state.lock().config
+    }
+
+    fn held(&self, state: &State) -> Held {
+        let by_application = state.unacked.len();
+        let room = self.prefetch.saturating_sub(by_application);
+        let wanted = if state.waker.is_some() { room } else { 0 };
+        Held { buffered: state.buffered.len(), by_application, wanted }
+    }
+
+    fn revoke(&self) {
+        self.turn.send_modify(|turn| *turn += 1);
     }
 
     /// Waits until the server has processed the acknowledgements sent in this session. Fails with
@@ -257,7 +372,7 @@ impl Consumer {
         let response = session.request(operation, ping, Inbox::confirmation, deadline).await;
         session.record_outcome(CONSUME, &response);
         if let Err(cause) = response {
-            self.state.lock().recent_acks.assume_lost(self.config.max_ack_pending);
+            self.state.lock().assume_acks_lost();
             let name = self.reference.to_string();
             return Err(match cause.kind() {
                 ErrorKind::NoResponders => error(ErrorKind::NotFound, operation, &name)
@@ -265,7 +380,8 @@ impl Consumer {
                 _ => cause.with_subject(name),
             });
         }
-        let lost = self.state.lock().recent_acks.take_lost(self.config.ack_wait);
+        let ack_wait = self.config().ack_wait;
+        let lost = self.state.lock().recent_acks.take_lost(ack_wait);
         for subject in lost {
             session.send(operation, ack_message(subject, ACK), deadline).await?;
         }
@@ -286,56 +402,89 @@ impl Consumer {
         self.ack_prefix.parse(message.reply.as_ref()?)
     }
 
-    /// Moves received messages into the buffer, where their ack wait can be extended.
-    fn buffer_received(&self) {
-        let mut state = self.state.lock();
-        let waker = state.waker.clone().unwrap_or_else(|| Waker::noop().clone());
-        let mut context = Context::from_waker(&waker);
-        let now = Instant::now();
-        let mut discarded = 0_u64;
-        loop {
-            // tokio's budget would stop this loop after 128 messages.
-            let next =
-                pin!(unconstrained(poll_fn(|c| state.poll_subscriber(c)))).poll(&mut context);
-            let Poll::Ready(message) = next else { break };
-            if self.ack_metadata(&message).is_some() {
-                state.buffered.push_back((message, now));
-            } else if state.errors.len() < MAX_ERRORS {
-                state.errors.push_back(refused(&message.subject, RefusalReason::ForeignAck));
-            } else {
-                discarded += 1;
+    /// Moves the subscription's messages into the buffer. If the session has ended, the background
+    /// task replaces the subscription.
+    fn poll_receive(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<Infallible> {
+        let state = &mut *self.state.lock();
+        let mut has_received = false;
+        while let Some(subscriber) = &mut state.subscriber
+            && let Poll::Ready(Some(message)) = subscriber.poll_next_unpin(context)
+        {
+            has_received = true;
+            if let Some(metadata) = self.ack_metadata(&message) {
+                self.buffer(message, metadata, state);
+            } else if self.receive_status(&message, state).is_none() {
+                self.refuse(&message, state);
             }
         }
-        if discarded > 0 {
-            tracing::warn!(consumer = %self.reference, discarded, "discarded messages that are not deliveries of this consumer");
+        if has_received && state.puller.is_active() && !state.buffered.is_empty() {
+            state.wake();
         }
-        if !state.buffered.is_empty() || !state.errors.is_empty() {
-            wake(state);
+        if has_received && !state.puller.is_outstanding() {
+            self.pull_due.notify_one();
+        }
+        Poll::Pending
+    }
+
+    fn buffer(self: &Arc<Self>, message: Message, metadata: AckMetadata, state: &mut State) {
+        let now = Instant::now();
+        // The server appends its header to any that the publisher has set.
+        let headers = message.headers.as_ref().filter(|_| state.config.ordered);
+        let pin = headers.and_then(|headers| headers.get_last("Nats-Pin-Id"));
+        self.perform(state.puller.delivered(metadata, pin.map(|pin| pin.as_str()), now), state);
+        if !state.puller.is_active() {
+            self.info_due.notify_one();
+        }
+        // An ordered event keeps its position. Settling either delivery settles the message.
+        let may_be_copy = metadata.delivered > 1 || !state.puller.is_active();
+        if !(state.config.ordered && may_be_copy && state.holds(metadata)) {
+            state.buffered.push_back(Buffered {
+                message,
+                metadata,
+                received_at: now,
+                extended_at: now,
+            });
         }
     }
 
-    /// Sends a progress ack for each buffered delivery that has used a quarter of its ack wait.
+    fn refuse(&self, message: &Message, state: &mut State) {
+        if state.errors.len() < MAX_ERRORS {
+            state.errors.push_back(refused(&message.subject, RefusalReason::ForeignAck));
+            state.wake();
+        } else {
+            tracing::debug!(consumer = %self.reference, "discarded a message that is not a delivery");
+        }
+    }
+
+    /// Extends the ack wait of each buffered delivery that has used a quarter of it. Unordered events
+    /// are requeued instead, because they were read ahead and a replica may be free.
     async fn extend_ack_waits(&self, session: &Session, deadline: Instant) {
-        self.buffer_received();
+        let config = self.config();
+        let requeues = self.reference.stream.is_pulled() && !config.ordered;
         let now = Instant::now();
         let mut subjects = Vec::new();
-        for (message, extended) in &mut self.state.lock().buffered {
-            if now.duration_since(*extended) >= self.config.ack_wait / 4 {
-                *extended = now;
-                subjects.extend(message.reply.clone());
-            }
+        {
+            let State { buffered, puller, .. } = &mut *self.state.lock();
+            buffered.retain_mut(|next| {
+                let is_due = now.duration_since(next.extended_at) >= config.ack_wait / 4;
+                if is_due {
+                    puller.taken(now.duration_since(next.received_at));
+                    next.extended_at = now;
+                    subjects.extend(next.message.reply.clone());
+                }
+                !(is_due && requeues)
+            });
         }
         for subject in subjects {
+            let ack = ack_message(subject, if requeues { NAK } else { IN_PROGRESS });
             // A failure means that the session is ending, which the background task handles.
-            let _ = session
-                .send(Operation::Progress, ack_message(subject, IN_PROGRESS), deadline)
-                .await;
+            let _ = session.send(Operation::Progress, ack, deadline).await;
         }
     }
 
     fn poll_next(
         self: &Arc<Self>,
-        context: &mut Context<'_>,
+        context: &Context<'_>,
     ) -> Poll<Option<Result<Delivery, ReceiveError>>> {
         let mut state = self.state.lock();
         if let Some(error) = state.errors.pop_front() {
@@ -344,25 +493,27 @@ impl Consumer {
         if state.stopped {
             return Poll::Ready(state.error.take().map(|error| Err(ReceiveError::Ended(error))));
         }
-        if state.unacked.len() < self.prefetch {
-            let buffered = state.buffered.pop_front().map(|(message, _)| Poll::Ready(message));
-            if let Poll::Ready(message) = buffered.unwrap_or_else(|| state.poll_subscriber(context))
-            {
-                return Poll::Ready(Some(self.deliver(message, &mut state)));
-            }
+        if state.puller.is_active()
+            && state.unacked.len() < self.prefetch
+            && let Some(next) = state.buffered.pop_front()
+        {
+            return Poll::Ready(Some(self.deliver(next, &mut state)));
         }
         state.waker = Some(context.waker().clone());
+        if !state.puller.is_outstanding() {
+            self.pull_due.notify_one();
+        }
         Poll::Pending
     }
 
     fn deliver(
         self: &Arc<Self>,
-        mut message: Message,
+        next: Buffered,
         state: &mut State,
     ) -> Result<Delivery, ReceiveError> {
-        let (Some(metadata), Some(ack_subject)) =
-            (self.ack_metadata(&message), message.reply.take())
-        else {
+        let Buffered { mut message, metadata, received_at, .. } = next;
+        state.puller.taken(received_at.elapsed());
+        let Some(ack_subject) = message.reply.take() else {
             return Err(refused(&message.subject, RefusalReason::ForeignAck));
         };
         // Only an invalid subject fails here. Every redelivery would too, and block a work queue.
@@ -371,58 +522,76 @@ impl Consumer {
             state.acks_sent += 1;
             self.send_detached(ack_message(ack_subject.clone(), TERM_INVALID_SUBJECT));
         })?;
-        if !self.patterns.is_empty() && !self.patterns.iter().any(|p| p.matches(message.subject()))
-        {
-            let (subject, reason) = (message.subject().clone(), RefusalReason::UnexpectedSubject);
-            return Err(ReceiveError::Refused { subject, reason });
-        }
         if metadata.stream_sequence > state.highest_sequence {
             state.highest_sequence = metadata.stream_sequence;
         } else {
             // A recreated stream reuses sequence numbers. An ack for the old message with this number
             // would acknowledge the new one.
-            let is_stale = |old: AckMetadata| {
-                old.stream_sequence == metadata.stream_sequence && old.time != metadata.time
-            };
-            state
-                .unacked
-                .retain(|_, subject| !self.ack_prefix.parse(subject).is_some_and(is_stale));
+            state.unacked.retain(|_, (_, old)| {
+                old.stream_sequence != metadata.stream_sequence || old.time == metadata.time
+            });
         }
         let info = DeliveryInfo {
             delivery_count: u32::try_from(metadata.delivered).unwrap_or(u32::MAX),
-            max_deliveries: self.config.max_deliver,
-            ack_wait: Some(self.config.ack_wait),
+            max_deliveries: state.config.max_deliver,
+            ack_wait: Some(state.config.ack_wait),
+            ordered: state.config.ordered,
             sequence: Some(metadata.stream_sequence),
         };
         state.next_delivery += 1;
         let id = state.next_delivery;
-        state.unacked.insert(id, ack_subject);
-        let acker = NatsAcker { consumer: Arc::clone(self), id, recorded: AtomicBool::new(false) };
+        state.unacked.insert(id, (ack_subject, metadata));
+        let acker = NatsAcker {
+            consumer: Arc::clone(self),
+            id,
+            turn: *self.turn.borrow(),
+            recorded: AtomicBool::new(false),
+        };
         Ok(Delivery::new(message, info, Box::new(acker)))
     }
 
     /// Marks a delivery as settled and returns the message to send, or `None` for a deferred nak.
     fn settle(&self, id: u64, payload: Bytes) -> Result<Option<OutboundMessage>, TransportError> {
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
         let was_full = state.unacked.len() >= self.prefetch;
-        let subject = state.unacked.remove(&id).ok_or_else(|| closed_error(Operation::Settle))?;
+        let (subject, _) =
+            state.unacked.remove(&id).ok_or_else(|| closed_error(Operation::Settle))?;
         if let Some(deferred) = state.deferred_naks.as_mut().filter(|_| payload.starts_with(&NAK)) {
             deferred.push((subject, payload));
             return Ok(None);
         }
         state.acks_sent += 1;
-        if self.shared.is_clustered && payload == ACK {
-            state.recent_acks.record(subject.clone(), self.config.max_ack_pending);
+        if self.shared.is_clustered && !state.config.ordered && payload == ACK {
+            state.recent_acks.record(subject.clone(), state.config.max_ack_pending);
         }
-        if was_full {
-            wake(state);
+        if was_full || !state.puller.is_active() {
+            state.wake();
         }
         Ok(Some(ack_message(subject, payload)))
     }
 
     async fn send(&self, operation: Operation, ack: OutboundMessage) -> Result<(), TransportError> {
-        let deadline = deadline(ACK_TIMEOUT.min(self.config.ack_wait));
+        let deadline = deadline(ACK_TIMEOUT.min(self.config().ack_wait));
         self.shared.slot.session(operation, deadline).await?.send(operation, ack, deadline).await
+    }
+
+    /// Settles an ordered event and waits for the server, so that the event cannot be redelivered
+    /// after its successor has started.
+    async fn send_confirmed(self: &Arc<Self>, ack: OutboundMessage) -> Result<(), TransportError> {
+        let deadline = deadline(PIN_TIMEOUT);
+        let attempt = |session: Arc<Session>| {
+            let ack = ack.clone();
+            async move { session.request(Operation::Settle, ack, Inbox::confirmation, deadline).await }
+        };
+        let result = self
+            .shared
+            .retry_on_disconnect(Operation::Settle, &ack.subject, deadline, attempt)
+            .await;
+        if result.is_err() {
+            let state = &mut *self.state.lock();
+            self.perform(state.puller.stand_by(), state);
+        }
+        result.map(drop)
     }
 
     /// Sends a nak or termination without blocking. Can be called outside a runtime.
@@ -454,14 +623,34 @@ impl Consumer {
     /// Requeues the deliveries that the application still holds and returns their number.
     pub(crate) fn release_unacked(self: &Arc<Self>) -> u64 {
         let unacked = std::mem::take(&mut self.state.lock().unacked);
-        self.requeue(unacked.into_values().map(|subject| (subject, NAK)).collect())
+        self.requeue(unacked.into_values().map(|(subject, _)| (subject, NAK)).collect())
     }
 
-    /// Unsubscribes, requeues the buffered deliveries and returns their number.
-    pub(crate) async fn unsubscribe(self: &Arc<Self>) -> u64 {
+    /// Lets the last pull end. A pull cannot be cancelled, and an event that arrives after the
+    /// unsubscribe would be delayed by a whole ack wait.
+    async fn wait_for_last_pull(&self) {
+        let is_waiting = || {
+            let state = self.state.lock();
+            // A single server drops a pull without a subscriber, so only events in transit are at risk.
+            let is_at_risk = self.shared.is_clustered || state.puller.is_receiving(Instant::now());
+            is_at_risk && state.puller.is_outstanding() && state.stop_at > Some(Instant::now())
+        };
+        while is_waiting() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Unsubscribes, requeues the buffered deliveries and returns their number. Waits for the last
+    /// pull for at most `patience`.
+    pub(crate) async fn unsubscribe(self: &Arc<Self>, patience: Duration) -> u64 {
+        {
+            let mut state = self.state.lock();
+            state.start_unsubscribing();
+            let limit = deadline(patience.min(pull::EXPIRY + pull::PACE));
+            state.stop_at = Some(state.stop_at.map_or(limit, |earlier| earlier.min(limit)));
+        }
         let _guard = self.unsubscribing.lock().await;
-        self.state.lock().start_unsubscribing();
-        self.buffer_received();
+        self.wait_for_last_pull().await;
         let mut messages = Vec::new();
         let subscriber = self.state.lock().subscriber.take();
         if let Some(mut subscriber) = subscriber
@@ -470,7 +659,7 @@ impl Consumer {
             messages = subscriber.collect().await;
         }
         messages.retain(|message| self.ack_metadata(message).is_some());
-        messages.extend(self.state.lock().buffered.drain(..).map(|(message, _)| message));
+        messages.extend(self.state.lock().buffered.drain(..).map(|next| next.message));
         self.finish_unsubscribing();
         let naks = messages.into_iter().filter_map(|message| Some((message.reply?, NAK)));
         let count = self.requeue(naks.collect());
@@ -487,6 +676,7 @@ impl Consumer {
     fn finish_unsubscribing(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.subscriber = None;
+        state.session = None;
         state.unsubscribed = true;
         let deferred = state.deferred_naks.take();
         drop(state);
@@ -540,6 +730,8 @@ impl Drop for DeliveryStream {
 struct NatsAcker {
     consumer: Arc<Consumer>,
     id: u64,
+    /// The value of [`Consumer::turn`] at the time of the delivery.
+    turn: u64,
     /// Whether a failure record has been stored for this delivery.
     recorded: AtomicBool,
 }
@@ -547,8 +739,8 @@ struct NatsAcker {
 impl NatsAcker {
     /// Returns the ack subject, or `Closed` if the delivery can no longer be settled.
     fn ack_subject(&self, operation: Operation) -> Result<Subject, TransportError> {
-        let subject = self.consumer.state.lock().unacked.get(&self.id).cloned();
-        subject.ok_or_else(|| closed_error(operation))
+        let unacked = self.consumer.state.lock().unacked.get(&self.id).cloned();
+        unacked.map(|(subject, _)| subject).ok_or_else(|| closed_error(operation))
     }
 }
 
@@ -566,7 +758,15 @@ impl Acker for NatsAcker {
             AckKind::Terminate(reason) => format!("+TERM {}", advisory_reason(&reason)).into(),
         };
         let Some(ack) = self.consumer.settle(self.id, payload)? else { return Ok(()) };
+        if self.consumer.config().ordered && !ack.payload.starts_with(&NAK) {
+            return self.consumer.send_confirmed(ack).await;
+        }
         self.consumer.send(Operation::Settle, ack).await
+    }
+
+    async fn revoked(&self) {
+        // This cannot fail while the consumer holds the sender.
+        let _ = self.consumer.turn.subscribe().wait_for(|turn| *turn != self.turn).await;
     }
 
     async fn progress(&self) -> Result<(), TransportError> {
@@ -620,16 +820,28 @@ impl Drop for Task {
     fn drop(&mut self) {
         self.consumer.finish_unsubscribing();
         let mut state = self.consumer.state.lock();
+        self.consumer.perform(state.puller.stand_by(), &mut state);
         state.stopped = true;
         state.error = self.error.take();
-        wake(state);
+        state.wake();
+        drop(state);
         self.consumer.shared.slot.remove_subscription(self.consumer.id);
     }
 }
 
 impl Task {
     async fn run(mut self, stream_dropped: watch::Receiver<()>) {
-        self.error = self.maintain(stream_dropped).await.err();
+        let consumer = Arc::clone(&self.consumer);
+        let is_pulled = consumer.reference.stream.is_pulled();
+        // The order matters. A process that was frozen must notice its expired pin before it reads
+        // an old answer, and a new subscription must be polled after `maintain` has stored it.
+        self.error = tokio::select! {
+            biased;
+            result = self.maintain(stream_dropped) => result.err(),
+            never = consumer.send_pulls(), if is_pulled => match never {},
+            never = poll_fn(|context| consumer.poll_receive(context)) => match never {},
+            never = consumer.watch_info(), if is_pulled => match never {},
+        };
     }
 
     async fn maintain(
@@ -638,7 +850,8 @@ impl Task {
     ) -> Result<(), TransportError> {
         let consumer = Arc::clone(&self.consumer);
         let slot = &consumer.shared.slot;
-        let period = (consumer.config.ack_wait / 3).clamp(Duration::from_millis(10), PING_INTERVAL);
+        let period =
+            (consumer.config().ack_wait / 3).clamp(Duration::from_millis(10), PING_INTERVAL);
         let mut interval = tokio::time::interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -660,7 +873,7 @@ impl Task {
                 }
                 _ = stream_dropped.changed(), if self.subscribed => {
                     self.subscribed = false;
-                    consumer.unsubscribe().await;
+                    consumer.unsubscribe(Duration::MAX).await;
                     slot.remove_subscription(consumer.id);
                 }
                 Err(error) = &mut self.ended, if self.subscribed => self.check(Err(error))?,
@@ -695,8 +908,13 @@ impl Task {
                 return Ok(true);
             }
             let deadline = deadline(consumer.shared.options.connect_timeout);
-            match consumer.subscribe(&self.session, deadline).await {
+            let subscribe = async {
+                let ended = consumer.subscribe(&self.session, deadline).await?;
+                consumer.start_pulling(&self.session, deadline).await.map(|()| ended)
+            };
+            match subscribe.await {
                 Ok(ended) => {
+                    slot.register_subscription(consumer.id, &self.session);
                     self.ended = ended;
                     self.not_found = NotFoundTimer::default();
                     return Ok(true);

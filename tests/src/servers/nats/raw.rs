@@ -182,6 +182,14 @@ impl RawNats {
         Ok(sid)
     }
 
+    /// Pulls up to 100 events of `consumer`, without an expiry.
+    pub async fn pull(&mut self, consumer: &str) -> Result<(), ServerError> {
+        let reply = format!("mesh.deliver.EVENTS.{consumer}.raw");
+        self.subscribe(&reply, None).await?;
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.EVENTS.{consumer}");
+        self.publish(&subject, Some(&reply), &[], b"100").await
+    }
+
     /// Publishes with `inbox` as the reply subject and returns the first reply.
     ///
     /// # Errors

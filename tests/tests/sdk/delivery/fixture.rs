@@ -9,17 +9,19 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use mesh_bus::dead_letters::{self, Selection};
 use mesh_bus::maintenance::Maintenance;
+use mesh_core::credential::Credential;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::port::Connection;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, StreamName};
 use mesh_sdk::Broker;
 use mesh_tests::amqp::{TIMEOUT, events_of, wait};
+use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::RabbitServer;
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::module::{ACK_WAIT, Config, Job, Module, Options, Record, Work};
+use super::module::{ACK_WAIT, Config, Job, KEYS, Module, Options, Record, Work};
 use crate::backend::{Backend, Kind, Server};
 use crate::{AUDIT, MAIL};
 
@@ -44,6 +46,8 @@ pub(super) struct Fixture {
     pub(super) journal: Journal,
     /// The processes that were killed, by the test or by an event.
     pub(super) killed: BTreeSet<u64>,
+    /// The connections of the module pass through these.
+    proxies: Vec<Proxy>,
     manifest: String,
     processes: u64,
 }
@@ -54,8 +58,13 @@ impl Fixture {
         let backend = Backend::without_topology(kind, "n1", &[MAIL, &manifest], setup.rabbit).await;
         let mut topology = backend.mesh.topology().unwrap();
         let spec = topology.consumer(&events_of("n1_audit")).unwrap().clone();
-        let config = ConsumerConfig { ack_wait: ACK_WAIT, ..spec.config };
-        topology = topology.with_consumer(ConsumerSpec { config, ..spec });
+        if !spec.config.ordered {
+            let config = ConsumerConfig { ack_wait: ACK_WAIT, ..spec.config };
+            topology = topology.with_consumer(ConsumerSpec { config, ..spec });
+        }
+        if kind == Kind::Cluster {
+            topology = topology.with_replicas(3);
+        }
         if let Some(max_bytes) = setup.stream_bytes {
             let mut events = topology.stream(StreamName::Events).unwrap().clone();
             events.max_bytes = max_bytes;
@@ -63,14 +72,11 @@ impl Fixture {
         }
         let controller = backend.declare(&topology).await;
         let mut tasks = JoinSet::new();
-        if kind == Kind::Nats {
+        if kind != Kind::Amqp {
             let maintenance = Maintenance::new(controller.clone(), topology).unwrap();
             tasks.spawn(async move { maintenance.run().await });
         }
-        let credential = match &backend.server {
-            Server::Amqp(host, proxy) => host.credential_at("n1.audit", proxy.address()),
-            _ => backend.credential("audit"),
-        };
+        let (credential, proxies) = through_proxies(&backend.credential("audit")).await;
         backend.write("audit", &credential);
         let file = File::create_new(backend.dir.path().join("journal")).unwrap();
         Self {
@@ -81,12 +87,13 @@ impl Fixture {
             controller,
             journal: Journal::new(file),
             killed: BTreeSet::new(),
+            proxies,
             manifest,
             processes: 0,
         }
     }
 
-    /// Returns a future that publishes the events `0..count`.
+    /// Returns a future that publishes the events `0..count`, those of each key in order.
     pub(super) fn publish(
         &self,
         count: u64,
@@ -94,11 +101,28 @@ impl Fixture {
         work: fn(u64) -> Work,
     ) -> impl Future<Output = ()> + Send + use<> {
         let mail = self.mail.clone();
-        futures_util::stream::iter(0..count).for_each_concurrent(32, move |number| {
+        futures_util::stream::iter(0..KEYS).for_each_concurrent(None, move |key| {
             let mail = mail.clone();
-            let job = Job { number, work: work(number), padding: "x".repeat(padding) };
-            async move { drop(mail.publish("sent", &job).await.unwrap()) }
+            async move {
+                for number in (0..count).filter(|number| number % KEYS == key) {
+                    let job = Job { number, work: work(number), padding: "x".repeat(padding) };
+                    mail.publish("sent", &job).await.unwrap();
+                }
+            }
         })
+    }
+
+    /// Cuts the connections of all processes.
+    pub(super) async fn cut(&self) {
+        for proxy in &self.proxies {
+            proxy.cut().await;
+        }
+    }
+
+    /// Makes `stop` and `kill` apply to the process that wrote the latest record.
+    pub(super) fn select_active(&mut self) {
+        let active = self.journal.records.last().map(|(process, _)| *process);
+        self.modules.sort_by_key(|module| Some(module.process) != active);
     }
 
     /// Replaces the module's RabbitMQ queue with one that has the given arguments.
@@ -121,6 +145,10 @@ impl Fixture {
             process: self.processes,
         }));
         self.processes
+    }
+
+    pub(super) fn oldest(&self) -> u64 {
+        self.modules[0].process
     }
 
     /// Kills the oldest process.
@@ -238,6 +266,18 @@ impl Fixture {
     }
 }
 
+/// Starts a proxy for each server of a credential, and returns the credential that uses them.
+async fn through_proxies(credential: &Credential) -> (Credential, Vec<Proxy>) {
+    let mut document = credential.to_document().unwrap().expose().to_owned();
+    let mut proxies = Vec::new();
+    for server in mesh_sdk::Endpoint::from_credential(credential).unwrap().servers {
+        let proxy = Proxy::start(server.to_string().parse().unwrap()).await.unwrap();
+        document = document.replace(&server.to_string(), &proxy.address().to_string());
+        proxies.push(proxy);
+    }
+    (Credential::parse(document).unwrap(), proxies)
+}
+
 pub(super) struct Journal {
     file: File,
     partial_line: String,
@@ -266,6 +306,26 @@ impl Journal {
             }
             self.records.push((process, record));
         }
+    }
+
+    /// Returns the events that started before the previous event of their key had finished. An event
+    /// in `bad` never finishes, and need only have started.
+    pub(super) fn out_of_order(&self, bad: &[u64]) -> Vec<u64> {
+        let mut done = BTreeSet::new();
+        let mut early = Vec::new();
+        for &(_, record) in &self.records {
+            match record {
+                Record::Started { event, .. } => {
+                    early.extend(
+                        (event >= KEYS && !done.contains(&(event - KEYS))).then_some(event),
+                    );
+                    done.extend(bad.contains(&event).then_some(event));
+                }
+                Record::Finished { event } => drop(done.insert(event)),
+                Record::Closed { .. } => {}
+            }
+        }
+        early
     }
 
     /// Returns the total number of handler runs.

@@ -37,6 +37,9 @@ macro_rules! on_servers {
     };
 }
 
+// Declared after the macro, which it uses.
+mod flow;
+
 fn slowed_by(delay: Duration) -> Options {
     Options { delay, ..Options::default() }
 }
@@ -51,16 +54,11 @@ async fn clean_restarts_use_no_attempts(kind: Kind) {
     let setup = Setup { delivery: "max_attempts = 1", ..Setup::default() };
     let mut fixture = Fixture::start(kind, setup).await;
     fixture.publish(500, 0, |_| Work::Take(0)).await;
-    for restart in 0..6 {
+    for _ in 0..6 {
         let process = fixture.spawn(slowed_by(Duration::from_millis(500)));
-        // On RabbitMQ, later processes fetch the released events one at a time.
-        let prefetches = kind == Kind::Nats || restart == 0;
-        let runs = if prefetches { Broker::DEFAULT_CONCURRENCY + 1 } else { 1 };
+        let runs = Broker::DEFAULT_CONCURRENCY + 1;
         fixture.run_until(|journal| journal.started_by.get(&process) >= Some(&runs)).await;
-        let report = fixture.stop().await;
-        if prefetches {
-            assert!(matches!(report, Some(Record::Closed { released: 1.., .. })), "{report:?}");
-        }
+        fixture.stop().await;
     }
     fixture.spawn(Options::default());
     fixture.finish(500, &[]).await;
@@ -73,7 +71,7 @@ async fn only_the_crashing_event_is_dead_lettered(kind: Kind) {
     fixture.publish(501, 0, crash_first).await;
     fixture.spawn(Options::default());
     let letters = fixture.finish(501, &[0]).await;
-    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (2, vec![]));
+    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (3, vec![]));
     // RabbitMQ records only that the subscriber rejected the event.
     let reason =
         if kind == Kind::Nats { DeadLetterReason::Crashed } else { DeadLetterReason::Terminated };
@@ -81,9 +79,8 @@ async fn only_the_crashing_event_is_dead_lettered(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rabbitmq_isolates_a_crashing_event_without_a_store_on_a_queue_with_a_low_limit() {
+async fn full_tier_rabbitmq_isolates_a_crashing_event_without_a_store() {
     let mut fixture = Fixture::start(Kind::Amqp, Setup::default()).await;
-    fixture.replace_queue(json!({ "x-queue-type": "quorum", "x-delivery-limit": 4 })).await;
     fixture.publish(201, 0, crash_first).await;
     fixture.spawn(Options { memory_store: true, ..Options::default() });
     assert_eq!(fixture.finish(201, &[0]).await[0].reason, DeadLetterReason::MaxDeliver);
@@ -114,9 +111,8 @@ async fn lost_connections_use_no_attempts_and_repeat_no_handler(kind: Kind) {
     for reset in 1..=6 {
         fixture.run_until(|journal| journal.finished.len() >= reset * 50).await;
         match &fixture.backend.server {
-            Server::Amqp(_, proxy) => proxy.cut().await,
             Server::Nats(server) => server.server().restart().await.unwrap(),
-            Server::Memory { .. } => unreachable!(),
+            _ => fixture.cut().await,
         }
     }
     fixture.finish(500, &[]).await;
@@ -134,12 +130,12 @@ async fn hung_handlers_time_out_and_another_replica_takes_over(kind: Kind) {
     fixture.spawn(Options::default());
     fixture.run_until(|journal| journal.finished.len() == 1000).await;
     let report = fixture.stop().await;
-    assert!(matches!(report, Some(Record::Closed { timed_out_handlers: 1.., .. })), "{report:?}");
+    assert!(matches!(report, Some(Record::Closed { timed_out_handlers: 1.. })), "{report:?}");
     fixture.finish(1000, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_tier_hung_replica_releases_its_window_before_the_handler_timeout() {
+async fn full_tier_hung_replica_returns_what_it_read_ahead_before_the_handler_timeout() {
     let mut fixture = Fixture::start(Kind::Nats, Setup::default()).await;
     fixture.publish(3000, 0, |_| Work::Take(0)).await;
     let hung = fixture.spawn(slowed_by(Duration::from_secs(600)));
@@ -157,8 +153,8 @@ async fn fast_replica_takes_the_backlog_from_a_slow_one(kind: Kind) {
     let slow = fixture.spawn(slowed_by(Duration::from_secs(3)));
     fixture.run_until_started(slow).await;
     fixture.spawn(Options::default());
-    // The slow replica can hold 256 events.
-    fixture.run_until(|journal| journal.finished.len() >= 600 - 256).await;
+    // The slow replica holds at most its prefetch on RabbitMQ.
+    fixture.run_until(|journal| journal.finished.len() >= 600 - 80).await;
     assert!(fixture.journal.started_by[&slow] < 128, "{:?}", fixture.journal.started_by);
     fixture.stop().await;
     fixture.finish(600, &[]).await;
@@ -244,7 +240,7 @@ async fn full_tier_every_healthy_event_survives_restarts_crashes_and_broker_kill
     let bad = (0..EVENTS).filter(|number| matches!(work(*number), Work::Crash | Work::Fail));
     fixture.finish(EVENTS, &Vec::from_iter(bad)).await;
     publisher.await.unwrap();
-    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (10, vec![]));
+    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (15, vec![]));
     if kind == Kind::Nats {
         let admin = fixture.controller.administration().unwrap();
         let events = admin.inspect(StreamName::Events).await.unwrap().unwrap();

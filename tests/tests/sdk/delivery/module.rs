@@ -7,14 +7,9 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use mesh_core::message::Message;
-use mesh_core::port::{
-    AppendAck, AppendOptions, ConsumeOptions, Deliveries, Streams, TransportError,
-};
-use mesh_core::topology::{ConsumerConfig, ConsumerRef};
 use mesh_sdk::{
     Broker, ConnectError, HandlerError, MemoryDedupStore, ReceivedEvent, SubscribeError,
+    SubscribeOptions,
 };
 use mesh_tests::amqp::TIMEOUT;
 use rustix::process::{Signal, getpid, kill_process};
@@ -29,6 +24,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// NATS redelivers a killed process's events after this time instead of 30 s.
 pub(super) const ACK_WAIT: Duration = Duration::from_secs(3);
+
+/// The number of ordering keys. An event's key is its number modulo this.
+pub(super) const KEYS: u64 = 20;
 
 /// The data of an event.
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +53,8 @@ pub(super) struct Options {
     pub(super) delay: Duration,
     pub(super) handler_timeout: Option<Duration>,
     pub(super) memory_store: bool,
+    /// Whether the process has a store of its own, like a new container.
+    pub(super) own_store: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -70,7 +70,7 @@ pub(super) struct Config {
 pub(super) enum Record {
     Started { event: u64, attempt: u32, interrupted: bool },
     Finished { event: u64 },
-    Closed { released: u64, timed_out_handlers: u64 },
+    Closed { timed_out_handlers: u64 },
 }
 
 /// A child process, which is killed on drop.
@@ -84,7 +84,8 @@ impl Module {
     pub(super) fn spawn(config: &Config) -> Self {
         let mut command = child_process("delivery::module::run");
         command.env(CONFIG, serde_json::to_string(config).unwrap());
-        command.env("MESH_STATE", config.dir.join("state"));
+        let store = if config.options.own_store { config.process } else { 0 };
+        command.env("MESH_STATE", config.dir.join(format!("state{store}")));
         let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         Self { process: config.process, options: config.options, child }
     }
@@ -95,29 +96,6 @@ impl Drop for Module {
         // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
-    }
-}
-
-#[derive(Debug)]
-struct ShortAckWait(Arc<dyn Streams>);
-
-#[async_trait]
-impl Streams for ShortAckWait {
-    async fn append(
-        &self,
-        message: Message,
-        options: AppendOptions,
-    ) -> Result<AppendAck, TransportError> {
-        self.0.append(message, options).await
-    }
-
-    async fn consume(
-        &self,
-        consumer: ConsumerRef,
-        options: ConsumeOptions,
-    ) -> Result<Deliveries, TransportError> {
-        let config = options.config.map(|config| ConsumerConfig { ack_wait: ACK_WAIT, ..config });
-        self.0.consume(consumer, ConsumeOptions { config, ..options }).await
     }
 }
 
@@ -140,10 +118,8 @@ async fn run() {
             result => break result.unwrap(),
         }
     };
-    let streams = ShortAckWait(Arc::clone(connection.streams().unwrap()));
     let clock = Arc::clone(connection.clock());
-    let mut builder =
-        Broker::builder(connection.with_streams(Arc::new(streams))).manifest(&manifest(&text));
+    let mut builder = Broker::builder(connection).manifest(&manifest(&text));
     if options.memory_store {
         builder = builder.dedup_store(Arc::new(MemoryDedupStore::new(clock)));
     }
@@ -168,12 +144,17 @@ async fn run() {
             Ok(())
         }
     };
-    while let Err(error) = broker.subscribe("mail.sent", handler.clone()).await {
+    let mut subscription = SubscribeOptions::try_from("mail.sent").unwrap();
+    if manifest(&text).delivery.ordered {
+        subscription =
+            subscription.ordered_by(|event| event.decode::<Job>().unwrap().number % KEYS);
+    }
+    while let Err(error) = broker.subscribe(subscription.clone(), handler.clone()).await {
         assert!(matches!(error, SubscribeError::Transport(_)), "{error}");
         sleep(RETRY_DELAY).await;
     }
     let input = tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new()));
     input.await.unwrap().unwrap();
-    let released = broker.close(TIMEOUT).await.released;
-    write(Record::Closed { released, timed_out_handlers: broker.health().timed_out_handlers });
+    broker.close(TIMEOUT).await;
+    write(Record::Closed { timed_out_handlers: broker.health().timed_out_handlers });
 }

@@ -156,6 +156,9 @@ fn address(subject: &Subject) -> Option<Explanation> {
             .field("advisory", kind.as_str())
     } else if let Some(endpoint) = text.strip_prefix("$JS.API.") {
         new("api", "JetStream API request").field("endpoint", endpoint)
+    } else if let Some(consumer) = text.strip_prefix("mesh.info.") {
+        new("api", "JetStream API request")
+            .field("endpoint", format!("CONSUMER.INFO.EVENTS.{consumer}"))
     } else if text.starts_with("$SYS.") || Inbox::is_reserved_reply(subject) {
         new("system", "internal subject of the NATS server")
     } else {

@@ -6,9 +6,7 @@ use std::num::NonZeroUsize;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::message::Message;
 use mesh_core::permissions::{ModuleGrants, Permissions};
-use mesh_core::port::{
-    Capability, ConsumeOptions, Deliveries, ErrorKind, Reason, ReceiveError, RefusalReason,
-};
+use mesh_core::port::{Capability, ConsumeOptions, Deliveries, ErrorKind, Reason, ReceiveError};
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
 use mesh_testkit::fixtures::{event_name, filter, header, module, module_name, node};
 
@@ -23,7 +21,8 @@ pub(super) const CASES: &[Case] = &[
     case!(consume_applies_consumer_filters),
     case!(consume_without_consumer_is_not_found),
     case!(consume_respects_prefetch),
-    case!(consume_refuses_unexpected_subject),
+    case!(consume_ignores_patterns),
+    case!(consume_ordered_has_one_active_subscriber),
     case!(consume_without_permission_is_denied, Permissions),
     case!(consume_ends_when_consumer_is_retired),
     case!(consume_after_close_is_closed),
@@ -137,29 +136,44 @@ async fn consume_respects_prefetch(context: &Context<'_>) -> CaseResult {
     Ok(())
 }
 
-async fn consume_refuses_unexpected_subject(context: &Context<'_>) -> CaseResult {
-    // The contract does not specify how often the rejected message is redelivered, so deliveries are
-    // unlimited.
-    let topology =
-        with_mail_consumer(topology(context.time_unit()), |mail| mail.config.max_deliver = None);
-    let fixture = context.start_durable_with(topology).await?;
-    let options = ConsumeOptions {
-        patterns: vec![filter("mesh.events.shop.sold"), filter("mesh.events.crm.>")],
-        ..ConsumeOptions::default()
-    };
-    fixture.append_all(&["expected"]).await?;
+async fn consume_ignores_patterns(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable().await?;
+    let patterns = vec![filter("mesh.events.shop.sold")];
     fixture.append_event(shop_event("closed", "unexpected")).await?;
-    let (mail, mut deliveries) = fixture.reader_with("mail", options).await?;
-    let delivery = fixture.expect(&mut deliveries, "expected").await?;
-    fixture.ack(delivery).await?;
-    let error = fixture.receive_error(&mut deliveries).await?;
-    let is_expected = matches!(&error, ReceiveError::Refused { subject, reason: RefusalReason::UnexpectedSubject }
-        if subject.as_str() == "mesh.events.shop.closed");
-    ensure!(is_expected, "expected an unexpected-subject error, got {error:?}");
-    fixture.close(&mail).await?;
-    let (_mail, mut deliveries) = fixture.reader("mail").await?;
-    let delivery = fixture.expect_advancing_time(&mut deliveries, "unexpected").await?;
-    fixture.ack(delivery).await
+    let options = ConsumeOptions { patterns, ..ConsumeOptions::default() };
+    let (_mail, mut deliveries) = fixture.reader_with("mail", options).await?;
+    fixture.expect_all(&mut deliveries, &["unexpected"]).await
+}
+
+async fn consume_ordered_has_one_active_subscriber(context: &Context<'_>) -> CaseResult {
+    let topology =
+        with_mail_consumer(topology(context.time_unit() * 100), |mail| mail.config.ordered = true);
+    let fixture = context.start_durable_with(topology).await?;
+    let (active, mut first) = fixture.reader("mail").await?;
+    let state = active.streams()?.subscriber_state(&event_consumer("mail"));
+    if !state.is_some_and(|state| state.ordered) {
+        return Ok(());
+    }
+    fixture.append_all(&["1", "2"]).await?;
+    let running = fixture.expect(&mut first, "1").await?;
+    let waiting = fixture.expect(&mut first, "2").await?;
+    ensure!(running.info().ordered, "the delivery is not marked as ordered");
+
+    let (_standby, mut second) = fixture.reader("mail").await?;
+    fixture.append_all(&["3"]).await?;
+    drop(first);
+    fixture.nak(waiting, None).await?;
+    tokio::select! {
+        biased;
+        item = second.next() => return Err(Failure::new(format!("the standby started early: {item:?}"))),
+        () = fixture.advance_time(context.time_unit() * 4) => {}
+    }
+    fixture.ack(running).await?;
+    for body in ["2", "3"] {
+        let delivery = fixture.expect(&mut second, body).await?;
+        fixture.ack(delivery).await?;
+    }
+    Ok(())
 }
 
 async fn consume_without_permission_is_denied(context: &Context<'_>) -> CaseResult {

@@ -167,6 +167,7 @@ impl State {
             max_deliveries: reader.config.max_deliver,
             ack_wait: Some(reader.config.ack_wait).filter(|_| !omits_ack_wait && self.has_ack_wait),
             sequence: Some(sequence),
+            ordered: reader.config.ordered,
         };
         let mut message = store.messages.get(&sequence)?.message.clone();
         if strips_replay_prefix {

@@ -10,7 +10,7 @@ use futures_util::stream;
 use mesh_core::message::Message;
 use mesh_core::port::{
     AckKind, Acker, AppendAck, AppendOptions, Capability, ConsumeOptions, Deliveries, Delivery,
-    ErrorKind, Operation, QueueGroup, ReceiveError, RefusalReason, Streams, TransportError,
+    ErrorKind, Operation, ReceiveError, RefusalReason, Streams, SubscriberState, TransportError,
 };
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, DeliverySubject, Retention};
 use tokio::sync::oneshot;
@@ -183,15 +183,7 @@ impl DeliveryStream {
                 let subject = next.message.subject().clone();
                 let patterns = &self.options.patterns;
                 let expected = patterns.is_empty() || patterns.iter().any(|p| p.matches(&subject));
-                if !expected && !state.has_defect("yields deliveries that match no filter") {
-                    if state.has_defect("acks refused deliveries") {
-                        state.remove_acked(&self.consumer_ref, next.sequence);
-                    }
-                    if let Some(in_flight) =
-                        state.in_flight_mut(&self.consumer_ref, next.sequence, next.token)
-                    {
-                        in_flight.yielded = false;
-                    }
+                if !expected && state.has_defect("refuses deliveries that match no filter") {
                     let reason = RefusalReason::UnexpectedSubject;
                     return Poll::Ready(Some(Err(ReceiveError::Refused { subject, reason })));
                 }
@@ -244,10 +236,9 @@ impl Client {
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
         let config = options.config.unwrap_or(ConsumerConfig::for_stream(consumer_ref.stream));
-        let group = config.shared.then(|| QueueGroup::for_consumer(&consumer_ref.consumer));
-        let delivery_filter = DeliverySubject::new(consumer_ref.clone()).to_subject().into();
+        let rule = DeliverySubject::new(consumer_ref.clone()).rule(config.shared);
         if !self.has_defect("ignores consume permissions") {
-            self.check_subscribe(&delivery_filter, group.as_ref(), Operation::Consume)?;
+            self.check_subscribe(&rule.filter, rule.group.as_ref(), Operation::Consume)?;
         }
         let mut state = self.broker.lock();
         if !state.consumers.contains_key(&consumer_ref)
@@ -272,6 +263,11 @@ impl Client {
 
 #[async_trait]
 impl Streams for Client {
+    fn subscriber_state(&self, _: &ConsumerRef) -> Option<SubscriberState> {
+        let ordered = self.has_defect("claims ordered consumers");
+        Some(SubscriberState { ordered, ..SubscriberState::default() })
+    }
+
     async fn append(
         &self,
         message: Message,

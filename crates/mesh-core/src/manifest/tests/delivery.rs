@@ -52,3 +52,41 @@ fn errors_give_allowed_values() {
         assert!(errors.len() == 1 && errors[0].contains(expected), "{errors:?}");
     }
 }
+
+/// Resolves a mesh in which `audit` runs on two nodes, and `log` on one. Returns the event consumers,
+/// followed by the diagnostics about the mesh file.
+fn consumers(audit_keys: &str) -> String {
+    let text = format!(
+        "nodes = [{{ name = 'n1' }}, {{ name = 'n2' }}]
+        [[assignments]]\nmodule = 'log'\nmanifest = 'l'\nnodes = ['n1']
+        [[assignments]]\nmodule = 'audit'\nmanifest = 'a'\nnodes = ['n1', 'n2']\n{audit_keys}"
+    );
+    let manifests = [module(&manifest("")), module(&manifest("").replace("audit", "log"))];
+    match MeshFile::parse("mesh.toml", &text).and_then(|file| Mesh::resolve(&file, &manifests)) {
+        Ok(mesh) => {
+            let names = mesh.modules().flat_map(AssignedModule::consumers);
+            let mut lines = Vec::from_iter(names.map(|name| name.to_string()));
+            let warnings = messages(mesh.warnings());
+            lines.extend(warnings.into_iter().filter(|warning| warning.contains("mesh.toml")));
+            lines.join(" ")
+        }
+        Err(errors) => messages(&errors).join(" "),
+    }
+}
+
+#[test]
+fn assignment_chooses_between_a_shared_consumer_and_a_copy_per_node() {
+    assert_eq!(consumers("shared = false"), "n1_audit n2_audit n1_log");
+    assert_eq!(consumers("shared = true"), "audit n1_log");
+    assert_eq!(consumers("consumer = 'n9_old'\nstart_from = 'oldest'"), "n9_old n1_log");
+    for (keys, diagnostic) in [
+        ("", "each node of audit handles its own copy"),
+        ("consumer = 'n1_log'", "already belongs to log"),
+        ("consumer = 'cutover'", "is reserved"),
+        ("consumer = 'a.>'", "consumer name"),
+        ("consumer = 'a'\nshared = false", "always share"),
+        ("start_from = 'yesterday'", "not a start position"),
+    ] {
+        assert!(consumers(keys).contains(diagnostic), "{keys}: {}", consumers(keys));
+    }
+}

@@ -201,7 +201,7 @@ impl Route {
             ["mesh", "control" | "node" | "build", ..] => {
                 Self::Exchange(AmqpExchange::Default, String::new())
             }
-            ["mesh", "deliver", stream, consumer] => {
+            ["mesh", "deliver", stream, consumer, ..] => {
                 let stream = StreamName::from_name(stream);
                 match stream.zip(ConsumerName::new(*consumer).ok()) {
                     Some((stream, consumer)) => {
@@ -211,7 +211,7 @@ impl Route {
                 }
             }
             ["_INBOX", ..] => Self::Replies,
-            ["$JS", ..] | ["mesh", "failed", _] => Self::Unmapped,
+            ["$JS", ..] | ["mesh", "failed" | "info", _] => Self::Unmapped,
             _ => Self::Exchange(AmqpExchange::Live, text.to_owned()),
         }
     }

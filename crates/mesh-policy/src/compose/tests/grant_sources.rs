@@ -24,7 +24,7 @@ fn grant_names_its_source_field() {
         ("mail.n1", "mesh.tools.audit.count", "modules/mail.toml:5:10: calls[0]"),
         ("mail.n1", "mesh.tools.mail.send", "modules/mail.toml:7:1: tools[0]"),
         ("mail.n1", "_INBOX.*.*.mail.>", "modules/mail.toml:7:1: tools"),
-        ("audit.n2", "mesh.deliver.EVENTS.n2_audit", "modules/audit.toml:4:12: consumes"),
+        ("audit.n2", "mesh.deliver.EVENTS.n2_audit.>", "modules/audit.toml:4:12: consumes"),
         ("audit.n2", "$JS.ACK.EVENTS.n2_audit.*.*.*.*.*", "modules/audit.toml:4:12: consumes"),
         ("db.n1", "mesh.tools.db.provision_grant", "modules/db.toml:4:12: provides"),
         ("db.n1", "_INBOX.*.*.db.>", "modules/db.toml:4:12: provides"),

@@ -129,12 +129,12 @@ fn subscription_decision_depends_on_queue_group() {
 
 #[test]
 fn events_require_consumer_instead_of_subscription() {
-    let delivered = subscribes("mail.n1", "mesh.deliver.EVENTS.n1_mail", Some("n1_mail"));
+    let delivered = subscribes("mail.n1", "mesh.deliver.EVENTS.n1_mail.>", None);
     assert!(delivered.starts_with("yes\n  by mail.toml:4:12: consumes"), "{delivered}");
     assert!(delivered.ends_with("published by the stream EVENTS"), "{delivered}");
     let events = subscribes("mail.n1", "mesh.events.vault.opened", None);
     assert!(events.contains("delivered through the consumer"), "{events}");
-    let vault = subscribes("vault.n1", "mesh.deliver.EVENTS.n1_vault", Some("n1_vault"));
+    let vault = subscribes("vault.n1", "mesh.deliver.EVENTS.n1_vault.>", None);
     assert!(vault.contains("to `consumes` in vault.toml"), "{vault}");
 }
 

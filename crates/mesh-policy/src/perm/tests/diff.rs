@@ -78,7 +78,7 @@ fn added_builder_widens() {
 fn added_consumes_entry_widens_without_new_grant() {
     let [forward, reverse] =
         diff_both_ways(&[("consumes = ['vault.*']", "consumes = ['vault.*', 'mail.sent']")]);
-    let sent = "mesh.deliver.EVENTS.n1_mail (mesh.events.mail.sent), mail.toml:4:12: consumes";
+    let sent = "mesh.deliver.EVENTS.n1_mail.> (mesh.events.mail.sent), mail.toml:4:12: consumes";
     assert_eq!(forward, (format!("~ mail.n1\n  + {sent}"), true));
     assert_eq!(reverse, (format!("~ mail.n1\n  - {sent}"), false));
     // A narrower pattern does not widen, and a wider one does only if it delivers more events.
@@ -126,7 +126,7 @@ fn single_account_widens_with_explanation() {
         "{}",
         forward.0
     );
-    assert!(forward.0.ends_with("\n- controller-edge"), "{}", forward.0);
+    assert!(forward.0.contains("\n- controller-edge"), "{}", forward.0);
     assert!(forward.1);
     let (old, new) = (composed(&[]), composed(&change));
     let explanation = Diff::new(&old, &new).settings[0].explanation.unwrap();
@@ -210,7 +210,7 @@ fn setting_changes_are_reported_and_public_listener_widens() {
         ("events = { max_age = '1d' }", "events.max_age: from 604800s to 86400s"),
         (
             "events = { max_messages_per_subject = 9 }",
-            "events.max_messages_per_subject: from 1000000 to 9",
+            "events.max_messages_per_subject: from 250000 to 9",
         ),
     ] {
         assert_eq!(summarize(&plain, &bus(lines)), (summary.to_owned(), false));

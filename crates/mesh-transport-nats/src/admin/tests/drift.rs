@@ -299,11 +299,7 @@ async fn start_with_one_acked() -> (NatsServer, Admin<Recorder>, Raw) {
 
 /// Acknowledges the next delivery and unsubscribes.
 async fn ack_next(raw: &Raw) {
-    let subject = format!("mesh.deliver.{STREAM}.{MAIL}");
-    let mut subscriber = raw.0.queue_subscribe(subject, MAIL.to_owned()).await.unwrap();
-    receive(raw, &mut subscriber).await;
-    subscriber.unsubscribe().await.unwrap();
-    raw.0.flush().await.unwrap();
+    receive(raw, &mut raw.pull(MAIL, 1).await).await;
 }
 
 /// Returns the ack floor and the number of unacknowledged messages.
@@ -334,17 +330,11 @@ async fn reports_and_fixes_each_consumer_setting() {
         (json!({ "max_ack_pending": -1 }), vec!["max_ack_pending"]),
         (json!({ "backoff": [1_000_000_000, 2_000_000_000] }), vec!["backoff", "ack_wait"]),
         (json!({ "headers_only": true }), vec!["headers_only"]),
-        (json!({ "rate_limit_bps": 1_000_000 }), vec!["rate_limit_bps"]),
         (json!({ "sample_freq": "100%" }), vec!["sample_freq"]),
         (json!({ "inactive_threshold": 3_600_000_000_000_u64 }), vec!["inactive_threshold"]),
         (json!({ "num_replicas": 1 }), vec!["num_replicas"]),
-        (json!({ "deliver_subject": "elsewhere.a" }), vec!["deliver_subject"]),
-        (
-            json!({ "deliver_subject": "elsewhere.a", "deliver_group": "another" }),
-            vec!["deliver_subject", "shared"],
-        ),
-        (json!({ "deliver_group": "another" }), vec!["shared"]),
-        (json!({ "deliver_group": null }), vec!["shared"]),
+        (json!({ "priority_groups": ["a"], "priority_policy": "pinned_client" }), vec!["ordered"]),
+        (json!({ "max_batch": 1 }), vec!["max_batch"]),
     ] {
         raw.update_consumer(STREAM, MAIL, &changes).await;
         let expected_drift = |reconciled| {
@@ -380,19 +370,9 @@ async fn reports_immutable_consumer_settings_and_fixes_the_rest() {
         (json!({ "ack_policy": "all" }), vec!["ack_policy"]),
         (json!({ "replay_policy": "original" }), vec!["replay_policy"]),
         (json!({ "mem_storage": true }), vec!["mem_storage"]),
-        (json!({ "idle_heartbeat": 1_000_000_000 }), vec!["idle_heartbeat"]),
         (
-            json!({ "flow_control": true, "idle_heartbeat": 1_000_000_000 }),
-            vec!["flow_control", "idle_heartbeat"],
-        ),
-        (
-            json!({ "deliver_subject": null, "deliver_group": null }),
-            vec!["deliver_subject", "shared"],
-        ),
-        (
-            json!({ "deliver_subject": null, "deliver_group": null, "durable_name": null,
-                 "inactive_threshold": 3_600_000_000_000_u64 }),
-            vec!["durable_name", "deliver_subject", "shared", "inactive_threshold"],
+            json!({ "deliver_subject": "a", "max_waiting": null, "flow_control": true, "idle_heartbeat": 1_000_000_000 }),
+            vec!["deliver_subject", "flow_control", "idle_heartbeat"],
         ),
         (
             json!({ "durable_name": null, "inactive_threshold": 3_600_000_000_000_u64 }),
@@ -456,26 +436,25 @@ async fn restored_deliver_group_receives_messages() {
         json!({ "deliver_group": "another", "deliver_subject": "elsewhere.a" }),
     ] {
         let (_server, admin, raw) = start().await;
-        let topology = only(StreamName::Events);
-        let mail = consumer(StreamName::Events, "n1_mail");
+        let topology = only(StreamName::Builds);
+        let builder = consumer(StreamName::Builds, "builder");
         admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
-        raw.append_all("mesh.events.shop.sold", &["1"]).await;
-        raw.recreate_consumer("EVENTS", "n1_mail", &changes).await;
-        raw.append_all("mesh.events.shop.sold", &["2"]).await;
+        raw.recreate_consumer("BUILDS", "builder", &changes).await;
+        raw.append_all("mesh.build.request", &["2"]).await;
         let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         assert!(drift.iter().all(|drift| drift.reconciled), "{drift:?}");
 
-        let subject = "mesh.deliver.EVENTS.n1_mail";
-        let mut group = raw.0.queue_subscribe(subject, "n1_mail".into()).await.unwrap();
+        let subject = "mesh.deliver.BUILDS.builder";
+        let mut group = raw.0.queue_subscribe(subject, "builder".into()).await.unwrap();
         assert_eq!(receive(&raw, &mut group).await, "2");
         group.unsubscribe().await.unwrap();
         // A subscriber outside the group receives nothing.
         let mut ungrouped = raw.0.subscribe(subject).await.unwrap();
-        raw.append_all("mesh.events.shop.sold", &["3"]).await;
+        raw.append_all("mesh.build.request", &["3"]).await;
         let expected = Some(pending(1));
-        eventually(async || admin.inspect_consumer(&mail).await.unwrap(), &expected).await;
+        eventually(async || admin.inspect_consumer(&builder).await.unwrap(), &expected).await;
         ungrouped.unsubscribe().await.unwrap();
-        let mut group = raw.0.queue_subscribe(subject, "n1_mail".into()).await.unwrap();
+        let mut group = raw.0.queue_subscribe(subject, "builder".into()).await.unwrap();
         assert_eq!(receive(&raw, &mut group).await, "3");
     }
 }
@@ -498,25 +477,25 @@ async fn consumer_delivers_after_its_group_is_removed() {
 #[ignore = "requires a broker"]
 async fn deliver_group_is_kept_while_subscribed() {
     let (_server, admin, raw) = start().await;
-    let topology = only(StreamName::Events);
+    let topology = only(StreamName::Builds);
     admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
-    raw.recreate_consumer("EVENTS", "n1_mail", &json!({ "deliver_group": "another" })).await;
-    let subject = "mesh.deliver.EVENTS.n1_mail";
+    raw.recreate_consumer("BUILDS", "builder", &json!({ "deliver_group": "another" })).await;
+    let subject = "mesh.deliver.BUILDS.builder";
     let mut reader = raw.0.queue_subscribe(subject, "another".into()).await.unwrap();
-    raw.append_all("mesh.events.shop.sold", &["1"]).await;
+    raw.append_all("mesh.build.request", &["1"]).await;
     assert_eq!(receive(&raw, &mut reader).await, "1");
-    raw.update_consumer("EVENTS", "n1_mail", &json!({ "max_deliver": 9 })).await;
+    raw.update_consumer("BUILDS", "builder", &json!({ "max_deliver": 9 })).await;
     let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     let expected_drift =
-        [("EVENTS/n1_mail", "shared", false), ("EVENTS/n1_mail", "max_deliver", true)];
+        [("BUILDS/builder", "shared", false), ("BUILDS/builder", "max_deliver", true)];
     assert_eq!(fields(&drift), expected_drift);
-    raw.append_all("mesh.events.shop.sold", &["2"]).await;
+    raw.append_all("mesh.build.request", &["2"]).await;
     assert_eq!(receive(&raw, &mut reader).await, "2");
     // Without a subscriber, the group can be changed.
     reader.unsubscribe().await.unwrap();
     raw.0.flush().await.unwrap();
     let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
-    assert_eq!(fields(&drift), [("EVENTS/n1_mail", "shared", true)]);
+    assert_eq!(fields(&drift), [("BUILDS/builder", "shared", true)]);
 }
 
 #[tokio::test]

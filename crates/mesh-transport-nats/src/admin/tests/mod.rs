@@ -113,6 +113,15 @@ impl Requester for Recorder {
 struct Raw(Client);
 
 impl Raw {
+    /// Pulls `batch` events of a consumer, without an expiry.
+    async fn pull(&self, name: &str, batch: u32) -> async_nats::Subscriber {
+        let inbox = self.0.new_inbox();
+        let deliveries = self.0.subscribe(inbox.clone()).await.unwrap();
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.EVENTS.{name}");
+        self.0.publish_with_reply(subject, inbox, batch.to_string().into()).await.unwrap();
+        deliveries
+    }
+
     async fn try_api(&self, endpoint: &str, body: Value) -> Value {
         let body = if body.is_null() { String::new() } else { body.to_string() };
         let response = self.0.request(format!("$JS.API.{endpoint}"), body.into()).await.unwrap();

@@ -52,7 +52,7 @@ async fn preserves_messages_and_reports_stream_state() {
         messages: 3,
         bytes,
         max_bytes: Some(1 << 30),
-        max_messages_per_subject: Some(1_000_000),
+        max_messages_per_subject: Some(250_000),
         first_sequence: Some(1),
         last_sequence: Some(3),
         consumers: 1,
@@ -183,7 +183,7 @@ async fn streams_match_the_protocol() {
             stream(
                 json!(["mesh.events.*.>", "mesh.replay.*.>"]),
                 json!({
-                    "max_age": 7 * day, "max_bytes": 1_073_741_824, "max_msgs_per_subject": 1_000_000,
+                    "max_age": 7 * day, "max_bytes": 1_073_741_824, "max_msgs_per_subject": 250_000,
                     "discard_new_per_subject": true, "max_consumers": 100_000, "deny_purge": false,
                 }),
             ),
@@ -221,7 +221,7 @@ async fn consumers_match_the_protocol() {
     let common = json!({
         "ack_policy": "explicit", "replay_policy": "instant",
         "flow_control": null, "idle_heartbeat": null, "backoff": null, "headers_only": null,
-        "inactive_threshold": null, "mem_storage": null, "num_replicas": 0, "max_waiting": null,
+        "inactive_threshold": null, "mem_storage": null, "num_replicas": 0,
     });
     for (stream, name, expected) in [
         (
@@ -253,8 +253,8 @@ async fn consumers_match_the_protocol() {
             "EVENTS",
             "n1_mail",
             json!({
-                "deliver_policy": "new", "max_deliver": 100, "max_ack_pending": 256,
-                "deliver_group": "n1_mail",
+                "deliver_policy": "new", "max_deliver": 100, "max_ack_pending": 4096,
+                "deliver_group": null, "priority_groups": null,
                 "filter_subjects": ["mesh.events.shop.>", "mesh.replay.n1_mail.>"],
             }),
         ),
@@ -265,7 +265,8 @@ async fn consumers_match_the_protocol() {
         assert_eq!(config["durable_name"], name);
         let ack_wait_secs: u64 = if stream == "CONTROL" { 5 } else { 30 };
         assert_eq!(config["ack_wait"], ack_wait_secs * 1_000_000_000);
-        assert_eq!(config["deliver_subject"], format!("mesh.deliver.{stream}.{name}"));
+        let pushes_to = (stream != "EVENTS").then(|| format!("mesh.deliver.{stream}.{name}"));
+        assert_eq!(config["deliver_subject"], json!(pushes_to));
     }
 }
 

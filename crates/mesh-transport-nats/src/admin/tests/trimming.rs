@@ -21,8 +21,7 @@ async fn ack_floor_waits_for_a_delayed_nak_and_passes_an_exhausted_message() {
     admin.assert(&only(EVENTS), DriftMode::Report).await.unwrap();
     raw.update_consumer("EVENTS", "n1_mail", &json!({ "max_deliver": 2 })).await;
     raw.append_all(SOLD, &["1"]).await;
-    let subscribing = raw.0.queue_subscribe("mesh.deliver.EVENTS.n1_mail", "n1_mail".into());
-    let mut deliveries = subscribing.await.unwrap();
+    let mut deliveries = raw.pull("n1_mail", 10).await;
     let sequence = async || floor(&admin, "EVENTS/n1_mail").await.1;
 
     let ack_subject = deliveries.next().await.unwrap().reply.unwrap();
@@ -71,8 +70,7 @@ async fn purge_keeps_the_backlog_of_other_subjects() {
     for (through, purged) in [(0, 0), (1, 1), (u64::MAX, 2)] {
         assert_eq!(admin.purge(EVENTS, &subject(SOLD), through).await.unwrap(), purged);
     }
-    let subscribing = raw.0.queue_subscribe("mesh.deliver.EVENTS.n1_crm", "n1_crm".into());
-    let mut deliveries = subscribing.await.unwrap();
+    let mut deliveries = raw.pull("n1_crm", 10).await;
     raw.append_all(SOLD, &["5"]).await;
     assert_eq!(deliveries.next().await.unwrap().payload, "2");
 }

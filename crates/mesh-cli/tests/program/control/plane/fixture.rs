@@ -12,6 +12,7 @@ use super::*;
 
 /// The manifest keys of a module that serves the tool `node` and handles its own `tick` events.
 pub(super) const WEB: &str = "emits = ['tick']\nconsumes = ['web.tick']
+delivery.ordered = true
 tools = [{ name = 'node', description = 'Returns the name of the node.' }]";
 
 /// A mesh with the nodes `n1` and `n2`, which are both builders. Its modules are [probes](probe).

@@ -27,3 +27,33 @@ fn tool_is_called_from_another_node_only_with_permission() {
     plane.expect("n2.other-caller", "denied");
     assert!(plane.lines("n2.other-caller", "called").is_empty());
 }
+
+#[test]
+#[ignore = "requires a broker"]
+fn backlog_follows_a_module_that_is_renamed_moved_and_shared() {
+    const CONSUMES: &str = "consumes = ['shop.tick']";
+    let mut plane = Plane::on_nats();
+    plane.assign("shop", "1", &["n2"], "emits = ['tick']");
+    plane.assign("stock", "1", &["n1"], CONSUMES);
+    // The host of `n1` is not running, so a backlog builds up.
+    plane.up();
+    plane.join("n2");
+    plane.expect("n2.shop", "published 5");
+
+    plane.assign("stock", "1", &[], CONSUMES);
+    plane.assign("store", "1", &["n2"], &format!("{CONSUMES}\ndelivery.ordered = true"));
+    assert_contains!(plane.project.run(1, &["apply --yes"]), r#"add `consumer = "n1_stock"`"#);
+    let apply_with_consumer = |plane: &Plane| {
+        plane.project.edit("mesh.toml", "'store.toml'", "'store.toml', consumer = 'n1_stock'");
+        plane.apply();
+    };
+    apply_with_consumer(&plane);
+    plane.expect("n2.store", "handled n2 1\nhandled n2 2\n");
+
+    plane.join("n1");
+    plane.assign("store", "1", NODES, CONSUMES);
+    apply_with_consumer(&plane);
+    wait_until(|| plane.lines("n1.store", "handled").len() >= 10);
+    let on_n2 = plane.lines("n2.store", "handled");
+    assert!(plane.lines("n1.store", "handled").iter().all(|event| !on_n2.contains(event)));
+}

@@ -116,7 +116,7 @@ async fn start(manifest: &ModuleManifest, node: &str, log: &Log) -> Broker {
         let log = log.clone();
         let handler = move |event| std::future::ready(handle(&event, &log));
         let mut options = SubscribeOptions::try_from(pattern.as_str()).unwrap();
-        if pattern.as_str().ends_with(".tick") {
+        if manifest.delivery.ordered {
             options = options.ordered_by(|_| 0);
         }
         broker.subscribe(options, handler).await.unwrap();

@@ -21,7 +21,7 @@ fn module_grants_translate_to_anchored_patterns() {
         consumes: true,
         calls: vec![(m1, ToolName::new("echo").unwrap())],
         tools: vec![ToolName::new("boom").unwrap()],
-        provides: false,
+        ..ModuleGrants::default()
     };
     let permissions = Permissions::for_module(&node, &m2, &grants).unwrap();
     let principal = Principal::Module { node, module: m2 };

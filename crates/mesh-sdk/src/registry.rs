@@ -1,0 +1,199 @@
+//! The event handlers of a broker, and the events that have not been assigned to handlers yet.
+//!
+//! A new handler is also matched against those events, in arrival order, so it neither misses nor
+//! reorders an event that arrived shortly before `subscribe` was called.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use mesh_core::manifest::EventPattern;
+use mesh_core::port::{ErrorKind, Operation, Reason, TransportError};
+use mesh_core::subject::{Filter, Subject};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::error::SubscribeError;
+use crate::event::ReceivedEvent;
+use crate::keyed::{KeyedQueue, Ticket};
+use crate::runner::{Handler, matches};
+
+/// A handler's name and the ordering key of an event.
+pub(crate) type OrderKey = (Filter, String);
+
+pub(crate) struct DecodedEvent {
+    /// `<module>.<event>`
+    pub(crate) name: Subject,
+    pub(crate) event: ReceivedEvent,
+    /// The ID of the replay, if the event is a replayed dead letter.
+    pub(crate) replay: Option<u64>,
+}
+
+/// A handler that matches an event.
+pub(crate) struct Match {
+    pub(crate) handler: Arc<Handler>,
+    /// The event's position among those with its key, if the subscription is ordered.
+    pub(crate) ticket: Option<Result<Ticket<OrderKey>, Reason>>,
+}
+
+pub(crate) struct Registry {
+    consumes: Vec<EventPattern>,
+    /// `None` after `close`. Never locked while user code runs, because that code may call
+    /// `Broker::health`, which takes this lock.
+    handlers: Mutex<Option<Vec<Arc<Handler>>>>,
+    /// Always locked before `handlers`. The lock is held while ordering keys are computed, so that
+    /// events join their key's queue in arrival order.
+    pending: Mutex<Pending>,
+    registered: Notify,
+    order: KeyedQueue<OrderKey>,
+}
+
+struct Pending {
+    events: BTreeMap<u64, (Arc<DecodedEvent>, Vec<Match>)>,
+    next_sequence: u64,
+    /// The entries of `consumes` that have no handler.
+    unserved: Vec<EventPattern>,
+}
+
+impl Registry {
+    pub(crate) fn new(consumes: &[EventPattern]) -> Self {
+        let pending =
+            Pending { events: BTreeMap::new(), next_sequence: 0, unserved: consumes.to_vec() };
+        Self {
+            consumes: consumes.to_vec(),
+            handlers: Mutex::new(Some(Vec::new())),
+            pending: Mutex::new(pending),
+            registered: Notify::new(),
+            order: KeyedQueue::new(),
+        }
+    }
+
+    /// Adds all of the handlers, or none.
+    pub(crate) fn register(&self, new: &[Arc<Handler>]) -> Result<(), SubscribeError> {
+        let mut pending = self.pending.lock();
+        let earlier = self.add(new)?;
+        for handler in new {
+            if let Some(other) =
+                earlier.iter().find(|other| overlap(&other.pattern, &handler.pattern))
+            {
+                tracing::warn!(
+                    "the handler for {} misses any events that the handler for {} has already \
+                    processed; register both with `subscribe_all`",
+                    handler.name,
+                    other.name
+                );
+            }
+            pending.unserved.retain(|entry| !self.serves(&handler.pattern, entry));
+            for (decoded, matches) in pending.events.values_mut() {
+                matches.extend(self.try_match(handler, decoded));
+            }
+        }
+        self.registered.notify_waiters();
+        Ok(())
+    }
+
+    /// Extends the list of handlers, and returns the previous list.
+    fn add(&self, new: &[Arc<Handler>]) -> Result<Vec<Arc<Handler>>, SubscribeError> {
+        let Some(handlers) = &mut *self.handlers.lock() else {
+            return Err(TransportError::new(ErrorKind::Closed, Operation::Subscribe).into());
+        };
+        let mut all = handlers.clone();
+        for handler in new {
+            if all.iter().any(|other| other.name == handler.name) {
+                return Err(SubscribeError::AlreadySubscribed { pattern: handler.name.clone() });
+            }
+            all.push(Arc::clone(handler));
+        }
+        Ok(std::mem::replace(handlers, all))
+    }
+
+    /// Returns whether `entry` is the narrowest entry of `consumes` that covers a handler's pattern.
+    fn serves(&self, pattern: &EventPattern, entry: &EventPattern) -> bool {
+        let is_narrower = |other: &&EventPattern| entry.contains(other) && !other.contains(entry);
+        entry.contains(pattern)
+            && !self.consumes.iter().filter(is_narrower).any(|other| other.contains(pattern))
+    }
+
+    pub(crate) fn handlers(&self) -> Vec<Arc<Handler>> {
+        self.handlers.lock().clone().unwrap_or_default()
+    }
+
+    /// Drops the handlers, which may hold clones of the broker.
+    pub(crate) fn close(&self) {
+        let handlers = self.handlers.lock().take();
+        drop(handlers);
+    }
+
+    /// Matches an event against the handlers, which reserves its position for each ordering key.
+    pub(crate) fn enqueue(self: &Arc<Self>, decoded: DecodedEvent) -> PendingEvent {
+        let decoded = Arc::new(decoded);
+        let mut pending = self.pending.lock();
+        let handlers = self.handlers();
+        let matches = handlers.iter().filter_map(|handler| self.try_match(handler, &decoded));
+        let sequence = pending.next_sequence;
+        pending.next_sequence += 1;
+        pending.events.insert(sequence, (Arc::clone(&decoded), matches.collect()));
+        PendingEvent { registry: Arc::clone(self), sequence, decoded }
+    }
+
+    fn try_match(&self, handler: &Arc<Handler>, decoded: &DecodedEvent) -> Option<Match> {
+        if !matches(&handler.pattern, &decoded.name) {
+            return None;
+        }
+        let ticket = handler.key_fn.as_ref().map(|key_fn| {
+            catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
+                .map(|key| self.order.join((handler.name.clone(), key)))
+                .map_err(|_| Reason::new("the ordering key function panicked"))
+        });
+        Some(Match { handler: Arc::clone(handler), ticket })
+    }
+
+    /// Waits until `condition` holds, checking it after each registration.
+    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool + Send) {
+        loop {
+            let registered = self.registered.notified();
+            if condition() {
+                return;
+            }
+            registered.await;
+        }
+    }
+}
+
+fn overlap(first: &EventPattern, second: &EventPattern) -> bool {
+    first.filters().iter().any(|filter| second.filters().iter().any(|other| filter.overlaps(other)))
+}
+
+/// An event that new handlers still receive. Dropping it removes it from the registry.
+pub(crate) struct PendingEvent {
+    registry: Arc<Registry>,
+    sequence: u64,
+    pub(crate) decoded: Arc<DecodedEvent>,
+}
+
+impl PendingEvent {
+    pub(crate) fn has_handler(&self) -> bool {
+        let pending = self.registry.pending.lock();
+        pending.events.get(&self.sequence).is_some_and(|(_, matches)| !matches.is_empty())
+    }
+
+    /// Returns whether the event has a handler, as has each entry of `consumes` that matches it.
+    pub(crate) fn has_all_handlers(&self) -> bool {
+        let is_expected = |entry: &EventPattern| matches(entry, &self.decoded.name);
+        self.has_handler() && !self.registry.pending.lock().unserved.iter().any(is_expected)
+    }
+
+    /// Removes the event from the registry and returns its matches, unordered handlers first.
+    pub(crate) fn take_matches(&self) -> Vec<Match> {
+        let entry = self.registry.pending.lock().events.remove(&self.sequence);
+        let mut matches = entry.map(|(_, matches)| matches).unwrap_or_default();
+        matches.sort_by_key(|matched| matched.ticket.is_some());
+        matches
+    }
+}
+
+impl Drop for PendingEvent {
+    fn drop(&mut self) {
+        self.take_matches();
+    }
+}

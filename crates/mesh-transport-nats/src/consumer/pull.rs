@@ -1,0 +1,388 @@
+//! Decides when to pull events, and when the subscriber of an ordered consumer may start. No I/O.
+//!
+//! One pull is outstanding at a time. Events are pulled only while the application is waiting for
+//! one, so a busy process leaves the backlog to its replicas. Such a process sends a *keep-alive*
+//! instead: a pull too small for any event.
+//!
+//! # Ordered consumers (protocol §3)
+//!
+//! The server *pins* one subscriber, and delivers only to that one while it keeps pulling. The pin
+//! alone does not keep order, because a predecessor's events are redelivered after newer ones. The
+//! subscriber therefore collects events in its buffer until no other event is unacknowledged.
+//!
+//! ```text
+//!                  first delivery                buffer == num_ack_pending
+//!   standing by ──────────────────▶ collecting ────────────────────────────▶ active
+//!        ▲                           │      ▲                                │    │
+//!        │  buffer > num_ack_pending │      └── gap in consumer sequences ───┘    │
+//!        ├───────────────────────────┘                                            │
+//!        └────────── status 423, 3 s without an answer, or a lost ack ────────────┘
+//! ```
+//!
+//! Leaving `active` revokes the application's deliveries. Standing by is collecting with an empty
+//! buffer.
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use mesh_core::topology::AckMetadata;
+use serde::Serialize;
+use tokio::time::Instant;
+
+/// How long a pull waits on the server, and the interval between keep-alives.
+pub(super) const EXPIRY: Duration = Duration::from_secs(1);
+/// How long the server keeps a pin without a pull.
+pub(crate) const PIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The delay after a refused pull, and between pulls that collect only new events.
+pub(super) const PACE: Duration = Duration::from_millis(250);
+const MAX_BATCH: usize = 256;
+/// Keeps a batch of large events from outlasting its pull.
+const MAX_BATCH_BYTES: usize = 4 << 20;
+/// An event that stays in the buffer for longer shows that the batch is too large.
+const PROMPT: Duration = Duration::from_millis(50);
+
+/// The body of a pull request.
+#[derive(Debug, Serialize)]
+pub(super) struct Pull {
+    /// The last token of the reply address.
+    #[serde(skip)]
+    pub(super) number: u64,
+    batch: usize,
+    /// In nanoseconds.
+    expires: u128,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_bytes: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
+    #[serde(rename = "id", skip_serializing_if = "Option::is_none")]
+    pin: Option<String>,
+}
+
+/// The deliveries that the subscriber holds.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Held {
+    pub(super) buffered: usize,
+    pub(super) by_application: usize,
+    /// How many more the application accepts, or 0 if it is not waiting for a delivery.
+    pub(super) wanted: usize,
+}
+
+/// What the subscriber must do after a change of state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Sort the buffer by stream sequence, and pass it to the application.
+    Start,
+    /// Revoke the application's deliveries, and keep the buffer.
+    Revoke,
+    /// Revoke the application's deliveries, and requeue the buffer.
+    StandBy,
+    /// Read the consumer's settings again.
+    Refresh,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// `credit` is the size of the next pull. Each count of the unacknowledged events allows one.
+    Collecting { credit: usize },
+    /// The only phase of an unordered consumer.
+    Active,
+}
+
+#[derive(Debug)]
+pub(super) struct Puller {
+    /// The priority group, if the consumer is ordered.
+    group: Option<String>,
+    pin: Option<String>,
+    phase: Phase,
+    /// Grows while the application keeps up, so that only a fast subscriber reads ahead.
+    batch: usize,
+    last_delivery: Option<AckMetadata>,
+
+    /// The number of the latest pull, and the time at which it was sent.
+    number: u64,
+    sent_at: Instant,
+    /// The number of events that the latest pull may still deliver.
+    remaining: usize,
+    paused_until: Instant,
+    answered_at: Instant,
+}
+
+impl Puller {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            group: None,
+            pin: None,
+            phase: Phase::Active,
+            batch: 1,
+            last_delivery: None,
+            number: 0,
+            sent_at: now,
+            remaining: 0,
+            paused_until: now,
+            answered_at: now,
+        }
+    }
+
+    /// Returns whether the application may receive the buffered events.
+    pub(super) fn is_active(&self) -> bool {
+        self.phase == Phase::Active
+    }
+
+    /// Returns whether events may still arrive for the latest pull.
+    pub(super) fn is_outstanding(&self) -> bool {
+        self.remaining > 0
+    }
+
+    /// Returns whether the latest pull is part of a steady flow of events.
+    pub(super) fn is_receiving(&self, now: Instant) -> bool {
+        self.batch > 1 && self.silence(now) < PROMPT
+    }
+
+    pub(super) fn pin(&self) -> Option<&str> {
+        self.pin.as_deref()
+    }
+
+    pub(super) fn last_delivery(&self) -> Option<AckMetadata> {
+        self.last_delivery
+    }
+
+    /// Returns the time since the server last served a pull.
+    pub(super) fn silence(&self, now: Instant) -> Duration {
+        now.duration_since(self.answered_at)
+    }
+
+    /// Follows the consumer's settings.
+    pub(super) fn set_group(&mut self, group: Option<String>) -> Option<Action> {
+        if self.group == group {
+            return None;
+        }
+        self.group = group;
+        self.pin = None;
+        self.phase = Phase::Active;
+        self.stand_by().or(Some(Action::Start))
+    }
+
+    /// Gives up the turn of an ordered subscriber. The pin is kept until the server rejects it.
+    pub(super) fn stand_by(&mut self) -> Option<Action> {
+        self.group.as_ref()?;
+        self.phase = Phase::Collecting { credit: 0 };
+        Some(Action::StandBy)
+    }
+
+    /// Returns the keep-alive with which a session starts. Earlier pulls ended with their session.
+    pub(super) fn restart(&mut self, now: Instant) -> Pull {
+        self.answered_at = now;
+        self.pull(0, now)
+    }
+
+    /// Returns the pull that is due, if any.
+    pub(super) fn next_pull(&mut self, held: Held, now: Instant) -> Option<Pull> {
+        if self.is_outstanding() && now < self.lost_at() || now < self.paused_until {
+            return None;
+        }
+        let batch = match self.phase {
+            Phase::Active if held.buffered == 0 => self.batch.min(held.wanted),
+            Phase::Active => 0,
+            // A copy of a running event would be counted even after its acknowledgement.
+            Phase::Collecting { .. } if held.by_application > 0 => 0,
+            Phase::Collecting { .. } if held.buffered == 0 => held.wanted.min(1),
+            Phase::Collecting { credit } => {
+                self.phase = Phase::Collecting { credit: 0 };
+                credit
+            }
+        };
+        (batch > 0 || now >= self.sent_at + EXPIRY).then(|| self.pull(batch, now))
+    }
+
+    /// Returns when a pull is due, unless the state changes before.
+    pub(super) fn next_deadline(&self, now: Instant) -> Instant {
+        if self.is_outstanding() {
+            self.lost_at()
+        } else if now < self.paused_until {
+            self.paused_until
+        } else {
+            self.sent_at + EXPIRY
+        }
+    }
+
+    /// Returns when an unfinished pull counts as lost, as it is after a change of leader.
+    fn lost_at(&self) -> Instant {
+        (self.sent_at + EXPIRY).max(self.answered_at) + EXPIRY
+    }
+
+    /// Records a pull for `batch` events, or a keep-alive for 0.
+    fn pull(&mut self, batch: usize, now: Instant) -> Pull {
+        self.number += 1;
+        self.sent_at = now;
+        self.remaining = batch;
+        Pull {
+            number: self.number,
+            batch: batch.max(1),
+            expires: EXPIRY.as_nanos(),
+            max_bytes: match batch {
+                0 => Some(1),
+                1 => None,
+                _ => Some(MAX_BATCH_BYTES),
+            },
+            group: self.group.clone(),
+            pin: self.pin.clone(),
+        }
+    }
+
+    /// Records a delivery with the given `Nats-Pin-Id`.
+    pub(super) fn delivered(
+        &mut self,
+        metadata: AckMetadata,
+        pin: Option<&str>,
+        now: Instant,
+    ) -> Option<Action> {
+        self.answered_at = now;
+        self.remaining = self.remaining.saturating_sub(1);
+        let previous = self.last_delivery.replace(metadata);
+        self.group.as_ref()?;
+        if self.pin.is_none() {
+            self.pin = pin.map(str::to_owned);
+        }
+        let expected = previous.and_then(|previous| previous.consumer_sequence.checked_add(1));
+        if !self.is_active() || expected == Some(metadata.consumer_sequence) {
+            return None;
+        }
+        // A delivery was lost, or went to another subscriber.
+        self.phase = Phase::Collecting { credit: 0 };
+        Some(Action::Revoke)
+    }
+
+    /// Records that the application took an event that had been buffered for `waited`.
+    pub(super) fn taken(&mut self, waited: Duration) {
+        let batch = if waited < PROMPT { self.batch + 1 } else { self.batch / 2 };
+        self.batch = batch.clamp(1, MAX_BATCH);
+    }
+
+    /// Records the status with which the server ended the pull `number`.
+    pub(super) fn ended(
+        &mut self,
+        number: u64,
+        status: u16,
+        description: &str,
+        now: Instant,
+    ) -> Option<Action> {
+        let is_size_limit = description.contains("Exceeds MaxBytes");
+        let was_served = matches!(status, 408 | 423) || is_size_limit;
+        if was_served {
+            self.answered_at = now;
+        }
+        if number != self.number || description == "Batch Completed" && !self.is_outstanding() {
+            return None;
+        }
+        // The batch was not filled, so the next one starts small.
+        if std::mem::take(&mut self.remaining) > 0 {
+            self.batch = 1;
+        }
+        if status == 423 {
+            self.pin = None;
+            return self.stand_by();
+        }
+        if was_served {
+            return None;
+        }
+        self.paused_until = now + PACE;
+        Some(Action::Refresh)
+    }
+
+    /// Compares the buffer with the server's `num_ack_pending`. No delivery may have arrived since
+    /// that number was requested.
+    pub(super) fn counted(&mut self, ack_pending: usize, held: Held) -> Option<Action> {
+        if self.is_active() || held.buffered == 0 || held.by_application > 0 {
+            return None;
+        }
+        match held.buffered.cmp(&ack_pending) {
+            Ordering::Equal => {
+                self.phase = Phase::Active;
+                Some(Action::Start)
+            }
+            // The predecessor has settled some of these events, and the server does not say which.
+            Ordering::Greater => self.stand_by(),
+            // Redeliveries come first, so more may be ready.
+            Ordering::Less if self.last_delivery.is_some_and(|last| last.delivered > 1) => {
+                let credit = (ack_pending - held.buffered).min(MAX_BATCH);
+                self.phase = Phase::Collecting { credit };
+                None
+            }
+            Ordering::Less => {
+                self.phase = Phase::Collecting { credit: 1 };
+                self.paused_until = self.sent_at + PACE;
+                None
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn buffered(buffered: usize) -> Held {
+        Held { buffered, by_application: 0, wanted: 1000 }
+    }
+
+    fn delivery(consumer_sequence: u64, delivered: u64) -> AckMetadata {
+        AckMetadata { delivered, stream_sequence: 1, consumer_sequence, time: 0, pending: 0 }
+    }
+
+    /// Returns an ordered subscriber that has received one new event.
+    fn collecting(now: Instant) -> Puller {
+        let mut puller = Puller::new(now);
+        puller.set_group(Some("ordered".to_owned()));
+        puller.next_pull(buffered(0), now).unwrap();
+        puller.delivered(delivery(1, 1), Some("pin"), now);
+        puller
+    }
+
+    #[test]
+    fn batch_follows_the_speed_of_the_application() {
+        let now = Instant::now();
+        let mut puller = Puller::new(now);
+        (0..7).for_each(|_| puller.taken(Duration::ZERO));
+        puller.taken(PROMPT);
+        let pull = puller.next_pull(buffered(0), now).unwrap();
+        assert_eq!(pull.batch, 4);
+        assert!(puller.next_pull(buffered(0), now).is_none());
+
+        puller.ended(pull.number, 408, "Request Timeout", now);
+        assert!(puller.next_pull(Held::default(), now).is_none());
+        assert_eq!(puller.next_pull(Held::default(), now + EXPIRY).unwrap().max_bytes, Some(1));
+        assert_eq!(puller.next_pull(buffered(0), now + EXPIRY).unwrap().batch, 1);
+    }
+
+    #[test]
+    fn takeover_waits_for_every_unacknowledged_event() {
+        let now = Instant::now();
+        let mut puller = collecting(now);
+        assert_eq!(puller.counted(10, buffered(1)), None);
+        assert!(puller.next_pull(buffered(1), now).is_none());
+        assert_eq!(puller.next_pull(buffered(1), now + PACE).unwrap().batch, 1);
+
+        puller.delivered(delivery(2, 2), Some("forged"), now + PACE);
+        assert_eq!(puller.counted(10, buffered(2)), None);
+        let pull = puller.next_pull(buffered(2), now + PACE).unwrap();
+        assert_eq!((pull.batch, pull.pin.as_deref()), (8, Some("pin")));
+
+        assert_eq!(puller.counted(10, Held { by_application: 1, ..buffered(10) }), None);
+        assert_eq!(puller.counted(9, buffered(10)), Some(Action::StandBy));
+        assert_eq!(puller.counted(9, buffered(9)), Some(Action::Start));
+    }
+
+    #[test]
+    fn gap_or_rejected_pin_ends_the_turn() {
+        let now = Instant::now();
+        let mut puller = collecting(now);
+        puller.counted(1, buffered(1));
+        assert_eq!(puller.delivered(delivery(2, 1), None, now), None);
+        assert_eq!(puller.delivered(delivery(4, 1), None, now), Some(Action::Revoke));
+        assert!(!puller.is_active());
+
+        puller.counted(2, buffered(2));
+        assert_eq!(puller.ended(puller.number, 423, "", now), Some(Action::StandBy));
+        assert!(!puller.is_active() && puller.pin().is_none());
+    }
+}

@@ -1,0 +1,265 @@
+//! The pull and info requests of an event consumer. [`pull`](super::pull) makes the decisions.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::Message;
+use async_nats::message::OutboundMessage;
+use bytes::Bytes;
+use mesh_core::port::{ErrorKind, SubscriberState, TransportError};
+use mesh_core::subject::{Filter, Subject};
+use mesh_core::topology::{ConsumerConfig, Inbox, PullSubjects};
+use mesh_transport_util::deadline;
+use serde::Deserialize;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::pull::{Action, PACE, PIN_TIMEOUT, Pull};
+use super::{CONSUME, Consumer, NAK, State, ack_message};
+use crate::error::{error, sanitize};
+use crate::jetstream;
+use crate::session::Session;
+
+/// How often the consumer's settings and state are read, outside a takeover.
+const INFO_INTERVAL: Duration = Duration::from_secs(5);
+const INFO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long pulls may go unserved before that is reported. An election takes up to 9 s.
+const MAX_SILENCE: Duration = Duration::from_secs(10);
+
+/// The response to `CONSUMER.INFO`.
+#[derive(Default, Deserialize)]
+pub(super) struct Info {
+    config: Config,
+    num_ack_pending: usize,
+    #[serde(default)]
+    priority_groups: Vec<PriorityGroup>,
+    cluster: Option<Cluster>,
+}
+
+/// The server writes -1 for no limit.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Config {
+    /// In nanoseconds.
+    ack_wait: u64,
+    max_deliver: i64,
+    max_ack_pending: i64,
+    deliver_subject: Option<String>,
+    filter_subject: Option<String>,
+    filter_subjects: Vec<String>,
+    priority_groups: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct PriorityGroup {
+    pinned_client_id: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Cluster {
+    leader: Option<String>,
+}
+
+impl Consumer {
+    /// Reads the consumer's settings before the first pull.
+    pub(super) async fn load_settings(
+        self: &Arc<Self>,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        loop {
+            match self.refresh(session, deadline.min(Instant::now() + INFO_TIMEOUT)).await {
+                Err(error)
+                    if error.is_retryable()
+                        && !session.pending.has_ended()
+                        && Instant::now() + PACE < deadline =>
+                {
+                    sleep(PACE).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Keeps the settings current, and counts the unacknowledged events during a takeover.
+    pub(super) async fn watch_info(self: &Arc<Self>) -> Infallible {
+        loop {
+            let is_collecting = {
+                let state = self.state.lock();
+                !state.puller.is_active() && !state.buffered.is_empty()
+            };
+            let interval = if is_collecting { PACE } else { INFO_INTERVAL };
+            let _ = timeout(interval, self.info_due.notified()).await;
+            let Some(session) = self.state.lock().session.clone() else { continue };
+            // The existence check reports a deleted consumer or a revoked permission.
+            if let Err(error) = self.refresh(&session, deadline(INFO_TIMEOUT)).await {
+                tracing::debug!(%error, "failed to read the consumer's state");
+            }
+        }
+    }
+
+    async fn refresh(
+        self: &Arc<Self>,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let last_delivery = self.state.lock().puller.last_delivery();
+        let response = self.request_info(session, deadline).await?;
+        let name = self.reference.to_string();
+        let info: Info = jetstream::parse(CONSUME, &name, &response.payload)?;
+        // A member that is starting describes each of its consumers as empty.
+        let has_leader = info.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_some());
+        if self.shared.is_clustered && !has_leader {
+            return Err(error(ErrorKind::NoQuorum, CONSUME, &name));
+        }
+        if info.config.deliver_subject.is_some() {
+            return Err(error(ErrorKind::NotFound, CONSUME, &name).with_detail(
+                "found a push consumer; `mesh apply` replaces it with a pull consumer",
+            ));
+        }
+
+        let state = &mut *self.state.lock();
+        let group = info.config.priority_groups.first().cloned();
+        state.config = ConsumerConfig {
+            ack_wait: Duration::from_nanos(info.config.ack_wait),
+            max_deliver: u32::try_from(info.config.max_deliver).ok(),
+            max_ack_pending: usize::try_from(info.config.max_ack_pending).unwrap_or(self.prefetch),
+            ordered: group.is_some(),
+            ..state.config
+        };
+        let mut action = state.puller.set_group(group);
+        if action.is_none() && state.puller.last_delivery() == last_delivery {
+            action = state.puller.counted(info.num_ack_pending, self.held(state));
+        }
+        state.info = info;
+        self.perform(action, state);
+        self.pull_due.notify_one();
+        Ok(())
+    }
+
+    /// The subject depends on the account layout, which a client does not know. This method tries
+    /// the imported subject first, and remembers if only the other one works.
+    async fn request_info(
+        &self,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<Message, TransportError> {
+        let PullSubjects { info, imported_info, .. } = &self.pull_subjects;
+        let request = |subject: &Subject| {
+            let message = ack_message(subject.as_str().into(), Bytes::new());
+            session.request(CONSUME, message, Inbox::confirmation, deadline)
+        };
+        if let Some(subject) = self.info_subject.get() {
+            return request(subject).await;
+        }
+        let (subject, response) = match request(imported_info).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::NoResponders) => {
+                let direct = request(info).await;
+                (
+                    info,
+                    direct.map_err(|other| {
+                        if other.kind() == ErrorKind::Denied { error } else { other }
+                    })?,
+                )
+            }
+            response => (imported_info, response?),
+        };
+        self.info_subject.get_or_init(|| subject.clone());
+        Ok(response)
+    }
+
+    /// Sends each pull when it is due, and stands by if the pin may have expired.
+    pub(super) async fn send_pulls(self: &Arc<Self>) -> Infallible {
+        loop {
+            let now = Instant::now();
+            let (due, wake_at) = {
+                let state = &mut *self.state.lock();
+                let lease = PIN_TIMEOUT.checked_sub(state.puller.silence(now));
+                if lease.is_none() {
+                    self.perform(state.puller.stand_by(), state);
+                }
+                let mut wake_at = now + lease.unwrap_or(PIN_TIMEOUT);
+                let mut due = None;
+                if let Some(session) = state.session.clone() {
+                    due = state.puller.next_pull(self.held(state), now).zip(Some(session));
+                    wake_at = wake_at.min(state.puller.next_deadline(now));
+                }
+                (due, wake_at)
+            };
+            if let Some((pull, session)) = due {
+                // A pull that was not sent is replaced like one that was lost.
+                let _ = session.send(CONSUME, self.pull_message(&pull), wake_at).await;
+            }
+            let _ = timeout_at(wake_at, self.pull_due.notified()).await;
+        }
+    }
+
+    pub(super) fn pull_message(&self, pull: &Pull) -> OutboundMessage {
+        OutboundMessage {
+            subject: self.pull_subjects.next.as_str().into(),
+            reply: Some(format!("{}{}", self.reply_prefix, pull.number).into()),
+            // Serializing numbers and strings cannot fail.
+            payload: serde_json::to_vec(pull).unwrap_or_default().into(),
+            headers: None,
+        }
+    }
+
+    /// Processes the status that ends a pull. Returns `None` for any other message. An event cannot
+    /// imitate a status, because a delivery has the event's subject.
+    pub(super) fn receive_status(
+        self: &Arc<Self>,
+        message: &Message,
+        state: &mut State,
+    ) -> Option<()> {
+        let number = message.subject.strip_prefix(&self.reply_prefix)?.parse().ok()?;
+        let status = message.status?.as_u16();
+        let description = message.description.as_deref().unwrap_or_default();
+        let action = state.puller.ended(number, status, description, Instant::now());
+        state.refusal = (action == Some(Action::Refresh))
+            .then(|| format!("{status} {}", sanitize(description)));
+        self.perform(action, state);
+        Some(())
+    }
+
+    pub(super) fn perform(self: &Arc<Self>, action: Option<Action>, state: &mut State) {
+        let Some(action) = action else { return };
+        tracing::debug!(consumer = %self.reference, ?action, buffered = state.buffered.len(), "pull state changed");
+        match action {
+            Action::Start => {
+                state.buffered.make_contiguous().sort_by_key(|next| next.metadata.stream_sequence);
+                state.wake();
+            }
+            Action::Revoke => self.revoke(),
+            Action::StandBy => {
+                self.revoke();
+                for subject in state.buffered.drain(..).filter_map(|next| next.message.reply) {
+                    self.send_detached(ack_message(subject, NAK));
+                }
+            }
+            Action::Refresh => self.info_due.notify_one(),
+        }
+    }
+
+    pub(super) fn subscriber_state(&self) -> SubscriberState {
+        let State { config, info, puller, unacked, refusal, .. } = &*self.state.lock();
+        let pinned =
+            info.priority_groups.first().and_then(|group| group.pinned_client_id.as_deref());
+        let filters = info.config.filter_subjects.iter().chain(&info.config.filter_subject);
+        let filters: Vec<_> =
+            filters.filter_map(|filter| Filter::new(filter.as_str()).ok()).collect();
+        let is_unserved =
+            self.reference.stream.is_pulled() && puller.silence(Instant::now()) >= MAX_SILENCE;
+        SubscriberState {
+            ordered: config.ordered,
+            standby: !puller.is_active() && pinned.is_some() && pinned != puller.pin(),
+            full: info.num_ack_pending >= config.max_ack_pending || unacked.len() >= self.prefetch,
+            filters: (!filters.is_empty()).then_some(filters),
+            error: is_unserved.then(|| {
+                let answer = refusal.as_deref().unwrap_or("no answer");
+                error(ErrorKind::TimedOut, CONSUME, &self.reference.to_string()).with_detail(
+                    format!("the server does not serve pulls: {answer}; run `mesh status`"),
+                )
+            }),
+        }
+    }
+}

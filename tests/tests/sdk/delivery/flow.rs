@@ -1,0 +1,134 @@
+//! Healthy events keep flowing, and keep their order, through failures and deployments.
+
+use std::time::Duration;
+
+use mesh_sdk::Broker;
+
+use super::fixture::{Fixture, Setup};
+use super::module::{KEYS, Options, Work};
+use super::{QUICK_RETRIES, slowed_by};
+use crate::backend::{Kind, Server};
+
+/// Starts a module whose retries outlast the test.
+async fn with_slow_retries(kind: Kind, delivery: &str) -> Fixture {
+    // On RabbitMQ, each waiting event occupies the prefetch.
+    let window = if kind == Kind::Amqp { "max_in_flight = 400" } else { "" };
+    let delivery = &format!("initial_delay = '10m'\n{window}\n{delivery}");
+    let mut fixture = Fixture::start(kind, Setup { delivery, ..Setup::default() }).await;
+    fixture.spawn(Options::default());
+    fixture
+}
+
+on_servers!(waiting_retries_do_not_delay_healthy_events);
+async fn waiting_retries_do_not_delay_healthy_events(kind: Kind) {
+    let mut fixture = with_slow_retries(kind, "").await;
+    fixture.publish(320, 0, |number| if number < 300 { Work::Fail } else { Work::Take(0) }).await;
+    fixture.run_until(|journal| journal.finished.len() == 20).await;
+}
+
+on_servers!(failing_key_blocks_only_itself);
+async fn failing_key_blocks_only_itself(kind: Kind) {
+    let mut fixture = with_slow_retries(kind, "ordered = true").await;
+    // All keys but one fail, and 380 events wait.
+    let work = |number| if number < KEYS - 1 { Work::Fail } else { Work::Take(0) };
+    fixture.publish(20 * KEYS, 0, work).await;
+    fixture.run_until(|journal| journal.finished.len() >= 20).await;
+    assert!(fixture.journal.finished.iter().all(|number| number % KEYS == KEYS - 1));
+}
+
+on_servers!(interrupted_events_run_concurrently_after_one_kill);
+async fn interrupted_events_run_concurrently_after_one_kill(kind: Kind) {
+    let mut fixture = Fixture::start(kind, Setup::default()).await;
+    fixture.publish(Broker::DEFAULT_CONCURRENCY as u64, 0, |_| Work::Take(0)).await;
+    for _ in 0..2 {
+        let process = fixture.spawn(slowed_by(Duration::from_secs(600)));
+        let all = Some(&Broker::DEFAULT_CONCURRENCY);
+        fixture.run_until(|journal| journal.started_by.get(&process) == all).await;
+        fixture.kill();
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Fault {
+    RollingDeployment,
+    Kill,
+    CutConnections,
+    Restart,
+    KillServer,
+}
+
+/// Runs two replicas with separate stores through evenly spaced faults. One key keeps failing.
+async fn order_survives(kind: Kind, events: u64, delay: Duration, faults: &[Fault]) {
+    fn work(number: u64) -> Work {
+        match number {
+            _ if number % 1000 == 7 => Work::Fail,
+            _ if number % KEYS == 7 => Work::FailOnce,
+            _ => Work::Take(number % 7),
+        }
+    }
+    let delivery = &format!("ordered = true\n{QUICK_RETRIES}");
+    let mut fixture = Fixture::start(kind, Setup { delivery, ..Setup::default() }).await;
+    let replica = Options { own_store: true, ..slowed_by(delay) };
+    let publisher = tokio::spawn(fixture.publish(events, 0, work));
+    let first = fixture.spawn(replica);
+    fixture.run_until_started(first).await;
+    fixture.spawn(replica);
+
+    let step = usize::try_from(events).unwrap() / (faults.len() + 1);
+    for (index, fault) in faults.iter().enumerate() {
+        fixture.run_until(|journal| journal.finished.len() >= (index + 1) * step).await;
+        fixture.select_active();
+        match fault {
+            Fault::RollingDeployment => drop(fixture.stop().await),
+            Fault::Kill => fixture.kill(),
+            Fault::Restart => {
+                fixture.stop().await;
+                fixture.stop().await;
+                fixture.spawn(replica);
+            }
+            Fault::CutConnections => fixture.cut().await,
+            Fault::KillServer => kill_server(&fixture.backend.server, index).await,
+        }
+        if matches!(fault, Fault::RollingDeployment | Fault::Kill | Fault::Restart) {
+            // On RabbitMQ, two processes that attach at the same instant can reorder events.
+            fixture.run_until_started(fixture.oldest()).await;
+            fixture.spawn(replica);
+        }
+    }
+    let bad = Vec::from_iter((0..events).filter(|number| work(*number) == Work::Fail));
+    fixture.finish(events, &bad).await;
+    publisher.await.unwrap();
+    assert_eq!(fixture.journal.out_of_order(&bad), [0_u64; 0]);
+}
+
+async fn kill_server(server: &Server, index: usize) {
+    let server = match server {
+        Server::Nats(single) => single.server(),
+        Server::Cluster(cluster) => &cluster.servers().members()[index % 3],
+        _ => unreachable!("not NATS"),
+    };
+    server.kill().unwrap();
+    server.start().await.unwrap();
+}
+
+on_servers!(order_survives_deployments_kills_and_restarts);
+async fn order_survives_deployments_kills_and_restarts(kind: Kind) {
+    let faults = [Fault::RollingDeployment, Fault::Kill, Fault::Restart];
+    order_survives(kind, 600, Duration::from_millis(100), &faults).await;
+}
+
+async fn order_survives_every_fault(kind: Kind) {
+    use Fault::{CutConnections, Kill, KillServer, Restart, RollingDeployment};
+    let faults = [RollingDeployment, CutConnections, Kill, KillServer, Restart].repeat(4);
+    order_survives(kind, 50_000, Duration::from_millis(5), &faults).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_order_survives_every_fault_on_one_server() {
+    order_survives_every_fault(Kind::Nats).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_order_survives_every_fault_on_a_cluster() {
+    order_survives_every_fault(Kind::Cluster).await;
+}
