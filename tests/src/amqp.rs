@@ -61,7 +61,8 @@ pub fn user_definitions(mesh: &Mesh) -> Definitions {
         let user = match user.name() {
             "controller" => VhostUser::controller(principal, hash),
             "controller-edge" => continue,
-            _ => VhostUser::new(principal, user.permissions(), hash),
+            _ => VhostUser::new(principal, user.permissions(), hash)
+                .with_grants(mesh, &Default::default()),
         };
         vhost = vhost.user(user).unwrap();
     }

@@ -1,6 +1,7 @@
 //! Hand-written code on async-nats, which uses the same stream and pull consumer as the SDK.
 
-use async_nats::jetstream::{self, consumer::PullConsumer};
+use async_nats::jetstream::consumer::PullConsumer;
+use async_nats::jetstream::{self};
 use async_nats::{HeaderMap, HeaderName, Subject};
 use async_trait::async_trait;
 use futures_util::StreamExt as _;

@@ -120,7 +120,8 @@ macro_rules! impl_text {
     };
 }
 
-pub(crate) use {impl_display, impl_text};
+pub(crate) use impl_display;
+pub(crate) use impl_text;
 
 /// Joins an error and its causes with `: `. A cause that the text already contains is omitted.
 #[must_use]

@@ -14,8 +14,8 @@ use crate::{
     ACCOUNTS, Cutover, Finding, Phase, Plan, Result, SOURCE, UserState, WaitingKind, all, broker,
 };
 
-/// The prefixes of the mesh's queues for tools, replies and at-most-once subscriptions.
-const QUEUE_PREFIXES: [&str; 4] = ["serve.", "reply.", "live.", "amq.gen-"];
+/// The prefixes of the mesh's queues for tools, replies, locks and at-most-once subscriptions.
+const QUEUE_PREFIXES: [&str; 5] = ["serve.", "reply.", "lock.", "live.", "amq.gen-"];
 /// A delivery limit that a few forced closes and retries can reach.
 const LOW_DELIVERY_LIMIT: u64 = 10;
 

@@ -1,10 +1,10 @@
 //! The error type, and the hints for the errors of other crates.
 
-pub use mesh_core::text::error_chain;
 use std::path::Path;
 use std::{fmt, io};
 
 use mesh_core::credential::redact_url;
+pub use mesh_core::text::error_chain;
 
 /// The result of an operation of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

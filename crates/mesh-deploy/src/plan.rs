@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_bus::secrets::read_credential;
-use mesh_core::manifest::{Bus, Isolation};
+use mesh_core::manifest::{AssignedModule, Bus, Isolation, Mesh};
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::topology::StreamName;
 use mesh_policy::perm::Diff;
@@ -109,34 +110,19 @@ impl Plan {
     /// Requires approval to move or rename a module in a way that leaves its backlog behind.
     fn check_orphans(&mut self) {
         let Some(old) = self.old.as_ref().map(|old| old.files.mesh()) else { return };
-        let new = self.new.files.mesh();
-        let adds_consuming_module = new.modules().any(|module| {
-            !module.consumers().is_empty() && old.module(&module.manifest.name).is_none()
-        });
         for change in self.changes.clone() {
-            let Change::Delete { broker, consumer, backlog } = change else { continue };
-            let name = &consumer.consumer;
-            let owner = old.modules().find(|module| module.consumers().contains(name));
-            let Some(owner) = owner.filter(|_| consumer.stream == StreamName::Events) else {
-                continue;
-            };
-            let module = &owner.manifest.name;
-            let assignment = match new.module(module) {
-                Some(moved) if !moved.consumers().is_empty() => {
-                    format!("the assignment of {module}")
-                }
-                _ if adds_consuming_module => format!("the assignment that replaces {module}"),
-                // The module has stopped consuming. Its consumer is kept until it is pruned.
-                _ => continue,
-            };
-            let mut description = format!(
-                "{backlog} events stay behind in the consumer {name}; let {module} handle them first"
-            );
-            if broker == BrokerKind::Nats {
-                description += &format!(", or add `consumer = \"{name}\"` to {assignment}");
-            }
-            if backlog > 0 {
-                self.changes.push(Change::Withdraw { description });
+            if let Change::Delete { consumer, backlog, .. } = change
+                && consumer.stream == StreamName::Events
+            {
+                // An assignment cannot name a consumer while NATS is only a cutover's target.
+                let loss = orphaned(
+                    old,
+                    self.new.files.mesh(),
+                    self.new.primary,
+                    &consumer.consumer,
+                    backlog,
+                );
+                self.changes.extend(loss.map(|description| Change::Withdraw { description }));
             }
         }
     }
@@ -205,6 +191,39 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// Describes what is lost by leaving the consumer `name` behind. Returns `None` if its module has
+/// just stopped consuming, because the consumer is then kept until it is pruned.
+fn orphaned(
+    old: &Mesh,
+    new: &Mesh,
+    broker: BrokerKind,
+    name: &ConsumerName,
+    backlog: u64,
+) -> Option<String> {
+    let owner = old.modules().find(|module| module.consumers().contains(name))?;
+    let module = &owner.manifest.name;
+    let consuming = || new.modules().filter(|it| !it.consumers().is_empty());
+    let is_renamed = |it: &&AssignedModule| {
+        let is_similar = it.manifest.consumes.iter().any(|it| owner.manifest.consumes.contains(it));
+        is_similar && old.module(&it.manifest.name).is_none()
+    };
+    let successor = consuming()
+        .find(|it| it.manifest.name == *module)
+        .or_else(|| consuming().find(is_renamed))?;
+
+    let loss =
+        format!("the consumer {name} stays behind with {backlog} events and any dead letters");
+    let starts_afresh = successor.consumers().iter().all(|it| !owner.consumers().contains(it));
+    // An assignment can keep only one consumer. Events can still arrive, so its backlog is irrelevant.
+    if broker == BrokerKind::Nats && starts_afresh && owner.consumers().first() == Some(name) {
+        let successor = &successor.manifest.name;
+        return Some(format!(
+            "{loss}; to keep it, add `consumer = \"{name}\"` to the assignment of {successor}"
+        ));
+    }
+    (backlog > 0).then(|| format!("{loss}; let {module} handle them first, unless they are copies"))
 }
 
 impl Project {
@@ -437,6 +456,20 @@ mod tests {
         assert!(check_transition(Some(&mesh("", "")), &moved, RUNNING).is_err());
         assert!(check_transition(Some(&moved), &moved, RUNNING).is_ok());
         assert!(check_transition(Some(&moved), &mesh("", ""), RUNNING).is_ok());
+    }
+
+    #[test]
+    fn replacing_a_consumer_on_nats_is_a_loss_even_without_a_backlog() {
+        let loss = |keys, broker, backlog| {
+            let [old, new] =
+                ["nodes = ['n1']", keys].map(|keys| assigned(keys, "", "consumes = ['b.>']"));
+            orphaned(old.files.mesh(), new.files.mesh(), broker, &"n1_a".parse().unwrap(), backlog)
+        };
+        let replaced = "nodes = ['n1'], shared = true";
+        assert!(loss(replaced, BrokerKind::Nats, 0).unwrap().contains(r#"`consumer = "n1_a"`"#));
+        assert!(loss(replaced, BrokerKind::Amqp, 1).unwrap().contains("handle them first"));
+        assert_eq!(loss(replaced, BrokerKind::Amqp, 0), None);
+        assert_eq!(loss("nodes = []", BrokerKind::Nats, 1), None);
     }
 
     #[test]

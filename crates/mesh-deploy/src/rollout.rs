@@ -112,7 +112,7 @@ fn updates(old: &ModuleManifest, new: &ModuleManifest) -> Vec<String> {
     let restart = match (&old.run, &new.run) {
         (None, None) if old.consumes != new.consumes => format!(
             "restart {name} with its new manifest; events that the running one does not consume \
-             wait, and can block the others"
+             are retried, and eventually dead-lettered"
         ),
         (None, None) if old.delivery != new.delivery => {
             format!("restart {name} to use its new `[delivery]` settings")

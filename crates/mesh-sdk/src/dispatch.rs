@@ -31,7 +31,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::event::Event;
+use mesh_core::event::{EVENT_ID, Event};
 use mesh_core::manifest::{EventPattern, PatternError};
 use mesh_core::message::names;
 use mesh_core::name::ConsumerName;
@@ -39,6 +39,7 @@ use mesh_core::port::{
     AckKind, Capability, Clock, Delivery, ErrorKind, Operation, Reason, timeout,
 };
 use mesh_core::subject::{Filter, Subject};
+use mesh_core::text::Printable;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
 use parking_lot::Mutex;
 
@@ -198,9 +199,11 @@ impl Dispatcher {
         match &ack {
             AckKind::Terminate(reason) => {
                 self.record_failure(reason, task).await?;
-                let (subject, reason) = (task.delivery.message().subject(), reason.kind());
-                tracing::warn!(consumer = %self.consumer, %subject, %reason,
-                    "event rejected; asking the broker to dead-letter it");
+                let message = task.delivery.message();
+                let id = Printable(message.headers().value(EVENT_ID).unwrap_or_default());
+                let reason = reason.kind();
+                tracing::warn!(consumer = %self.consumer, subject = %message.subject(), event = %id, %reason,
+                    "dead-lettering an event");
                 labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
             AckKind::Nak { delay } => {

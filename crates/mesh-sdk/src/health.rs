@@ -181,7 +181,10 @@ impl<S: Scope> Broker<S> {
 }
 
 /// Returns why an open subscription does not deliver what `handler` expects.
-fn delivery_error(handler: &Handler, consumer: &SubscriberState) -> Option<TransportError> {
+pub(crate) fn delivery_error(
+    handler: &Handler,
+    consumer: &SubscriberState,
+) -> Option<TransportError> {
     let is_missing = |filter| {
         let wanted = Filter::new(Topology::events(filter).to_string()).ok();
         wanted

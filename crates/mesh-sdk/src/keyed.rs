@@ -7,7 +7,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-type Queues<K> = Mutex<HashMap<Arc<K>, VecDeque<Arc<Notify>>>>;
+type Queues<K> = Mutex<HashMap<Arc<K>, VecDeque<Arc<Waiter>>>>;
+
+struct Waiter {
+    position: u64,
+    turn: Notify,
+}
 
 /// One queue of tickets per key. A key without tickets uses no memory.
 pub(crate) struct KeyedQueue<K>(Arc<Queues<K>>);
@@ -17,16 +22,22 @@ impl<K: Eq + Hash + Send + Sync> KeyedQueue<K> {
         Self(Arc::default())
     }
 
-    /// Takes the last position in the queue of `key` without waiting.
-    pub(crate) fn join(&self, key: K) -> Ticket<K> {
-        let (key, waker) = (Arc::new(key), Arc::new(Notify::new()));
-        self.0.lock().entry(Arc::clone(&key)).or_default().push_back(Arc::clone(&waker));
-        Ticket { queues: Arc::clone(&self.0), key, waker }
+    /// Takes a position in the queue of `key`, by default the last, without waiting. Tickets with the
+    /// same position have their turn together.
+    pub(crate) fn join(&self, key: K, position: Option<u64>) -> Ticket<K> {
+        let key = Arc::new(key);
+        let mut queues = self.0.lock();
+        let queue = queues.entry(Arc::clone(&key)).or_default();
+        let position = position.unwrap_or_else(|| queue.back().map_or(0, |last| last.position + 1));
+        let waiter = Arc::new(Waiter { position, turn: Notify::new() });
+        queue
+            .insert(queue.partition_point(|other| other.position <= position), Arc::clone(&waiter));
+        Ticket { queues: Arc::clone(&self.0), key, waiter }
     }
 
     /// Waits for exclusive access to `key`.
     pub(crate) async fn lock(&self, key: K) -> Ticket<K> {
-        let ticket = self.join(key);
+        let ticket = self.join(key, None);
         ticket.wait().await;
         ticket
     }
@@ -36,20 +47,20 @@ impl<K: Eq + Hash + Send + Sync> KeyedQueue<K> {
 pub(crate) struct Ticket<K: Eq + Hash> {
     queues: Arc<Queues<K>>,
     key: Arc<K>,
-    waker: Arc<Notify>,
+    waiter: Arc<Waiter>,
 }
 
 impl<K: Eq + Hash + Send + Sync> Ticket<K> {
     pub(crate) fn is_first(&self) -> bool {
         let queues = self.queues.lock();
         let first = queues.get(&self.key).and_then(VecDeque::front);
-        first.is_some_and(|first| Arc::ptr_eq(first, &self.waker))
+        first.is_some_and(|first| first.position == self.waiter.position)
     }
 
     /// Waits until all earlier tickets of this key have been dropped.
     pub(crate) async fn wait(&self) {
         while !self.is_first() {
-            self.waker.notified().await;
+            self.waiter.turn.notified().await;
         }
     }
 }
@@ -58,12 +69,14 @@ impl<K: Eq + Hash> Drop for Ticket<K> {
     fn drop(&mut self) {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&self.key) else { return };
-        if let Some(position) = queue.iter().position(|waker| Arc::ptr_eq(waker, &self.waker)) {
-            queue.remove(position);
+        if let Some(index) = queue.iter().position(|waiter| Arc::ptr_eq(waiter, &self.waiter)) {
+            queue.remove(index);
         }
-        match queue.front() {
-            Some(first) => first.notify_one(),
-            None => drop(queues.remove(&self.key)),
+        for waiter in queue.iter().take_while(|waiter| waiter.position == queue[0].position) {
+            waiter.turn.notify_one();
+        }
+        if queue.is_empty() {
+            queues.remove(&self.key);
         }
     }
 }
@@ -75,7 +88,7 @@ mod tests {
     #[test]
     fn tickets_are_served_in_order_and_leave_no_entry() {
         let queue = KeyedQueue::new();
-        let [first, second, third, other] = ["k", "k", "k", "l"].map(|key| queue.join(key));
+        let [first, second, third, other] = ["k", "k", "k", "l"].map(|key| queue.join(key, None));
         assert!(first.is_first() && other.is_first() && !second.is_first());
         drop(second);
         assert!(!third.is_first());

@@ -39,7 +39,21 @@ pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};
 pub use event::{HandlerError, ReceivedEvent};
 pub use health::{Health, SubscriptionState};
+/// Re-export of `mesh-core`, which defines the types used in this crate's API.
+pub use mesh_core as core;
 pub use mesh_core::manifest::RetryPolicy;
+/// Re-export of `mesh-store`. Requires the `store` feature.
+#[cfg(feature = "store")]
+pub use mesh_store as store;
+/// Re-export of `mesh-transport-amqp`. Requires the `amqp` feature.
+#[cfg(feature = "amqp")]
+pub use mesh_transport_amqp as amqp;
+/// Re-export of `mesh-transport-mem`. Requires the `memory` feature.
+#[cfg(feature = "memory")]
+pub use mesh_transport_mem as memory;
+/// Re-export of `mesh-transport-nats`. Requires the `nats` feature.
+#[cfg(feature = "nats")]
+pub use mesh_transport_nats as nats;
 pub use observe::{Propagator, describe_metrics};
 pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;
@@ -52,22 +66,3 @@ pub use {
     mesh_transport_util::tls::{Tls, Trust},
     mesh_transport_util::{Auth, CredentialProvider, Endpoint},
 };
-
-/// Re-export of `mesh-core`, which defines the types used in this crate's API.
-pub use mesh_core as core;
-
-/// Re-export of `mesh-transport-mem`. Requires the `memory` feature.
-#[cfg(feature = "memory")]
-pub use mesh_transport_mem as memory;
-
-/// Re-export of `mesh-transport-nats`. Requires the `nats` feature.
-#[cfg(feature = "nats")]
-pub use mesh_transport_nats as nats;
-
-/// Re-export of `mesh-transport-amqp`. Requires the `amqp` feature.
-#[cfg(feature = "amqp")]
-pub use mesh_transport_amqp as amqp;
-
-/// Re-export of `mesh-store`. Requires the `store` feature.
-#[cfg(feature = "store")]
-pub use mesh_store as store;

@@ -19,8 +19,10 @@ use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::{MeshSubject, Topology};
-use metrics::{Counter, Histogram, Label, SharedString, Unit, counter, gauge, histogram};
-use metrics::{describe_counter, describe_gauge, describe_histogram};
+use metrics::{
+    Counter, Histogram, Label, SharedString, Unit, counter, describe_counter, describe_gauge,
+    describe_histogram, gauge, histogram,
+};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};

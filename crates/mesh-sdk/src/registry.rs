@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use mesh_core::manifest::EventPattern;
 use mesh_core::port::{ErrorKind, Operation, Reason, TransportError};
-use mesh_core::subject::{Filter, Subject};
+use mesh_core::subject::Subject;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -18,8 +18,8 @@ use crate::event::ReceivedEvent;
 use crate::keyed::{KeyedQueue, Ticket};
 use crate::runner::{Handler, matches};
 
-/// A handler's name and the ordering key of an event.
-pub(crate) type OrderKey = (Filter, String);
+/// The ordering key of an event. All handlers share the keys.
+pub(crate) type OrderKey = String;
 
 pub(crate) struct DecodedEvent {
     /// `<module>.<event>`
@@ -84,8 +84,8 @@ impl Registry {
                 );
             }
             pending.unserved.retain(|entry| !self.serves(&handler.pattern, entry));
-            for (decoded, matches) in pending.events.values_mut() {
-                matches.extend(self.try_match(handler, decoded));
+            for (sequence, (decoded, matches)) in &mut pending.events {
+                matches.extend(self.try_match(handler, decoded, *sequence));
             }
         }
         self.registered.notify_waiters();
@@ -129,20 +129,27 @@ impl Registry {
         let decoded = Arc::new(decoded);
         let mut pending = self.pending.lock();
         let handlers = self.handlers();
-        let matches = handlers.iter().filter_map(|handler| self.try_match(handler, &decoded));
         let sequence = pending.next_sequence;
+        let matches =
+            handlers.iter().filter_map(|handler| self.try_match(handler, &decoded, sequence));
         pending.next_sequence += 1;
         pending.events.insert(sequence, (Arc::clone(&decoded), matches.collect()));
         PendingEvent { registry: Arc::clone(self), sequence, decoded }
     }
 
-    fn try_match(&self, handler: &Arc<Handler>, decoded: &DecodedEvent) -> Option<Match> {
+    /// An event has the same position under each of its keys, so two events never wait for each other.
+    fn try_match(
+        &self,
+        handler: &Arc<Handler>,
+        decoded: &DecodedEvent,
+        sequence: u64,
+    ) -> Option<Match> {
         if !matches(&handler.pattern, &decoded.name) {
             return None;
         }
         let ticket = handler.key_fn.as_ref().map(|key_fn| {
             catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
-                .map(|key| self.order.join((handler.name.clone(), key)))
+                .map(|key| self.order.join(key, Some(sequence)))
                 .map_err(|_| Reason::new("the ordering key function panicked"))
         });
         Some(Match { handler: Arc::clone(handler), ticket })

@@ -171,7 +171,7 @@ impl Runner {
             module: event.module.clone(),
             event: event.event.id().clone(),
         };
-        let turn = self.running.join(key.clone());
+        let turn = self.running.join(key.clone(), None);
         if !turn.is_first() {
             task.wait(turn.wait()).await?;
         }

@@ -16,6 +16,7 @@ use crate::broker::{Broker, Settings};
 use crate::dispatch::Dispatcher;
 use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
+use crate::health::delivery_error;
 use crate::observe::{operation_span, record_error};
 use crate::retry::{DEFAULT_TIMEOUT, default_timeout, with_timeout};
 use crate::runner::Handler;
@@ -26,6 +27,9 @@ use crate::worker::{Source, Status, Worker};
 /// On a broker that limits unsettled events per subscriber, the number of events to prefetch beyond
 /// the handler concurrency. It keeps events that wait for a retry from blocking the others.
 const RETRY_ALLOWANCE: usize = 64;
+/// The prefetch of an ordered consumer on such a broker. It is fixed, because a process with a
+/// smaller one takes only some of its predecessor's events, and returns those behind the others.
+const ORDERED_PREFETCH: usize = 256;
 
 impl<S: Has<Events>> Broker<S> {
     /// Handles the events that match a pattern over `<module>.<event>`, such as `mail.letter.sent`,
@@ -113,11 +117,14 @@ impl<S: Has<Events>> Broker<S> {
         let dispatcher =
             with_timeout(&**clock, timeout, Operation::Subscribe, start.map(Ok)).await??;
 
-        let is_ordered = self.0.subscriber_state(&dispatcher).ordered;
+        let consumer = self.0.subscriber_state(&dispatcher);
         if let Some(handler) =
-            handlers.iter().find(|handler| handler.key_fn.is_some() && !is_ordered)
+            handlers.iter().find(|handler| handler.key_fn.is_some() && !consumer.ordered)
         {
             return Err(SubscribeError::NotOrdered { pattern: handler.name.clone() });
+        }
+        for error in handlers.iter().filter_map(|handler| delivery_error(handler, &consumer)) {
+            tracing::warn!(%error, "the handler receives no events yet");
         }
         dispatcher.registry.register(handlers)?;
         dispatcher.pool.open();
@@ -171,6 +178,8 @@ impl<S: Has<Events>> Broker<S> {
         let prefetch = if self.0.connection.transport().capabilities().has(Capability::AckWait) {
             // The consumer has its own limit, which can change while the module runs.
             DeliverySettings::MAX_IN_FLIGHT.into()
+        } else if delivery.ordered {
+            delivery.max_in_flight.unwrap_or(ORDERED_PREFETCH)
         } else {
             delivery.max_in_flight.unwrap_or(concurrency.saturating_add(RETRY_ALLOWANCE))
         };

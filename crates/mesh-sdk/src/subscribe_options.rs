@@ -41,8 +41,9 @@ impl SubscribeOptions {
         Self { pattern, key_fn: None }
     }
 
-    /// Handles events with the same key one at a time, in stream order. Events with different keys
-    /// still run concurrently. The manifest must have `ordered = true` under `[delivery]`.
+    /// Handles events with the same key one at a time, in stream order, even if they match different
+    /// subscriptions. Events with different keys still run concurrently. The manifest must have
+    /// `ordered = true` under `[delivery]`.
     ///
     /// An event that is being retried blocks later events with its key until it succeeds or is
     /// dead-lettered. See [Ordering by key](crate#ordering-by-key) for the guarantees.

@@ -12,8 +12,7 @@ use mesh_core::store::{
 use crate::error::OpenError;
 use crate::key::{Digest, RunDigest};
 use crate::kv::{BucketOptions, StoreBucket};
-use crate::options::Durability;
-use crate::options::StoreOptions;
+use crate::options::{Durability, StoreOptions};
 use crate::writer::Writer;
 
 /// A SQLite file with deduplication entries and key-value buckets.

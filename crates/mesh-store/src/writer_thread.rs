@@ -13,8 +13,7 @@ use crate::dedup::DedupTables;
 use crate::error::{OpenError, store_error};
 use crate::kv::KvTable;
 use crate::locks::Locks;
-use crate::options::Durability;
-use crate::options::{DedupLimits, StoreOptions};
+use crate::options::{DedupLimits, Durability, StoreOptions};
 use crate::time::StoreClock;
 use crate::writer::{Command, Job, Tables};
 

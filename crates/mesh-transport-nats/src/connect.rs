@@ -17,11 +17,10 @@ use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::deadline;
 use tokio::time::timeout_at;
 
-use crate::CredentialProvider;
 use crate::client::Handle;
 use crate::consumer::Consumers;
 use crate::options::NatsOptions;
-use crate::{close, consumer, publish, request, subscribe};
+use crate::{CredentialProvider, close, consumer, publish, request, subscribe};
 
 /// Connects to a NATS server, given a URL, an [`Endpoint`](crate::Endpoint) or a
 /// [`CredentialProvider`].

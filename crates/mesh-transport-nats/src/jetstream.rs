@@ -6,6 +6,10 @@
 use std::error::Error as _;
 use std::time::Duration;
 
+#[cfg(any(feature = "admin", feature = "kv"))]
+pub(crate) use api::{GetMessageResponse, call};
+#[cfg(feature = "admin")]
+pub(crate) use api::{request, require_leader};
 use async_nats::jetstream::publish::PublishAck;
 use async_nats::jetstream::{Error as ApiError, ErrorCode};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
@@ -15,11 +19,6 @@ use tokio::time::Instant;
 
 use crate::error::{error, invalid_response, sanitize};
 use crate::session::Session;
-
-#[cfg(any(feature = "admin", feature = "kv"))]
-pub(crate) use api::{GetMessageResponse, call};
-#[cfg(feature = "admin")]
-pub(crate) use api::{request, require_leader};
 
 /// Parses an API response or a publish acknowledgement. `resource` names the subject in errors.
 pub(crate) fn parse<T: DeserializeOwned>(

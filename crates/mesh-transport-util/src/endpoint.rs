@@ -13,8 +13,7 @@ use mesh_core::credential::{
     ServerAddress, ServerUrl,
 };
 use mesh_core::identity::Principal;
-use mesh_core::name::ConsumerName;
-use mesh_core::name::InstanceName;
+use mesh_core::name::{ConsumerName, InstanceName};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use tokio::net::TcpStream;
 

@@ -70,7 +70,9 @@ pub async fn run_module() -> bool {
     let double = |call: ToolCall| async move { Ok::<_, ToolFailure>(call.decode::<u64>()? * 2) };
     module.broker.handle("double", double).await.unwrap();
     for stream in &module.config.consumes {
-        let options = SubscribeOptions::try_from(stream.as_str()).unwrap().ordered_by(|_| 0);
+        let key = stream.clone();
+        let options =
+            SubscribeOptions::try_from(stream.as_str()).unwrap().ordered_by(move |_| key.clone());
         let shared = Arc::clone(&module);
         let handler = move |event| Arc::clone(&shared).handle(event);
         module.broker.subscribe(options, handler).await.unwrap();

@@ -162,9 +162,8 @@ async fn managed_or_subscribed_consumer_is_not_retired() {
     ));
     let mut deliveries =
         mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
-    // A busy subscriber has no waiting pull.
-    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
-    let _held = deliveries.next().await;
+    tokio::spawn(async move { deliveries.next().await });
+    eventually(async || (bus.info("EVENTS/n1_mail").await["num_waiting"] != 0).then_some(())).await;
     let without_events = topology().without_stream(StreamName::Events);
     assert!(matches!(
         Genesis::new(&without_events)

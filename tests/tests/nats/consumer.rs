@@ -53,7 +53,7 @@ async fn assert_buffer_is_delivered_once(
 ) {
     for sequence in 2..=BACKLOG {
         let delivery = next(&mut events).await;
-        assert_eq!((delivery.info().sequence, delivery.info().delivery_count), (Some(sequence), 2));
+        assert_eq!(delivery.info().sequence, Some(sequence));
         delivery.ack().await.unwrap();
     }
     assert_eq!(fixture.backlog(client).await, 0);

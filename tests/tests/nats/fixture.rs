@@ -18,8 +18,9 @@ pub(crate) use mesh_core::port::{ConnectionState, ErrorKind, ReceiveError, Trans
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{self, filter, message, module};
 use mesh_tests::harness::nats::plain_endpoint;
+use mesh_tests::servers::nats::RawNats;
 pub(crate) use mesh_tests::servers::nats::{NatsConfig, NatsServer};
-use mesh_tests::servers::{Certificate, Proxy, nats::RawNats};
+use mesh_tests::servers::{Certificate, Proxy};
 pub(crate) use mesh_transport_nats::NatsOptions;
 use mesh_transport_nats::{CredentialProvider, Endpoint, connect};
 use parking_lot::Mutex;

@@ -142,6 +142,10 @@ impl Progress<'_> {
             format!(
                 "is making no progress: {waiting} events wait behind {in_flight} unacknowledged ones"
             )
+        } else if is_stalled && config.ordered && in_flight > 1 {
+            format!(
+                "is making no progress: {in_flight} events wait for a handler, a retry or a takeover"
+            )
         } else if is_left_behind && acked_within(age) {
             format!(
                 "has not acknowledged an event from {seconds} s ago, while later events proceed"

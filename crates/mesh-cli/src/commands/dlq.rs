@@ -91,14 +91,15 @@ fn parse_consumer(text: &str) -> Result<ConsumerName, NameError> {
     }
 }
 
-/// Returns the `consumer` of the assignment that `name` refers to by its module.
+/// Returns the consumer of the module `name`, if that consumer is named after something else.
 fn named_consumer(files: &MeshFiles, name: &ConsumerName) -> Option<ConsumerName> {
-    let (node, module) = match name.module() {
-        Some((node, module)) => (Some(node), module),
-        None => (None, name.as_str().parse().ok()?),
-    };
-    let assigned = files.mesh().module(&module)?;
-    assigned.consumer.clone().filter(|_| node.is_none_or(|node| assigned.nodes.contains(&node)))
+    // The names that `mesh dlq list` prints always mean themselves.
+    if files.mesh().modules().any(|module| module.consumer.as_ref() == Some(name)) {
+        return None;
+    }
+    let module = name.as_str().parse().ok()?;
+    let consumer = files.mesh().module(&module)?.consumer.clone()?;
+    consumer.module().is_none_or(|(_, named_after)| named_after != module).then_some(consumer)
 }
 
 fn parse_reason(name: &str) -> Result<DeadLetterReason, &'static str> {

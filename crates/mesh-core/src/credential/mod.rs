@@ -35,23 +35,22 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
+pub use address::ServerAddress;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use base64::engine::{DecodePaddingMode, Engine};
 use base64::{DecodeError, alphabet};
 use bytes::Bytes;
-use serde::Serialize;
-
-use crate::identity::Principal;
-use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
-use crate::name::{ConsumerName, InstanceName, ModuleName, NameError, NodeName, TokenId};
-
-pub use address::ServerAddress;
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
 pub use secret::{InsecureFileMode, Secret};
+use serde::Serialize;
 pub use url::{
     BrokerUrl, Host, Login, Protocol, Server, ServerUrl, UrlError, UrlErrorKind, VirtualHost,
     redact_url,
 };
+
+use crate::identity::Principal;
+use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
+use crate::name::{ConsumerName, InstanceName, ModuleName, NameError, NodeName, TokenId};
 
 /// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;

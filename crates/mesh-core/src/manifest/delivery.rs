@@ -16,7 +16,7 @@ pub struct DeliverySettings {
     /// wait for a retry. From 1 to 10,000.
     ///
     /// On NATS, the limit applies to the consumer, and defaults to 4,096. On AMQP, it is the prefetch
-    /// of each process, and defaults to the number of concurrent handlers plus 64.
+    /// of each process, and defaults to the number of concurrent handlers plus 64, or 256 if `ordered`.
     pub max_in_flight: Option<usize>,
     /// Whether one process handles the events while the others stand by. Ordering by key requires
     /// this. Default: `false`.

@@ -1,7 +1,6 @@
 use std::time::Duration;
 
 use super::*;
-
 use crate::name::{EventName, ModuleName, NodeName, PersonName, TokenId, ToolName};
 use crate::port::QueueGroup;
 use crate::subject::{Filter, Subject};

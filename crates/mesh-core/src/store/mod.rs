@@ -15,16 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+pub use key_value::{
+    BucketName, BucketNameError, Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome,
+    Revision, StoreKey, StoreKeyError, WriteOutcome,
+};
 
 use crate::event::EventId;
 use crate::name::{ConsumerName, ModuleName};
 use crate::subject::Filter;
 use crate::time::Timestamp;
-
-pub use key_value::{
-    BucketName, BucketNameError, Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome,
-    Revision, StoreKey, StoreKeyError, WriteOutcome,
-};
 
 /// The deduplication key of one event for one handler of one consumer (protocol §3). It includes
 /// the verified emitting module, because event IDs are unique only per emitter.

@@ -312,6 +312,13 @@ impl AmqpQueue {
         Self::reply_queue_names(&caller.amqp_user()).map(Self::rpc_queue).collect()
     }
 
+    /// Returns the empty queue `lock.<user>`. A process of an ordered module consumes it exclusively
+    /// while it attaches to the module's events.
+    #[must_use]
+    pub fn for_lock(user: &str) -> Self {
+        Self { name: format!("lock.{user}"), kind: AmqpQueueKind::Rpc, bindings: Vec::new() }
+    }
+
     /// Returns the owner of a reply queue or reply routing key.
     ///
     /// ```

@@ -61,7 +61,9 @@ impl Export {
             mesh.rows("queues").iter().filter_map(|row| row["name"].as_str()).collect();
         let is_similar = |name: &str| {
             name.ends_with(".events")
-                || ["serve.", "reply.", "live.", "node."].iter().any(|it| name.starts_with(it))
+                || ["serve.", "reply.", "lock.", "live.", "node."]
+                    .iter()
+                    .any(|it| name.starts_with(it))
         };
         let names: BTreeSet<_> =
             self.rows("queues").filter_map(|row| row["name"].as_str()).collect();

@@ -236,7 +236,7 @@ impl Composition {
             builder = builder.user(match principal {
                 Principal::Controller { .. } => VhostUser::controller(principal, hash).named(login),
                 _ => VhostUser::new(principal, user.permissions(), hash)
-                    .with_legacy(&self.mesh, &legacy),
+                    .with_grants(&self.mesh, &legacy),
             })?;
         }
         if !missing.is_empty() {

@@ -204,3 +204,22 @@ async fn order_holds_under_random_keys_failures_and_timing() {
     }
     assert!(max_running > 1, "different keys must run concurrently");
 }
+
+#[tokio::test]
+async fn handlers_share_their_keys() {
+    let fixture = Fixture::new().await;
+    fixture.make_ordered().await;
+    let audit = fixture.audit().build().unwrap();
+    let one_key = |pattern| SubscribeOptions::new(filter(pattern)).ordered_by(|_| "k");
+    // The first event holds the key for two handlers.
+    for pattern in ["mail.sent", "mail.sent.#"] {
+        audit.subscribe(one_key(pattern), failing(1, HandlerError::retry("down"))).await.unwrap();
+    }
+    let runs = listen(&audit, one_key("mail.lost"), attempt, ok).await;
+    fixture.publish(()).await;
+    fixture.mail.publish("lost", &()).await.unwrap();
+    fixture.advance(SECOND).await;
+    assert!(runs.read().is_empty());
+    fixture.advance(SECOND).await;
+    runs.wait(1).await;
+}

@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt as _, stream};
 use mesh_core::store::{Change, Changes, StoreError, StoreErrorKind};
-use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
 
 use super::StoreBucket;
 use super::table::{KvTable, SequencedChange, Snapshot};

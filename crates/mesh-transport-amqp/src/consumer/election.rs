@@ -2,11 +2,17 @@
 //!
 //! Quorum queues ignore `exclusive`, and an existing queue cannot gain a single active consumer.
 //! A subscriber therefore attaches only to a queue without a consumer, and stays only if it is alone.
+//!
+//! A contender that loses has already taken messages, and returns them out of order. Contenders
+//! therefore attach one at a time, by holding an exclusive consumer on a classic queue.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::port::TransportError;
+use lapin::Channel;
+use lapin::options::BasicConsumeOptions;
+use mesh_core::port::{ErrorKind, TransportError};
+use mesh_core::topology::AmqpQueue;
 use tokio::time::{Instant, timeout_at};
 
 use super::{CONSUME, Consumer, ConsumerChannel};
@@ -30,6 +36,35 @@ impl Consumer {
         if subscribers(&session, queues, deadline).await? > 0 {
             return Ok(());
         }
+        // The queue is missing until `mesh apply`, and while its node of a cluster is down.
+        let lock = AmqpQueue::for_lock(session.user.as_str()).name;
+        if session.queue_info(CONSUME, deadline, &lock).await?.is_none() {
+            return self.attach(session, queues, deadline).await;
+        }
+        let channel = session.consuming.channel(CONSUME, deadline).await?;
+        let options = BasicConsumeOptions { no_ack: true, exclusive: true, ..Default::default() };
+        let _held = match session
+            .call(CONSUME, deadline, session.consume(&channel, &lock, options))
+            .await
+        {
+            // Another contender has the lock.
+            Err(error) if error.kind() == ErrorKind::Broker => return Ok(()),
+            held => held?,
+        };
+        let result = self.attach(Arc::clone(&session), queues, deadline).await;
+        close(&session, &channel, deadline).await;
+        result
+    }
+
+    async fn attach(
+        &self,
+        session: Arc<Session>,
+        queues: &[String],
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        if subscribers(&session, queues, deadline).await? > 0 {
+            return Ok(());
+        }
         let opened =
             ConsumerChannel::open(Arc::clone(&session), deadline, queues, self.prefetch(), false)
                 .await?;
@@ -37,7 +72,7 @@ impl Consumer {
         if matches!(count, Ok(1)) {
             self.state.lock().set_channel(Some(opened));
         } else {
-            close(&opened, deadline).await;
+            close(&session, &opened.channel, deadline).await;
         }
         count.map(drop)
     }
@@ -56,7 +91,7 @@ impl Consumer {
             (current, state.in_flight.drain().count())
         };
         if let Some(current) = current {
-            close(&current, deadline).await;
+            close(&current.session, &current.channel, deadline).await;
         }
         held as u64
     }
@@ -72,8 +107,8 @@ async fn subscribers(
     Ok(info.map_or(0, |queue| queue.consumer_count()))
 }
 
-async fn close(current: &ConsumerChannel, deadline: Instant) {
-    let close = current.channel.close(REPLY_SUCCESS, "standing by".into());
+async fn close(session: &Session, channel: &Channel, deadline: Instant) {
+    let close = channel.close(REPLY_SUCCESS, "standing by".into());
     // A lost connection closes the channel too.
-    let _ = current.session.call(CONSUME, deadline, close).await;
+    let _ = session.call(CONSUME, deadline, close).await;
 }

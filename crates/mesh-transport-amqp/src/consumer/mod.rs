@@ -20,7 +20,9 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use acks::AckCounter;
 use async_trait::async_trait;
+use channel::{ConsumerChannel, Delayed};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
 use mesh_core::port::{
@@ -37,9 +39,6 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::client::{Client, Handle, Registration, StreamGuard, register};
 use crate::sender::SenderPolicy;
 use crate::session::{IsOpen as _, Session};
-
-use acks::AckCounter;
-use channel::{ConsumerChannel, Delayed};
 
 const CONSUME: Operation = Operation::Consume;
 

@@ -1,6 +1,8 @@
 use futures_util::StreamExt as _;
+use futures_util::future::{join_all, select_all};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
-use mesh_core::port::{AppendOptions, Connection, Deliveries};
+use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, Deliveries};
+use mesh_core::topology::{ConsumerConfig, StreamName};
 use mesh_tests::servers::Proxy;
 
 use super::*;
@@ -296,4 +298,22 @@ async fn nak_does_not_requeue_a_superseded_declaration() {
     ack(next(&mut deliveries, "new").await).await;
     host.transport().close(TIMEOUT).await;
     assert_eq!(fixture.drain("node.n1").await, [""; 0]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn simultaneous_contenders_for_an_ordered_queue_return_no_message() {
+    let (fixture, _controller) = set_up("mail.sold").await;
+    fixture.queue("lock.n1.mail", json!({})).await;
+    let connections = join_all([(); 4].map(|()| fixture.connect("n1.mail"))).await;
+    append(&connections[0], SOLD, "1").await;
+    let config = ConsumerConfig { ordered: true, ..ConsumerConfig::for_stream(StreamName::Events) };
+    let contenders = connections.iter().map(async |connection| {
+        let options =
+            ConsumeOptions { config: Some(config), timeout: TIMEOUT, ..ConsumeOptions::default() };
+        connection.streams().unwrap().consume(events_of("n1_mail"), options).await.unwrap()
+    });
+    let mut contenders = join_all(contenders).await;
+    let (first, ..) = select_all(contenders.iter_mut().map(|it| Box::pin(next(it, "1")))).await;
+    assert_eq!(first.info().delivery_count, 1);
 }

@@ -21,6 +21,10 @@
 //!
 //! Leaving `active` revokes the application's deliveries. Standing by is collecting with an empty
 //! buffer.
+//!
+//! The server reports only how many events are unacknowledged. If a predecessor settles an event
+//! after its redelivery, the copy in the buffer can make up for a missing event. [`Tally`] detects
+//! that possibility, and the subscriber then requeues the buffer and collects again.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -88,12 +92,23 @@ enum Phase {
     Active,
 }
 
+/// Tracks whether every buffered event is certain to be unacknowledged.
+#[derive(Debug, Default)]
+struct Tally {
+    /// What `num_ack_pending` is if nothing has been settled since the last count. Unknown after a
+    /// gap in the consumer sequences.
+    expected: Option<usize>,
+    has_redelivery: bool,
+    may_be_stale: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct Puller {
     /// The priority group, if the consumer is ordered.
     group: Option<String>,
     pin: Option<String>,
     phase: Phase,
+    tally: Tally,
     /// Grows while the application keeps up, so that only a fast subscriber reads ahead.
     batch: usize,
     last_delivery: Option<AckMetadata>,
@@ -113,6 +128,7 @@ impl Puller {
             group: None,
             pin: None,
             phase: Phase::Active,
+            tally: Tally::default(),
             batch: 1,
             last_delivery: None,
             number: 0,
@@ -166,6 +182,7 @@ impl Puller {
     pub(super) fn stand_by(&mut self) -> Option<Action> {
         self.group.as_ref()?;
         self.phase = Phase::Collecting { credit: 0 };
+        self.tally = Tally { expected: self.tally.expected, ..Tally::default() };
         Some(Action::StandBy)
     }
 
@@ -244,7 +261,12 @@ impl Puller {
             self.pin = pin.map(str::to_owned);
         }
         let expected = previous.and_then(|previous| previous.consumer_sequence.checked_add(1));
-        if !self.is_active() || expected == Some(metadata.consumer_sequence) {
+        let is_next = expected == Some(metadata.consumer_sequence);
+        let is_new = metadata.delivered == 1;
+        self.tally.has_redelivery |= !is_new;
+        self.tally.expected =
+            self.tally.expected.filter(|_| is_next).map(|count| count + usize::from(is_new));
+        if !self.is_active() || is_next {
             return None;
         }
         // A delivery was lost, or went to another subscriber.
@@ -254,7 +276,7 @@ impl Puller {
 
     /// Records that the application took an event that had been buffered for `waited`.
     pub(super) fn taken(&mut self, waited: Duration) {
-        let batch = if waited < PROMPT { self.batch + 1 } else { self.batch / 2 };
+        let batch = if waited < PROMPT { self.batch + 1 } else { self.batch - 1 };
         self.batch = batch.clamp(1, MAX_BATCH);
     }
 
@@ -295,8 +317,15 @@ impl Puller {
         if self.is_active() || held.buffered == 0 || held.by_application > 0 {
             return None;
         }
+        let is_unchanged = self.tally.expected.replace(ack_pending) == Some(ack_pending);
+        self.tally.may_be_stale |= self.tally.has_redelivery && !is_unchanged;
+        // Requeuing uses up a delivery of each event, so a larger buffer is requeued only at the end.
+        if self.tally.may_be_stale && (held.buffered == 1 || held.buffered == ack_pending) {
+            return self.stand_by();
+        }
         match held.buffered.cmp(&ack_pending) {
             Ordering::Equal => {
+                self.tally.expected = None;
                 self.phase = Phase::Active;
                 Some(Action::Start)
             }
@@ -345,7 +374,7 @@ mod tests {
         (0..7).for_each(|_| puller.taken(Duration::ZERO));
         puller.taken(PROMPT);
         let pull = puller.next_pull(buffered(0), now).unwrap();
-        assert_eq!(pull.batch, 4);
+        assert_eq!(pull.batch, 7);
         assert!(puller.next_pull(buffered(0), now).is_none());
 
         puller.ended(pull.number, 408, "Request Timeout", now);
@@ -370,6 +399,20 @@ mod tests {
         assert_eq!(puller.counted(10, Held { by_application: 1, ..buffered(10) }), None);
         assert_eq!(puller.counted(9, buffered(10)), Some(Action::StandBy));
         assert_eq!(puller.counted(9, buffered(9)), Some(Action::Start));
+    }
+
+    #[test]
+    fn late_ack_of_a_buffered_event_does_not_hide_a_missing_one() {
+        let now = Instant::now();
+        let mut puller = collecting(now);
+        puller.counted(3, buffered(1));
+        puller.delivered(delivery(2, 2), None, now);
+        assert_eq!(puller.counted(2, buffered(2)), Some(Action::StandBy));
+
+        puller.delivered(delivery(3, 2), None, now);
+        assert_eq!(puller.counted(2, buffered(1)), None);
+        puller.delivered(delivery(4, 2), None, now);
+        assert_eq!(puller.counted(2, buffered(2)), Some(Action::Start));
     }
 
     #[test]

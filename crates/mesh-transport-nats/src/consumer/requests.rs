@@ -25,6 +25,8 @@ const INFO_INTERVAL: Duration = Duration::from_secs(5);
 const INFO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long pulls may go unserved before that is reported. An election takes up to 9 s.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
+/// How long a takeover may last before that is reported.
+const MAX_TAKEOVER: Duration = Duration::from_secs(30);
 
 /// The response to `CONSUMER.INFO`.
 #[derive(Default, Deserialize)]
@@ -241,7 +243,7 @@ impl Consumer {
     }
 
     pub(super) fn subscriber_state(&self) -> SubscriberState {
-        let State { config, info, puller, unacked, refusal, .. } = &*self.state.lock();
+        let State { config, info, puller, buffered, unacked, refusal, .. } = &*self.state.lock();
         let pinned =
             info.priority_groups.first().and_then(|group| group.pinned_client_id.as_deref());
         let filters = info.config.filter_subjects.iter().chain(&info.config.filter_subject);
@@ -249,16 +251,25 @@ impl Consumer {
             filters.filter_map(|filter| Filter::new(filter.as_str()).ok()).collect();
         let is_unserved =
             self.reference.stream.is_pulled() && puller.silence(Instant::now()) >= MAX_SILENCE;
+        let is_held_back = !puller.is_active()
+            && buffered.front().is_some_and(|first| first.received_at.elapsed() >= MAX_TAKEOVER);
+        let problem = if is_unserved {
+            let answer = refusal.as_deref().unwrap_or("no answer");
+            Some(format!("the server does not serve pulls: {answer}; run `mesh status`"))
+        } else {
+            is_held_back.then(|| {
+                "the takeover waits for a running handler of the previous process, or for a retry \
+                 that was scheduled before the consumer became ordered"
+                    .to_owned()
+            })
+        };
         SubscriberState {
             ordered: config.ordered,
             standby: !puller.is_active() && pinned.is_some() && pinned != puller.pin(),
             full: info.num_ack_pending >= config.max_ack_pending || unacked.len() >= self.prefetch,
             filters: (!filters.is_empty()).then_some(filters),
-            error: is_unserved.then(|| {
-                let answer = refusal.as_deref().unwrap_or("no answer");
-                error(ErrorKind::TimedOut, CONSUME, &self.reference.to_string()).with_detail(
-                    format!("the server does not serve pulls: {answer}; run `mesh status`"),
-                )
+            error: problem.map(|detail| {
+                error(ErrorKind::TimedOut, CONSUME, &self.reference.to_string()).with_detail(detail)
             }),
         }
     }

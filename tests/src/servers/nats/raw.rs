@@ -1,8 +1,7 @@
 use std::collections::VecDeque;
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use serde_json::{Value, json};
 use tokio::net::TcpStream;

@@ -147,10 +147,6 @@ impl Fixture {
         self.processes
     }
 
-    pub(super) fn oldest(&self) -> u64 {
-        self.modules[0].process
-    }
-
     /// Kills the oldest process.
     pub(super) fn kill(&mut self) {
         self.killed.insert(self.modules.remove(0).process);

@@ -90,8 +90,6 @@ async fn order_survives(kind: Kind, events: u64, delay: Duration, faults: &[Faul
             Fault::KillServer => kill_server(&fixture.backend.server, index).await,
         }
         if matches!(fault, Fault::RollingDeployment | Fault::Kill | Fault::Restart) {
-            // On RabbitMQ, two processes that attach at the same instant can reorder events.
-            fixture.run_until_started(fixture.oldest()).await;
             fixture.spawn(replica);
         }
     }
@@ -113,7 +111,7 @@ async fn kill_server(server: &Server, index: usize) {
 
 on_servers!(order_survives_deployments_kills_and_restarts);
 async fn order_survives_deployments_kills_and_restarts(kind: Kind) {
-    let faults = [Fault::RollingDeployment, Fault::Kill, Fault::Restart];
+    let faults = [Fault::RollingDeployment, Fault::CutConnections, Fault::Kill, Fault::Restart];
     order_survives(kind, 600, Duration::from_millis(100), &faults).await;
 }
 

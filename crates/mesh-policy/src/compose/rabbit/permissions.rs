@@ -16,16 +16,18 @@ mod tests;
 /// Matches the queue names that RabbitMQ generates, and no binding key with a wildcard.
 const SERVER_NAMED: &str = r"amq\.gen\-[A-Za-z0-9_-]+";
 
-/// The permissions that a module needs because of legacy modules (protocol §7).
+/// The permissions that a module needs only on AMQP, for ordering and legacy modules (protocol §7).
 #[derive(Debug, Clone, Default)]
-pub(super) struct LegacyGrants {
+pub(super) struct AmqpGrants {
     /// The queues that the module declares: an exchange, and patterns for a name and a binding key.
     queues: Vec<(AmqpExchange, String, String)>,
     /// Whether the module replies to server-named queues.
     has_legacy_callers: bool,
+    /// The lock of an ordered module.
+    pub(super) lock: Option<AmqpQueue>,
 }
 
-impl LegacyGrants {
+impl AmqpGrants {
     pub(super) fn new(mesh: &Mesh, legacy: &LegacyModules, principal: &Principal) -> Option<Self> {
         let Principal::Module { node, module } = principal else { return None };
         let manifest = &mesh.module(module)?.manifest;
@@ -50,7 +52,8 @@ impl LegacyGrants {
             let replies = (!manifest.calls.is_empty()).then(|| SERVER_NAMED.to_owned());
             queues.extend(tools.chain(replies).map(|name| (AmqpExchange::Rpc, name.clone(), name)));
         }
-        Some(Self { queues, has_legacy_callers })
+        let lock = manifest.delivery.ordered.then(|| AmqpQueue::for_lock(&principal.amqp_user()));
+        Some(Self { queues, has_legacy_callers, lock })
     }
 }
 
@@ -129,21 +132,24 @@ impl UserPermissions {
         permissions: &Permissions,
         declare_policy: DeclarePolicy,
     ) -> Self {
-        Self::with_legacy(user, principal, permissions, declare_policy, &LegacyGrants::default())
+        Self::with_grants(user, principal, permissions, declare_policy, &AmqpGrants::default())
     }
 
-    pub(super) fn with_legacy(
+    pub(super) fn with_grants(
         user: &str,
         principal: &Principal,
         permissions: &Permissions,
         declare_policy: DeclarePolicy,
-        legacy: &LegacyGrants,
+        grants: &AmqpGrants,
     ) -> Self {
         let mut builder = PermissionsBuilder::new(user, declare_policy);
-        for (exchange, queue, keys) in &legacy.queues {
+        for (exchange, queue, keys) in &grants.queues {
             builder.allow_declare(*exchange, queue, keys);
         }
-        if legacy.has_legacy_callers {
+        if let Some(lock) = &grants.lock {
+            builder.read.add(escape_regex(&lock.name));
+        }
+        if grants.has_legacy_callers {
             builder.topic_patterns(AmqpExchange::Rpc).write.add(SERVER_NAMED);
         }
         for filter in allowed_filters(&permissions.publish) {

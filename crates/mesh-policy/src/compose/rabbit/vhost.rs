@@ -12,7 +12,7 @@ use mesh_core::topology::{
 };
 use serde_json::{Map, Value, json};
 
-use super::permissions::LegacyGrants;
+use super::permissions::AmqpGrants;
 use super::{DeclarePolicy, Definitions, PasswordHash, UserPermissions, VhostError};
 
 /// The name of the controller's user, which may declare any resource.
@@ -31,7 +31,7 @@ pub struct VhostUser {
     principal: Principal,
     /// `None` means unrestricted.
     permissions: Option<Permissions>,
-    legacy: LegacyGrants,
+    grants: AmqpGrants,
     hash: PasswordHash,
 }
 
@@ -44,7 +44,7 @@ impl VhostUser {
             name,
             principal,
             permissions: Some(permissions),
-            legacy: LegacyGrants::default(),
+            grants: AmqpGrants::default(),
             hash,
         }
     }
@@ -53,19 +53,17 @@ impl VhostUser {
     #[must_use]
     pub fn controller(principal: Principal, hash: PasswordHash) -> Self {
         let name = CONTROLLER_USER.to_owned();
-        Self { name, principal, permissions: None, legacy: LegacyGrants::default(), hash }
+        Self { name, principal, permissions: None, grants: AmqpGrants::default(), hash }
     }
 
     pub(crate) fn named(self, name: String) -> Self {
         Self { name, ..self }
     }
 
-    /// Lets a legacy module declare its queues, and lets the modules that it calls reply to it.
-    pub(crate) fn with_legacy(self, mesh: &Mesh, legacy: &LegacyModules) -> Self {
-        Self {
-            legacy: LegacyGrants::new(mesh, legacy, &self.principal).unwrap_or_default(),
-            ..self
-        }
+    /// Adds the permissions that have no equivalent subject: those of ordered and legacy modules.
+    #[must_use]
+    pub fn with_grants(self, mesh: &Mesh, legacy: &LegacyModules) -> Self {
+        Self { grants: AmqpGrants::new(mesh, legacy, &self.principal).unwrap_or_default(), ..self }
     }
 
     /// Removes all restrictions. Tests use this to confirm that a denial is caused by permissions.
@@ -86,12 +84,12 @@ impl VhostUser {
     pub fn to_permissions(&self) -> UserPermissions {
         match &self.permissions {
             None => UserPermissions::unrestricted(),
-            Some(permissions) => UserPermissions::with_legacy(
+            Some(permissions) => UserPermissions::with_grants(
                 &self.name,
                 &self.principal,
                 permissions,
                 DeclarePolicy::Forbidden,
-                &self.legacy,
+                &self.grants,
             ),
         }
     }
@@ -99,7 +97,7 @@ impl VhostUser {
     /// Returns the queues that must be declared on this user's behalf.
     fn queues(&self) -> Result<Vec<AmqpQueue>, VhostError> {
         let Some(permissions) = &self.permissions else { return Ok(Vec::new()) };
-        let mut queues = Vec::new();
+        let mut queues = Vec::from_iter(self.grants.lock.clone());
         for rule in permissions.subscribe.allowed() {
             let subject = rule.filter.as_subject();
             match subject.as_ref().and_then(|subject| MeshSubject::parse(subject).ok()) {
