@@ -212,18 +212,21 @@ fn orphaned(
     let successor = consuming()
         .find(|it| it.manifest.name == *module)
         .or_else(|| consuming().find(is_renamed))?;
+    // A consumer that the module keeps has its own copy of each event.
+    if successor.consumers().iter().any(|kept| owner.consumers().contains(kept)) {
+        return None;
+    }
 
     let loss =
         format!("the consumer {name} stays behind with {backlog} events and any dead letters");
-    let starts_afresh = successor.consumers().iter().all(|it| !owner.consumers().contains(it));
     // An assignment can keep only one consumer. Events can still arrive, so its backlog is irrelevant.
-    if broker == BrokerKind::Nats && starts_afresh && owner.consumers().first() == Some(name) {
+    if broker == BrokerKind::Nats && owner.consumers().first() == Some(name) {
         let successor = &successor.manifest.name;
         return Some(format!(
             "{loss}; to keep it, add `consumer = \"{name}\"` to the assignment of {successor}"
         ));
     }
-    (backlog > 0).then(|| format!("{loss}; let {module} handle them first, unless they are copies"))
+    (backlog > 0).then(|| format!("{loss}; let {module} handle them first"))
 }
 
 impl Project {

@@ -37,8 +37,8 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     for consumer in &consumers {
         // If this times out, the server redelivers the remaining messages when their ack wait
         // expires.
-        let patience = deadline.duration_since(Instant::now()) / 2;
-        naks += timeout_at(deadline, consumer.unsubscribe(patience)).await.unwrap_or_default();
+        let max_wait = deadline.duration_since(Instant::now()) / 2;
+        naks += timeout_at(deadline, consumer.unsubscribe(max_wait)).await.unwrap_or_default();
         let unacked = consumer.release_unacked();
         naks += unacked;
         released += unacked + consumer.requeued();

@@ -641,12 +641,12 @@ impl Consumer {
     }
 
     /// Unsubscribes, requeues the buffered deliveries and returns their number. Waits for the last
-    /// pull for at most `patience`.
-    pub(crate) async fn unsubscribe(self: &Arc<Self>, patience: Duration) -> u64 {
+    /// pull for at most `max_wait`.
+    pub(crate) async fn unsubscribe(self: &Arc<Self>, max_wait: Duration) -> u64 {
         {
             let mut state = self.state.lock();
             state.start_unsubscribing();
-            let limit = deadline(patience.min(pull::EXPIRY + pull::PACE));
+            let limit = deadline(max_wait.min(pull::EXPIRY + pull::PACE));
             state.stop_at = Some(state.stop_at.map_or(limit, |earlier| earlier.min(limit)));
         }
         let _guard = self.unsubscribing.lock().await;
