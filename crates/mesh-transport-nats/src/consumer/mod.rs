@@ -632,7 +632,10 @@ impl Consumer {
         let is_waiting = || {
             let state = self.state.lock();
             // A single server drops a pull without a subscriber, so only events in transit are at risk.
-            let is_at_risk = self.shared.is_clustered || state.puller.is_receiving(Instant::now());
+            // On an ordered consumer, one such event would delay all the others.
+            let is_at_risk = self.shared.is_clustered
+                || state.puller.pin().is_some()
+                || state.puller.is_receiving(Instant::now());
             is_at_risk && state.puller.is_outstanding() && state.stop_at > Some(Instant::now())
         };
         while is_waiting() {
