@@ -146,8 +146,11 @@ async fn consume_ignores_patterns(context: &Context<'_>) -> CaseResult {
 }
 
 async fn consume_ordered_has_one_active_subscriber(context: &Context<'_>) -> CaseResult {
-    let topology =
-        with_mail_consumer(topology(context.time_unit() * 100), |mail| mail.config.ordered = true);
+    let topology = with_mail_consumer(topology(context.time_unit() * 100), |mail| {
+        mail.config.ordered = true;
+        // A takeover can use several deliveries of an event.
+        mail.config.max_deliver = None;
+    });
     let fixture = context.start_durable_with(topology).await?;
     let (active, mut first) = fixture.reader("mail").await?;
     let state = active.streams()?.subscriber_state(&event_consumer("mail"));
