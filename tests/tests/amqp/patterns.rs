@@ -193,7 +193,7 @@ fn may_read(queue: &str, permissions: &Permissions, principal: &Principal) -> bo
         let tokens: Vec<&str> = rule.filter.as_str().split('.').collect();
         match tokens.as_slice() {
             ["mesh", "tools", module, tool] => queue == format!("serve.{module}.{tool}"),
-            ["mesh", "deliver", stream, consumer] => {
+            ["mesh", "deliver", stream, consumer, ..] => {
                 let stream = mesh_core::topology::StreamName::from_name(stream).unwrap();
                 let consumer = ConsumerRef::new(stream, consumer.parse().unwrap());
                 consumer.amqp_queues().iter().any(|own| own == queue)
