@@ -19,7 +19,13 @@
 //!
 //! let pin: Fingerprint = "ab".repeat(32).parse()?;
 //! let url = "tls://bus.example:4222".parse()?;
-//! let bus = Endpoint { url, servers: vec![], fingerprints: pin.into(), legacy: Default::default() };
+//! let bus = Endpoint {
+//!     url,
+//!     servers: vec![],
+//!     fingerprints: pin.into(),
+//!     legacy: Default::default(),
+//!     consumers: Default::default(),
+//! };
 //! let ada = Principal::Person { name: "ada".parse()? };
 //! let key = Identity::generate();
 //! let encrypted = minted.document(&ada, &bus, &[key.recipient()])?;
