@@ -7,7 +7,7 @@ use mesh_bus::genesis::{Genesis, Mode};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::SyncInterval;
 use mesh_core::port::QueueInfo;
-use mesh_core::topology::{AmqpExchange, ConsumerSpec, StreamName, Topology};
+use mesh_core::topology::{AmqpExchange, ConsumerSpec, StreamName, Topology, is_lavinmq};
 
 use crate::status::Observation;
 use crate::{
@@ -148,7 +148,7 @@ impl Cutover {
             blockers.add("message-too-large", name, text);
         }
         if old.classic {
-            let text = "has a classic queue, which can lose a message while dead-lettering it";
+            let text = "its queue can lose a message while dead-lettering it";
             warnings.add("classic-queue", name, text);
         }
         if let Some(limit) = old.delivery_limit.filter(|limit| *limit < LOW_DELIVERY_LIMIT) {
@@ -181,6 +181,11 @@ impl Cutover {
     async fn assess_source(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {
         let Assessment { blockers, warnings, .. } = found;
         let inventory = self.ports.accounts.inventory().await.map_err(broker(ACCOUNTS))?;
+        if is_lavinmq(&inventory.broker) {
+            let text = "LavinMQ does not enforce `emits` or `calls`, but the target denies what they \
+                omit; check that every manifest is complete before `arm`";
+            warnings.add("unenforced-manifests", "source", text);
+        }
         for publisher in &inventory.publishers {
             let name = &publisher.user;
             let is_controller =

@@ -1,6 +1,7 @@
 //! What the orchestrator reports. Users are named as on AMQP, such as `n1.mail`, and all text is
 //! safe to print.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Serialize;
@@ -199,14 +200,18 @@ pub struct Progress {
 #[serde(rename_all = "kebab-case", tag = "result")]
 #[non_exhaustive]
 pub enum Retirement {
-    /// The broker had no clients throughout the period.
+    /// The broker had no clients throughout the period, and has no messages or links.
     Proven,
-    /// The broker had clients.
+    /// The broker is still in use.
     Disproven {
         /// The users that were seen.
         users: Vec<String>,
         /// The number of connections that were opened during the observation.
         connections_created: u64,
+        /// The number of messages in each queue that may have any, or `None` if it is unknown.
+        messages: BTreeMap<String, Option<u64>>,
+        /// The shovels and federation upstreams.
+        links: Vec<String>,
     },
     /// The observation had gaps.
     Unknown {

@@ -1,9 +1,9 @@
-//! Proving that a broker has no clients.
+//! Proving that a broker is no longer in use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_core::port::{Activity, BrokerAccounts, Clock, ErrorKind};
+use mesh_core::port::{Activity, BrokerAccounts, Clock, ErrorKind, Remains};
 
 use crate::{ACCOUNTS, Result, Retirement, STATISTICS_LAG, broker};
 
@@ -12,16 +12,18 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Observes a broker until it has had no clients for `quiet`, and for another 10 s, because its
-/// connection counter lags. It changes nothing.
+/// connection counter lags. Then checks that it has no shovels or federation upstreams, and no
+/// messages outside the `disposable` queues, which are named as in [`Remains`]. It changes nothing.
 ///
 /// A client, a restart of the broker or a gap in the observation starts the period again. Once
 /// `timeout` has elapsed, it ends the observation instead.
 ///
 /// # Errors
-/// Fails if the broker refuses the administrator's credential.
+/// Fails if the broker refuses the administrator's credential, or if the final check cannot be made.
 pub async fn retire(
     accounts: &dyn BrokerAccounts,
     clock: &dyn Clock,
+    disposable: &BTreeSet<String>,
     quiet: Duration,
     timeout: Duration,
 ) -> Result<Retirement> {
@@ -58,15 +60,30 @@ pub async fn retire(
         since = is_quiet.then(|| since.unwrap_or(now));
         match since {
             Some(since) if now - since >= quiet.saturating_add(STATISTICS_LAG) => {
-                return Ok(Retirement::Proven);
+                // Clients from before the quiet period do not count.
+                users.clear();
+                connections_created = 0;
+                break;
             }
             None if now >= deadline => break,
             _ => clock.sleep(INTERVAL).await,
         }
     }
-    Ok(if users.is_empty() && connections_created == 0 {
-        Retirement::Unknown { reason }
-    } else {
-        Retirement::Disproven { users: users.into_iter().collect(), connections_created }
+    let had_clients = !users.is_empty() || connections_created > 0;
+    if since.is_none() && !had_clients {
+        return Ok(Retirement::Unknown { reason });
+    }
+
+    let Remains { mut messages, links } = accounts.remains().await.map_err(broker(ACCOUNTS))?;
+    messages.retain(|queue, count| *count != Some(0) && !disposable.contains(queue));
+    if !had_clients && messages.is_empty() && links.is_empty() {
+        return Ok(Retirement::Proven);
+    }
+    let escape = |name: String| name.escape_debug().to_string();
+    Ok(Retirement::Disproven {
+        users: users.into_iter().collect(),
+        connections_created,
+        messages: messages.into_iter().map(|(queue, count)| (escape(queue), count)).collect(),
+        links: links.into_iter().map(escape).collect(),
     })
 }

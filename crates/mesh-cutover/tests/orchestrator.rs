@@ -434,7 +434,8 @@ fn plan_names_blockers_and_arm_refuses_them() {
 fn retire_notices_a_connection_between_two_readings() {
     scenario(async |context, _| {
         let (broker, clock) = (context.rehearsal.target(), &context.clock);
-        let observe = || retire(broker, clock, SECOND * 5, Duration::ZERO);
+        let disposable = BTreeSet::new();
+        let observe = || retire(broker, clock, &disposable, SECOND * 5, Duration::ZERO);
         assert_eq!(observe().await.unwrap(), Retirement::Proven);
         let visit = async {
             clock.sleep(Duration::from_millis(7500)).await;
@@ -442,5 +443,19 @@ fn retire_notices_a_connection_between_two_readings() {
         };
         let (result, ()) = tokio::join!(observe(), visit);
         assert!(matches!(result, Ok(Retirement::Disproven { connections_created: 1, .. })));
+    });
+}
+
+#[test]
+fn retire_lists_messages_outside_disposable_queues() {
+    scenario(async |context, _| {
+        let accounts = context.rehearsal.target();
+        let shop = broker(accounts.connect(user("n1.shop")).unwrap());
+        shop.publish("sold", &1).await.unwrap();
+        shop.close(SECOND).await;
+        let disposable = BTreeSet::from(["EVENTS/n1_audit".to_owned()]);
+        let result = retire(accounts, &context.clock, &disposable, SECOND, Duration::ZERO).await;
+        let Ok(Retirement::Disproven { messages, .. }) = result else { panic!("{result:?}") };
+        assert_eq!(messages, [("EVENTS/n1_mail".to_owned(), Some(1))].into());
     });
 }

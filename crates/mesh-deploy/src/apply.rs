@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use crate::accounts::{self, IssuedFile, Stores, Synced};
 use crate::broker::activation::Activation;
-use crate::broker::amqp::{Amqp, api_error};
+use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
 use crate::broker::config::amqp_layout;
 use crate::broker::queues;
 use crate::change::{self, Approval, Change};
@@ -239,7 +239,11 @@ impl Run<'_> {
     async fn update_amqp(&mut self) -> Result<()> {
         self.begin(Step::UpdateAmqp);
         let amqp = Amqp::new(self.new)?;
-        self.take_over_users(&amqp).await?;
+        let export = amqp.export().await?;
+        if export.is_lavinmq() {
+            self.new.project.note(LAVINMQ_WARNING.to_owned());
+        }
+        self.take_over_users(&amqp, &export).await?;
         if let Some(old) = self.plan.old.as_ref().filter(|old| plan::changes_vhost(old, self.new)) {
             let users = self.stores.get(BrokerKind::Amqp)?.users().cloned().collect();
             Amqp::new(old)?.remove_users(&users).await?;
@@ -263,12 +267,15 @@ impl Run<'_> {
         Ok(())
     }
 
-    async fn take_over_users(&mut self, amqp: &Amqp<'_>) -> Result<()> {
+    async fn take_over_users(&mut self, amqp: &Amqp<'_>, export: &Export) -> Result<()> {
         let store = self.stores.get(BrokerKind::Amqp)?;
         // The broker is checked again, because it may have changed since the plan was made.
-        let takeovers = amqp.takeovers(&amqp.export().await?, store).await?;
+        let takeovers = amqp.takeovers(export, store).await?;
         if !takeovers.is_empty() && !self.approvals.contains(&Approval::TakeOver) {
-            return Err(Error::refused("RabbitMQ's users have changed", "run this command again"));
+            return Err(Error::refused(
+                "the broker's users have changed",
+                "run this command again",
+            ));
         }
         issued::prepare_dirs(self.new)?;
         takeovers.into_iter().try_for_each(|takeover| amqp.take_over(takeover, store))
@@ -298,8 +305,8 @@ impl Run<'_> {
         let remaining = queues::changes(self.plan.old.as_ref(), self.new, &export, None).await?;
         if remaining.iter().any(|change| unbound.contains(change)) {
             return Err(Error::unavailable(
-                "RabbitMQ did not remove a binding",
-                "check RabbitMQ's log",
+                "the broker did not remove a binding",
+                "check the broker's log",
             ));
         }
         Ok(())

@@ -101,10 +101,14 @@ impl Cutover {
         session.close(session.orchestrator.rollback(true).await).await
     }
 
-    /// Checks that RabbitMQ has no clients at all for the period `quiet`. It stops nothing.
+    /// Checks that the source has no clients at all for the period `quiet`, and then no messages,
+    /// shovels or federation upstreams. It stops nothing.
     pub async fn retire(&self, quiet: Duration) -> Result<Retirement> {
-        let api = Amqp::new(&self.project.deployment()?)?.api;
-        Ok(mesh_cutover::retire(&api, &SystemClock::new(), quiet, self.project.timeout).await?)
+        let deployment = self.project.deployment()?;
+        let api = Amqp::new(&deployment)?.api;
+        let disposable = broker::queues::disposable(&deployment)?;
+        let clock = SystemClock::new();
+        Ok(mesh_cutover::retire(&api, &clock, &disposable, quiet, self.project.timeout).await?)
     }
 
     fn principals(&self, names: &[String]) -> Result<BTreeSet<Principal>> {

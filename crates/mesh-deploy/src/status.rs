@@ -6,14 +6,14 @@ use mesh_bus::adoption::{ManagedAccounts, check_idle};
 use mesh_bus::genesis::{self, Alarm, ONE_ACCOUNT_WARNING, Report};
 use mesh_control::controller::{self, NodeStatus, Rollout};
 use mesh_core::manifest::Isolation;
-use mesh_core::port::{BrokerAccounts as _, Connection};
+use mesh_core::port::{BrokerAccounts as _, Connection, QueueInfo};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::AmqpExchange;
+use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName, is_lavinmq};
 use serde::Serialize;
 
 pub use self::servers::{Member, Server};
 use crate::broker::adopted::Adopted;
-use crate::broker::amqp::{Amqp, Export, api_error};
+use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
 use crate::broker::{self, cluster, queues};
 use crate::change::Change;
 use crate::deployment::{Account, Deployment};
@@ -47,6 +47,9 @@ pub struct Status {
     pub cutover: Option<String>,
     /// A warning about an unsafe account layout.
     pub warning: Option<&'static str>,
+    /// A warning about permissions that the broker cannot enforce.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unenforced: Option<&'static str>,
 }
 
 impl Project {
@@ -114,6 +117,7 @@ impl Project {
             server,
             members,
             controller: controller.ok(),
+            unenforced: bus.broker.as_deref().is_some_and(is_lavinmq).then_some(LAVINMQ_WARNING),
             bus,
             leftovers,
             unapplied: self.differs_from(&deployment.files),
@@ -168,6 +172,12 @@ async fn inspect_queues(
     }
     let export = amqp.export().await?;
     status.alarms.extend(access_alarms(deployment, &export)?);
+    if export.is_lavinmq()
+        && let Ok(reader) = "controller".parse()
+    {
+        let dead = amqp.api.queue(&ConsumerRef::new(StreamName::EventsDead, reader)).await;
+        status.alarms.extend(dead.map_err(api_error)?.as_ref().and_then(overflow_alarm));
+    }
     let mut leftovers = Vec::new();
     for change in queues::changes(None, deployment, &export, Some(controller)).await? {
         match change {
@@ -186,13 +196,25 @@ async fn inspect_queues(
     Ok(leftovers)
 }
 
+/// Warns if LavinMQ's dead-letter queue has a size limit, and has used half of it.
+fn overflow_alarm(dead: &QueueInfo) -> Option<Alarm> {
+    let used = dead.bytes;
+    let limit = dead.max_bytes.filter(|limit| used >= limit / 2)?;
+    Some(Alarm::new(
+        format!(
+            "mesh.events.dead holds {used} of {limit} bytes; LavinMQ destroys what does not fit"
+        ),
+        "make room with `mesh dlq`, and remove the limit as docs/lavinmq.md describes",
+    ))
+}
+
 /// Checks that RabbitMQ admits exactly the active users, with the permissions of the mesh files.
 fn access_alarms(deployment: &Deployment, export: &Export) -> Result<Vec<Alarm>> {
     let mut alarms = Vec::new();
     for login in export.rows("permissions").filter_map(|row| row["user"].as_str()) {
         if deployment.secret(login)?.is_some_and(|record| !record.state.is_active()) {
             let hint = format!("run `mesh credential revoke {login}`");
-            alarms.push(Alarm::new(format!("{login} still has access to RabbitMQ"), hint));
+            alarms.push(Alarm::new(format!("{login} still has access to the broker"), hint));
         }
     }
     // A cutover changes the permissions.
@@ -280,4 +302,17 @@ fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
         ),
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limited_dead_letter_queue_raises_an_alarm_when_half_full() {
+        for (max_bytes, expected) in [(None, false), (Some(102), false), (Some(100), true)] {
+            let queue = QueueInfo { bytes: 50, max_bytes, ..QueueInfo::default() };
+            assert_eq!(overflow_alarm(&queue).is_some(), expected);
+        }
+    }
 }

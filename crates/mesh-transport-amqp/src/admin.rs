@@ -28,6 +28,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const ASSERT: Operation = Operation::Assert;
 const INSPECT: Operation = Operation::Inspect;
 
+/// The field of a mismatch on LavinMQ, which does not say what differs.
+const UNSPECIFIED: &str = "arguments";
+
 /// Queue arguments that come from the stream's configuration rather than the consumer's.
 const STREAM_ARGUMENTS: [&str; 4] =
     [AmqpArgument::MAX_BYTES, AmqpArgument::MAX_LENGTH, AmqpArgument::OVERFLOW, AmqpArgument::TTL];
@@ -54,6 +57,8 @@ const OTHER_ARGUMENTS: [&str; 19] = [
     "x-quorum-initial-group-size",
     "x-queue-leader-locator",
 ];
+
+type Arguments = BTreeMap<&'static str, AMQPValue>;
 
 #[derive(Debug)]
 pub(crate) struct Admin(pub(crate) Arc<Handle>);
@@ -83,7 +88,11 @@ impl Admin {
             if !create && session.queue_info(ASSERT, deadline(TIMEOUT), name).await?.is_none() {
                 continue;
             }
-            for found in assert_queue(&session, durable).await? {
+            let differences = match session.consuming.is_lavinmq() {
+                true => Vec::from_iter(assert_lavinmq_queue(&session, durable).await?),
+                false => assert_queue(&session, durable).await?,
+            };
+            for found in differences {
                 // The queues of one stream report the same stream-level drift.
                 if !drift.contains(&found) {
                     drift.push(found);
@@ -273,7 +282,11 @@ async fn assert_exchange(
         AmqpExchange::EventsDead => StreamName::EventsDead.as_str(),
         other => other.as_str(),
     };
-    let expected = if mismatch.field == "type" { "topic" } else { "true" };
+    let expected = match mismatch.field {
+        "type" => "topic",
+        UNSPECIFIED => "a durable topic exchange",
+        _ => "true",
+    };
     Ok(Some(mismatch.to_drift(object.to_owned(), expected.to_owned())))
 }
 
@@ -287,23 +300,14 @@ async fn assert_queue(
     queue: &DurableQueue,
 ) -> Result<Vec<Drift>, TransportError> {
     let name = queue.queue.name.as_str();
-    let mut arguments: BTreeMap<_, _> =
-        queue.arguments.iter().map(|(name, value)| (*name, to_amqp(value))).collect();
+    let mut arguments = arguments_of(queue);
     // Without an explicit type, the virtual host's default would apply.
     arguments.entry(AmqpArgument::TYPE).or_insert_with(|| AMQPValue::LongString("classic".into()));
     let mut drift: Vec<Drift> = Vec::new();
     loop {
-        let mut table = FieldTable::default();
-        for (name, value) in &arguments {
-            table.insert((*name).into(), value.clone());
-        }
-        let declare = |channel: Channel| async move {
-            channel.queue_declare(name.into(), QueueDeclareOptions::durable(), table).await
-        };
-        let Err(error) = session.isolated(ASSERT, deadline(TIMEOUT), declare).await else {
+        let Some(mismatch) = declare_queue(session, name, &arguments).await? else {
             return Ok(drift);
         };
-        let mismatch = Mismatch::from_error(&error).ok_or_else(|| error.with_subject(name))?;
         let field = mismatch.field;
         if drift.iter().any(|known| known.field == field) {
             return Ok(drift);
@@ -321,6 +325,57 @@ async fn assert_queue(
         }
         arguments.extend(mismatch.value(expected.as_ref()).map(|value| (field, value)));
     }
+}
+
+/// Declares a queue on LavinMQ, and reports an existing one that has none of the accepted forms.
+async fn assert_lavinmq_queue(
+    session: &Session,
+    queue: &DurableQueue,
+) -> Result<Option<Drift>, TransportError> {
+    let mut mismatch = None;
+    for arguments in lavinmq_arguments(queue) {
+        mismatch = declare_queue(session, &queue.queue.name, &arguments).await?;
+        if mismatch.is_none() {
+            break;
+        }
+    }
+    Ok(mismatch.map(|it| it.to_drift(queue.consumer.to_string(), "those of the mesh".to_owned())))
+}
+
+/// Returns the accepted forms of a queue, starting with that of a new one. LavinMQ compares arguments
+/// exactly, so no queue type is added to the composed ones.
+fn lavinmq_arguments(queue: &DurableQueue) -> Vec<Arguments> {
+    let composed = arguments_of(queue);
+    if queue.consumer.stream != StreamName::EventsDead {
+        return vec![composed];
+    }
+    // LavinMQ destroys a dead letter that a full queue refuses.
+    let mut unlimited = composed.clone();
+    unlimited.remove(AmqpArgument::MAX_BYTES);
+    vec![unlimited, composed]
+}
+
+/// Declares a durable queue, and returns how an existing one differs.
+async fn declare_queue(
+    session: &Session,
+    name: &str,
+    arguments: &Arguments,
+) -> Result<Option<Mismatch>, TransportError> {
+    let mut table = FieldTable::default();
+    for (name, value) in arguments {
+        table.insert((*name).into(), value.clone());
+    }
+    let declare = |channel: Channel| async move {
+        channel.queue_declare(name.into(), QueueDeclareOptions::durable(), table).await
+    };
+    let Err(error) = session.isolated(ASSERT, deadline(TIMEOUT), declare).await else {
+        return Ok(None);
+    };
+    Mismatch::from_error(&error).map(Some).ok_or_else(|| error.with_subject(name))
+}
+
+fn arguments_of(queue: &DurableQueue) -> Arguments {
+    queue.arguments.iter().map(|(name, value)| (*name, to_amqp(value))).collect()
 }
 
 fn to_amqp(argument: &AmqpArgument) -> AMQPValue {
@@ -343,7 +398,7 @@ fn display(value: Option<&AMQPValue>) -> String {
     }
 }
 
-/// An "inequivalent arg" error from RabbitMQ.
+/// An "inequivalent arg" error from RabbitMQ, or LavinMQ's equivalent.
 #[derive(Debug)]
 struct Mismatch {
     field: &'static str,
@@ -365,6 +420,10 @@ impl Mismatch {
 
     /// Parses `… inequivalent arg 'x-max-length' for queue 'q' …: received … but current is …`.
     fn parse(text: &str) -> Option<Self> {
+        if text.contains("declared with other arguments") {
+            let current = Some("different".to_owned());
+            return Some(Self { field: UNSPECIFIED, current, value_type: None });
+        }
         let (name, rest) = text.split_once("inequivalent arg '")?.1.split_once('\'')?;
         let mut known = STREAM_ARGUMENTS.into_iter().chain(OTHER_ARGUMENTS);
         let field = known.find(|known| *known == name).unwrap_or("another argument");
@@ -426,5 +485,17 @@ mod tests {
         {
             assert!(Mismatch::parse(other).is_none(), "{other}");
         }
+    }
+
+    #[test]
+    fn lavinmq_gets_composed_arguments_without_a_dead_letter_limit() {
+        for queue in Topology::new().amqp_queues().unwrap() {
+            let forms = lavinmq_arguments(&queue);
+            let is_limited = forms[0].contains_key(AmqpArgument::MAX_BYTES);
+            assert_eq!(is_limited, queue.queue.name != "mesh.events.dead");
+            assert!(forms.last().unwrap().keys().eq(queue.arguments.keys()));
+        }
+        let error = "PRECONDITION_FAILED - Existing queue 'q' declared with other arguments";
+        assert_eq!(Mismatch::parse(error).unwrap().field, UNSPECIFIED);
     }
 }

@@ -89,6 +89,7 @@ pub async fn connect(
         resent: Counter::default(),
         requeued: Mutex::default(),
     });
+    let broker = session.consuming.broker.clone();
     tokio::spawn(reconnect(Arc::clone(&client), provider, session));
 
     let clock = Arc::clone(&client.clock);
@@ -99,10 +100,13 @@ pub async fn connect(
         consumers: Consumers::default(),
         requester: Requester::default(),
     });
-    let connection = Connection::new(principal.clone(), clock, Arc::clone(&ports) as _)
+    let mut connection = Connection::new(principal.clone(), clock, Arc::clone(&ports) as _)
         .with_system("rabbitmq")
         .with_streams(Arc::clone(&ports) as _)
         .with_requests(ports);
+    if let Some(broker) = broker {
+        connection = connection.with_broker(broker);
+    }
     Ok(match principal {
         Principal::Controller { .. } => connection.with_administration(Arc::new(Admin(handle))),
         _ => connection,

@@ -27,6 +27,8 @@ pub(crate) struct SenderPolicy<'a> {
     legacy: &'a LegacyModules,
     /// Whether logins name principals. Elsewhere, the user `ann.lee` is not module `lee` on `ann`.
     mesh_logins: bool,
+    /// Whether the broker has topic permissions.
+    checks_keys: bool,
 }
 
 impl<'a> SenderPolicy<'a> {
@@ -34,7 +36,7 @@ impl<'a> SenderPolicy<'a> {
         let (legacy, principal) = (&session.endpoint.legacy, &session.endpoint.principal);
         let mesh_logins =
             *legacy != LegacyModules::All || session.user.as_str() == principal.amqp_user();
-        Self { legacy, mesh_logins }
+        Self { legacy, mesh_logins, checks_keys: !session.consuming.is_lavinmq() }
     }
 
     /// Returns the principal that `user` names.
@@ -67,6 +69,12 @@ impl<'a> SenderPolicy<'a> {
             (Ok(MeshSubject::Replay { .. }) | Err(_), _) if self.is_all() => Ok(false),
             _ => Err(refusal(user)),
         }
+    }
+
+    /// Returns whether a dead-lettered event may be replayed as its module's.
+    pub(crate) fn accepts_dead_letter(self, subject: &Subject, user: Option<&str>) -> bool {
+        // A formerly legacy module's events have no `user_id`, but passed its topic permissions.
+        (user.is_none() && self.checks_keys) || self.check(subject, user).is_ok()
     }
 
     /// Returns whether `user` may send the reply of `responder` to a request on `subject`.
@@ -126,7 +134,11 @@ mod tests {
         let (none, all) = (LegacyModules::default(), LegacyModules::All);
         let old = LegacyModules::Listed([module_name("old")].into());
         let modes = [(&none, true), (&old, true), (&all, true), (&all, false)];
-        let policies = modes.map(|(legacy, mesh_logins)| SenderPolicy { legacy, mesh_logins });
+        let policies = modes.map(|(legacy, mesh_logins)| SenderPolicy {
+            legacy,
+            mesh_logins,
+            checks_keys: false,
+        });
         policies.into_iter().map(decide).collect()
     }
 
@@ -183,5 +195,13 @@ mod tests {
             });
             assert_eq!(found, expected, "{subject} from {user:?}");
         }
+    }
+
+    #[test]
+    fn anonymous_dead_letter_needs_a_legacy_mark_without_topic_permissions() {
+        let subject = "mesh.events.old.sent".parse().unwrap();
+        let found =
+            in_each_mode(|it| if it.accepts_dead_letter(&subject, None) { 'A' } else { '-' });
+        assert_eq!(found, "-AAA");
     }
 }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::port::{
     Activity, BrokerAccounts, ClientDirectory, ErrorKind, Inventory, Operation, Processes,
-    QueueInfo, Restrictions, TransportError,
+    QueueInfo, Remains, Restrictions, TransportError,
 };
 use mesh_core::topology::ConsumerRef;
 
@@ -89,6 +89,16 @@ impl BrokerAccounts for InMemoryMesh {
 
     async fn inventory(&self) -> Result<Inventory, TransportError> {
         Ok(Inventory { broker: "in-memory broker".to_owned(), ..Inventory::default() })
+    }
+
+    async fn remains(&self) -> Result<Remains, TransportError> {
+        let mut remains = Remains::default();
+        let Ok(topology) = self.mesh().topology() else { return Ok(remains) };
+        for consumer in topology.consumers() {
+            let queue = self.queue(&consumer.reference).await?.unwrap_or_default();
+            remains.messages.insert(consumer.reference.to_string(), Some(queue.messages));
+        }
+        Ok(remains)
     }
 
     async fn activity(&self) -> Result<Activity, TransportError> {

@@ -96,6 +96,9 @@ pub enum ScanError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
+    /// The sender failed verification, and a replay would vouch for it.
+    #[error("the event may be forged, because its sender could not be verified")]
+    Unverifiable,
     /// The dead letter is unreadable, or does not contain an event.
     #[error(transparent)]
     NoEvent(#[from] ReplayError),
@@ -199,7 +202,11 @@ fn prepare<'a>(
     replay_id: u64,
 ) -> Result<(&'a ConsumerSpec, Message), Refusal> {
     let message = DeadLetter::replay(&entry.message, replay_id)?;
-    let DeadLetter { consumer, subject, .. } = entry.letter.clone().map_err(ReplayError::from)?;
+    let DeadLetter { consumer, subject, reason, .. } =
+        entry.letter.clone().map_err(ReplayError::from)?;
+    if reason == DeadLetterReason::Unverifiable {
+        return Err(Refusal::Unverifiable);
+    }
     let subject = subject.ok_or(ReplayError::Reference)?;
     let Some(spec) = topology.consumer(&consumer) else {
         return Err(Refusal::Undeclared(consumer.consumer));

@@ -95,6 +95,10 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
         with_event(&letter("n1_absent", PLACED, 0)),
         with_event(&letter("n1_stale", PLACED, 0)),
         letter("n1_stock", PLACED, 0).to_message(None, &Limits::default()),
+        with_event(&DeadLetter {
+            reason: DeadLetterReason::Unverifiable,
+            ..letter("n1_stock", PLACED, 0)
+        }),
     ];
     let (controller, all) = (start(&on_broker, letters).await, Selection::default());
     let mut results = Vec::new();
@@ -109,10 +113,11 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
         "consumer n1_absent is missing on the broker or has no filter for replays",
         "consumer n1_stale is missing on the broker or has no filter for replays",
         "the dead letter does not contain the original event",
+        "the event may be forged, because its sender could not be verified",
         "header x-dead-consumer is missing",
     ];
     assert_eq!(results, expected);
-    assert_eq!(ids(&controller, &all).await, "234567");
+    assert_eq!(ids(&controller, &all).await, "2345678");
     let admin = controller.administration().unwrap();
     let read = async |sequence| admin.read(StreamName::Events, Position::Sequence(sequence)).await;
     let replayed = read(1).await.unwrap().unwrap().message;

@@ -174,11 +174,12 @@ impl ResourceKind {
     #[must_use]
     pub fn policy(self, field: &str) -> DriftPolicy {
         let is_amqp = field.starts_with("x-")
-            || ["durable", "auto_delete", "exclusive", "internal", "type"].contains(&field);
+            || ["arguments", "durable", "auto_delete", "exclusive", "internal", "type"]
+                .contains(&field);
         match self.policies().iter().find(|(name, _)| *name == field) {
             Some((_, policy)) => *policy,
             None if is_amqp => Immutable(
-                "RabbitMQ cannot update an existing queue",
+                "the broker cannot update an existing queue",
                 "stop the publishers, let the queue drain, delete it with \
                  `rabbitmqctl delete_queue -p <vhost> <queue>` and run `mesh apply`",
             ),

@@ -122,6 +122,9 @@ impl fmt::Display for Output {
         }
         mesh.leftovers.iter().try_for_each(|change| write_change(f, change, &[]))?;
         write_notes(f, &status.genesis, mesh.warning)?;
+        mesh.unenforced
+            .iter()
+            .try_for_each(|text| writeln!(f, "{WARNING}warning{WARNING:#}: {text}"))?;
         if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
             writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
         }

@@ -38,6 +38,8 @@ pub(crate) struct Case {
     pub(crate) impostor: Option<Impostor>,
     /// Added to each step's limit, for a driver that may wait for a timeout of its own.
     pub(crate) extra_seconds: u64,
+    /// The number of final steps that need the broker to deny a subject or routing key.
+    pub(crate) denial_steps: usize,
     pub(crate) steps: Vec<Step>,
 }
 

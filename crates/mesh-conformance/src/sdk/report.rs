@@ -35,6 +35,8 @@ pub(crate) struct CaseReport {
     pub(crate) rule: String,
     /// The failed step and the differences, with control characters escaped.
     pub(crate) failure: Option<String>,
+    /// The number of steps that were skipped, because the broker cannot deny a routing key.
+    pub(crate) unsupported_steps: usize,
 }
 
 impl Report {
@@ -57,7 +59,11 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for CapabilityReport { capability, cases, .. } in &self.capabilities {
-            for CaseReport { name, rule, failure } in cases {
+            for CaseReport { name, rule, failure, unsupported_steps } in cases {
+                if *unsupported_steps > 0 {
+                    writeln!(f, "UNSUPPORTED {capability}/{name}")?;
+                    writeln!(f, "  {unsupported_steps} steps need topic permissions\n")?;
+                }
                 let Some(failure) = failure else { continue };
                 writeln!(f, "FAILED {capability}/{name}\n  rule: {rule}")?;
                 writeln!(f, "  {}\n", failure.replace('\n', "\n  "))?;

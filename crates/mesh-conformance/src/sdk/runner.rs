@@ -65,7 +65,12 @@ pub async fn run(
             if case.name == CONNECT_CASE {
                 can_connect = failure.is_none();
             }
-            cases.push(CaseReport { name: case.name.clone(), rule: case.rule.clone(), failure });
+            cases.push(CaseReport {
+                name: case.name.clone(),
+                rule: case.rule.clone(),
+                failure,
+                unsupported_steps: runner.unsupported_steps(case),
+            });
         }
         let status = match is_claimed {
             false => Status::NotClaimed,
@@ -136,6 +141,11 @@ impl<'a> Runner<'a> {
         Err(RunError::Driver(self.explain(driver, error).await))
     }
 
+    /// Returns how many of the case's final steps cannot run on this broker.
+    fn unsupported_steps(&self, case: &Case) -> usize {
+        if self.environment.denies_subjects { 0 } else { case.denial_steps }
+    }
+
     /// Returns the case's own result, unless it cannot run.
     async fn run_case(
         &self,
@@ -164,12 +174,13 @@ impl<'a> Runner<'a> {
             comparer: Comparer::default(),
             awaited: String::new(),
         };
+        let supported = case.steps.len().saturating_sub(self.unsupported_steps(case));
         let result = tokio::select! {
             biased;
             () = password_received => {
                 Err("the driver sent its password to a server without the pinned certificate".to_owned())
             }
-            result = interpreter.run(&case.steps) => result,
+            result = interpreter.run(&case.steps[..supported]) => result,
         };
         let Err(failure) = result else { return Ok(Ok(())) };
         Ok(Err(self.explain(driver, failure).await))

@@ -36,6 +36,8 @@ pub enum BrokerKind {
 pub struct Environment {
     /// The broker's protocol.
     pub broker: BrokerKind,
+    /// Whether the broker can deny a single subject or routing key. LavinMQ cannot.
+    pub denies_subjects: bool,
     /// The node that was passed to [`files`].
     pub node: NodeName,
     /// The credential file of the module `sample`.

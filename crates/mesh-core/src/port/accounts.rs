@@ -51,6 +51,9 @@ pub trait BrokerAccounts: Send + Sync + fmt::Debug {
 
     /// Returns the activity of the whole broker, including clients that are not part of the mesh.
     async fn activity(&self) -> Result<Activity, TransportError>;
+
+    /// Lists what would be lost if the whole broker were shut down.
+    async fn remains(&self) -> Result<Remains, TransportError>;
 }
 
 /// The list of a broker's connected clients.
@@ -85,7 +88,7 @@ pub struct Processes {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct QueueInfo {
-    /// Whether it is a classic queue, which has no delivery limit and dead-letters at most once.
+    /// Whether it dead-letters at most once, as classic queues and all of LavinMQ's queues do.
     pub classic: bool,
     /// The number of redeliveries after which the broker dead-letters a message.
     pub delivery_limit: Option<u64>,
@@ -149,4 +152,15 @@ pub struct Activity {
     pub connections_created: u64,
     /// The time since the broker started.
     pub uptime: Duration,
+}
+
+/// The messages of a broker, and its links to others. Names are untrusted, so escape them for display.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
+pub struct Remains {
+    /// The number of messages in each queue, by `<virtual host>/<queue>`. It can be 10 s old, and is
+    /// `None` if the queue reports no statistics.
+    pub messages: BTreeMap<String, Option<u64>>,
+    /// The shovels and federation upstreams, such as `shovel shop/orders`.
+    pub links: Vec<String>,
 }

@@ -96,7 +96,7 @@ impl Connection {
     /// Returns the product name and version that the broker reported on the first connect.
     ///
     /// The text is unverified and intended for display. It is `None` for an in-process broker, and
-    /// if the client library does not expose it, as with RabbitMQ.
+    /// if the broker does not announce it.
     #[must_use]
     pub fn broker(&self) -> Option<&str> {
         self.broker.as_deref()

@@ -19,7 +19,7 @@ mod tests;
 
 pub use accounts::{
     Activity, Binding, BrokerAccounts, ClientDirectory, Inventory, Processes, Publisher, QueueInfo,
-    Restrictions,
+    Remains, Restrictions,
 };
 pub use administration::{
     AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, ReplicaGroup, Resource,

@@ -15,6 +15,12 @@ use crate::port::QueueGroup;
 use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
 use crate::text::impl_display;
 
+/// Returns whether a broker's product name and version, such as `LavinMQ 2.9.1`, are LavinMQ's.
+#[must_use]
+pub fn is_lavinmq(broker: &str) -> bool {
+    broker.starts_with("LavinMQ")
+}
+
 /// The exchanges of the AMQP bus, owned by the RabbitMQ user `substrate` (protocol §7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AmqpExchange {

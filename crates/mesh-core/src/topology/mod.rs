@@ -27,7 +27,7 @@ mod tests;
 
 pub use amqp::{
     AmqpArgument, AmqpExchange, AmqpQueue, AmqpQueueKind, AmqpRoute, DurableQueue,
-    DurableQueueError,
+    DurableQueueError, is_lavinmq,
 };
 pub use inbox::{
     AddressError, DeliverySubject, Inbox, InboxAddress, InboxPurpose, ReplyAddress, api_filter,

@@ -1,4 +1,4 @@
-//! The mesh's users on RabbitMQ.
+//! The mesh's users on RabbitMQ or LavinMQ.
 //!
 //! User names are global to a broker, and an import replaces passwords. A user is therefore changed
 //! only if it is known to be this mesh's, or after its credential file has proved that.
@@ -28,6 +28,8 @@ use crate::project::{BrokerKind, frozen, now};
 /// The sections that are verified after an import. An existing queue keeps its arguments.
 const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "policies", "bindings"];
 
+pub(crate) const LAVINMQ_WARNING: &str = "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`; see docs/lavinmq.md";
+
 pub(crate) struct Amqp<'a> {
     deployment: &'a Deployment,
     vhost: &'a str,
@@ -41,6 +43,15 @@ pub(crate) struct Export {
 }
 
 impl Export {
+    pub(crate) fn is_lavinmq(&self) -> bool {
+        self.json["lavinmq_version"].is_string()
+    }
+
+    /// Returns `definitions` in the form that this broker needs.
+    fn adapt(&self, definitions: Definitions) -> Definitions {
+        if self.is_lavinmq() { definitions.for_lavinmq() } else { definitions }
+    }
+
     /// Returns the rows of a section that are in the virtual host.
     pub(crate) fn rows(&self, section: &str) -> impl Iterator<Item = &Value> {
         self.json[section].as_array().into_iter().flatten().filter(|row| row["vhost"] == self.vhost)
@@ -72,8 +83,8 @@ impl Export {
 
     /// Returns the active users that lack the permissions of the mesh files.
     pub(crate) fn drifted_users(&self, deployment: &Deployment) -> Result<Vec<String>> {
-        let missing =
-            amqp_layout(deployment)?.missing_in(&self.json, &["permissions", "topic_permissions"]);
+        let layout = self.adapt(amqp_layout(deployment)?);
+        let missing = layout.missing_in(&self.json, &["permissions", "topic_permissions"]);
         let mut users = Vec::new();
         for Account { name, login, .. } in deployment.accounts(BrokerKind::Amqp) {
             let own_rows = format!("permissions \"{login}\"");
@@ -133,7 +144,7 @@ impl<'a> Amqp<'a> {
         let api = ManagementApi::from_file(&file, vhost).map_err(|error| {
             let example = r#"{"url": "https://USER:PASSWORD@HOST:15671"}"#;
             let hint = format!(
-                "put the login of RabbitMQ's administrator in {}, as {example}",
+                "put the login of the broker's administrator in {}, as {example}",
                 file.display()
             );
             Error::invalid(error_chain(&error), hint)
@@ -182,7 +193,7 @@ impl<'a> Amqp<'a> {
             account.login
         );
         let hint = format!(
-            "change its password on RabbitMQ and in {}, then run `mesh apply`",
+            "change its password on the broker and in {}, then run `mesh apply`",
             account.file.display()
         );
         Err(Error::refused(message, hint))
@@ -281,7 +292,7 @@ impl<'a> Amqp<'a> {
             this mesh its own virtual host, other names for its nodes and people, and \
             `controller = \"NAME\"` under `[bus]`";
         Err(Error::refused(
-            format!("RabbitMQ already has these users, who would lose access: {users}"),
+            format!("the broker already has these users, who would lose access: {users}"),
             hint,
         ))
     }
@@ -309,15 +320,19 @@ impl<'a> Amqp<'a> {
         // An import would undo a cutover's fences. The lock keeps one from starting meanwhile.
         let project = &self.deployment.project;
         let _journal = FileJournal::lock(&project.cutover_dir())
-            .map_err(|_| frozen("change RabbitMQ's users"))?;
-        project.refuse_during_cutover("change RabbitMQ's users")?;
+            .map_err(|_| frozen("change the broker's users"))?;
+        project.refuse_during_cutover("change the broker's users")?;
 
         let definitions = config.amqp_definitions(self.vhost)?;
         let before = self.export().await?;
         let foreign = before.foreign_queues(&definitions);
-        let definitions = definitions.sparing(&foreign);
+        let definitions = before.adapt(definitions.sparing(&foreign));
         if !definitions.missing_in(&before.json, &Definitions::sections()).is_empty() {
-            self.api.import(&keep_tags(&definitions, &before)).await.map_err(api_error)?;
+            let Update { import, permissions } = Update::new(&definitions, &before);
+            self.api.import(&import).await.map_err(api_error)?;
+            for row in &permissions {
+                self.api.set_permissions(row).await.map_err(api_error)?;
+            }
         }
         // A rotation reactivates a revoked user, who is then in the definitions.
         let is_wanted =
@@ -330,8 +345,8 @@ impl<'a> Amqp<'a> {
         // A partial import reports success.
         match definitions.missing_in(&self.export().await?.json, &VERIFIED).first() {
             Some(row) => Err(Error::unavailable(
-                format!("RabbitMQ did not import {row}"),
-                "check RabbitMQ's log",
+                format!("the broker did not import {row}"),
+                "check the broker's log",
             )),
             None => Ok(Activation::Live),
         }
@@ -348,8 +363,8 @@ impl<'a> Amqp<'a> {
             self.disconnect(&user).await?;
             if self.api.restrictions(&user).await.map_err(api_error)?.is_some() {
                 return Err(Error::unavailable(
-                    format!("RabbitMQ did not remove {login}"),
-                    "check RabbitMQ's log",
+                    format!("the broker did not remove {login}"),
+                    "check the broker's log",
                 ));
             }
         }
@@ -362,6 +377,40 @@ impl<'a> Amqp<'a> {
             self.api.disconnect(user).await.map_err(api_error)?;
         }
         Ok(())
+    }
+}
+
+/// The requests that give a broker the mesh's definitions.
+struct Update {
+    import: Value,
+    /// The rows of `permissions` that are set one by one after the import.
+    permissions: Vec<Value>,
+}
+
+impl Update {
+    /// On LavinMQ, importing a user detaches its open connections from all later permission changes,
+    /// and erases its permissions. So a user is imported there only if it has a new password.
+    fn new(definitions: &Definitions, existing: &Export) -> Self {
+        let mut import = keep_tags(definitions, existing);
+        if !existing.is_lavinmq() {
+            return Self { import, permissions: Vec::new() };
+        }
+        let mut users = import["users"].as_array().cloned().unwrap_or_default();
+        users.retain(|user| {
+            let old = user["name"].as_str().and_then(|login| existing.user(login));
+            old.is_none_or(|old| old["password_hash"] != user["password_hash"])
+        });
+        let is_imported = |row: &Value| users.iter().any(|user| user["name"] == row["user"]);
+        let (mut imported, mut permissions): (Vec<_>, Vec<_>) =
+            definitions.rows("permissions").iter().cloned().partition(is_imported);
+        permissions.retain(|row| !existing.rows("permissions").any(|old| old == row));
+
+        let old_rows = existing.json["permissions"].as_array().into_iter().flatten();
+        let elsewhere = old_rows.filter(|row| row["vhost"] != existing.vhost && is_imported(row));
+        imported.extend(elsewhere.cloned());
+        import["permissions"] = imported.into();
+        import["users"] = users.into();
+        Self { import, permissions }
     }
 }
 
@@ -379,7 +428,48 @@ fn keep_tags(definitions: &Definitions, existing: &Export) -> Value {
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 pub(crate) fn api_error(error: TransportError) -> Error {
-    let hint = "check that RabbitMQ is running, and .mesh/management.json, which also needs a \
+    let hint = "check that the broker is running, and .mesh/management.json, which also needs a \
         \"fingerprint\" if the certificate is self-signed";
     Error::unavailable(error_chain(&error), hint)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns a recorded import, and what LavinMQ exported afterwards.
+    fn recorded() -> (Definitions, Export) {
+        let read = |name| -> Value {
+            let path = format!("../../tests/fixtures/lavinmq-2.9.1/definitions-{name}.json");
+            mesh_core::json::from_slice(&fs::read(path).unwrap()).unwrap()
+        };
+        let definitions = Definitions::parse(&read("post")["request"].to_string()).unwrap();
+        (definitions, Export { json: read("get")["body"].take(), vhost: "mesh".to_owned() })
+    }
+
+    #[test]
+    fn topic_permissions_are_verified_except_on_lavinmq() {
+        let (definitions, mut export) = recorded();
+        assert_eq!(export.adapt(definitions.clone()).missing_in(&export.json, &VERIFIED), [""; 0]);
+        export.json["lavinmq_version"].take();
+        assert_eq!(export.adapt(definitions).missing_in(&export.json, &VERIFIED).len(), 4);
+    }
+
+    #[test]
+    fn lavinmq_imports_only_users_with_a_new_password() {
+        let (definitions, mut export) = recorded();
+        // `host.n1` has an old password and another virtual host, and `n1.shop` old permissions.
+        export.json["users"][1]["password_hash"] = json!("old");
+        export.json["permissions"][0]["user"] = json!("host.n1");
+        export.json["permissions"][3]["write"] = json!("");
+        let Update { import, permissions } = Update::new(&definitions, &export);
+        let column = |rows: &Value, field: &str| {
+            Vec::from_iter(rows.as_array().unwrap().iter().map(|row| row[field].clone()))
+        };
+        assert_eq!(column(&import["users"], "name"), ["host.n1"]);
+        assert_eq!(column(&import["permissions"], "vhost"), ["mesh", "/"]);
+        assert_eq!(column(&permissions.into(), "user"), ["n1.shop"]);
+    }
 }

@@ -90,6 +90,19 @@ pub(crate) fn obsolete(old: &Definitions, new: &Definitions) -> Vec<String> {
     removed.into_iter().filter(|queue| consumer_of(queue).is_none()).map(str::to_owned).collect()
 }
 
+/// Returns the mesh's queues whose messages are worthless after a cutover, as `<vhost>/<queue>`.
+/// Declarations have been sent again, and requests, replies and at-most-once messages soon expire.
+pub(crate) fn disposable(deployment: &Deployment) -> Result<BTreeSet<String>> {
+    let vhost = &deployment.amqp()?.vhost;
+    let layout = amqp_layout(deployment)?;
+    let mut queues = names(layout.rows("queues"));
+    queues.retain(|queue| {
+        let prefix = queue.split('.').next();
+        matches!(prefix, Some("node" | "serve" | "reply" | "live")) && consumer_of(queue).is_none()
+    });
+    Ok(queues.into_iter().map(|queue| format!("{vhost}/{queue}")).collect())
+}
+
 /// Returns the consumer of a queue that is named `<node>.<module>.events`.
 fn consumer_of(queue: &str) -> Option<ConsumerRef> {
     let Principal::Module { node, module } =

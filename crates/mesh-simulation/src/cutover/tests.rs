@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::port::{
-    Activity, Binding, BrokerAccounts, Clock, Inventory, Processes, Publisher, QueueInfo,
+    Activity, Binding, BrokerAccounts, Clock, Inventory, Processes, Publisher, QueueInfo, Remains,
     Restrictions, TransportError, timeout,
 };
 use mesh_core::topology::ConsumerRef;
@@ -111,6 +111,10 @@ impl BrokerAccounts for Accounts {
 
     async fn inventory(&self) -> Result<Inventory> {
         Ok(self.report.clone().unwrap_or_default().0)
+    }
+
+    async fn remains(&self) -> Result<Remains> {
+        self.rehearsal.source().remains().await
     }
 
     async fn activity(&self) -> Result<Activity> {
@@ -245,7 +249,7 @@ fn plan_blocks_clients_and_events_that_cannot_move() {
         let inventory = Inventory {
             publishers: publishers.into(),
             bindings: bindings.into(),
-            broker: String::new(),
+            broker: "LavinMQ 2.9.1".to_owned(),
         };
         let subscribers = vec!["n1.mail".to_owned()];
         let queue = QueueInfo { messages: 1, bytes: 1 << 30, subscribers, ..Default::default() };
@@ -262,6 +266,7 @@ fn plan_blocks_clients_and_events_that_cannot_move() {
         ("undeclared-publisher", "n1.stock"),
     ];
     assert_eq!(Vec::from_iter(found), expected);
+    assert!(plan.warnings.iter().any(|warning| warning.code == "unenforced-manifests"));
 }
 
 #[test]

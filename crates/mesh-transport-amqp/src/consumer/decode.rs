@@ -2,11 +2,11 @@
 
 use lapin::BasicProperties;
 use lapin::message::Delivery;
-use lapin::types::AMQPValue;
+use lapin::types::{AMQPValue, ShortString};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
-use mesh_core::port::{ReceiveError, RefusalReason};
+use mesh_core::port::{Reason, ReceiveError, RefusalReason};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpExchange, AmqpRoute, ConsumerRef, MeshSubject, StreamName};
@@ -32,7 +32,8 @@ pub(super) fn message(
         && let Ok(subject) = MeshSubject::DeadLetter.to_subject()
     {
         let message = Message::new(subject, data);
-        return Ok(Some((dead_letter(client, message, routing_key.as_str(), &properties), true)));
+        let letter = dead_letter(client, senders, message, routing_key.as_str(), &properties);
+        return Ok(Some((letter, true)));
     }
     // Without a valid subject, the message can only be reported as lost.
     let key = Subject::new(routing_key.as_str()).map_err(|_| ReceiveError::Lagged { lost: 1 })?;
@@ -87,19 +88,27 @@ pub(super) fn delivery_count(delivery: &Delivery, ignore_count: &mut bool) -> u3
 /// Adds dead-letter headers to `message`, using only data that the broker recorded.
 fn dead_letter(
     client: &Client,
+    senders: SenderPolicy<'_>,
     message: Message,
     key: &str,
     properties: &BasicProperties,
 ) -> Message {
     let mut headers = convert::decode_headers(properties);
     if let Ok(key) = Subject::new(key)
-        && let Some(letter) = latest_death(properties, &key, client.clock.now())
+        && let Some(mut letter) = latest_death(properties, &key, client.clock.now())
         && let Some(subject) = letter.subject.clone()
     {
+        let user = properties.user_id().as_ref().map(ShortString::as_str);
+        if !senders.accepts_dead_letter(&subject, user) {
+            letter.reason = DeadLetterReason::Unverifiable;
+            letter.error =
+                Some(Reason::new(format!("sent by {}", user.unwrap_or("an unknown user"))));
+        }
         let original = Message::new(subject, message.payload().clone()).with_headers(headers);
         return letter.to_message(Some(&original), client.capabilities.limits());
     }
-    if key != DIRECT_DEAD_LETTER_KEY {
+    // On LavinMQ, a publisher can choose the key with which its message is dead-lettered.
+    if key != DIRECT_DEAD_LETTER_KEY || header(properties, "x-death").is_some() {
         // These headers were written by the original publisher.
         headers.retain(|name, _| !name.get(..7).is_some_and(|p| p.eq_ignore_ascii_case("x-dead-")));
     }
@@ -118,7 +127,7 @@ fn latest_death(properties: &BasicProperties, key: &Subject, now: Timestamp) -> 
     let reason = match text(field("reason")?)? {
         "delivery_limit" => DeadLetterReason::MaxDeliver,
         "rejected" => DeadLetterReason::Terminated,
-        "expired" | "maxlen" => DeadLetterReason::AgedOut,
+        "expired" | "maxlen" | "maxlenbytes" => DeadLetterReason::AgedOut,
         _ => return None,
     };
     let time = || {

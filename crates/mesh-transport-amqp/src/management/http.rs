@@ -22,7 +22,7 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Shorter than the 5 s after which the server may close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
-const CHECK_URL: &str = "check that the URL is that of RabbitMQ's management API";
+const CHECK_URL: &str = "check that the URL is that of the broker's management API";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -150,18 +150,22 @@ impl Http {
             return Ok(status.is_success().then_some(body));
         }
         let body: Value = json::from_slice(&body).unwrap_or_default();
-        let Some(reason) = body["reason"].as_str() else {
-            let error = self.error(ErrorKind::Broker, format!("HTTP {status}: {CHECK_URL}"));
-            return Err(error.with_retryable(status.is_server_error()));
+        let reason = body["reason"].as_str();
+        let detail = reason.map_or(format!("HTTP {status}"), |it| format!("HTTP {status}, {it:?}"));
+        let denied = |check| {
+            let hint = format!("check {check}, and that the user has the `administrator` tag");
+            self.error(ErrorKind::Denied, format!("{detail}: {hint}"))
         };
-        let detail = format!("HTTP {status}, {reason:?}");
-        Err(match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                let hint = "check the password, and that the user has the `administrator` tag";
-                self.error(ErrorKind::Denied, format!("{detail}: {hint}"))
+        let error = match status {
+            StatusCode::UNAUTHORIZED => denied("the password"),
+            // This is also LavinMQ's response for a missing virtual host.
+            StatusCode::FORBIDDEN => denied("that the virtual host exists"),
+            _ if reason.is_none() => {
+                self.error(ErrorKind::Broker, format!("{detail}: {CHECK_URL}"))
             }
-            _ => self.error(ErrorKind::Broker, detail).with_retryable(status.is_server_error()),
-        })
+            _ => self.error(ErrorKind::Broker, detail),
+        };
+        Err(error.with_retryable(status.is_server_error()))
     }
 
     pub(super) fn error(&self, kind: ErrorKind, detail: String) -> TransportError {
@@ -178,7 +182,7 @@ impl Http {
         let kind = if error.is_timeout() { ErrorKind::TimedOut } else { ErrorKind::Disconnected };
         let error: &dyn Error = &error.without_url();
         let cause = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-        self.error(kind, format!("no response from RabbitMQ's management API: {cause}"))
+        self.error(kind, format!("no response from the broker's management API: {cause}"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The [`BrokerAccounts`] port on RabbitMQ's management API.
+//! The [`BrokerAccounts`] port on the management API of RabbitMQ or LavinMQ.
 
 mod http;
 mod pattern;
@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::port::{
     Activity, Binding, BrokerAccounts, ErrorKind, Inventory, Processes, Publisher, QueueInfo,
-    Restrictions, TransportError,
+    Remains, Restrictions, TransportError,
 };
 use mesh_core::topology::{AmqpArgument, AmqpExchange, ConsumerRef};
 use serde::Deserialize;
@@ -117,6 +117,16 @@ impl ManagementApi {
         self.http.post(&["definitions"], definitions).await
     }
 
+    /// Sets a user's permissions in the virtual host, from a row of the definitions' `permissions`.
+    ///
+    /// # Errors
+    /// The errors of [`import`](Self::import).
+    pub async fn set_permissions(&self, row: &Value) -> Result<(), TransportError> {
+        let body =
+            json!({ "configure": row["configure"], "write": row["write"], "read": row["read"] });
+        self.http.put(&["permissions", &self.vhost, &text(&row["user"])], &body).await
+    }
+
     /// Deletes a queue with its messages, if it exists.
     ///
     /// # Errors
@@ -182,6 +192,40 @@ impl ManagementApi {
 
     async fn permissions(&self, user: &str) -> Result<Option<Permissions>, TransportError> {
         self.find(&["permissions", &self.vhost, user], None).await
+    }
+
+    /// Closes by user, because closing by name fails until a connection appears in the statistics.
+    async fn close_by_user(&self, user: &Principal) -> Result<(), TransportError> {
+        let open = self.connections(user).await?;
+        let result = self.http.delete(&["connections", "username", &self.user_name(user)]).await;
+        // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
+        // second one does. Repeating it would also close the client's new connections.
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
+            for _ in 0..CLOSE_POLLS {
+                tokio::time::sleep(TRACKING_DELAY).await;
+                if !self.connections(user).await?.iter().any(|name| open.contains(name)) {
+                    return Ok(());
+                }
+            }
+        }
+        result
+    }
+
+    /// Deletes a user, or only its permissions if it has access to something else.
+    async fn remove_access(&self, user: &Principal) -> Result<(), TransportError> {
+        let name = self.user_name(user);
+        let Some(account) = self.find::<Value>(&["users", &name], None).await? else {
+            return Ok(());
+        };
+        let permissions: Vec<Permissions> = self.list(&["users", &name, "permissions"]).await?;
+        // RabbitMQ reports the tags as an array, and LavinMQ as a string.
+        let has_no_tags = account["tags"] == json!([]) || account["tags"] == "";
+        if has_no_tags && permissions.iter().all(|row| row.vhost == self.vhost) {
+            return self.http.delete(&["users", &name]).await;
+        }
+        // In the opposite order, the user could briefly publish with any routing key.
+        self.http.delete(&["permissions", &self.vhost, &name]).await?;
+        self.http.delete(&["topic-permissions", &self.vhost, &name]).await
     }
 
     async fn publishers(&self) -> Result<Vec<Publisher>, TransportError> {
@@ -251,37 +295,18 @@ impl BrokerAccounts for ManagementApi {
         Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
     }
 
-    /// Closes by user, because closing by name fails until a connection appears in the statistics.
     async fn disconnect(&self, user: &Principal) -> Result<(), TransportError> {
-        let open = self.connections(user).await?;
-        let result = self.http.delete(&["connections", "username", &self.user_name(user)]).await;
-        // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
-        // second one does. Repeating it would also close the client's new connections.
-        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
-            for _ in 0..CLOSE_POLLS {
-                tokio::time::sleep(TRACKING_DELAY).await;
-                if !self.connections(user).await?.iter().any(|name| open.contains(name)) {
-                    return Ok(());
-                }
-            }
-        }
-        result
+        self.close_by_user(user).await
     }
 
     async fn remove_user(&self, user: &Principal) -> Result<(), TransportError> {
-        let name = self.user_name(user);
-        let Some(account) = self.find::<Value>(&["users", &name], None).await? else {
-            return Ok(());
-        };
-        let permissions: Vec<Permissions> = self.list(&["users", &name, "permissions"]).await?;
-        let has_no_tags = account["tags"].as_array().is_some_and(Vec::is_empty);
-        if has_no_tags && permissions.iter().all(|row| row.vhost == self.vhost) {
-            return self.http.delete(&["users", &name]).await;
+        self.remove_access(user).await?;
+        // LavinMQ keeps even a deleted user's connections open, with all their permissions.
+        if self.connections(user).await?.is_empty() {
+            Ok(())
+        } else {
+            self.close_by_user(user).await
         }
-        // In the opposite order, the user could briefly publish with any routing key.
-        self.http.delete(&["permissions", &self.vhost, &name]).await?;
-        self.http.delete(&["topic-permissions", &self.vhost, &name]).await?;
-        if self.connections(user).await?.is_empty() { Ok(()) } else { self.disconnect(user).await }
     }
 
     async fn processes(&self) -> Result<BTreeMap<Principal, Processes>, TransportError> {
@@ -326,8 +351,23 @@ impl BrokerAccounts for ManagementApi {
             })
             .filter(|row| is_mesh(&row.source) || (row.to_exchange && is_mesh(&row.destination)));
         let overview: Value = self.http.get(&["overview"], CURRENT).await?;
-        let broker = ["product_name", "product_version"].map(|key| text(&overview[key])).join(" ");
+        let version = overview.get("lavinmq_version").unwrap_or(&overview["product_version"]);
+        let broker = format!("{} {}", text(&overview["product_name"]), text(version));
         Ok(Inventory { broker, publishers, bindings: bindings.collect() })
+    }
+
+    async fn remains(&self) -> Result<Remains, TransportError> {
+        let name = |row: &Value| format!("{}/{}", text(&row["vhost"]), text(&row["name"]));
+        let queues: Vec<Value> = self.http.get(&["queues"], None).await?;
+        let messages = queues.iter().map(|queue| (name(queue), queue["messages"].as_u64()));
+        // Unlike the plugins' own endpoints, the definitions also show links that are not running.
+        let definitions = self.definitions().await?;
+        let parameters = definitions["parameters"].as_array().into_iter().flatten();
+        let links = parameters.filter_map(|row| match row["component"].as_str()? {
+            kind @ ("shovel" | "federation-upstream") => Some(format!("{kind} {}", name(row))),
+            _ => None,
+        });
+        Ok(Remains { messages: messages.collect(), links: links.collect() })
     }
 
     async fn activity(&self) -> Result<Activity, TransportError> {
@@ -347,7 +387,10 @@ impl BrokerAccounts for ManagementApi {
 
 /// Returns the wrappers of a user's `write` and `read` patterns.
 fn exclusions(user: &str) -> (Exclusion, Exclusion) {
-    (Exclusion::new(&[EVENTS, "amq.default"]), Exclusion::new(&[&format!("{user}.events")]))
+    // LavinMQ checks the default exchange under the empty name, which a wrapped empty pattern would
+    // otherwise match.
+    let append = Exclusion::new(&[EVENTS, "amq.default", ""]);
+    (append, Exclusion::new(&[&format!("{user}.events"), ""]))
 }
 
 fn text(value: &Value) -> String {
@@ -365,7 +408,8 @@ fn queue_info(current: &Value, statistics: &Value) -> QueueInfo {
     let consumers = statistics["consumer_details"].as_array().into_iter().flatten();
     let users = consumers.filter_map(|consumer| consumer["channel_details"]["user"].as_str());
     QueueInfo {
-        classic,
+        // LavinMQ reports no type. Its queues have a delivery limit, but dead-letter at most once.
+        classic: classic || current["type"].is_null(),
         // RabbitMQ 4 has a default limit, which it reports separately.
         delivery_limit: limit(AmqpArgument::DELIVERY_LIMIT)
             .or(current["delivery_limit"].as_u64())
@@ -376,8 +420,24 @@ fn queue_info(current: &Value, statistics: &Value) -> QueueInfo {
         max_age: limit(AmqpArgument::TTL).map(Duration::from_millis),
         max_bytes: limit(AmqpArgument::MAX_BYTES),
         messages: count("messages"),
-        bytes: count("message_bytes"),
+        bytes: statistics["message_bytes"].as_u64().unwrap_or_else(|| count("total_bytes")),
         unacknowledged: count("messages_unacknowledged"),
         subscribers: users.map(str::to_owned).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fence_denies_both_names_of_the_default_exchange_and_is_reversible() {
+        let (fence, _) = exclusions("host.n1");
+        for pattern in ["", ".*", r"^(?:(?:amq\.default|)|mesh\.rpc)\z"] {
+            let fenced = fence.set(pattern, true);
+            assert!(!may_match(&fenced, "") && !may_match(&fenced, "amq.default"), "{fenced}");
+            assert_eq!(may_match(&fenced, "mesh.rpc"), !pattern.is_empty());
+            assert_eq!(fence.set(&fenced, false), pattern);
+        }
     }
 }

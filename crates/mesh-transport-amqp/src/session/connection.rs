@@ -93,6 +93,8 @@ impl<'a> Target<'a> {
 #[derive(Debug)]
 pub(crate) struct Connection {
     inner: lapin::Connection,
+    /// The broker's product name and version.
+    pub(crate) broker: Option<String>,
     socket: Socket,
     stale_ids: AtomicU32,
     pub(super) status: Arc<Status>,
@@ -148,12 +150,14 @@ impl Connection {
             stage = "login";
             let stream = FrameFilter::new(stream, returns);
             let reason = Arc::clone(&stream.close_reason);
+            let broker = Arc::clone(&stream.broker);
             let (inner, stopped) = log_in(target, role, stream)
                 .await
                 .map_err(|error| login_error(target, reason.get().unwrap_or(&error)))?;
             tokio::spawn(monitor(inner.events_listener(), stopped, Arc::clone(status), reason));
             Ok(Self {
                 inner,
+                broker: broker.get().cloned(),
                 socket,
                 stale_ids: AtomicU32::new(0),
                 status: Arc::clone(status),
@@ -193,6 +197,10 @@ impl Connection {
             }
         };
         self.status.call(operation, deadline, opening).await
+    }
+
+    pub(crate) fn is_lavinmq(&self) -> bool {
+        self.broker.as_deref().is_some_and(mesh_core::topology::is_lavinmq)
     }
 
     /// Returns the negotiated maximum frame size in bytes.

@@ -1,9 +1,10 @@
-//! A frame filter between the socket and lapin, which works around four defects of lapin 4.13:
+//! A frame filter between the socket and lapin, which works around five defects of lapin 4.13:
 //!
 //! - A parse error ends the connection, and RabbitMQ forwards routing keys and properties as the
 //!   publisher wrote them. Invalid UTF-8 and deeply nested headers are therefore [sanitized](sanitize).
 //! - A returned message is attached to the next publisher confirm, which may belong to another
 //!   message, so returns are matched by correlation ID in [`Returns`].
+//! - The broker's product name in `connection.start` is not exposed.
 //! - The reason in `connection.close` is lost if the socket closes right after it.
 //! - A frame that is queued concurrently with `channel.close-ok` can be sent after it, which makes
 //!   the broker close the connection. Such frames are dropped.
@@ -18,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use lapin::protocol::AMQPError;
+use lapin::protocol::connection::parse_start;
 use lapin::types::ShortString;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -28,6 +30,7 @@ const BODY: u8 = 3;
 const HEARTBEAT: u8 = 8;
 
 // Class and method IDs, which start the payload of a method frame.
+const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
 const CONNECTION_CLOSE: [u8; 4] = [0, 10, 0, 50];
 const CHANNEL_OPEN: [u8; 4] = [0, 20, 0, 10];
 const CHANNEL_CLOSE_OK: [u8; 4] = [0, 20, 0, 41];
@@ -129,6 +132,8 @@ pub(super) struct FrameFilter<S> {
     /// Set on connections that do not consume, where all inbound content is a returned message.
     returns: Option<Arc<Returns>>,
     pub(super) close_reason: CloseReason,
+    /// The broker's product name and version.
+    pub(super) broker: Arc<OnceLock<String>>,
 }
 
 impl<S> FrameFilter<S> {
@@ -140,6 +145,7 @@ impl<S> FrameFilter<S> {
             closed_channels: HashSet::new(),
             returns,
             close_reason: CloseReason::default(),
+            broker: Arc::default(),
         }
     }
 
@@ -152,6 +158,11 @@ impl<S> FrameFilter<S> {
                 && let Some(reason) = close_reason(payload)
             {
                 self.close_reason.get_or_init(|| reason);
+            }
+            if kind == METHOD
+                && let Some(broker) = broker_name(payload)
+            {
+                self.broker.get_or_init(|| broker);
             }
             true
         })
@@ -225,6 +236,14 @@ impl<S: AsyncWrite + Unpin> futures_util::AsyncWrite for FrameFilter<S> {
         ready!(self.poll_send(cx))?;
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
+}
+
+/// Parses the product name and version in a `connection.start` method.
+fn broker_name(payload: &[u8]) -> Option<String> {
+    let (_, start) = parse_start(payload.strip_prefix(&CONNECTION_START)?).ok()?;
+    let property = |name: &str| start.server_properties.inner().get(name)?.as_long_string();
+    let version = property("version").map(|version| format!(" {version}")).unwrap_or_default();
+    Some(crate::error::sanitize(&format!("{}{version}", property("product")?)))
 }
 
 /// Parses the reply code and text of a `connection.close` method.

@@ -11,6 +11,7 @@ async fn assert_topology(controller: &Connection, topology: &Topology) -> Vec<Dr
 async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
     let fixture = Fixture::new().await;
     let controller = fixture.connect_new("substrate").await;
+    assert_contains(&controller.broker().unwrap(), "RabbitMQ ");
     assert_eq!(assert_topology(&controller, &topology(&["mail"], "shop.>")).await, []);
     let mut deliveries = consume(&controller, events_of("n1_mail")).await;
     fixture

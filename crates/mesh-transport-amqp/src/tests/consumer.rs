@@ -91,6 +91,21 @@ async fn dead_letter_ignores_forged_headers() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
+async fn dead_letter_of_another_sender_is_unverifiable() {
+    let (fixture, controller) = set_up("mail.>").await;
+    let mut dead = dead_letters(&controller).await;
+    let raw = RawClient::connect(&fixture, "n1.mail").await;
+    let death = table([("x-death", forged_death("n1.mail.events", "maxlenbytes"))]);
+    for (key, reason) in [("mail.sold", "aged-out"), ("shop.sold", "unverifiable")] {
+        raw.publish("mesh.events.dead", key, sent_by("n1.mail").with_headers(death.clone())).await;
+        let letter = next(&mut dead, "raw").await;
+        assert_eq!(letter.message().headers().value("x-dead-reason"), Some(reason));
+        ack(letter).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
 async fn dead_letter_survives_more_requeues_than_the_default_delivery_limit() {
     let (_fixture, controller) = set_up("mail.>").await;
     let mut dead = dead_letters(&controller).await;

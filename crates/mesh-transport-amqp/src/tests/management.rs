@@ -2,6 +2,7 @@
 
 use mesh_core::port::{BrokerAccounts as _, Processes, Restrictions, TransportError};
 use mesh_tests::servers::Certificate;
+use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
@@ -46,11 +47,13 @@ async fn restriction_never_widens_a_pattern_and_is_reversible() {
         assert_eq!(publishers.iter().any(|publisher| publisher.user == name), allowed[1]);
         allowed
     };
-    for pattern in [".*", "", "rpc", "^rpc|events|live$", r"^(?!mesh\.rpc\z)(.)(?!\1)"] {
+    let host = r"^(?:(?:amq\.default|)|mesh\.rpc)\z";
+    for pattern in [".*", "", host, "rpc", "^rpc|events|live$", r"^(?!mesh\.rpc\z)(.)(?!\1)"] {
         fixture.add(account(name).resource_permissions("", pattern, pattern)).await;
         let (original, before) =
             (fixture.host.management().get(&path).await.unwrap(), probe().await);
         assert!(pattern != ".*" || before == [true; 5]);
+        assert!(pattern != host || before == [false, false, true, true, false]);
         for restrictions in [all, all, Restrictions { deny_append: false, ..all }, <_>::default()] {
             api.restrict(&user, restrictions).await.unwrap();
             assert_eq!(api.restrictions(&user).await.unwrap(), Some(restrictions));
@@ -105,6 +108,9 @@ async fn queue_combines_arguments_and_policy() {
     let queue = queue().await;
     assert_eq!((queue.max_age, queue.delivery_limit), (Some(Duration::from_secs(5)), Some(4)));
     assert_eq!(api.inventory().await.unwrap().bindings.len(), 1);
+    append(&fixture.connect("n1.mail").await, "mesh.events.mail.sold", "1").await;
+    let name = format!("{}/n1.mail.events", fixture.host.name());
+    wait(async { while api.remains().await.unwrap().messages[&name] != Some(1) {} }).await;
 }
 
 #[tokio::test]
@@ -124,7 +130,7 @@ async fn errors_name_the_cause_but_not_the_password() {
         (url.clone(), None, ErrorKind::Invalid, "\"a/b\" does not exist"),
         ("http://admin:secret@example.com".into(), None, ErrorKind::Invalid, "https://"),
         ("https://admin:a@secret/b@h".into(), None, ErrorKind::Invalid, "percent-encoded"),
-        (peer().await, pin, ErrorKind::Broker, "RabbitMQ's management API"),
+        (peer().await, pin, ErrorKind::Broker, "the broker's management API"),
         (peer().await, Some("07".repeat(32)), ErrorKind::Disconnected, "certificate"),
     ] {
         let (api, user) = (open(&url, pin.as_deref(), "a/b"), fixtures::controller());
@@ -151,4 +157,87 @@ async fn failed_disconnect_succeeds_once_the_old_connections_have_ended() {
     };
     let user = fixtures::module("n1", "mail");
     wait(async { tokio::join!(serve, async { api.disconnect(&user).await.unwrap() }) }).await;
+}
+
+/// Reads requests to LavinMQ with their responses, from the files with these names.
+fn recorded(names: &str) -> Vec<Value> {
+    let read = |name| std::fs::read(format!("../../tests/fixtures/lavinmq-2.9.1/{name}.json"));
+    names
+        .split(' ')
+        .map(|name| mesh_core::json::from_slice(&read(name).unwrap()).unwrap())
+        .collect()
+}
+
+/// Runs `call` against a server that expects exactly the requests in `script`.
+async fn replay<T>(mut script: Vec<Value>, call: impl AsyncFnOnce(ManagementApi) -> T) -> T {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let api =
+        open(&format!("http://a:b@{}", listener.local_addr().unwrap()), None, "mesh").unwrap();
+    let serve = async {
+        while !script.is_empty() {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut request = Vec::with_capacity(4096);
+            socket.read_buf(&mut request).await.unwrap();
+            let words = Vec::from_iter(str::from_utf8(&request).unwrap().split(' '));
+            let is_requested = |it: &Value| it["method"] == words[0] && it["path"] == words[1];
+            let entry = script.remove(script.iter().position(is_requested).expect(words[1]));
+            let body =
+                if entry["body"].is_null() { String::new() } else { entry["body"].to_string() };
+            let response =
+                format!("HTTP/1.1 {} -\r\nconnection: close\r\n\r\n{body}", entry["status"]);
+            socket.write_all(response.as_bytes()).await.unwrap();
+        }
+    };
+    wait(async { tokio::join!(serve, call(api)).1 }).await
+}
+
+#[tokio::test]
+async fn lavinmq_user_is_deleted_and_disconnected() {
+    let open = "connections-username-after-user-delete";
+    let names =
+        format!("user user-permissions user-delete {open} {open} connections-username-delete");
+    let user = fixtures::module("n1", "stock");
+    replay(recorded(&names), async |api| api.remove_user(&user).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn lavinmq_queue_inventory_and_activity_are_read() {
+    let script = recorded(
+        "queue queue-disable-stats vhost-permissions vhost-topic-permissions vhost connections \
+         whoami bindings overview nodes connections",
+    );
+    replay(script, async |api| {
+        let queue = api.queue(&events_of("n1_stock")).await.unwrap().unwrap();
+        assert_eq!((queue.classic, queue.delivery_limit, queue.bytes), (true, Some(99), 852));
+        assert_eq!(api.inventory().await.unwrap().broker, "LavinMQ 2.9.1");
+        assert_eq!(api.activity().await.unwrap().connections_created, 4);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn lavinmq_denials_name_their_cause() {
+    let user = fixtures::module("n1", "shop");
+    for (name, cause) in
+        [("whoami-wrong-password", "password"), ("permissions-vhost-missing", "virtual host")]
+    {
+        let mut script = recorded(name);
+        script[0]["path"] = json!("/api/permissions/mesh/n1.shop");
+        let result = replay(script, async |api| api.restrictions(&user).await).await;
+        assert_contains(&expect_error(result, ErrorKind::Denied), cause);
+    }
+}
+
+#[tokio::test]
+async fn remains_include_links_and_queues_without_statistics() {
+    let get = |path, body| json!({ "method": "GET", "path": path, "status": 200, "body": body });
+    let parameters = ["shovel", "vhost-limits", "federation-upstream"]
+        .map(|kind| json!({ "component": kind, "vhost": "v", "name": "a" }));
+    let script = vec![
+        get("/api/queues", json!([{ "vhost": "v", "name": "down" }])),
+        get("/api/definitions", json!({ "parameters": parameters })),
+    ];
+    let remains = replay(script, async |api| api.remains().await.unwrap()).await;
+    assert_eq!(remains.messages["v/down"], None);
+    assert_eq!(remains.links, ["shovel v/a", "federation-upstream v/a"]);
 }

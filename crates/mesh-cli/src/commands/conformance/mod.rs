@@ -84,10 +84,8 @@ async fn run_suite(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
     // Registered first: a signal during the set-up must not prevent the clean-up.
     let mut signals = Signals::new()?;
     let mesh = TestMesh::new()?;
-    let broker = if args.rabbitmq.is_some() { BrokerKind::Amqp } else { BrokerKind::Nats };
-    let environment = mesh.environment(broker);
     let timeout = args.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let suite = async {
+    let mut suite = async |environment: Environment| {
         tokio::select! {
             biased;
             _ = signals.next() => None,
@@ -98,7 +96,7 @@ async fn run_suite(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
         Some(rabbitmq) => {
             rabbitmq::with_virtual_host(rabbitmq, &mesh, timeout, shell, suite).await?
         }
-        None => (nats::with_server(&mesh, suite).await?, true),
+        None => (nats::with_server(&mesh, suite(mesh.environment(BrokerKind::Nats))).await?, true),
     };
     let exit = print_outcome(outcome, shell)?;
     Ok(if is_clean { exit } else { Exit::Error })
@@ -193,6 +191,7 @@ impl TestMesh {
         };
         Environment {
             broker,
+            denies_subjects: true,
             node: self.node.clone(),
             sample: file(&format!("{}.sample", self.node)),
             peer: file(&format!("{}.peer", self.node)),

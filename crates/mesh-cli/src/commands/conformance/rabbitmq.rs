@@ -14,7 +14,7 @@ use mesh_core::port::TransportError;
 use mesh_deploy::error_chain;
 use mesh_transport_amqp::management::ManagementApi;
 
-use super::TestMesh;
+use super::{BrokerKind, Environment, TestMesh};
 use crate::shell::signals::Signals;
 use crate::shell::{Failure, Shell};
 
@@ -59,7 +59,7 @@ pub(super) async fn with_virtual_host<T>(
     mesh: &TestMesh,
     timeout: Duration,
     shell: &mut Shell,
-    suite: impl Future<Output = T>,
+    suite: impl AsyncFnOnce(Environment) -> T,
 ) -> Result<(T, bool), Failure> {
     let mut signals = Signals::new()?;
     let vhost = mesh.node.as_str();
@@ -73,7 +73,8 @@ pub(super) async fn with_virtual_host<T>(
         files.composition().users().iter().filter_map(|user| files.composition().amqp_login(user)),
     );
     // If the API is unusable, there is nothing to delete.
-    api.definitions().await.map_err(|error| api_failure(&error))?;
+    let definitions = api.definitions().await.map_err(|error| api_failure(&error))?;
+    let denies_subjects = definitions["lavinmq_version"].is_null();
 
     let hint = format!("delete the virtual host and the users whose names contain {vhost}");
     let test = async {
@@ -84,7 +85,7 @@ pub(super) async fn with_virtual_host<T>(
                 return Err(Failure::new("RabbitMQ may still finish the abandoned set-up", &hint));
             }
         }
-        Ok(suite.await)
+        Ok(suite(Environment { denies_subjects, ..mesh.environment(BrokerKind::Amqp) }).await)
     };
     let result = test.await;
     let users = users.iter().map(String::as_str).filter(|user| user.contains(vhost));

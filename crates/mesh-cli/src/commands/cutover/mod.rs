@@ -17,7 +17,7 @@ use crate::shell::{Exit, Failure, Shell};
 const AFTER_HELP: &str = "\
 Exit codes:
   0    done; `status` has nothing to wait for; `retire` saw no clients
-  1    blocked or still waiting; `retire` saw clients
+  1    blocked or still waiting; `retire` found clients, messages or links
   2    the command failed; `retire` could not observe the whole period
   130  interrupted by Ctrl-C; running the command again resumes it";
 
@@ -63,7 +63,7 @@ enum Verb {
         #[arg(long)]
         unordered: bool,
     },
-    /// Check that RabbitMQ has no clients at all. Stops nothing.
+    /// Check that the source has no clients, messages, shovels or federation links. Stops nothing.
     Retire {
         /// How long RabbitMQ must have no clients. The period must start within --timeout.
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -110,7 +110,7 @@ async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Ex
 }
 
 async fn retire(cutover: &Cutover, quiet: Duration, shell: &mut Shell) -> Result<Exit, Failure> {
-    shell.print_note(&format!("waiting until RabbitMQ has had no clients for {quiet:?}"));
+    shell.print_note(&format!("waiting until the source has had no clients for {quiet:?}"));
     let result = cutover.retire(quiet).await?;
     shell.print(&Output(&result)).map(|()| match result {
         Retirement::Proven => Exit::Success,

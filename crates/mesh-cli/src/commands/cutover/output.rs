@@ -62,13 +62,26 @@ impl CommandOutput for Output<'_, Retirement> {
 impl fmt::Display for Output<'_, Retirement> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            Retirement::Proven => writeln!(f, "{GOOD}proven{GOOD:#}: RabbitMQ had no clients"),
-            Retirement::Disproven { users, connections_created } => writeln!(
-                f,
-                "{ERROR}disproven{ERROR:#}: RabbitMQ has clients (users: {}; new connections: \
-                 {connections_created}); move or stop them, then run this command again",
-                Printable(&if users.is_empty() { "unknown".into() } else { users.join(", ") })
-            ),
+            Retirement::Proven => {
+                writeln!(f, "{GOOD}proven{GOOD:#}: the source has no clients, messages or links")
+            }
+            Retirement::Disproven { users, connections_created, messages, links } => {
+                writeln!(f, "{ERROR}disproven{ERROR:#}: the source is still in use")?;
+                if !users.is_empty() || *connections_created > 0 {
+                    let users = if users.is_empty() { "unknown".into() } else { users.join(", ") };
+                    writeln!(
+                        f,
+                        "  clients (users: {users}; new connections: {connections_created})"
+                    )?;
+                }
+                links.iter().try_for_each(|link| writeln!(f, "  {link}"))?;
+                for (queue, count) in messages.iter().take(LISTED) {
+                    let count = count.map_or("unknown".to_owned(), |count| count.to_string());
+                    writeln!(f, "  messages in {queue}: {count}")?;
+                }
+                write_omitted(f, messages.len())?;
+                writeln!(f, "move or remove them, then run this command again")
+            }
             Retirement::Unknown { reason } => {
                 writeln!(f, "{WARNING}unknown{WARNING:#}: {}", Printable(reason))
             }

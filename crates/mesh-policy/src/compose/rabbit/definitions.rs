@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use mesh_core::topology::{AmqpArgument, AmqpExchange};
 use serde_json::{Map, Value, json};
 
 use super::permissions::escape_regex;
@@ -198,6 +199,31 @@ impl Definitions {
             policy["pattern"] = format!(r"^(?!(?:{names})\z).*?(?:{pattern})").into();
         }
         self
+    }
+
+    /// Adapts composed definitions to LavinMQ, which has no topic permissions.
+    #[must_use]
+    pub fn for_lavinmq(mut self) -> Self {
+        self.sections.remove("topic_permissions");
+        // LavinMQ destroys a dead letter that a full queue refuses.
+        if let Some(arguments) =
+            self.table("queues", AmqpExchange::EventsDead.as_str(), "arguments")
+        {
+            arguments.remove(AmqpArgument::MAX_BYTES);
+        }
+        // It has one queue type, so `mesh-events` also wins on the queues of legacy modules.
+        if let Some(limits) = self.table("policies", "mesh-classic-events", "definition").cloned()
+            && let Some(policy) = self.table("policies", "mesh-events", "definition")
+        {
+            policy.extend(limits);
+        }
+        self
+    }
+
+    /// Returns the object in a field of the row with this name.
+    fn table(&mut self, section: &str, name: &str, field: &str) -> Option<&mut Map<String, Value>> {
+        let row = self.sections.get_mut(section)?.iter_mut().find(|row| row["name"] == name)?;
+        row.get_mut(field)?.as_object_mut()
     }
 
     /// Adds all rows of `other`.

@@ -282,7 +282,8 @@ impl PermissionsBuilder {
 
     fn allow_publish(&mut self, filter: &Filter) {
         match Route::from_filter(filter) {
-            Route::Exchange(AmqpExchange::Default, _) => self.write.add(r"amq\.default"),
+            // RabbitMQ checks the name `amq.default`, and LavinMQ the empty name.
+            Route::Exchange(AmqpExchange::Default, _) => self.write.add(r"(?:amq\.default|)"),
             Route::Exchange(exchange, key) => {
                 self.write.add(escape_regex(exchange.as_str()));
                 self.topic_patterns(exchange).write.add(key_pattern(&key));

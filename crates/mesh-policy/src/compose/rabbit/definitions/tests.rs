@@ -102,3 +102,18 @@ fn exported_default_queue_type_is_not_a_difference() {
     assert!(expected.missing_in(&exported("classic"), ALL).is_empty());
     assert_eq!(expected.missing_in(&exported("quorum"), ALL).len(), 1);
 }
+
+#[test]
+fn lavinmq_limits_legacy_queues_but_not_dead_letters() {
+    let topology = mesh_core::topology::Topology::new().with_module(
+        &"n1".parse().unwrap(),
+        &"mail".parse().unwrap(),
+        &["a.b".parse().unwrap()],
+    );
+    let vhost = crate::compose::rabbit::VhostBuilder::new("v").unwrap();
+    let mut adapted = vhost.topology(&topology.unwrap()).unwrap().definitions().for_lavinmq();
+    let dead = adapted.table("queues", "mesh.events.dead", "arguments").unwrap();
+    assert!(!dead.contains_key("x-max-length-bytes"));
+    let policy = adapted.table("policies", "mesh-events", "definition").unwrap();
+    assert!(policy.contains_key("max-length-bytes") && policy.contains_key("message-ttl"));
+}

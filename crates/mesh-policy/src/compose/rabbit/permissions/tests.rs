@@ -93,3 +93,10 @@ fn names_are_escaped_against_variable_expansion() {
     assert_eq!(escape_regex("{username}"), r"\{username\}");
     assert_eq!(escape_regex("a|b$(c)é"), r"a\|b\$\(c\)é");
 }
+
+#[test]
+fn default_exchange_is_granted_under_both_names() {
+    let mut builder = PermissionsBuilder::new("host.n1", DeclarePolicy::Forbidden);
+    builder.allow_publish(&filter("mesh.control.n1.report"));
+    assert_eq!(builder.build().write, r"^(?:(?:amq\.default|))\z");
+}
