@@ -22,7 +22,7 @@ Tasks:
   lint                       Check formatting, clippy, documentation and crate dependencies
   demo                       Move a running mesh from a private RabbitMQ to a private nats-server
   bench [ARG]...             Compare the SDK with hand-written code; see `bench --help` for more
-  bench cutover [PLOT.svg]   Measure the pauses of a cutover, and plot each broker's throughput
+  bench cutover RATE [SVG]   Measure the delays of a cutover at RATE events a second, and plot it
   fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
 fn main() -> ExitCode {
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
         ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
         ["lint"] => lint::all(),
         ["demo"] => run_with_mesh("cutover-demo", "-p mesh-tests", &[]),
-        ["bench", "cutover", plot @ ..] => bench("cutover-demo", &[&["--bench"], plot].concat()),
+        ["bench", "cutover", rest @ ..] => bench("cutover-demo", &[&["--bench"], rest].concat()),
         ["bench", arguments @ ..] => bench("mesh-benches", arguments),
         ["fuzz", arguments @ ..] if arguments.iter().all(is_filter) => fuzz::fuzz(arguments),
         [] | ["-h" | "--help" | "help"] => {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
+use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -26,10 +27,12 @@ pub enum Backend {
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Record {
     Published { stream: String, number: u64, backend: Backend, started: u64 },
-    Handled { stream: String, number: u64, interrupted: bool },
+    Handled { stream: String, number: u64, interrupted: bool, started: u64 },
     PublishFailed(String),
     Called,
     CallFailed(String),
+    // Written once a process has subscribed, and after each change.
+    Health { process: String, healthy: bool },
     // The module is running, but the traffic is off.
     Idle,
 }
@@ -41,7 +44,8 @@ impl LogWriter {
         Self(File::options().append(true).open(format!("logs/{module}.jsonl")).unwrap())
     }
 
-    /// Appends a line. A single write keeps the log intact across a kill.
+    /// Appends a line. A single write keeps the log intact across a kill, and lets the processes of
+    /// a module share it.
     pub(super) fn write(&self, record: &Record) {
         let line = serde_json::to_string(&(now(), record)).unwrap() + "\n";
         (&self.0).write_all(line.as_bytes()).unwrap();
@@ -53,7 +57,7 @@ impl LogWriter {
 pub struct Logs(BTreeMap<String, ModuleLog>);
 
 struct ModuleLog {
-    consumes: Vec<String>,
+    config: Config,
     file: File,
     incomplete_line: String,
     records: Vec<(u64, Record)>,
@@ -62,8 +66,8 @@ struct ModuleLog {
 impl Logs {
     pub(super) fn create(&mut self, project: &Path, module: &Config) {
         let file = File::create_new(project.join(format!("logs/{}.jsonl", module.name))).unwrap();
-        let consumes = module.consumes.clone();
-        let log = ModuleLog { consumes, file, incomplete_line: String::new(), records: Vec::new() };
+        let config = module.clone();
+        let log = ModuleLog { config, file, incomplete_line: String::new(), records: Vec::new() };
         self.0.insert(module.name.clone(), log);
     }
 
@@ -88,24 +92,56 @@ impl Logs {
         })
     }
 
-    /// Counts the events of all consumers except `ignored`.
+    /// Returns whether the latest report of a module's process was healthy.
+    pub(super) fn is_healthy(&self, config: &Config) -> bool {
+        let latest = self.since(&config.name, 0).find_map(|record| match record {
+            Record::Health { process, healthy } if *process == config.process => Some(*healthy),
+            _ => None,
+        });
+        latest == Some(true)
+    }
+
+    /// Counts the events of all consumers except `ignored`. Only ordered modules can reorder.
     pub fn totals(&self, ignored: &[&str]) -> Totals {
-        let (mut checker, mut published) = (Checker::default(), BTreeSet::new());
+        let mut checker = Checker::default();
+        let mut published = BTreeSet::new();
+        let mut unordered_runs = Vec::new();
         let consumers = self.0.iter().filter(|(name, _)| !ignored.contains(&name.as_str()));
         for (module, _, record) in self.records() {
             match record {
                 Record::Published { stream, number, .. } if published.insert((stream, number)) => {
                     let readers =
-                        consumers.clone().filter(|(_, log)| log.consumes.contains(stream));
+                        consumers.clone().filter(|(_, log)| log.config.consumes.contains(stream));
                     checker.published(stream, *number, readers.map(|(name, _)| name.as_str()));
                 }
-                Record::Handled { stream, number, interrupted } if !ignored.contains(&module) => {
-                    checker.handled(module, stream, *number, *interrupted);
+                Record::Handled { stream, number, interrupted, .. }
+                    if !ignored.contains(&module) =>
+                {
+                    if self.0[module].config.ordered {
+                        checker.handled(module, stream, *number, *interrupted);
+                    } else {
+                        unordered_runs.push((module, stream, *number, *interrupted));
+                    }
                 }
                 _ => {}
             }
         }
+        unordered_runs.sort_unstable();
+        for (module, stream, number, interrupted) in unordered_runs {
+            checker.handled(module, stream, number, interrupted);
+        }
         checker.totals()
+    }
+
+    /// Describes each handler run that repeated an earlier one, whether that finished or not.
+    pub fn repeats(&self) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        let repeats = self.records().filter_map(|(module, at, record)| {
+            let Record::Handled { stream, number, interrupted, .. } = record else { return None };
+            let is_repeat = !seen.insert((module, stream, number)) || *interrupted;
+            is_repeat.then(|| format!("{at} {module}: {stream}-{number}"))
+        });
+        repeats.collect()
     }
 
     /// Returns the errors of the failed publishes, and those of the failed calls.
@@ -121,21 +157,27 @@ impl Logs {
         (publishes, calls)
     }
 
-    /// Returns the longest time between two of a module's confirmed `tick` events, and between two
-    /// runs of a `tick` handler, among the gaps that end in `period`. Other events are irregular.
-    pub fn longest_pauses(&self, period: &std::ops::Range<u64>) -> (Duration, Duration) {
-        let (mut previous, mut longest) = (BTreeMap::new(), [0, 0]);
-        for (module, at, record) in self.records() {
-            let (kind, stream) = match record {
-                Record::Published { stream, .. } if stream.ends_with(".tick") => (0, stream),
-                Record::Handled { stream, .. } if stream.ends_with(".tick") => (1, stream),
-                _ => continue,
-            };
-            let before = previous.insert((module, stream), at).unwrap_or(at);
-            if period.contains(&at) {
-                longest[kind] = at.saturating_sub(before).max(longest[kind]);
-            }
-        }
-        longest.map(Duration::from_micros).into()
+    /// Returns the duration of the longest publish that started in `period`.
+    pub fn longest_publish(&self, period: &Range<u64>) -> Duration {
+        let spans = self.records().filter_map(|(_, at, record)| match record {
+            Record::Published { started, .. } => Some(*started..at),
+            _ => None,
+        });
+        longest(spans, period)
     }
+
+    /// Returns the longest time from the start of a publish in `period` to the start of a handler.
+    /// Only `tick` events count, whose number is the time of their publish.
+    pub fn longest_delivery(&self, period: &Range<u64>) -> Duration {
+        let spans = self.records().filter_map(|(.., record)| {
+            let Record::Handled { stream, number, started, .. } = record else { return None };
+            stream.ends_with(".tick").then_some(*number..*started)
+        });
+        longest(spans, period)
+    }
+}
+
+fn longest(spans: impl Iterator<Item = Range<u64>>, period: &Range<u64>) -> Duration {
+    let spans = spans.filter(|span| period.contains(&span.start));
+    Duration::from_micros(spans.map(|span| span.end.saturating_sub(span.start)).max().unwrap_or(0))
 }

@@ -1,13 +1,22 @@
 //! A mesh of module processes on a private RabbitMQ node and nats-server, which the cutover tests,
 //! demo and benchmark move with the `mesh` binary.
 //!
-//! The modules form a ring. Each publishes numbered `tick` events, handles those of the previous
-//! module and calls the tool of the next. The handler of `shop` publishes `echo` events, which
-//! `stock` and `audit` both handle. `stock` rejects one event at startup, to leave a dead letter.
+//! Most modules form a ring. Each publishes numbered `tick` events, handles those of the previous
+//! module in order and calls the tool of the next. These have further duties:
+//!
+//! - `shop` publishes `echo` events from its handler, and a `slow` and a `flaky` event every second.
+//!   It always has a 3 s call to `stock` in flight.
+//! - `stock` has a standby. It retries some `flaky` events for 5 s, and rejects one event at startup
+//!   to leave a dead letter.
+//! - `audit` is unordered and has two replicas. It retries too, and takes 2 s for a `slow` event.
+//!
+//! Outside the ring, `ledger` only consumes, and `cron` only publishes, when a test asks it to. Each
+//! process has its own deduplication store.
 
 mod log;
 mod module;
 mod predecessor;
+mod source;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -22,21 +31,24 @@ use std::{env, thread};
 pub use log::{Backend, Logs, Record, now};
 use mesh_bus::dir::BusDir;
 pub use module::run_module;
-use module::{CONFIG_VARIABLE, Config, TRAFFIC_FILE};
+use module::{CONFIG_VARIABLE, Config, PING_FILE, Role, TRAFFIC_FILE};
 pub use predecessor::{PREDECESSOR, Predecessor};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
+use serde_json::{Value, json};
+pub use source::{Source, SourceKind};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
 use crate::amqp::{TIMEOUT, wait_until};
-use crate::servers::Port;
 use crate::servers::install::find_nats_server;
 use crate::servers::process::ChildProcess;
-use crate::servers::rabbit::{RabbitConfig, RabbitServer};
+use crate::servers::rabbit::Management;
+use crate::servers::{Port, http};
 
 /// The first modules, which every mesh has. The others are `module4`, `module5` and so on.
 const NAMES: [&str; 4] = ["shop", "stock", "audit", "mail"];
+/// The modules with two processes. After a fault, one can repeat what the other has handled.
+pub const REPLICATED: [&str; 2] = ["stock", "audit"];
 const BUS_DIR: &str = ".mesh/bus";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -49,12 +61,13 @@ pub struct Setup {
     pub mesh: PathBuf,
     /// The arguments that make the current binary call [`run_module`].
     pub module_arguments: &'static [&'static str],
-    /// At least four.
+    /// The number of modules in the ring, at least four.
     pub modules: usize,
     /// The number of `tick` events per second, from all modules together.
     pub rate: u32,
     /// A module that connects as one built with an older SDK does.
     pub restart_only: Option<&'static str>,
+    pub source: SourceKind,
 }
 
 /// All processes end when this value is dropped or the current process is killed. After a panic,
@@ -63,10 +76,10 @@ pub struct Rig {
     processes: BTreeMap<String, ChildProcess>,
     /// The commands that run a server, by the directory of that server.
     servers: BTreeMap<String, Child>,
-    pub predecessor: Predecessor,
-    pub rabbit: RabbitServer,
+    pub source: Source,
     pub dir: TempDir,
-    modules: Vec<Config>,
+    /// One for each process.
+    configs: Vec<Config>,
     logs: Logs,
     setup: Setup,
     ports: [Port; 3],
@@ -85,15 +98,13 @@ impl Rig {
         let members =
             members.iter().map(|name| (*name, [(); 4].map(|()| Port::reserve().unwrap())));
         let ports = [(); 3].map(|()| Port::reserve().unwrap());
-        let config = RabbitConfig::new().plain_listener(ports[2].address());
-        // RabbitMQ's default, which the fixture shortens.
-        let config = config.with("collect_statistics_interval = 5000");
-        let rabbit = RabbitServer::launch(config.definitions(Predecessor::definitions()));
+        let configs = workload(&setup);
+        let users = configs.iter().map(|config| format!("n1.{}", config.name));
+        let users = users.chain(["host.n1", "substrate", PREDECESSOR].map(String::from));
         let mut rig = Self {
-            rabbit: rabbit.await.unwrap(),
-            predecessor: Predecessor::connect(ports[2].address()).await,
+            source: Source::start(setup.source, &ports[2], users.collect()).await,
             dir: tempfile::Builder::new().prefix("mesh-cutover-").tempdir().unwrap(),
-            modules: ring(&setup),
+            configs,
             processes: BTreeMap::new(),
             servers: BTreeMap::new(),
             logs: Logs::default(),
@@ -102,9 +113,16 @@ impl Rig {
             members: members.collect(),
         };
         rig.write_project();
+        if rig.setup.source == SourceKind::Cluster {
+            // A classic queue lives on the node through which it was declared.
+            rig.write_login(rig.source.nodes[2].management());
+            rig.start_nats().await;
+            rig.stop_nats();
+        }
+        rig.write_login(&rig.source.management);
         rig.start_nats().await;
-        rig.modules.clone().iter().for_each(|module| rig.start_module(&module.name));
-        rig.wait_for_each(0, |record| matches!(record, Record::Idle)).await;
+        rig.configs.clone().iter().for_each(|config| rig.start_module(&config.process));
+        rig.expect_healthy().await;
         rig.write(TRAFFIC_FILE, "");
         rig.expect_traffic(Backend::RabbitMq).await;
         rig
@@ -117,9 +135,8 @@ impl Rig {
         let [listen, monitor, _] = self.ports.each_ref().map(Port::address);
         let mut mesh = format!(
             "credentials = 'credentials'\nnodes = [{{ name = 'n1' }}]\n\
-             [bus.amqp]\nurl = 'amqps://{}/mesh'\nfingerprint = '{}'\n",
-            self.rabbit.address(),
-            self.rabbit.fingerprint()
+             [bus.amqp]\nurl = '{}'\nfingerprint = '{}'\n",
+            self.source.url, self.source.fingerprint
         );
         if self.members.is_empty() {
             mesh += &format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n");
@@ -130,7 +147,7 @@ impl Rig {
                 mesh += &format!("{key} = '{}'\n", port.address());
             }
         }
-        for module in &self.modules {
+        for module in self.configs.iter().filter(|config| config.role != Role::Replica) {
             let (name, file) = (&module.name, format!("modules/{}.toml", module.name));
             mesh += &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{file}'\n");
             mesh += "nodes = ['n1']\n";
@@ -138,8 +155,10 @@ impl Rig {
             self.logs.create(self.dir.path(), module);
         }
         self.write("mesh.toml", &mesh);
-        let management = json!({ "url": self.rabbit.management().url() });
-        self.write(".mesh/management.json", &management.to_string());
+    }
+
+    fn write_login(&self, management: &Management) {
+        self.write(".mesh/management.json", &json!({ "url": management.url() }).to_string());
     }
 
     pub fn read(&self, name: &str) -> String {
@@ -225,6 +244,27 @@ impl Rig {
         self.servers.insert(dir.to_owned(), command.stderr(log).spawn().unwrap());
     }
 
+    /// Shuts `mesh up` down gracefully, with its nats-server.
+    pub fn stop_nats(&mut self) {
+        self.servers.remove(BUS_DIR).unwrap().wait().unwrap();
+    }
+
+    /// Returns the member of the cluster that considers itself the leader of `EVENTS`.
+    pub async fn events_leader(&self) -> Option<&'static str> {
+        let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+        for (name, [.., monitor]) in &self.members {
+            let response = http::get(monitor.address(), "/jsz?accounts=true&streams=true").await;
+            let report: Value = serde_json::from_slice(&response.unwrap().1).unwrap();
+            let accounts = list(&report["account_details"]);
+            let mut streams = accounts.iter().flat_map(|account| list(&account["stream_detail"]));
+            let events = streams.find(|stream| stream["name"] == "EVENTS");
+            if events.is_some_and(|events| events["cluster"]["leader"] == *name) {
+                return Some(name);
+            }
+        }
+        None
+    }
+
     /// Kills the single nats-server, which also ends `mesh up`.
     pub fn kill_nats(&mut self) {
         self.kill_server(BUS_DIR);
@@ -238,16 +278,16 @@ impl Rig {
         self.servers.remove(dir).unwrap().wait().unwrap();
     }
 
-    /// Starts a module. If it is running, it is killed first.
+    /// Starts one process of a module, such as `stock` or `stock-2`. A running one is killed first.
     pub fn start_module(&mut self, name: &str) {
         self.processes.remove(name);
-        let config = self.modules.iter().find(|module| module.name == name).unwrap();
+        let config = self.configs.iter().find(|config| config.process == name).unwrap();
         let arguments: Vec<_> = self.setup.module_arguments.iter().map(OsStr::new).collect();
         let (program, log, dir) = (env::current_exe().unwrap(), self.output(name), self.dir.path());
         let process = ChildProcess::start_with(&program, &arguments, &log, dir, |command| {
             command.current_dir(dir).env(CONFIG_VARIABLE, json!(config).to_string());
-            command.env("MESH_CREDENTIAL", format!("credentials/n1.{name}.json"));
-            command.env("MESH_STATE", dir.join("state"));
+            command.env("MESH_CREDENTIAL", format!("credentials/n1.{}.json", config.name));
+            command.env("MESH_STATE", dir.join("state").join(name));
         });
         self.processes.insert(name.to_owned(), process.unwrap());
     }
@@ -269,21 +309,52 @@ impl Rig {
         &self.logs
     }
 
-    /// Waits until every running module has written a matching record after `time`.
-    async fn wait_for_each(&mut self, time: u64, matches: impl Fn(&Record) -> bool) {
+    /// Waits until `condition` holds for every running process.
+    async fn wait_for_processes(&mut self, goal: &str, condition: impl Fn(&Logs, &Config) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
-        for (name, process) in &mut self.processes {
-            while !self.logs.since(name, time).any(&matches) {
+        self.logs.read();
+        for config in &self.configs {
+            let name = &config.process;
+            let Some(process) = self.processes.get_mut(name) else { continue };
+            loop {
                 assert_eq!(process.try_wait().unwrap(), None, "{name} has exited");
-                assert!(Instant::now() < deadline, "{name} makes no progress");
+                if condition(&self.logs, config) {
+                    break;
+                }
+                assert!(Instant::now() < deadline, "timed out waiting for {name} to {goal}");
                 sleep(POLL_INTERVAL).await;
                 self.logs.read();
             }
         }
     }
 
-    /// Waits until every module has published and handled a new event and called a tool, and checks
-    /// that only `expected` confirmed the new events.
+    /// Waits until every running module with `role` has written a matching record after `time`.
+    async fn wait_for_each(&mut self, role: Role, time: u64, matches: impl Fn(&Record) -> bool) {
+        let has_record = move |logs: &Logs, config: &Config| {
+            config.role != role || logs.since(&config.name, time).any(&matches)
+        };
+        self.wait_for_processes("make progress", has_record).await;
+    }
+
+    /// Waits until every running process reports that it is healthy.
+    pub async fn expect_healthy(&mut self) {
+        self.wait_for_processes("become healthy", Logs::is_healthy).await;
+    }
+
+    /// Makes the idle publisher publish one event, and checks that `expected` confirms it.
+    pub async fn expect_idle_publish(&mut self, expected: Backend) {
+        let time = now();
+        self.write(PING_FILE, "");
+        let is_published = |record: &Record| match record {
+            Record::Published { backend, .. } if *backend == expected => true,
+            Record::Health { .. } => false,
+            _ => panic!("the idle publisher did not publish on {expected:?}: {record:?}"),
+        };
+        self.wait_for_each(Role::IdlePublisher, time, is_published).await;
+    }
+
+    /// Waits until each module of the ring has published and handled a new event and called a tool,
+    /// and checks that only `expected` confirmed the new events.
     pub async fn expect_traffic(&mut self, expected: Backend) {
         let time = now();
         let is_published = |record: &Record| match record {
@@ -295,15 +366,16 @@ impl Rig {
         };
         let is_handled =
             |record: &_| matches!(record, Record::Handled { number, .. } if *number > time);
-        self.wait_for_each(time, is_handled).await;
-        self.wait_for_each(time, |record| matches!(record, Record::Called)).await;
-        self.wait_for_each(time, is_published).await;
+        self.wait_for_each(Role::Ring, time, is_handled).await;
+        self.wait_for_each(Role::ConsumeOnly, time, is_handled).await;
+        self.wait_for_each(Role::Ring, time, |record| matches!(record, Record::Called)).await;
+        self.wait_for_each(Role::Ring, time, is_published).await;
     }
 
     /// Ends the traffic, lets the modules handle their backlogs, and stops them.
     pub async fn stop(&mut self) -> &Logs {
         fs::remove_file(self.dir.path().join(TRAFFIC_FILE)).unwrap();
-        self.wait_for_each(now(), |record| matches!(record, Record::Idle)).await;
+        self.wait_for_each(Role::Ring, now(), |record| matches!(record, Record::Idle)).await;
         let (mut totals, mut changed) = (self.logs().totals(&[]), Instant::now());
         while totals.lost > 0 && changed.elapsed() < TIMEOUT {
             sleep(POLL_INTERVAL * 5).await;
@@ -312,8 +384,9 @@ impl Rig {
                 changed = Instant::now();
             }
         }
-        for module in self.modules.clone() {
-            self.stop_module(&module.name).await;
+        // `shop` comes first, so its slow call ends before `stock` stops.
+        for config in self.configs.clone() {
+            self.stop_module(&config.process).await;
         }
         self.logs()
     }
@@ -325,14 +398,18 @@ impl Drop for Rig {
         // Waiting closes the script's standard input.
         self.servers.values_mut().for_each(|server| drop(server.wait()));
         if thread::panicking() {
-            drop(fs::write(self.dir.path().join("logs/rabbitmq.log"), self.rabbit.log()));
+            for node in &self.source.nodes {
+                let path = self.dir.path().join(format!("logs/{}.log", node.name()));
+                drop(fs::write(path, node.log()));
+            }
             self.dir.disable_cleanup(true);
             eprintln!("the logs are in {}/logs", self.dir.path().display());
         }
     }
 }
 
-fn ring(setup: &Setup) -> Vec<Config> {
+/// Returns the configuration of each process.
+fn workload(setup: &Setup) -> Vec<Config> {
     let count = setup.modules;
     let name = |index: usize| match NAMES.get(index % count) {
         Some(name) => (*name).to_owned(),
@@ -340,9 +417,16 @@ fn ring(setup: &Setup) -> Vec<Config> {
     };
     let config = |index| {
         let mut consumes = vec![format!("{}.tick", name(index + count - 1))];
-        consumes.extend(matches!(index, 1 | 2).then(|| "shop.echo".to_owned()));
-        consumes.extend((index == 1).then(|| "shop.invalid".to_owned()));
+        let extra: &[_] = match name(index).as_str() {
+            "stock" => &["echo", "flaky", "invalid"],
+            "audit" => &["echo", "flaky", "slow"],
+            _ => &[],
+        };
+        consumes.extend(extra.iter().map(|event| format!("shop.{event}")));
         Config {
+            process: name(index),
+            role: Role::Ring,
+            ordered: name(index) != "audit",
             restart_only: setup.restart_only == Some(&name(index)),
             name: name(index),
             consumes,
@@ -350,5 +434,22 @@ fn ring(setup: &Setup) -> Vec<Config> {
             interval: Duration::from_secs(count as u64) / setup.rate,
         }
     };
-    (0..count).map(config).collect()
+    let ring = (0..count).map(config);
+    let replicated = ring.clone().filter(|first| REPLICATED.contains(&first.name.as_str()));
+    let replicas = replicated.map(|first| Config {
+        process: format!("{}-2", first.name),
+        role: Role::Replica,
+        ..first
+    });
+    let outside_ring = |name: &str, role, consumes: &[&str]| Config {
+        name: name.to_owned(),
+        process: name.to_owned(),
+        role,
+        consumes: consumes.iter().map(ToString::to_string).collect(),
+        restart_only: false,
+        ..config(0)
+    };
+    let ledger = outside_ring("ledger", Role::ConsumeOnly, &["shop.tick", "cron.ping"]);
+    let cron = outside_ring("cron", Role::IdlePublisher, &[]);
+    ring.chain(replicas).chain([ledger, cron]).collect()
 }

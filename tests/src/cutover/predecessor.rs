@@ -24,17 +24,25 @@ pub struct Predecessor {
 
 impl Predecessor {
     pub fn definitions() -> Definitions {
+        Self::definitions_in("mesh")
+    }
+
+    pub(super) fn definitions_in(vhost: &str) -> Definitions {
         let own = format!("^{PREDECESSOR}$");
         Definitions::new()
-            .vhost("mesh")
-            .account("mesh", &Account::new(PREDECESSOR, "pw").resource_permissions("", &own, &own))
-            .exchange("mesh", PREDECESSOR, "fanout")
-            .queue("mesh", PREDECESSOR, &json!({}))
-            .binding("mesh", PREDECESSOR, PREDECESSOR, "")
+            .vhost(vhost)
+            .account(vhost, &Account::new(PREDECESSOR, "pw").resource_permissions("", &own, &own))
+            .exchange(vhost, PREDECESSOR, "fanout")
+            .queue(vhost, PREDECESSOR, &json!({}))
+            .binding(vhost, PREDECESSOR, PREDECESSOR, "")
     }
 
     pub async fn connect(address: SocketAddr) -> Self {
-        let url = format!("amqp://{PREDECESSOR}:pw@{address}/mesh");
+        Self::connect_to(address, "mesh").await
+    }
+
+    pub(super) async fn connect_to(address: SocketAddr, vhost: &str) -> Self {
+        let url = format!("amqp://{PREDECESSOR}:pw@{address}/{vhost}");
         let connection = Connection::connect(&url, Default::default()).await.unwrap();
         let channel = connection.create_channel().await.unwrap();
         let (options, arguments) = Default::default();

@@ -2,7 +2,7 @@
 
 mod certificate;
 mod error;
-mod http;
+pub(crate) mod http;
 pub mod install;
 pub mod nats;
 mod port;

@@ -1,5 +1,6 @@
 //! A client for RabbitMQ's management API.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::{fmt, thread};
 
@@ -21,19 +22,25 @@ pub(super) const ADMINISTRATOR: &str = "mesh-test";
 #[derive(Clone)]
 pub struct Management {
     address: SocketAddr,
+    user: String,
     pub(super) password: String,
 }
 
 impl Management {
     pub(super) fn new(address: SocketAddr, password: String) -> Self {
-        Self { address, password }
+        Self::with_login(address, ADMINISTRATOR.to_owned(), password)
+    }
+
+    pub(super) fn with_login(address: SocketAddr, user: String, password: String) -> Self {
+        Self { address, user, password }
     }
 
     /// Returns the URL of the API, with the administrator's login.
     #[must_use]
     pub fn url(&self) -> String {
+        let user = utf8_percent_encode(&self.user, NON_ALPHANUMERIC);
         let password = utf8_percent_encode(&self.password, NON_ALPHANUMERIC);
-        format!("http://{ADMINISTRATOR}:{password}@{}", self.address)
+        format!("http://{user}:{password}@{}", self.address)
     }
 
     /// Reads a resource.
@@ -47,6 +54,13 @@ impl Management {
             Err(ServerError::Status { status: 404, .. }) => Ok(None),
             found => found.map(Some),
         }
+    }
+
+    /// Returns the names in a collection, such as `users` or `nodes`.
+    pub async fn names(&self, collection: &str) -> Result<BTreeSet<String>, ServerError> {
+        let rows = self.get(&[collection]).await?;
+        let names = rows.as_array().into_iter().flatten().filter_map(|row| row["name"].as_str());
+        Ok(names.map(str::to_owned).collect())
     }
 
     /// Creates or replaces a resource.
@@ -88,7 +102,7 @@ impl Management {
         let description = format!("{method} /api{path}");
         let mut request = http::client()
             .request(method, format!("http://{}/api{path}", self.address))
-            .basic_auth(ADMINISTRATOR, Some(&self.password));
+            .basic_auth(&self.user, Some(&self.password));
         if let Some(body) = body {
             request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
         }

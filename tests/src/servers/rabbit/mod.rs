@@ -3,6 +3,7 @@
 mod account;
 mod config;
 mod definitions;
+mod external;
 mod hosts;
 mod management;
 mod paths;
@@ -13,6 +14,7 @@ mod users;
 pub use account::{Account, user_hash};
 pub use config::RabbitConfig;
 pub use definitions::Definitions;
+pub(crate) use external::ExternalBroker;
 pub use hosts::VirtualHost;
 pub use management::Management;
 pub use mesh_policy::compose::rabbit::DeclarePolicy;

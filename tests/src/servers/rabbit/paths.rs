@@ -18,8 +18,8 @@ use crate::servers::install::RabbitInstallation;
 use crate::servers::port::Port;
 use crate::servers::{Certificate, ServerError};
 
-/// The Erlang node name. Each test node has its own port mapper (epmd), so all of them can use the
-/// same name.
+/// The Erlang name of a single node, or the first of a cluster. Each of those has its own port
+/// mapper (epmd), so all of them can use the same name.
 const NODE: &str = "mesh-test@localhost";
 
 /// The loopback addresses of a node.
@@ -36,6 +36,7 @@ pub(super) struct Ports {
 pub(super) struct NodePaths {
     pub(super) directory: PathBuf,
     pub(super) ports: Ports,
+    pub(super) name: String,
     /// Released on drop. `None` if another process owns the node.
     _reservation: Option<(TempDir, [Port; 4])>,
 }
@@ -52,13 +53,25 @@ impl NodePaths {
         Ok(Self {
             directory: directory.path().to_owned(),
             ports: Ports { amqp, management, epmd, distribution },
+            name: NODE.to_owned(),
             _reservation: Some((directory, reserved)),
         })
     }
 
     /// Refers to a node that another process owns.
     pub(super) fn borrowed(directory: &Path, ports: Ports) -> Self {
-        Self { directory: directory.to_owned(), ports, _reservation: None }
+        Self { directory: directory.to_owned(), ports, name: NODE.to_owned(), _reservation: None }
+    }
+
+    /// Renames a populated node, and gives it the port mapper and cookie of `first`.
+    pub(super) fn join(&mut self, first: &Self, name: String) -> io::Result<()> {
+        self.name = name;
+        self.ports.epmd = first.ports.epmd;
+        fs::copy(first.file(".erlang.cookie"), self.file(".erlang.cookie")).map(drop)
+    }
+
+    pub(super) fn has_own_epmd(&self) -> bool {
+        self.name == NODE
     }
 
     /// Writes the files that do not change between starts: scripts, plugins, cookie and certificate.
@@ -124,7 +137,7 @@ impl NodePaths {
             ("ERL_EPMD_ADDRESS", self.ports.epmd.ip().to_string().into()),
             ("ERL_CRASH_DUMP", file("erl_crash.dump")),
             ("RABBITMQ_CONF_ENV_FILE", file("none")),
-            ("RABBITMQ_NODENAME", NODE.into()),
+            ("RABBITMQ_NODENAME", self.name.clone().into()),
             ("RABBITMQ_DIST_PORT", port(self.ports.distribution)),
             ("RABBITMQ_CONFIG_FILE", file("rabbitmq.conf")),
             ("RABBITMQ_ADVANCED_CONFIG_FILE", file("advanced.config")),

@@ -109,6 +109,24 @@ impl RabbitServer {
         }
     }
 
+    /// Launches the node `NAME@localhost` in a cluster with this one, whose port mapper it uses.
+    pub async fn launch_peer(&self, name: &str) -> Result<Self, ServerError> {
+        let name = format!("{name}@localhost");
+        let config = RabbitConfig::new()
+            .with("cluster_formation.peer_discovery_backend = classic_config")
+            .with(format!("cluster_formation.classic_config.nodes.1 = {}", self.name()))
+            .with(format!("cluster_formation.classic_config.nodes.2 = {name}"));
+        let mut peer = Self::prepare(self.installation.clone(), config)?;
+        peer.paths.join(&self.paths, name).map_err(ServerError::io("copying the Erlang cookie"))?;
+        // The definitions come from the cluster. The readiness check logs in as its administrator,
+        // so it passes only once the node has joined.
+        peer.paths.write_config(&peer.config.render(&peer.paths, false))?;
+        peer.state.lock().definitions_loaded = true;
+        peer.management.password.clone_from(&self.management.password);
+        peer.start().await?;
+        Ok(peer)
+    }
+
     fn prepare(
         installation: RabbitInstallation,
         config: RabbitConfig,
@@ -187,7 +205,7 @@ impl RabbitServer {
 
     async fn start_epmd(&self, deadline: Instant) -> Result<(), ServerError> {
         let address = self.paths.ports.epmd;
-        if self.state.lock().epmd.is_none() {
+        if self.paths.has_own_epmd() && self.state.lock().epmd.is_none() {
             let (port, ip) = (address.port().to_string(), address.ip().to_string());
             let arguments = ["-port", &port, "-address", &ip].map(OsStr::new);
             let program = self.installation.erlang.join("epmd");
@@ -309,6 +327,11 @@ impl RabbitServer {
     /// Returns the management API client.
     pub fn management(&self) -> &Management {
         &self.management
+    }
+
+    /// Returns the Erlang node name, such as `rabbit2@localhost`.
+    pub fn name(&self) -> &str {
+        &self.paths.name
     }
 
     /// Returns the address of the AMQP TLS listener.

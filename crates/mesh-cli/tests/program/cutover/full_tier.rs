@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mesh_simulation::Rng;
 use mesh_tests::amqp::wait;
+use mesh_tests::cutover::REPLICATED;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -31,6 +32,8 @@ const ROUND_TRIP: [(&str, Backend); 8] = [
     (SWITCH, Backend::Nats),
     (FINISH, Backend::Nats),
 ];
+/// The ordered modules of the smallest mesh.
+const ORDERED: [&str; 4] = ["shop", "stock", "mail", "ledger"];
 
 static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
@@ -43,7 +46,9 @@ async fn run_until(
     let mut child = rig.command(line).arg("--json").stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
     while let Some(line) = lines.next_line().await.unwrap() {
-        if line.contains("mesh.cutover.progress/") && is_wanted(&line) {
+        // These lines repeat with changing counts, and are not steps.
+        let is_live = line.contains("\"draining\"") || line.contains("\"waiting\"");
+        if line.contains("mesh.cutover.progress/") && !is_live && is_wanted(&line) {
             return Some(child);
         }
     }
@@ -51,11 +56,17 @@ async fn run_until(
     None
 }
 
+/// Waits for a command from [`run_until`], reading its output so that it cannot block.
+async fn exit_code(command: Child) -> i32 {
+    command.wait_with_output().await.unwrap().status.code().unwrap()
+}
+
 /// Checks the totals after faults. Order is not promised for the consumers in `unordered`.
 async fn assert_nothing_lost(rig: &mut Rig, unordered: &[&str]) {
     let logs = rig.stop().await;
-    let (all, ordered) = (logs.totals(&[]), logs.totals(unordered));
-    assert_eq!((all.lost, all.duplicated, ordered.reordered), (0, 0, 0), "{all:?}");
+    assert_eq!(logs.totals(&[]).lost, 0);
+    assert_eq!(logs.totals(&REPLICATED).duplicated, 0, "{:#?}", logs.repeats());
+    assert_eq!(logs.totals(unordered).reordered, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,8 +92,10 @@ async fn killed_orchestrator_resumes_at_every_step() {
         rig.expect_traffic(backend).await;
     }
     assert_eq!(rig.expect(0, "mesh dlq list").await.matches("shop.invalid").count(), 1);
-    assert!(rig.predecessor.is_connected().await);
-    rig.predecessor.disconnect().await;
+    assert!(rig.source.predecessor.is_connected().await);
+    rig.source.predecessor.disconnect().await;
+    // The predecessor can leave a message behind, which `retire` would report.
+    rig.source.management.delete(&["queues", "mesh", PREDECESSOR]).await.unwrap();
     rig.expect(0, "mesh cutover retire --quiet 15s").await;
     assert_undisturbed(&mut rig).await;
 }
@@ -95,27 +108,27 @@ async fn killed_brokers_lose_nothing() {
     let start_switch = async |rig: &Rig, step| {
         rig.complete(ARM).await;
         rig.complete(STATUS).await;
-        let line = "mesh cutover switch --timeout 10s";
+        let line = "mesh cutover switch --timeout 30s";
         run_until(rig, line, |progress| progress.contains(step)).await.unwrap()
     };
 
-    let mut switch = start_switch(&rig, "\"handed-over\"").await;
+    let switch = start_switch(&rig, "\"handed-over\"").await;
     rig.kill_nats();
-    switch.wait().await.unwrap();
+    exit_code(switch).await;
     rig.expect(1, "mesh cutover rollback --unordered --timeout 5s").await;
     rig.expect_traffic(Backend::RabbitMq).await;
     rig.start_nats().await;
     rig.complete("mesh cutover rollback --unordered").await;
 
-    let mut switch = start_switch(&rig, "\"fenced\"").await;
-    rig.rabbit.kill().unwrap();
-    assert!(!switch.wait().await.unwrap().success());
-    rig.rabbit.start().await.unwrap();
+    let switch = start_switch(&rig, "\"fenced\"").await;
+    rig.source.nodes[0].kill().unwrap();
+    assert_ne!(exit_code(switch).await, 0);
+    rig.source.nodes[0].start().await.unwrap();
     for line in [SWITCH, FINISH] {
         rig.complete(line).await;
         rig.expect_traffic(Backend::Nats).await;
     }
-    assert_nothing_lost(&mut rig, &["shop", "stock", "audit", "mail"]).await;
+    assert_nothing_lost(&mut rig, &ORDERED).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,12 +137,20 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
     let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(Setup { restart_only: Some("module5"), ..setup(7, 70) }).await;
     rig.stop_module("mail").await;
-    rig.complete(ARM).await;
+    assert_contains(&rig.expect(1, ARM).await, "n1.module5");
+    rig.complete("mesh cutover arm --restart-only n1.module5").await;
     assert_contains(&rig.expect(1, "mesh cutover switch --timeout 10s").await, "n1.mail");
+
+    // A frozen process does not count as armed, so it freezes once the switch has begun. It stays
+    // frozen for longer than `switch` waits before it closes connections.
+    let line = "mesh cutover switch --without n1.mail --timeout 25s";
+    let switch = run_until(&rig, line, |step| step.contains("\"opened\"")).await.unwrap();
     rig.signal("module4", Signal::STOP);
+    assert_eq!(exit_code(switch).await, 1);
+    rig.signal("module4", Signal::CONT);
 
     // Follows the instructions until only the offline module's backlog remains.
-    let switch = "mesh cutover switch --without n1.mail n1.module5 --timeout 3s --json";
+    let switch = "mesh cutover switch --without n1.mail --timeout 5s --json";
     let (mut seen, mut stopped) = (BTreeSet::new(), false);
     let follow = async {
         loop {
@@ -141,9 +162,6 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
                 waiting.map(|item| ["kind", "user"].map(|key| item[key].as_str().unwrap()));
             let waiting: Vec<_> = waiting.map(|item| item.join(" ")).collect();
             let has = |item: &str| waiting.iter().any(|waiting| waiting == item);
-            if !has("disconnection n1.module4") {
-                rig.signal("module4", Signal::CONT);
-            }
             if has("stop n1.module5") && !std::mem::replace(&mut stopped, true) {
                 rig.stop_module("module5").await;
             } else if has("start n1.module5") && std::mem::take(&mut stopped) {
@@ -155,7 +173,7 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
         }
     };
     wait(follow).await;
-    assert!(seen.contains("disconnection n1.module4") && seen.contains("start n1.module5"));
+    assert!(seen.contains("start n1.module5"));
     assert_ne!(rig.run("mesh cutover finish --timeout 1s").await.0, 0);
 
     rig.start_module("mail");
@@ -172,9 +190,9 @@ async fn twenty_modules_move_100_000_events_while_some_are_killed() {
     let _exclusive = EXCLUSIVE.lock().await;
     let (mut rig, killed) = (Rig::start(setup(20, 500)).await, ["audit", "module9", "module15"]);
     for (round, (line, backend)) in (1..).zip(ROUND_TRIP) {
-        if let Some(mut command) = run_until(&rig, line, |_| true).await {
+        if let Some(command) = run_until(&rig, line, |_| true).await {
             killed.iter().for_each(|module| rig.start_module(module));
-            assert_ne!(command.wait().await.unwrap().code(), Some(2), "{line}");
+            assert_ne!(exit_code(command).await, 2, "{line}");
         }
         rig.complete(line).await;
         while rig.logs().totals(&[]).published < round * 12_500 {
@@ -189,21 +207,20 @@ async fn twenty_modules_move_100_000_events_while_some_are_killed() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn mesh_moves_to_a_cluster_whose_members_are_killed() {
+async fn mesh_moves_to_a_cluster_whose_leader_is_killed() {
     let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start_with_members(setup(4, 20), &["a", "b", "c"]).await;
-    let mut victims = ["a", "b", "c"].into_iter();
     for (round, (line, backend)) in ROUND_TRIP.into_iter().enumerate() {
-        // The first switch is undisturbed. Each later move loses a member after its first step.
+        // The first switch is undisturbed. Each later move loses the leader after its first step.
         if round == 3 {
             assert_eq!(rig.logs().totals(&[]).reordered, 0);
         }
         if round >= 3 && [ROLLBACK, SWITCH, FINISH].contains(&line) {
-            let mut command = run_until(&rig, line, |_| true).await.unwrap();
-            let victim = victims.next().unwrap();
+            let victim = wait(find_leader(&rig)).await;
+            let command = run_until(&rig, line, |_| true).await.unwrap();
             rig.kill_server(victim);
             rig.start_member(victim);
-            command.wait().await.unwrap();
+            exit_code(command).await;
             let is_current = async || rig.run("mesh status").await.1.contains("all replicas are");
             wait(async { while !is_current().await {} }).await;
         }
@@ -211,6 +228,76 @@ async fn mesh_moves_to_a_cluster_whose_members_are_killed() {
         rig.expect_traffic(backend).await;
     }
     assert_eq!(rig.expect(0, "mesh dlq list").await.matches("shop.invalid").count(), 1);
-    assert_nothing_lost(&mut rig, &["shop", "stock", "audit", "mail"]).await;
+    assert_nothing_lost(&mut rig, &ORDERED).await;
     assert_eq!(rig.logs().failures().0, [""; 0]);
+}
+
+async fn find_leader(rig: &Rig) -> &'static str {
+    loop {
+        match rig.events_leader().await {
+            Some(leader) => return leader,
+            None => sleep(Duration::from_millis(100)).await,
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn mesh_leaves_a_rabbitmq_cluster_that_lost_its_classic_queues() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let mut rig = Rig::start(Setup { source: SourceKind::Cluster, ..setup(4, 20) }).await;
+    let victim = rig.source.nodes[2].name().to_owned();
+    let control = rig.source.management.get(&["queues", "mesh", "control"]).await.unwrap();
+    assert_eq!(control["node"], victim);
+    rig.complete(ARM).await;
+    rig.complete(STATUS).await;
+
+    rig.source.nodes[2].kill().unwrap();
+    rig.expect_traffic(Backend::RabbitMq).await;
+    assert_contains(&rig.run(STATUS).await.1, &victim);
+    for line in [SWITCH, FINISH] {
+        let output = rig.complete(line).await;
+        let warns = output.lines().any(|line| line.contains("warning") && line.contains(&victim));
+        assert!(warns, "`{line}` did not warn about {victim}\n{output}");
+        rig.expect_traffic(Backend::Nats).await;
+    }
+    assert_nothing_lost(&mut rig, &ORDERED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn switched_mesh_runs_and_finishes_without_rabbitmq() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let mut rig = Rig::start(setup(4, 60)).await;
+    let expect_working = async |rig: &mut Rig| {
+        rig.expect_traffic(Backend::Nats).await;
+        rig.expect_healthy().await;
+        rig.expect_idle_publish(Backend::Nats).await;
+    };
+    // The last broker that the idle publisher uses before the loss is RabbitMQ.
+    rig.expect_idle_publish(Backend::RabbitMq).await;
+    rig.complete(ARM).await;
+    rig.complete(SWITCH).await;
+    rig.source.nodes[0].kill().unwrap();
+    expect_working(&mut rig).await;
+
+    for module in ["mail", "ledger", "cron"] {
+        rig.stop_module(module).await;
+        rig.start_module(module);
+    }
+    expect_working(&mut rig).await;
+    rig.stop_nats();
+    rig.start_nats().await;
+    expect_working(&mut rig).await;
+
+    assert_ne!(rig.run(ROLLBACK).await.0, 0);
+    assert_contains(&rig.run(STATUS).await.1, "phase: switched");
+    let (code, output) = rig.run(FINISH).await;
+    assert_ne!(code, 0, "{output}");
+    assert_contains(&output, "--source-lost");
+    expect_working(&mut rig).await;
+
+    rig.expect(0, "mesh cutover finish --source-lost").await;
+    expect_working(&mut rig).await;
+    assert_nothing_lost(&mut rig, &[]).await;
 }

@@ -6,14 +6,14 @@ use std::fs;
 
 use mesh_cutover::FileJournal;
 use mesh_tests::amqp::{assert_contains, wait_until};
-use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, run_module};
+use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, SourceKind, run_module};
 
 const RUNBOOK: &str = include_str!("../../../../../docs/cutover.md");
 
 fn setup(modules: usize, rate: u32) -> Setup {
     let module_arguments = &["--nocapture", "--exact", "cutover::module"];
     let mesh = env!("CARGO_BIN_EXE_mesh").into();
-    Setup { mesh, module_arguments, modules, rate, restart_only: None }
+    Setup { mesh, module_arguments, modules, rate, restart_only: None, source: SourceKind::Node }
 }
 
 /// The entry point of the module processes. In a normal test run, it does nothing.
@@ -22,20 +22,35 @@ async fn module() {
     run_module().await;
 }
 
-/// Stops the mesh and checks that no event was lost, duplicated or reordered, and nothing failed.
+/// Stops the mesh and checks that no event was lost, repeated or reordered, and nothing failed.
 async fn assert_undisturbed(rig: &mut Rig) {
     let logs = rig.stop().await;
     let totals = logs.totals(&[]);
-    assert_eq!((totals.lost, totals.duplicated, totals.reordered), (0, 0, 0), "{totals:?}");
-    assert_eq!(logs.failures(), (vec![], vec![]));
+    let (publishes, calls) = logs.failures();
+    let problems = [logs.repeats(), publishes, calls].concat();
+    assert!(problems.is_empty(), "repeats and failures: {problems:#?}\n{totals:?}");
+    assert_eq!((totals.lost, totals.reordered), (0, 0), "{totals:?}");
+}
+
+/// Returns the first command with `verb` in the runbook's shell blocks, without its comment.
+fn runbook_line(verb: &str) -> &'static str {
+    let blocks = RUNBOOK.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let mut lines = blocks.flat_map(str::lines).filter_map(|line| line.split('#').next());
+    lines.find(|line| line.starts_with(&format!("mesh cutover {verb}"))).unwrap()
+}
+
+/// Runs a command of the runbook once, and checks that the whole mesh then works on `backend`.
+async fn move_to(rig: &mut Rig, verb: &str, backend: Backend) {
+    rig.expect(0, runbook_line(verb)).await;
+    rig.expect_idle_publish(backend).await;
+    rig.expect_traffic(backend).await;
+    rig.expect_healthy().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn runbook_moves_a_running_mesh() {
-    let mut rig = Rig::start(setup(4, 60)).await;
-    let blocks = RUNBOOK.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-    let lines = blocks.flat_map(str::lines).filter(|line| line.starts_with("mesh cutover "));
+    let mut rig = Rig::start(Setup { source: SourceKind::FromEnvironment, ..setup(4, 60) }).await;
     let printed = rig.dir.path().join("tail.log");
     let (stdout, dir) = (fs::File::create(&printed).unwrap().into(), rig.dir.path());
     let _tail = crate::event::start_tail(dir, "", stdout).await;
@@ -46,33 +61,30 @@ async fn runbook_moves_a_running_mesh() {
             .mesh_id()
     };
     let original_id = mesh_id(&rig);
-    let mut moves = Vec::new();
-    for line in lines {
-        let verb = line.split(' ').nth(2).unwrap();
-        match verb {
-            "plan" => check_plan(&rig, line).await,
-            "retire" => assert_contains(&rig.expect(1, line).await, PREDECESSOR),
-            _ => drop(rig.complete(line).await),
-        }
-        if matches!(verb, "switch" | "rollback" | "finish") {
-            moves.push(verb);
-        }
-        let on_nats = moves.last().is_some_and(|verb| *verb != "rollback");
-        rig.expect_traffic(if on_nats { Backend::Nats } else { Backend::RabbitMq }).await;
-        if verb == "arm" {
-            assert_contains(&rig.expect(2, "mesh cutover finish").await, "cannot finish");
-            let _other = FileJournal::lock(&rig.dir.path().join(".mesh/cutover")).unwrap();
-            assert_contains(&rig.expect(2, "mesh cutover switch").await, "another");
-        }
-    }
-    assert_eq!(moves, ["switch", "rollback", "switch", "finish"]);
+
+    check_plan(&rig, runbook_line("plan")).await;
+    // Nothing comes between `arm` and `switch`, so a slow call can still be running on RabbitMQ.
+    rig.expect(0, runbook_line("arm")).await;
+    move_to(&mut rig, "switch", Backend::Nats).await;
+    move_to(&mut rig, "rollback", Backend::RabbitMq).await;
+
+    rig.expect(0, runbook_line("arm")).await;
+    rig.expect_traffic(Backend::RabbitMq).await;
+    assert_contains(&rig.expect(2, "mesh cutover finish").await, "cannot finish");
+    let other_command = FileJournal::lock(&rig.dir.path().join(".mesh/cutover")).unwrap();
+    assert_contains(&rig.expect(2, "mesh cutover switch").await, "another");
+    drop(other_command);
+    move_to(&mut rig, "switch", Backend::Nats).await;
+    move_to(&mut rig, "finish", Backend::Nats).await;
+
+    // The predecessor stays connected, so `retire` waits for its whole timeout.
+    let retire = runbook_line("retire").split("--timeout").next().unwrap();
+    assert_contains(&rig.expect(1, &format!("{retire} --timeout 5s")).await, PREDECESSOR);
 
     let letters = rig.expect(0, "mesh dlq list").await;
     assert_eq!(letters.matches("shop.invalid").count(), 1, "{letters}");
-    let users = rig.rabbit.management().get(&["users"]).await.unwrap();
-    let users: Vec<_> = users.as_array().unwrap().iter().map(|user| &user["name"]).collect();
-    assert_eq!(users, ["mesh-test", PREDECESSOR]);
-    assert!(rig.predecessor.is_connected().await);
+    assert_eq!(rig.source.management.names("users").await.unwrap(), rig.source.other_users);
+    assert!(rig.source.predecessor.is_connected().await);
     assert_undisturbed(&mut rig).await;
     let ids = rig.logs().records().filter_map(|(_, _, record)| match record {
         Record::Published { stream, number, started, .. } if *started > tail_started => {
@@ -96,7 +108,7 @@ async fn check_plan(rig: &Rig, line: &str) {
     let state = async || {
         let files = ["credentials", ".mesh"].map(|dir| fs::read_dir(rig.dir.path().join(dir)));
         let files = files.map(|dir| dir.unwrap().count());
-        (rig.rabbit.management().get(&["definitions"]).await.unwrap(), files)
+        (rig.source.management.get(&["definitions"]).await.unwrap(), files)
     };
     let before = state().await;
     rig.expect(0, line).await;

@@ -1,0 +1,76 @@
+//! The AMQP broker on which the mesh starts.
+
+use std::collections::BTreeSet;
+
+use super::Predecessor;
+use crate::servers::rabbit::{ExternalBroker, Management, RabbitConfig, RabbitServer};
+use crate::servers::{Certificate, Port};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SourceKind {
+    /// A private RabbitMQ node.
+    Node,
+    /// Three private nodes. Clients use the first, and the last holds the classic queues.
+    Cluster,
+    /// The broker in `MESH_TEST_AMQP_URL` if that is set, and otherwise a private node.
+    FromEnvironment,
+}
+
+pub struct Source {
+    pub predecessor: Predecessor,
+    pub management: Management,
+    /// The users that existed before the mesh was deployed.
+    pub other_users: BTreeSet<String>,
+    /// Empty for an external broker.
+    pub nodes: Vec<RabbitServer>,
+    pub(super) url: String,
+    pub(super) fingerprint: String,
+    _external: Option<ExternalBroker>,
+}
+
+impl Source {
+    /// Prepares a broker for `users`. A private one accepts plain AMQP on `port`.
+    pub(super) async fn start(kind: SourceKind, port: &Port, users: Vec<String>) -> Self {
+        if kind == SourceKind::FromEnvironment
+            && let Some(broker) = ExternalBroker::from_environment(users).await
+        {
+            return Self::external(broker).await;
+        }
+        let config = RabbitConfig::new()
+            .plain_listener(port.address())
+            .definitions(Predecessor::definitions())
+            // RabbitMQ's default, which the fixture shortens.
+            .with("collect_statistics_interval = 5000");
+        let mut nodes = vec![RabbitServer::launch(config).await.unwrap()];
+        if kind == SourceKind::Cluster {
+            for name in ["rabbit2", "rabbit3"] {
+                nodes.push(nodes[0].launch_peer(name).await.unwrap());
+            }
+        }
+        Self {
+            predecessor: Predecessor::connect(port.address()).await,
+            management: nodes[0].management().clone(),
+            other_users: nodes[0].management().names("users").await.unwrap(),
+            url: format!("amqps://{}/mesh", nodes[0].address()),
+            fingerprint: nodes[0].fingerprint(),
+            nodes,
+            _external: None,
+        }
+    }
+
+    async fn external(broker: ExternalBroker) -> Self {
+        let definitions = Predecessor::definitions_in(&broker.vhost).to_json();
+        broker.management.post(&["definitions"], &definitions).await.unwrap();
+        let certificate = Certificate::local().unwrap();
+        let address = broker.serve_tls(&certificate).await.unwrap();
+        Self {
+            predecessor: Predecessor::connect_to(broker.plain_address, &broker.vhost).await,
+            management: broker.management.clone(),
+            other_users: broker.management.names("users").await.unwrap(),
+            url: format!("amqps://{address}/{}", broker.vhost),
+            fingerprint: certificate.fingerprint(),
+            nodes: Vec::new(),
+            _external: Some(broker),
+        }
+    }
+}
