@@ -247,7 +247,7 @@ fn plot(logs: &Logs, samples: &[Sample]) -> Result<String> {
         ("published on NATS", blue, published(Backend::Nats)),
         ("handled", BLACK.stroke_width(1), rates(handled_times(logs))),
     ];
-    let top = series.iter().flat_map(|(.., rates)| rates).copied().fold(1.0, f64::max) * 1.35;
+    let top = series.iter().flat_map(|(.., rates)| rates).copied().fold(1.0, f64::max) * 1.5;
 
     let mut svg = String::new();
     let root = SVGBackend::with_string(&mut svg, (880, 340)).into_drawing_area();
@@ -278,7 +278,7 @@ fn plot(logs: &Logs, samples: &[Sample]) -> Result<String> {
         chart.draw_series([PathElement::new(points, style)])?.label(name).legend(key);
     }
     let mut legend = chart.configure_series_labels();
-    legend.position(SeriesLabelPosition::LowerRight).label_font(font);
+    legend.position(SeriesLabelPosition::UpperMiddle).label_font(font);
     legend.background_style(WHITE).border_style(GREY).draw()?;
     root.present()?;
     drop(chart);
