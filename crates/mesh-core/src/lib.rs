@@ -3,6 +3,7 @@
 pub mod binding;
 pub mod catalog;
 pub mod credential;
+pub mod cutover;
 pub mod dead_letter;
 pub mod declaration;
 pub mod event;

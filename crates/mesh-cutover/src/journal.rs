@@ -20,9 +20,9 @@ pub enum Phase {
     Idle,
     /// `arm` has started.
     Arming,
-    /// The target's consumers are paused, and the users have both credentials.
+    /// The target refuses events, and the users have both credentials.
     Armed,
-    /// Publishers are being fenced, or consumers are being handed over.
+    /// New events go to the target, and the source is being drained.
     Switching,
     /// The target carries all events. A rollback is still possible.
     Switched,
@@ -70,7 +70,7 @@ impl fmt::Display for Phase {
 }
 
 /// The state that cannot be read from the brokers. Users are named as on AMQP.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) phase: Phase,
     /// The controller's user on the source.
@@ -85,12 +85,19 @@ pub(crate) struct Record {
     pub(crate) abandoned: BTreeSet<String>,
     /// Whether the restart-only modules have been stopped together with no backlog.
     pub(crate) stopped: bool,
-    /// The time of the first fence, in milliseconds since the Unix epoch.
+    /// The time of the switch, in milliseconds since the Unix epoch.
     pub(crate) switched_at: i64,
-    /// The connections that were open when each user's write permission changed.
+    /// The connections that were open after each user's latest restriction, and have yet to end.
     pub(crate) closing: BTreeMap<String, Vec<String>>,
-    /// The earliest time for the next attempt of each failed handover, in milliseconds.
-    pub(crate) retry_at: BTreeMap<String, i64>,
+    /// Since when each user has had a process that does not answer, in milliseconds.
+    #[serde(default)]
+    pub(crate) silent_since: BTreeMap<String, i64>,
+    /// The modules whose queues were proven empty.
+    #[serde(default)]
+    pub(crate) drained: BTreeSet<String>,
+    /// Whether `finish` has given up the source.
+    #[serde(default)]
+    pub(crate) source_lost: bool,
     pub(crate) unordered: bool,
     /// The number of messages that stay on the source. It is set once `finish` has read the queues
     /// for the last time.

@@ -1,18 +1,23 @@
 #![doc = include_str!("../README.md")]
 
+mod drain;
 #[cfg(all(feature = "files", unix))]
 mod files;
 mod finish;
 mod hosts;
 mod journal;
+mod observation;
 mod plan;
+mod processes;
 mod report;
 mod retire;
 mod rollback;
 mod status;
 mod switch;
+mod target;
+mod wait;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,10 +37,10 @@ use mesh_core::port::{
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 pub use report::*;
 pub use retire::retire;
+use wait::{Reported, Round};
 
 /// The maximum number of concurrent requests.
 const CONCURRENCY: usize = 32;
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum age of the source's statistics.
 const STATISTICS_LAG: Duration = Duration::from_secs(10);
 
@@ -73,7 +78,10 @@ pub struct Ports {
     pub accounts: Arc<dyn BrokerAccounts>,
     /// The controller's connection to the target broker, or the reason why there is none.
     pub target: Result<Connection, TransportError>,
-    /// The target broker's clients.
+    /// The controller's connection to the modules' account on the target, for requests to their
+    /// processes. With a single account, it is a clone of `target`.
+    pub requests: Result<Connection, TransportError>,
+    /// The target broker's clients. Only a cutover with restart-only modules depends on them.
     pub clients: Arc<dyn ClientDirectory>,
     /// The distribution of credentials.
     pub credentials: Arc<dyn Credentials>,
@@ -101,6 +109,8 @@ pub struct Cutover {
     ports: Ports,
     hosts: Option<Arc<dyn Hosts>>,
     users: Vec<User>,
+    restart_only: BTreeSet<String>,
+    reported: parking_lot::Mutex<Reported>,
     timeout: Duration,
     observer: Box<dyn Fn(&Progress) + Send + Sync>,
 }
@@ -110,6 +120,7 @@ struct User {
     principal: Principal,
     name: String,
     appends: bool,
+    is_ordered: bool,
     consumer: Option<ConsumerRef>,
 }
 
@@ -125,7 +136,15 @@ impl Cutover {
     pub fn new(mesh: Mesh, ports: Ports) -> Self {
         let mut users = Vec::new();
         let mut add = |principal: Principal, appends, consumer| {
-            users.push(User { name: principal.amqp_user(), principal, appends, consumer });
+            let is_ordered = matches!(&principal, Principal::Module { module, .. }
+                if mesh.module(module).is_some_and(|module| module.manifest.delivery.ordered));
+            users.push(User {
+                name: principal.amqp_user(),
+                principal,
+                appends,
+                is_ordered,
+                consumer,
+            });
         };
         for instance in mesh.instances() {
             let Some(module) = mesh.module(&instance.module) else { continue };
@@ -143,13 +162,29 @@ impl Cutover {
             add(Principal::Person { name: name.clone() }, false, None);
         }
         let timeout = Duration::from_secs(60);
-        Self { mesh, ports, hosts: None, users, timeout, observer: Box::new(|_| {}) }
+        Self {
+            mesh,
+            ports,
+            hosts: None,
+            users,
+            restart_only: BTreeSet::new(),
+            reported: Default::default(),
+            timeout,
+            observer: Box::new(|_| {}),
+        }
     }
 
     /// Makes `arm` wait for outstanding builds, and `finish` for every node. Default: `None`.
     #[must_use]
     pub fn with_hosts(self, hosts: Option<Arc<dyn Hosts>>) -> Self {
         Self { hosts, ..self }
+    }
+
+    /// Tells `plan` and `arm` that these users, which cannot switch live, work on the target after a
+    /// restart. Any other such user is a blocker, because it may speak only AMQP. Default: none.
+    #[must_use]
+    pub fn with_restart_only(self, users: &BTreeSet<Principal>) -> Self {
+        Self { restart_only: users.iter().map(Principal::amqp_user).collect(), ..self }
     }
 
     /// Sets how long a command waits before it returns an incomplete [`Status`]. Default: 60 s.
@@ -160,7 +195,7 @@ impl Cutover {
         Self { timeout, ..self }
     }
 
-    /// Calls `observer` after each completed step.
+    /// Calls `observer` after each completed step, and up to once a second while a command waits.
     #[must_use]
     pub fn with_progress(self, observer: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
         Self { observer: Box::new(observer), ..self }
@@ -187,6 +222,13 @@ impl Cutover {
 
     async fn save(&self, record: &Record) -> Result<()> {
         record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))
+    }
+
+    /// Changes the record, and saves it if it differs.
+    async fn update(&self, record: &mut Record, change: impl FnOnce(&mut Record)) -> Result<()> {
+        let before = record.clone();
+        change(record);
+        if *record == before { Ok(()) } else { self.save(record).await }
     }
 
     /// Returns the filters of each module's consumer.
@@ -218,19 +260,6 @@ impl Cutover {
 
     fn target_admin(&self) -> Result<&dyn Administration> {
         Ok(&**self.target()?.administration().map_err(broker(TARGET))?)
-    }
-
-    fn deadline(&self) -> Duration {
-        self.ports.clock.monotonic().saturating_add(self.timeout)
-    }
-
-    /// Waits for the next poll. Returns `false` at once if `deadline` has passed.
-    async fn tick(&self, deadline: Duration) -> bool {
-        let has_time = self.ports.clock.monotonic() < deadline;
-        if has_time {
-            self.ports.clock.sleep(POLL_INTERVAL).await;
-        }
-        has_time
     }
 
     fn report(&self, step: &'static str, user: Option<&User>, message: impl Into<String>) {

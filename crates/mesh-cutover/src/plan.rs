@@ -9,9 +9,10 @@ use mesh_core::manifest::SyncInterval;
 use mesh_core::port::QueueInfo;
 use mesh_core::topology::{AmqpExchange, ConsumerSpec, StreamName, Topology, is_lavinmq};
 
-use crate::status::Observation;
+use crate::observation::Observation;
 use crate::{
-    ACCOUNTS, Cutover, Finding, Phase, Plan, Result, SOURCE, UserState, WaitingKind, all, broker,
+    ACCOUNTS, Cutover, Finding, Phase, Plan, Record, Result, SOURCE, UserState, WaitingKind, all,
+    broker,
 };
 
 /// The prefixes of the mesh's queues for tools, replies, locks and at-most-once subscriptions.
@@ -62,7 +63,7 @@ impl Cutover {
         survey.source_error.take().map_or(Ok(()), Err)?;
         let mut found = Assessment::default();
         for seen in &survey.users {
-            self.assess_user(seen, record.phase, &mut found).await;
+            self.assess_user(seen, &record, &mut found).await;
         }
         let consumers: Vec<_> = self.consumers().collect();
         let queues = all(consumers.iter().map(|(_, consumer)| self.ports.accounts.queue(consumer)));
@@ -91,12 +92,13 @@ impl Cutover {
             users: survey.status.users,
             consumers: survey.status.consumers,
             blockers: found.blockers.into_list(usize::MAX),
-            warnings: found.warnings.into_list(20),
+            warnings: [survey.status.warnings, found.warnings.into_list(20)].concat(),
             changes: found.changes.into_list(5),
         })
     }
 
-    async fn assess_user(&self, seen: &Observation<'_>, phase: Phase, found: &mut Assessment) {
+    async fn assess_user(&self, seen: &Observation<'_>, record: &Record, found: &mut Assessment) {
+        let phase = record.phase;
         let (user, name, Assessment { blockers, warnings, .. }) =
             (seen.user, &seen.user.name, found);
         if let Principal::Module { module, .. } = &user.principal {
@@ -108,12 +110,20 @@ impl Cutover {
                 let text = "has no account of its own on the source; create one and use it";
                 blockers.add("no-account", name, text);
             }
-            if seen.state == UserState::RestartOnly {
-                let text = "must be restarted to switch; name it in `switch --without`";
-                warnings.add("restart-only", name, text);
-            } else if seen.state == UserState::Offline {
+            if seen.state == UserState::Offline {
                 let text = "is offline; start it or name it in `switch --without`";
                 warnings.add("offline", name, text);
+            }
+        }
+        if seen.state == UserState::RestartOnly && (user.is_module() || user.appends) {
+            if self.restart_only.contains(name)
+                || phase.is_active() && record.restart_only.contains(name)
+            {
+                warnings.add("restart-only", name, "must be restarted during `switch`");
+            } else {
+                let text = "cannot switch live, and may speak only AMQP; relink it, or name it in \
+                    `--restart-only` if it works with a NATS credential";
+                blockers.add("unknown-client", name, text);
             }
         }
         if phase == Phase::Idle && seen.target.is_some_and(|state| state.backlog() > 0) {
@@ -152,7 +162,8 @@ impl Cutover {
             warnings.add("classic-queue", name, text);
         }
         if let Some(limit) = old.delivery_limit.filter(|limit| *limit < LOW_DELIVERY_LIMIT) {
-            let text = format!("its queue allows {limit} redeliveries, and each close uses one");
+            let text =
+                format!("its queue allows {limit} redeliveries, and each lost connection uses one");
             warnings.add("low-delivery-limit", name, text);
         }
         if old.dead_letter_exchange.as_deref() != Some(AmqpExchange::EventsDead.as_str()) {

@@ -15,6 +15,7 @@ use crate::Phase;
 #[expect(missing_docs, reason = "each variant is named after a command")]
 pub enum Command {
     Arm,
+    Status,
     Switch,
     Finish,
     Rollback,
@@ -25,6 +26,7 @@ impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Arm => "arm",
+            Self::Status => "status",
             Self::Switch => "switch",
             Self::Finish => "finish",
             Self::Rollback => "rollback",
@@ -131,6 +133,9 @@ pub struct ConsumerStatus {
     pub source_backlog: Option<u64>,
     /// The number of pending and unacknowledged messages on the target, if known.
     pub target_backlog: Option<u64>,
+    /// The number of delivered and unacknowledged events on the source, as the armed processes
+    /// report it. They are not part of `source_backlog`.
+    pub source_unacknowledged: Option<u64>,
 }
 
 /// The broker that delivers a consumer's events.
@@ -140,11 +145,11 @@ pub struct ConsumerStatus {
 pub enum ConsumerPhase {
     /// The source delivers all events.
     Source,
-    /// The source delivers its backlog, while the target stores new events.
+    /// The source delivers its backlog, and the target the new events.
     DrainingSource,
     /// The consumer has been handed over.
     Target,
-    /// In a rollback, the target delivers its backlog, while the source stores new events.
+    /// In a rollback, the target delivers its backlog, and the source the new events.
     DrainingTarget,
 }
 
@@ -175,7 +180,7 @@ pub enum WaitingKind {
     Stop,
     /// The operator must start this module, with its current credential.
     Start,
-    /// The user has regained its permissions on the source, so `switch` must be repeated.
+    /// A restriction or the marker has vanished, so `switch` must be repeated.
     Fence,
     /// A broker must become reachable.
     Broker,
@@ -183,11 +188,11 @@ pub enum WaitingKind {
     Controller,
 }
 
-/// A completed step.
+/// A completed step, or a condition that a command is still waiting for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Progress {
-    /// A stable identifier, such as `fenced` or `handed-over`.
+    /// A stable identifier, such as `opened` or `handed-over`. A condition has `draining` or `waiting`.
     pub step: &'static str,
     /// The user that it concerns.
     pub user: Option<String>,

@@ -1,61 +1,64 @@
-//! Returning the mesh to the source.
+//! Returning the mesh to the source. No connection is closed, and no step waits for a handler
+//! before the source delivers again.
 
 use std::collections::BTreeSet;
 
-use mesh_bus::genesis::{oldest_unsettled, set_events_fenced};
-use mesh_core::port::{ErrorKind, Resource};
+use mesh_bus::genesis::oldest_unsettled;
+use mesh_core::cutover::QueueAccess;
+use mesh_core::port::{Resource, Restrictions};
 use mesh_core::topology::StreamName;
 
-use crate::status::{Observation, Survey};
+use crate::observation::Observation;
+use crate::status::Survey;
 use crate::{
-    Command, ConsumerPhase, Cutover, Finding, POLL_INTERVAL, Phase, Record, Result, Status, TARGET,
-    all, blocked, broker, storage,
+    Command, Cutover, Finding, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker,
+    storage,
 };
+
+/// What one run of `rollback` has done so far.
+#[derive(Default)]
+struct Run {
+    /// `None` until the traffic has been moved.
+    events: Option<Events>,
+    /// The restart-only modules that were given their target credential to drain the target.
+    promoted: BTreeSet<String>,
+    handed_back: BTreeSet<String>,
+}
+
+/// Whether the target accepts events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Events {
+    Open,
+    Closed,
+}
 
 impl Cutover {
     /// Returns all traffic to the source, drains the target and withdraws the target credentials.
     ///
-    /// With `unordered`, the source delivers again at once, so its events can overtake those on the
-    /// target. This also works in the middle of `switch`, and starts while the target is down.
+    /// With `unordered`, it also works in the middle of `switch`, and starts while the target is
+    /// down. Events on the source can then overtake those on the target.
     ///
     /// # Errors
-    /// Fails once `finish` has started to replace credentials. Without `unordered`, it also fails
-    /// in the middle of `switch`, and after it if the target is down.
+    /// Fails once `finish` has started to replace credentials, and after `switch` if the source is
+    /// down. Without `unordered`, it also fails in the middle of `switch`, and after it if the
+    /// target is down. Nothing has changed in these cases.
     pub async fn rollback(&self, unordered: bool) -> Result<Status> {
         let mut phases =
             vec![Phase::Idle, Phase::Arming, Phase::Armed, Phase::Switched, Phase::RollingBack];
         phases.extend(unordered.then_some(Phase::Switching));
         let mut record = self.begin(Command::Rollback, &phases).await?;
-        let is_unswitched = matches!(record.phase, Phase::Arming | Phase::Armed);
-        let is_down = async {
-            self.target_admin()?.inspect(StreamName::Events).await.map_err(broker(TARGET))
-        };
-        let is_down = (is_unswitched || (record.phase == Phase::Switched && !unordered))
-            && is_down.await.is_err();
-        if is_down && !is_unswitched {
-            let message = "the target is unreachable; wait, or use `rollback --unordered`";
-            return Err(blocked("target-unreachable", message));
-        }
-        if record.phase != Phase::Idle {
-            if is_down {
-                // `arm` can continue from here, so the journal must not describe a rollback.
+        match record.phase {
+            Phase::Idle => {}
+            // No traffic has moved, so neither broker is needed. `arm` can continue from here too.
+            Phase::Arming | Phase::Armed => {
+                self.update(&mut record, |record| record.phase = Phase::Arming).await?;
                 record.restart_only.clear();
-            } else if is_unswitched {
-                // No permission has changed, so no connection has to be closed.
-                record.closing =
-                    self.users.iter().map(|user| (user.name.clone(), Vec::new())).collect();
-                record.restart_only.clear();
-            } else if record.phase != Phase::RollingBack {
-                (record.closing, record.stopped) = Default::default();
+                self.disarm(&mut record).await?;
             }
-            record.unordered |= unordered && !is_down;
-            // Nobody has been sent to an unreachable target before `switch`, so it can be skipped.
-            record.phase = if is_down { Phase::Arming } else { Phase::RollingBack };
-            self.save(&record).await?;
-            if is_down || self.hand_back(&mut record).await? {
-                self.restore(&record.staged).await?;
-                record = Record { restart_only: record.restart_only, ..Record::default() };
-                self.save(&record).await?;
+            _ => {
+                record.unordered |= unordered;
+                self.start_rollback(&mut record).await?;
+                self.hand_back(&mut record).await?;
             }
         }
         let mut status = self.outcome(&record, Phase::Idle).await;
@@ -72,67 +75,132 @@ impl Cutover {
         Ok(status)
     }
 
-    /// Returns whether the target has been fenced and drained.
-    async fn hand_back(&self, record: &mut Record) -> Result<bool> {
-        let (deadline, topology) = (self.deadline(), self.topology()?);
-        if record.unordered {
-            all(self.consumers().map(|(user, _)| self.deny_consume(user, false))).await?;
-        }
-        if !self.set_fences(record, false, deadline).await? || self.ports.target.is_err() {
-            return Ok(false);
-        }
-        let (admin, mut is_fenced, mut promoted) = (self.target_admin()?, false, BTreeSet::new());
-        loop {
-            let mut survey = self.survey(record).await;
-            survey.source_error.take().map_or(Ok(()), Err)?;
-            if is_fenced && survey.target_error.is_none() && self.has_uncounted(&survey).await? {
-                if self.tick(deadline).await {
-                    continue;
-                }
-                return Ok(false);
+    /// Checks the brokers, journals the rollback, and allows writing to the source.
+    async fn start_rollback(&self, record: &mut Record) -> Result<()> {
+        let mut survey = self.survey(record).await;
+        survey.source_error.take().map_or(Ok(()), Err)?;
+        if record.phase != Phase::RollingBack {
+            if survey.target_error.is_some() && !record.unordered {
+                let message = "the target is unreachable; wait, or use `rollback --unordered`";
+                return Err(blocked("target-unreachable", message));
             }
-            if survey.target_error.is_none() {
-                // A restart-only module needs an open target until it stops with no backlog there.
-                let mut may_fence = true;
-                for seen in &survey.users {
-                    if record.restart_only.contains(&seen.user.name) {
-                        let has_backlog = seen.backlog(record.phase) > 0;
-                        may_fence &= !has_backlog && !seen.on_target;
-                        if has_backlog && promoted.insert(&seen.user.name) {
-                            record.stopped = false;
-                            self.save(record).await?;
-                            self.promote(seen.user).await?;
-                        }
-                    }
-                }
-                if !may_fence || !is_fenced {
-                    is_fenced = may_fence;
-                    match set_events_fenced(admin, &topology, is_fenced).await {
-                        Err(error) if error.kind() == ErrorKind::NotFound => {}
-                        result => result.map_err(broker(TARGET))?,
-                    }
-                    if is_fenced {
-                        self.report("target-fenced", None, "the target refuses new events");
-                        // Only a count after the fence proves that a consumer is drained.
-                        self.ports.clock.sleep(POLL_INTERVAL).await;
-                        continue;
-                    }
-                } else if !record.stopped {
-                    self.restore(&record.restart_only).await?;
-                    promoted.clear();
-                    record.stopped = true;
-                    self.save(record).await?;
-                }
-                all(survey.users.iter().map(|seen| self.return_consumer(seen, is_fenced))).await?;
-                let is_drained = survey.users.iter().all(|seen| seen.backlog(record.phase) == 0);
-                if is_fenced && is_drained && !survey.is_progressing() {
-                    return Ok(true);
-                }
-            }
-            if !survey.is_progressing() || !self.tick(deadline).await {
-                return Ok(false);
+            record.phase = Phase::RollingBack;
+            record.stopped = false;
+            record.closing.clear();
+            record.drained.clear();
+        }
+        self.save(record).await?;
+        let users = survey.users.iter().filter(|seen| seen.restrictions.is_some());
+        let changes = all(users.map(|seen| {
+            // Only an ordered module has to wait until the target is closed.
+            let deny_consume = !seen.may_read() && seen.user.is_ordered && !record.unordered;
+            self.restrict(seen.user, Restrictions { deny_append: false, deny_consume })
+        }));
+        changes.await.map(drop)
+    }
+
+    async fn hand_back(&self, record: &mut Record) -> Result<()> {
+        // An unordered rollback has already restored the service.
+        if self.ports.target.is_err() {
+            return Ok(());
+        }
+        let deadline = self.deadline();
+        let mut run = Run::default();
+        while self.repeats(self.hand_back_once(record, &mut run).await, deadline).await? {}
+        Ok(())
+    }
+
+    async fn hand_back_once(&self, record: &mut Record, run: &mut Run) -> Result<Round> {
+        let survey = self.survey(record).await.checked()?;
+        let remaining = self.keep_restart_only_on_target(record, &survey, run).await?;
+        let events = if remaining.iter().any(|seen| seen.user.appends) {
+            Events::Open
+        } else {
+            Events::Closed
+        };
+        if run.events != Some(events) {
+            self.move_to_source(&survey, events).await?;
+            run.events = Some(events);
+            // Only a count after the stream was closed proves that a consumer is drained.
+            return Ok(Round::Repeat);
+        }
+        if events == Events::Open {
+            return Ok(self.waiting(&survey));
+        }
+        if self.has_uncounted(&survey).await? {
+            return Ok(Round::Repeat);
+        }
+
+        for seen in
+            survey.users.iter().filter(|seen| seen.target.is_some_and(|it| it.backlog() == 0))
+        {
+            if run.handed_back.insert(seen.user.name.clone()) {
+                self.report("handed-back", Some(seen.user), "has nothing left on the target");
             }
         }
+        if remaining.is_empty() && !record.stopped {
+            self.restore(&record.restart_only).await?;
+            run.promoted.clear();
+            self.update(record, |record| record.stopped = true).await?;
+        }
+        let is_drained = survey.users.iter().all(|seen| seen.backlog(record.phase) == 0);
+        if !is_drained || !remaining.is_empty() || survey.is_progressing() {
+            return Ok(self.waiting(&survey));
+        }
+        self.disarm(record).await?;
+        Ok(Round::Done)
+    }
+
+    /// Returns the restart-only modules that still run on the target, or have to drain it.
+    async fn keep_restart_only_on_target<'s, 'u>(
+        &self,
+        record: &mut Record,
+        survey: &'s Survey<'u>,
+        run: &mut Run,
+    ) -> Result<Vec<&'s Observation<'u>>> {
+        let mut remaining = Vec::new();
+        for seen in &survey.users {
+            let has_backlog = seen.backlog(record.phase) > 0;
+            if record.restart_only.contains(&seen.user.name) && (has_backlog || seen.on_target) {
+                remaining.push(seen);
+                if has_backlog && run.promoted.insert(seen.user.name.clone()) {
+                    self.update(record, |record| record.stopped = false).await?;
+                    self.promote(seen.user).await?;
+                }
+            }
+        }
+        Ok(remaining)
+    }
+
+    /// Moves the armed publishers to the source, and lets the consumers follow them.
+    async fn move_to_source(&self, survey: &Survey<'_>, events: Events) -> Result<()> {
+        self.resume_consumers(survey).await?;
+        let readers = survey.users.iter().filter(|seen| seen.may_read());
+        all(readers.map(|seen| self.ask(seen.user, Some(QueueAccess::Allowed), 0))).await?;
+        match events {
+            Events::Open => self.open_events().await?,
+            Events::Closed => self.close_events().await?,
+        }
+        self.delete_marker().await?;
+        let returns = all(survey.users.iter().map(|seen| async move {
+            let may_return = events == Events::Closed && seen.restrictions.is_some();
+            if may_return && !seen.may_read() {
+                self.restrict(seen.user, Restrictions::default()).await?;
+            }
+            self.ask(seen.user, may_return.then_some(QueueAccess::Allowed), 0).await
+        }));
+        returns.await?;
+        if events == Events::Closed {
+            self.report("target-fenced", None, "new events go to the source");
+        }
+        Ok(())
+    }
+
+    async fn disarm(&self, record: &mut Record) -> Result<()> {
+        self.restore(&record.staged).await?;
+        *record =
+            Record { restart_only: std::mem::take(&mut record.restart_only), ..Record::default() };
+        self.save(record).await
     }
 
     /// Returns whether EVENTS has an event for a consumer that reports no backlog. On a cluster, a
@@ -149,24 +217,6 @@ impl Cutover {
         let floors = floors.iter().filter(|floor| drained.contains(&floor.consumer));
         let events = all(floors.map(|floor| oldest_unsettled(admin, floor))).await;
         Ok(events.map_err(broker(TARGET))?.iter().any(Option::is_some))
-    }
-
-    /// Lets the target deliver a consumer's backlog, and then hands the consumer back.
-    async fn return_consumer(&self, seen: &Observation<'_>, is_fenced: bool) -> Result<()> {
-        let Some(consumer) = &seen.user.consumer else { return Ok(()) };
-        let paused = seen.target.map(|state| state.paused);
-        if seen.backlog(Phase::RollingBack) > 0 {
-            if paused == Some(true) {
-                self.set_paused(consumer, false).await?;
-            }
-        } else if is_fenced && seen.consumer_phase(Phase::RollingBack) != ConsumerPhase::Source {
-            if paused == Some(false) {
-                self.set_paused(consumer, true).await?;
-            }
-            self.deny_consume(seen.user, false).await?;
-            self.report("handed-back", Some(seen.user), "consumes from the source");
-        }
-        Ok(())
     }
 
     async fn restore(&self, names: &BTreeSet<String>) -> Result<()> {

@@ -5,26 +5,19 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use mesh_core::identity::Principal;
-use mesh_core::port::{ConsumerState, ErrorKind, Operation, Restrictions, TransportError};
+use mesh_core::port::{ConsumerState, ErrorKind, Operation, Restrictions, TransportError, timeout};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 
+use crate::observation::Observation;
 use crate::{
-    ACCOUNTS, Command, ConsumerPhase, ConsumerStatus, Cutover, CutoverError, Finding, Phase,
-    Record, Result, SOURCE, Status, TARGET, User, UserState, UserStatus, Waiting, WaitingKind, all,
-    blocked, broker,
+    ACCOUNTS, Command, ConsumerStatus, Cutover, CutoverError, Finding, Phase, Record, Result,
+    SOURCE, Status, TARGET, User, UserState, UserStatus, Waiting, WaitingKind, all, blocked,
+    broker,
 };
 
-/// What the brokers report about one user. A value that could not be read is empty.
-pub(crate) struct Observation<'a> {
-    pub(crate) user: &'a User,
-    pub(crate) state: UserState,
-    pub(crate) restrictions: Option<Restrictions>,
-    connections: Vec<String>,
-    pub(crate) on_target: bool,
-    source: Option<ConsumerState>,
-    pub(crate) target: Option<ConsumerState>,
-}
+/// RabbitMQ takes more than 30 s to report that a queue's node is down.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The observations of all users, and the status that follows from them.
 pub(crate) struct Survey<'a> {
@@ -34,7 +27,11 @@ pub(crate) struct Survey<'a> {
     pub(crate) target_error: Option<CutoverError>,
 }
 
-impl Survey<'_> {
+impl<'a> Survey<'a> {
+    pub(crate) fn publishers(&self) -> impl Iterator<Item = &Observation<'a>> {
+        self.users.iter().filter(|seen| seen.user.appends)
+    }
+
     /// Fails if a broker could not be read.
     pub(crate) fn checked(mut self) -> Result<Self> {
         self.source_error.take().or(self.target_error.take()).map_or(Ok(self), Err)
@@ -85,36 +82,24 @@ impl Cutover {
         }
     }
 
-    /// Waits until there is nothing to wait for, only the operator can help, or `deadline` passes.
-    pub(crate) async fn wait(&self, record: &Record, deadline: Duration) -> Result<Survey<'_>> {
-        loop {
-            let survey = self.survey(record).await.checked()?;
-            if !survey.is_progressing() || !self.tick(deadline).await {
-                return Ok(survey);
-            }
-        }
-    }
-
     pub(crate) async fn survey(&self, record: &Record) -> Survey<'_> {
         let phase = record.phase;
-        let reads_queues =
-            !matches!(phase, Phase::Finishing | Phase::Finished | Phase::RollingBack);
+        let mut users: Vec<_> = self.users.iter().map(Observation::new).collect();
+        let has_source = phase != Phase::Finished && !record.source_lost;
+
         // Connections are read before backlogs, so that the backlog of a stopped module is exact.
-        let accounts = async {
-            if phase == Phase::Finished {
-                return Ok(Default::default());
-            }
-            let processes = self.ports.accounts.processes().await.map_err(broker(ACCOUNTS))?;
-            let users = all(self.users.iter().map(|user| async {
-                Ok((self.restrictions(user).await?, self.connections(user).await?))
-            }));
-            Ok((processes, users.await?))
-        };
-        let (accounts, clients) = join(accounts, self.ports.clients.clients()).await;
-        let clients = clients.map_err(broker("listing the target broker's clients"));
-        let source = all(self.users.iter().map(|user| async move {
+        let accounts =
+            if has_source { self.read_accounts(&mut users).await } else { Ok(Vec::new()) };
+        let processes = self.read_processes(record, &mut users).await;
+        if accounts.is_ok() && processes.is_ok() {
+            users.iter_mut().for_each(|seen| seen.state = seen.user_state(phase));
+        }
+        let stopped_nodes = accounts.as_ref().cloned().unwrap_or_default();
+        let source = all(self.users.iter().map(|user| async {
             match &user.consumer {
-                Some(consumer) if reads_queues => self.source_state(consumer).await.map(Some),
+                Some(consumer) if has_source && phase != Phase::Finishing => {
+                    self.source_state(consumer, &stopped_nodes).await.map(Some)
+                }
                 _ => Ok(None),
             }
         }));
@@ -123,45 +108,25 @@ impl Cutover {
             self.target_state(consumer).await
         }));
         let (source, target) = join(source, target).await;
-
-        let mut users = Vec::new();
-        for (index, user) in self.users.iter().enumerate() {
-            let accounts = accounts.as_ref().ok();
-            let (restrictions, connections) =
-                accounts.and_then(|(_, users)| users.get(index).cloned()).unwrap_or_default();
-            let processes = accounts.and_then(|(processes, _)| processes.get(&user.principal));
-            let processes = processes.copied().unwrap_or_default();
-            let replicas = clients.iter().find_map(|clients| clients.get(&user.principal).copied());
-            let state = match (!connections.is_empty(), replicas.unwrap_or(0)) {
-                _ if accounts.is_none() || clients.is_err() => UserState::Unknown,
-                (false, 0) => UserState::Offline,
-                (false, _) => UserState::Target,
-                _ if processes.restart_only > 0 => UserState::RestartOnly,
-                // The statistics do not show yet how many processes have to arm.
-                _ if processes.live == 0 && phase == Phase::Armed => UserState::Source,
-                (true, replicas) if replicas < processes.live.max(1) => UserState::Source,
-                (true, _) => UserState::Armed,
-            };
-            let on_target = replicas.is_some_and(|replicas| replicas > 0);
-            let [source, target] =
-                [&source, &target].map(|states| *states.as_ref().ok()?.get(index)?);
-            users.push(Observation {
-                user,
-                state,
-                restrictions,
-                connections,
-                on_target,
-                source,
-                target,
-            });
+        for (index, seen) in users.iter_mut().enumerate() {
+            seen.source = source.as_ref().ok().and_then(|states| *states.get(index)?);
+            seen.target = target.as_ref().ok().and_then(|states| *states.get(index)?);
         }
+
         let mut status = summarise(record, &users);
-        let (mut source_error, mut target_error) =
-            (accounts.err().or(source.err()), target.err().or(clients.err()));
+        let mut source_error = accounts.err().or(source.err());
+        let mut target_error = target.err().or(processes.err());
         status.waiting_for.extend(self.host_conditions(record).await);
         // A running controller keeps reading the source's reports after `arm`.
         let is_unattended = phase == Phase::Idle && self.hosts.is_none();
-        if source_error.is_none() && (is_unattended || phase == Phase::Switched) {
+        if !stopped_nodes.is_empty() {
+            let message = format!(
+                "{} is down. The cutover can continue, but does not check the source for unread \
+                 reports and build requests",
+                stopped_nodes.join(", ")
+            );
+            status.warnings.push(Finding::new("source-node-down", message));
+        } else if source_error.is_none() && (is_unattended || phase == Phase::Switched) {
             source_error = self.check_control_queues(&mut status).await.err();
         }
         if target_error.is_none() {
@@ -176,8 +141,60 @@ impl Cutover {
                 status.waiting_for.push(Waiting { kind: WaitingKind::Broker, user: None, message });
             }
         }
+        if !status.errors.is_empty() {
+            status.next = Some(Command::Status);
+            status.warnings.extend(outage_advice(
+                phase,
+                source_error.as_ref(),
+                target_error.as_ref(),
+            ));
+        }
         status.complete = status.waiting_for.is_empty();
         Survey { users, status, source_error, target_error }
+    }
+
+    /// Reads the users on the source, and returns the names of its stopped nodes.
+    async fn read_accounts(&self, users: &mut [Observation<'_>]) -> Result<Vec<String>> {
+        let accounts = &self.ports.accounts;
+        let processes = &accounts.processes().await.map_err(broker(ACCOUNTS))?;
+        let reads = all(users.iter_mut().map(|seen| async move {
+            seen.processes = processes.get(&seen.user.principal).copied().unwrap_or_default();
+            seen.restrictions = self.restrictions(seen.user).await?;
+            seen.connections = self.connections(seen.user).await?;
+            Ok(())
+        }));
+        reads.await?;
+        let nodes = accounts.stopped_nodes().await.map_err(broker(ACCOUNTS))?;
+        Ok(nodes.iter().map(|node| node.escape_debug().to_string()).collect())
+    }
+
+    /// Finds the processes that are connected to the target.
+    async fn read_processes(&self, record: &Record, users: &mut [Observation<'_>]) -> Result<()> {
+        // A process that has only its target credential does not answer.
+        let clients = match record.phase {
+            Phase::Finishing | Phase::Finished => {
+                self.ports.clients.clients().await.unwrap_or_default()
+            }
+            _ if record.restart_only.is_empty() => Default::default(),
+            _ => self
+                .ports
+                .clients
+                .clients()
+                .await
+                .map_err(broker("listing the target broker's clients"))?,
+        };
+        let clients = &clients;
+        let reads = all(users.iter_mut().map(|seen| async move {
+            if record.phase != Phase::Finished {
+                // The statistics omit a new process. Its two connections are listed at once.
+                let expected = seen.processes.live.max(seen.connections.len() / 2).max(1);
+                seen.answers = self.ask(seen.user, None, expected).await?;
+            }
+            seen.on_target =
+                seen.answers.has_listener || clients.contains_key(&seen.user.principal);
+            Ok(())
+        }));
+        reads.await.map(drop)
     }
 
     async fn check_control_queues(&self, status: &mut Status) -> Result<()> {
@@ -204,11 +221,16 @@ impl Cutover {
                 state.and_then(|state| unread(StreamName::Control, state.messages, "target")),
             );
         }
-        let paused = users
+        if record.phase == Phase::Switched && !self.is_target_in_use().await? {
+            let message = "the target is closed or has lost the marker; repeat `switch`".to_owned();
+            status.waiting_for.push(Waiting { kind: WaitingKind::Fence, user: None, message });
+            status.next = Some(Command::Switch);
+        }
+        let unread = users
             .iter()
-            .filter(|seen| seen.target.is_some_and(|state| state.paused && state.pending > 0));
-        let paused = paused.count();
-        if paused > 0
+            .filter(|seen| !seen.on_target && seen.target.is_some_and(|state| state.pending > 0))
+            .count();
+        if unread > 0
             && record.phase == Phase::Switching
             && let Some(events) = admin.inspect(StreamName::Events).await.map_err(broker(TARGET))?
         {
@@ -219,12 +241,12 @@ impl Cutover {
                 .unwrap_or(limits.max_bytes)
                 .saturating_sub(events.bytes.unwrap_or(0));
             let message = format!(
-                "paused consumers with a backlog: {paused}. Their events start to expire at \
+                "modules that do not read the target yet: {unread}. Their events start to expire at \
                  {expiry}. EVENTS has {} MiB left, and refuses all publishers when it is full; \
                  `[bus.events]` may be raised during a cutover",
                 free >> 20
             );
-            status.warnings.push(Finding::new("paused-backlog", message));
+            status.warnings.push(Finding::new("unread-backlog", message));
         }
         Ok(())
     }
@@ -238,16 +260,28 @@ impl Cutover {
     }
 
     /// Returns the state of a queue. A queue that does not exist is empty.
-    pub(crate) async fn source_state(&self, consumer: &ConsumerRef) -> Result<ConsumerState> {
+    async fn source_state(
+        &self,
+        consumer: &ConsumerRef,
+        stopped_nodes: &[String],
+    ) -> Result<ConsumerState> {
         let admin = self.source()?.administration().map_err(broker(SOURCE))?;
-        if let Some(state) = admin.inspect_consumer(consumer).await.map_err(broker(SOURCE))? {
+        let unavailable = || {
+            let detail = match stopped_nodes {
+                [] => "the queue exists but is unavailable".to_owned(),
+                nodes => format!("the queue is unavailable while {} is down", nodes.join(", ")),
+            };
+            let error = TransportError::new(ErrorKind::NotFound, Operation::Inspect);
+            broker(SOURCE)(error.with_subject(consumer.to_string()).with_detail(detail))
+        };
+        let state =
+            timeout(&*self.ports.clock, QUEUE_TIMEOUT, admin.inspect_consumer(consumer)).await;
+        if let Some(state) = state.ok_or_else(unavailable)?.map_err(broker(SOURCE))? {
             return Ok(state);
         }
         // AMQP also reports a queue as missing while its node is down.
         if self.ports.accounts.queue(consumer).await.map_err(broker(ACCOUNTS))?.is_some() {
-            let error = TransportError::new(ErrorKind::NotFound, Operation::Inspect);
-            let error = error.with_detail("the queue exists but is unavailable");
-            return Err(broker(SOURCE)(error.with_subject(consumer.to_string())));
+            return Err(unavailable());
         }
         Ok(ConsumerState {
             pending: 0,
@@ -264,6 +298,24 @@ impl Cutover {
     ) -> Result<Option<ConsumerState>> {
         self.target_admin()?.inspect_consumer(consumer).await.map_err(broker(TARGET))
     }
+}
+
+/// Returns the way forward if one of the brokers does not return.
+fn outage_advice(
+    phase: Phase,
+    source: Option<&CutoverError>,
+    target: Option<&CutoverError>,
+) -> Option<Finding> {
+    let message = match (source, target) {
+        (Some(_), None) if phase.is_active() => {
+            "if the source is permanently lost, use `finish --source-lost`"
+        }
+        (None, Some(_)) if matches!(phase, Phase::Switching | Phase::Switched) => {
+            "if the target stays down, `rollback --unordered` restores the service"
+        }
+        _ => return None,
+    };
+    Some(Finding::new("outage", message))
 }
 
 fn unread(stream: StreamName, messages: u64, side: &str) -> Option<Waiting> {
@@ -288,7 +340,7 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
     for seen in users {
         let user = seen.user.name.clone();
         if let Some((kind, condition)) = seen.condition(record, may_stop) {
-            if record.phase == Phase::Switched && kind != WaitingKind::Arming {
+            if record.phase == Phase::Switched {
                 status.next = Some(Command::Switch);
             }
             let message = format!("{user} {condition}");
@@ -297,8 +349,10 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
         if seen.user.consumer.is_some() {
             status.consumers.push(ConsumerStatus {
                 user: user.clone(),
-                state: seen.consumer_phase(record.phase),
+                state: seen.consumer_phase(record),
                 source_backlog: seen.source.map(|state| state.pending),
+                source_unacknowledged: (!seen.answers.list.is_empty())
+                    .then(|| seen.answers.unsettled()),
                 target_backlog: seen.target.map(|state| state.backlog()),
             });
         }
@@ -313,6 +367,12 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
         let fenced = seen.restrictions.is_some_and(|restrictions| restrictions.deny_append);
         status.users.push(UserStatus { user, state: seen.state, fenced });
     }
+    if record.source_lost {
+        let message = "the source's dead letters and control messages were not recovered, and the \
+            mesh's users were not removed from it";
+        status.warnings.push(Finding::new("source-lost", message));
+        status.next.take_if(|next| *next == Command::Retire);
+    }
     if let Some(count @ 1..) = record.left_behind {
         let message = format!(
             "{count} messages are too large or unreadable, and remain in the source broker's \
@@ -321,113 +381,4 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
         status.warnings.push(Finding::new("left-behind", message));
     }
     status
-}
-
-/// Returns whether the source can no longer deliver to a consumer.
-pub(crate) fn is_drained(restrictions: Option<Restrictions>, source: ConsumerState) -> bool {
-    restrictions.is_none_or(|restrictions| restrictions.deny_consume)
-        && source.backlog() == 0
-        && source.has_subscriber != Some(true)
-}
-
-impl Observation<'_> {
-    pub(crate) fn on_source(&self) -> bool {
-        !self.connections.is_empty()
-    }
-
-    /// Returns the backlog on the broker that is being drained.
-    pub(crate) fn backlog(&self, phase: Phase) -> u64 {
-        let state = if phase == Phase::RollingBack { self.target } else { self.source };
-        state.map_or(0, |state| state.backlog())
-    }
-
-    pub(crate) fn consumer_phase(&self, phase: Phase) -> ConsumerPhase {
-        // If a broker could not be read, the journal's phase decides.
-        let paused = self.target.map_or(phase == Phase::Switching, |state| state.paused);
-        let drained = self.source.is_none_or(|state| is_drained(self.restrictions, state));
-        let denied = self.restrictions.is_some_and(|restrictions| restrictions.deny_consume);
-        match phase {
-            Phase::Switching | Phase::Switched if paused || !drained => {
-                ConsumerPhase::DrainingSource
-            }
-            Phase::Switching | Phase::Switched | Phase::Finishing | Phase::Finished => {
-                ConsumerPhase::Target
-            }
-            Phase::RollingBack if !paused || denied || self.backlog(phase) > 0 => {
-                ConsumerPhase::DrainingTarget
-            }
-            _ => ConsumerPhase::Source,
-        }
-    }
-
-    /// Returns what the cutover needs from this user. `may_stop` is whether no restart-only module
-    /// has a backlog.
-    fn condition(&self, record: &Record, may_stop: bool) -> Option<(WaitingKind, &'static str)> {
-        use UserState::{Offline, RestartOnly, Source, Unknown};
-        use WaitingKind::{Arming, Backlog, Disconnection, Fence, Start, Stop};
-        const STOP: &str = "cannot change brokers while it runs; stop it and repeat the command";
-        const START: &str = "is stopped; start it with its current credential";
-
-        let Self { user, state, .. } = *self;
-        let (phase, backlog) = (record.phase, self.backlog(record.phase));
-        let (restarts, named) =
-            (record.restart_only.contains(&user.name), record.without.contains(&user.name));
-        let (on_source, closing) = (self.on_source(), record.closing.get(&user.name));
-        let is_unfenced = self.restrictions.is_some_and(|restrictions| !restrictions.deny_append);
-        let is_draining =
-            user.consumer.is_some() && self.consumer_phase(phase) == ConsumerPhase::DrainingSource;
-        let (kind, text) = match phase {
-            _ if state == Unknown => return None,
-            Phase::Idle if restarts && state == Offline => (Start, START),
-            Phase::Idle if on_source && self.on_target && (user.is_module() || user.appends) => (
-                Disconnection,
-                "is still connected to the target; it leaves once its `.move` file is gone",
-            ),
-            Phase::Armed if user.is_module() || user.appends => match state {
-                Source => (Arming, "has a process that has not connected to the target yet"),
-                RestartOnly if !named => (Arming, "cannot switch live; name it in `--without`"),
-                Offline if !named && user.is_module() => {
-                    (Arming, "is offline; start it or name it in `--without`")
-                }
-                _ => return None,
-            },
-            Phase::Finishing if state == RestartOnly => (Stop, STOP),
-            Phase::Finishing if on_source => (Disconnection, "is still connected to the source"),
-            Phase::Idle | Phase::Arming | Phase::Armed | Phase::Finishing | Phase::Finished => {
-                return None;
-            }
-            _ if closing
-                .is_some_and(|names| names.iter().any(|name| self.connections.contains(name))) =>
-            {
-                (Disconnection, "has a connection that is closing; a frozen client takes 30 s")
-            }
-            Phase::RollingBack => match (backlog, self.on_target) {
-                (1.., false) if restarts && on_source => (Stop, STOP),
-                (1.., false) if !on_source => (Start, "has a backlog on the target; start it"),
-                (1.., _) => (Backlog, "has not handled its backlog on the target yet"),
-                (0, true) if restarts && may_stop => (Stop, STOP),
-                _ if restarts && record.stopped && state == Offline => (Start, START),
-                _ => return None,
-            },
-            _ if closing.is_some() && is_unfenced => {
-                (Fence, "may publish on the source again; repeat `switch`")
-            }
-            _ if !record.stopped && !restarts => return None,
-            _ if backlog > 0 && state == Offline => (
-                Start,
-                "has a backlog on the source; start it, or end the cutover with `finish --abandon`",
-            ),
-            _ if backlog > 0 || (record.stopped && is_draining) => {
-                (Backlog, "has not been drained on the source yet")
-            }
-            _ if restarts && on_source && (may_stop || record.stopped) => (Stop, STOP),
-            _ if restarts && record.stopped && state == Offline => (Start, START),
-            _ if state == Source && !restarts && (user.is_module() || user.appends) => (
-                Arming,
-                "has a process that is fenced but not on the target; give it its target credential",
-            ),
-            _ => return None,
-        };
-        Some((kind, text))
-    }
 }

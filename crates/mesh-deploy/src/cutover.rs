@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mesh_bus::monitor::Clients;
 use mesh_core::identity::Principal;
+use mesh_core::manifest::Isolation;
 use mesh_core::port::{self, Connection};
 use mesh_cutover::{
     CutoverError, FileCredentials, FileJournal, Hosts, Phase, Plan, Ports, Retirement, Status,
@@ -33,17 +34,25 @@ use crate::{broker, issued, plan};
 #[derive(Debug)]
 pub struct Cutover {
     project: Project,
+    restart_only: Vec<String>,
 }
 
 impl Project {
     /// Returns the cutover from `[bus.amqp]` to the NATS server of the applied mesh file.
     #[must_use]
     pub fn cutover(&self) -> Cutover {
-        Cutover { project: self.clone() }
+        Cutover { project: self.clone(), restart_only: Vec::new() }
     }
 }
 
 impl Cutover {
+    /// Tells `plan` and `arm` that these users, which cannot switch live, work on NATS after a
+    /// restart. Default: none.
+    #[must_use]
+    pub fn with_restart_only(self, users: Vec<String>) -> Self {
+        Self { restart_only: users, ..self }
+    }
+
     /// Lists the blockers, backlogs and changes in behaviour. It changes nothing.
     pub async fn plan(&self) -> Result<Plan> {
         let session = self.open(self.read_journal()).await?;
@@ -56,7 +65,7 @@ impl Cutover {
         session.close(session.orchestrator.status().await).await
     }
 
-    /// Pauses the NATS consumers, and writes a NATS credential beside each RabbitMQ credential. It
+    /// Closes NATS for events, and writes a NATS credential beside each RabbitMQ credential. It
     /// does not wait for the modules to connect; `switch` does.
     pub async fn arm(&self) -> Result<Status> {
         // The journal is locked only once a running `apply` or rotation has ended.
@@ -68,8 +77,8 @@ impl Cutover {
         session.close(session.orchestrator.arm().await).await
     }
 
-    /// Moves the publishers to NATS, and then each consumer once its queue is empty. It does not wait
-    /// for the offline or restart-only users in `without` to arm.
+    /// Moves the traffic to NATS, and proves that RabbitMQ is drained. It does not wait for the offline
+    /// users in `without` to arm.
     pub async fn switch(&self, without: &[String]) -> Result<Status> {
         let without = self.principals(without)?;
         let session = self.open(self.lock_journal()?).await?;
@@ -81,7 +90,23 @@ impl Cutover {
     pub async fn finish(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
         let session = self.open(self.lock_journal()?).await?;
-        let status = session.close(session.orchestrator.finish(&abandon).await).await?;
+        self.clean_up(&session, session.orchestrator.finish(&abandon).await).await
+    }
+
+    /// Finishes although RabbitMQ is permanently unreachable. The consumers that `switch` has not
+    /// drained must be in `abandon`, and lose their backlog.
+    pub async fn finish_without_source(&self, abandon: &[String]) -> Result<Status> {
+        let abandon = self.principals(abandon)?;
+        let session = self.open(self.lock_journal()?).await?;
+        self.clean_up(&session, session.orchestrator.finish_without_source(&abandon).await).await
+    }
+
+    async fn clean_up(
+        &self,
+        session: &Session,
+        result: Result<Status, CutoverError>,
+    ) -> Result<Status> {
+        let status = session.close(result).await?;
         if status.phase == Phase::Finished {
             session.credentials.remove_backups()?;
             self.forget_source().await?;
@@ -151,11 +176,18 @@ impl Cutover {
             mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default()),
             mesh_transport_nats::connect(controller(BrokerKind::Nats), Default::default()),
         );
-        let connections = source.iter().chain(&target).cloned().collect();
+        let requests = if target.is_ok() && deployment.bus().isolation == Isolation::Split {
+            let edge = CredentialProvider::from_file(project.controller_edge_credential());
+            mesh_transport_nats::connect(edge, Default::default()).await
+        } else {
+            target.clone()
+        };
+        let connections = source.iter().chain(&target).chain(&requests).cloned().collect();
         let ports = Ports {
             source,
             accounts: Arc::new(accounts),
             target,
+            requests,
             clients: Arc::new(clients(&deployment)?),
             credentials: credentials.clone(),
             journal: Arc::new(journal),
@@ -163,6 +195,7 @@ impl Cutover {
         };
         let orchestrator = mesh_cutover::Cutover::new(deployment.files.mesh().clone(), ports)
             .with_hosts(hosts(&deployment).await)
+            .with_restart_only(&self.principals(&self.restart_only)?)
             .with_timeout(project.timeout)
             .with_progress(move |step| project.emit(Event::Cutover(step.clone())));
         Ok(Session { orchestrator, credentials, connections })
@@ -238,11 +271,12 @@ impl From<CutoverError> for Error {
             }
             CutoverError::Broker { source, .. } if source.kind() == port::ErrorKind::Denied => (
                 ErrorKind::Unavailable,
-                "check the login in .mesh/management.json, and `mesh status`",
+                "check the login in .mesh/management.json, and run `mesh apply`",
             ),
             CutoverError::Broker { .. } => (
                 ErrorKind::Unavailable,
-                "check that NATS (the target) and RabbitMQ (the source) are running",
+                "check that NATS (the target) and RabbitMQ (the source) are running; if RabbitMQ \
+                 is permanently lost, see `mesh cutover finish --source-lost`",
             ),
             _ => (ErrorKind::Storage, "run `mesh cutover status`"),
         };

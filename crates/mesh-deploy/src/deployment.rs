@@ -150,7 +150,7 @@ impl Deployment {
     /// Returns the broker that carries the events.
     pub(crate) fn active_broker(&self) -> Result<BrokerKind> {
         Ok(match self.project.cutover_phase()? {
-            Phase::Switched | Phase::Finishing => BrokerKind::Nats,
+            Phase::Switching | Phase::Switched | Phase::Finishing => BrokerKind::Nats,
             _ => self.primary,
         })
     }
@@ -257,7 +257,7 @@ impl Deployment {
     }
 
     pub(crate) fn genesis(&self) -> Genesis<'_> {
-        // After a rollback, the target refuses events until the next `arm`.
+        // From `arm` on, the target accepts events only while it is switched to.
         let may_be_fenced = self.is_on_amqp() && self.project.was_armed();
         Genesis::new(self.files.composition().topology())
             .with_fence(may_be_fenced)

@@ -209,12 +209,10 @@ impl Project {
         }
     }
 
-    /// Explains why consumers may be paused. `None` unless a cutover is under way.
+    /// Names the phase. `None` unless a cutover is under way.
     pub(crate) fn cutover_note(&self) -> Option<String> {
         let phase = self.cutover_phase().ok().filter(|phase| phase.is_active())?;
-        Some(format!(
-            "the cutover is {phase}, so consumers may be paused; see `mesh cutover status`"
-        ))
+        Some(format!("the cutover is {phase}; see `mesh cutover status`"))
     }
 
     /// Returns the text of the files that were last applied, if any.

@@ -8,9 +8,9 @@ use futures_util::FutureExt as _;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendAck, AppendOptions, Calls, Capabilities, Capability, CloseReport, Connection,
-    ConnectionStates, ConsumeOptions, Deliveries, Limits, Operation, PublishOptions, Requests,
-    ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
+    AppendAck, AppendOptions, Backlog, Calls, Capabilities, Capability, CloseReport, Connection,
+    ConnectionStates, ConsumeOptions, Deliveries, ErrorKind, Limits, Operation, PublishOptions,
+    Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
     TransportError,
 };
 use mesh_core::subject::Filter;
@@ -72,14 +72,22 @@ pub async fn connect(
     let endpoint = provider.read()?;
     let principal = endpoint.principal.clone();
     // Boxed to keep lapin's types out of the caller's future.
-    let session = Session::open(1, &endpoint, &options).boxed().await?;
+    let (slot, session) = match Session::open(1, &endpoint, &options).boxed().await {
+        Ok(session) => (ConnectionSlot::new(Arc::clone(&session)), Some(session)),
+        Err(error) if options.retry_on_initial_connect && error.kind() != ErrorKind::Invalid => {
+            (ConnectionSlot::disconnected(error), None)
+        }
+        Err(error) => return Err(error),
+    };
     let mut limits = Limits::default();
     // A message must also fit on a default nats-server, where one limit covers all of it.
     limits.max_payload -= limits.max_header_bytes + NATS_FRAMING_BYTES;
     // All headers of a message must fit in one frame, together with its other properties.
-    limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
+    if let Some(session) = &session {
+        limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
+    }
     let client = Arc::new(Client {
-        slot: ConnectionSlot::new(Arc::clone(&session)),
+        slot,
         principal: principal.clone(),
         options,
         clock: Arc::new(SystemClock::new()),
@@ -114,7 +122,7 @@ pub async fn connect(
 }
 
 /// Replaces lost sessions until the client is closed.
-async fn reconnect(client: Arc<Client>, provider: CredentialProvider, first: Arc<Session>) {
+async fn reconnect(client: Arc<Client>, provider: CredentialProvider, first: Option<Arc<Session>>) {
     let (client, provider) = (&client, &provider);
     let open = |id| async move {
         Session::open(id, &provider.read_for(&client.principal)?, &client.options).await
@@ -206,6 +214,14 @@ impl Streams for Ports {
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
         self.consumers.consume(&self.handle, consumer, options).await
+    }
+
+    async fn backlog(
+        &self,
+        consumer: &ConsumerRef,
+        timeout: Duration,
+    ) -> Result<Backlog, TransportError> {
+        self.consumers.backlog(consumer, deadline(timeout)).await
     }
 
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {

@@ -38,6 +38,9 @@ pub struct AmqpOptions {
     /// process can move to NATS without a restart. Set it only for the source of a
     /// `mesh_sdk::CutoverConnection`. Default: `false`.
     pub cutover: bool,
+    /// Whether [`connect`](crate::connect) succeeds although the broker is unreachable or refuses the
+    /// login, and keeps trying in the background. Default: `false`.
+    pub retry_on_initial_connect: bool,
 }
 
 const fn nonzero(value: usize) -> NonZeroUsize {
@@ -57,6 +60,7 @@ impl Default for AmqpOptions {
             publish_window: nonzero(256),
             consumer_timeout: Duration::from_secs(30 * 60),
             cutover: false,
+            retry_on_initial_connect: false,
         }
     }
 }

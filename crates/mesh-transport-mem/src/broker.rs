@@ -367,13 +367,11 @@ struct Resources {
 }
 
 impl Client {
-    pub(crate) fn latest_reader(&self, consumer: &ConsumerRef) -> Option<u64> {
+    /// Returns the IDs of this client's readers of `consumer`, oldest first.
+    pub(crate) fn readers(&self, consumer: &ConsumerRef) -> Vec<u64> {
         let resources = self.resources.lock();
-        resources
-            .readers
-            .values()
-            .rfind(|reader| reader.consumer == *consumer)
-            .map(|reader| reader.id)
+        let readers = resources.readers.values().filter(|reader| reader.consumer == *consumer);
+        readers.map(|reader| reader.id).collect()
     }
 
     pub(crate) fn publication(&self, message: Message) -> Publication {

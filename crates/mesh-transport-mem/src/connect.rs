@@ -11,16 +11,17 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::stream;
+use mesh_core::cutover::marker;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckFloor, Administration, AppendAck, AppendOptions, Call, Calls, Capabilities, Capability,
-    CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState,
-    Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions,
-    QueueGroup, ReceiveError, RefusalReason, Replier, Requests, Resource, ServeOptions,
-    StoredMessage, StreamState, Streams, SubscribeOptions, SubscriberState, Subscription,
-    Transport, TransportError,
+    AckFloor, Administration, AppendAck, AppendOptions, Backlog, Call, Calls, Capabilities,
+    Capability, CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions,
+    ConsumerState, Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position,
+    PublishOptions, QueueGroup, ReceiveError, RefusalReason, Replier, Requests, Resource,
+    ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions, SubscriberState,
+    Subscription, Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, Inbox, ReplyAddress, StreamName, Topology};
@@ -374,8 +375,23 @@ impl Streams for Ports {
         consume(&self.0, consumer, &options)
     }
 
+    async fn backlog(
+        &self,
+        consumer: &ConsumerRef,
+        _: Duration,
+    ) -> Result<Backlog, TransportError> {
+        self.0.check_open(Operation::Inspect)?;
+        let readers = self.0.readers(consumer);
+        let found =
+            self.0.broker.with_consumer(consumer, |it, log, _| it.backlog_of(&readers, log));
+        found.ok_or_else(|| {
+            TransportError::new(ErrorKind::NotFound, Operation::Inspect)
+                .with_subject(consumer.to_string())
+        })
+    }
+
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
-        let id = self.0.latest_reader(consumer)?;
+        let id = self.0.readers(consumer).pop()?;
         self.0.broker.with_consumer(consumer, |consumer, _, _| consumer.subscriber_state(id))?
     }
 
@@ -411,6 +427,7 @@ impl Administration for Ports {
                 resources.push(Resource::Consumer(ConsumerRef::new(stream.name, name.clone())));
             }
         }
+        resources.retain(|resource| *resource != Resource::Consumer(marker()));
         Ok(resources)
     }
 
@@ -494,7 +511,7 @@ impl Administration for Ports {
                 sequence: consumer.ack_floor(),
                 last_ack: None,
             });
-            floors.collect()
+            floors.filter(|floor| floor.consumer != Resource::Consumer(marker())).collect()
         })
     }
 }

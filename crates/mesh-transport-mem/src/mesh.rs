@@ -4,9 +4,10 @@ use std::sync::Arc;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::name::{InstanceName, ModuleName, NodeName};
-use mesh_core::permissions::Permissions;
+use mesh_core::permissions::{AnnotatedPermissions, Permissions};
 use mesh_core::port::{Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::subject::SubjectError;
+use mesh_core::topology::Account;
 use mesh_transport_util::SystemClock;
 use parking_lot::RwLock;
 
@@ -177,12 +178,13 @@ impl InMemoryMesh {
             users.clone()
         };
         let permissions = |client: &Client| {
-            users.current_permissions(
-                &self.mesh,
-                client.login.as_ref()?,
-                &client.principal,
-                client.account,
-            )
+            let login = client.login.as_ref()?;
+            let mut permissions =
+                users.current_permissions(&self.mesh, login, &client.principal, client.account)?;
+            if client.access.switches_live {
+                permissions = permissions.merge(cutover_grants(&client.principal, client.account));
+            }
+            Some(permissions)
         };
         let broker = &self.broker.0;
         let dropped =
@@ -222,8 +224,8 @@ impl InMemoryMesh {
         self.connect_process(principal, false)
     }
 
-    /// Connects as a process that can change brokers while it runs. A cutover regards the
-    /// connections of [`connect`](Self::connect) as restart-only.
+    /// Connects as a process that can change brokers while it runs, with the permissions for that.
+    /// A cutover regards the connections of [`connect`](Self::connect) as restart-only.
     ///
     /// # Errors
     /// See [`connect`](Self::connect).
@@ -263,7 +265,10 @@ impl InMemoryMesh {
         access: UserAccess,
         switches_live: bool,
     ) -> Result<Connection, TransportError> {
-        let UserAccess { account, login, permissions } = access;
+        let UserAccess { account, login, mut permissions } = access;
+        if switches_live {
+            permissions = permissions.merge(cutover_grants(&principal, account));
+        }
         let hint = denial_hint(Arc::clone(&self.mesh), principal.clone());
         let mut access = Access::new(permissions, Some(hint));
         access.switches_live = switches_live;
@@ -284,6 +289,10 @@ impl InMemoryMesh {
     ) -> Result<Connection, TransportError> {
         self.connect(Principal::Module { node: node.clone(), module: module.clone() })
     }
+}
+
+fn cutover_grants(principal: &Principal, account: Account) -> Permissions {
+    AnnotatedPermissions::for_cutover(principal, account).permissions()
 }
 
 fn unknown_user(user: &str) -> TransportError {

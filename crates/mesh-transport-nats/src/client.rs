@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mesh_core::credential::{Protocol, ServerAddress};
@@ -47,6 +47,8 @@ pub(crate) struct Shared {
     pub(crate) append_window: Semaphore,
     /// The streams that have acknowledged a publish on this connection.
     pub(crate) known_streams: Mutex<BTreeSet<StreamName>>,
+    /// Whether consumer info is imported from another account, once a request has shown it.
+    pub(crate) imports_info: OnceLock<bool>,
     pub(crate) counters: Arc<Counters>,
 }
 
@@ -133,6 +135,7 @@ impl Handle {
             is_clustered: session.info.cluster.is_some(),
             append_window: Semaphore::new(options.append_window.get()),
             known_streams: Mutex::default(),
+            imports_info: OnceLock::new(),
             options,
             counters,
         });
@@ -172,7 +175,7 @@ async fn reconnect(
         let dialer = Dialer { endpoint, options: &shared.options, members };
         Session::open(id, &dialer, &shared.counters).await
     };
-    supervise(Arc::clone(&shared.slot), backoff, first, open).await;
+    supervise(Arc::clone(&shared.slot), backoff, Some(first), open).await;
 }
 
 /// Divides the server's `max_payload`, which covers the payload, the headers and their framing,

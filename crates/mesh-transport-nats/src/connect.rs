@@ -8,9 +8,10 @@ use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AppendAck, AppendOptions, Calls, Capabilities, CloseReport, Connection, ConnectionStates,
-    ConsumeOptions, Deliveries, ErrorKind, Operation, PublishOptions, Requests, ServeOptions,
-    Streams, SubscribeOptions, SubscriberState, Subscription, Transport, TransportError,
+    AppendAck, AppendOptions, Backlog, Calls, Capabilities, CloseReport, Connection,
+    ConnectionStates, ConsumeOptions, Deliveries, ErrorKind, Operation, PublishOptions, Requests,
+    ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
+    TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
@@ -149,6 +150,14 @@ impl Streams for Ports {
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
         consumer::consume(&self.handle, &self.consumers, consumer, options).await
+    }
+
+    async fn backlog(
+        &self,
+        consumer: &ConsumerRef,
+        timeout: Duration,
+    ) -> Result<Backlog, TransportError> {
+        self.consumers.backlog(&self.handle, consumer, deadline(timeout)).await
     }
 
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {

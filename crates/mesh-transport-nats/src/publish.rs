@@ -89,6 +89,9 @@ pub(crate) async fn append(
     };
     let mut timer = NotFoundTimer::default();
     let no_responders = |session: &Session| {
+        if !options.wait_for_stream {
+            return error(ErrorKind::NotFound, APPEND, subject);
+        }
         if shared.is_clustered && stream.is_some() {
             return no_quorum(subject, "the stream has no leader, or has not been created");
         }

@@ -71,10 +71,24 @@ impl<S: Session> ConnectionSlot<S> {
     /// Must be called in the tokio runtime that will run the connection's tasks.
     #[must_use]
     pub fn new(first: Arc<S>) -> Arc<Self> {
+        Self::with_phase(first.id(), Phase::Connected(first), ConnectionState::Connected)
+    }
+
+    /// Like [`new`](Self::new), for a connection whose first attempt failed with `error`.
+    #[must_use]
+    pub fn disconnected(error: TransportError) -> Arc<Self> {
+        Self::with_phase(
+            1,
+            Phase::Disconnected(error.clone()),
+            ConnectionState::Disconnected(error),
+        )
+    }
+
+    fn with_phase(session: u64, phase: Phase<S>, state: ConnectionState) -> Arc<Self> {
         Arc::new(Self {
-            latest_session: AtomicU64::new(first.id()),
-            phase: watch::Sender::new(Phase::Connected(first)),
-            states: watch::Sender::new(ConnectionState::Connected),
+            latest_session: AtomicU64::new(session),
+            phase: watch::Sender::new(phase),
+            states: watch::Sender::new(state),
             stage: watch::Sender::new(CloseStage::Open),
             next_id: AtomicU64::new(1),
             subscriptions: SubscriptionRegistry::default(),

@@ -12,37 +12,39 @@ use crate::{ConnectionSlot, Session};
 
 /// Replaces lost sessions until the connection is closed.
 ///
-/// `open` makes one attempt to open a session with the given ID.
+/// `first` is the slot's session, if it has one. `open` makes one attempt to open a session with
+/// the given ID.
 ///
 /// Dropping this future, which also happens when its runtime shuts down, closes the connection and
 /// ends the current session.
 pub async fn supervise<S: Session, F>(
     slot: Arc<ConnectionSlot<S>>,
     backoff: Backoff,
-    first: Arc<S>,
+    first: Option<Arc<S>>,
     open: impl Fn(u64) -> F + Send + Sync,
 ) where
     F: Future<Output = Result<Arc<S>, TransportError>> + Send,
 {
     let _guard = CloseOnDrop(Arc::clone(&slot));
-    let mut session = first;
-    let mut id = session.id();
+    let mut current = first;
+    let mut id = slot.latest_session();
     let mut attempt = 0;
     loop {
-        let connected_at = Instant::now();
-        let reason = tokio::select! {
-            reason = session.ended() => reason,
-            () = slot.wait_until_closed() => return,
-        };
-        if !slot.set_phase(Phase::Disconnected(reason)) {
-            return;
+        if let Some(session) = current.take() {
+            let connected_at = Instant::now();
+            let reason = tokio::select! {
+                reason = session.ended() => reason,
+                () = slot.wait_until_closed() => return,
+            };
+            if !slot.set_phase(Phase::Disconnected(reason)) {
+                return;
+            }
+            // Keep backing off if the session was lost right after it was established.
+            if connected_at.elapsed() >= backoff.max_delay(attempt) {
+                attempt = 0;
+            }
         }
-        drop(session);
-        // Keep backing off if the session was lost right after it was established.
-        if connected_at.elapsed() >= backoff.max_delay(attempt) {
-            attempt = 0;
-        }
-        session = loop {
+        let session = loop {
             let delay = backoff.delay(attempt, rand::random());
             attempt = attempt.saturating_add(1);
             id += 1;
@@ -68,6 +70,7 @@ pub async fn supervise<S: Session, F>(
         if !slot.set_phase(Phase::Connected(Arc::clone(&session))) {
             return;
         }
+        current = Some(session);
     }
 }
 

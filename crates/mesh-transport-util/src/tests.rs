@@ -81,7 +81,8 @@ async fn reconnects_after_failed_attempts() {
             }
         }
     };
-    let supervisor = tokio::spawn(supervise(Arc::clone(&slot), BACKOFF, Arc::clone(&first), open));
+    let supervisor =
+        tokio::spawn(supervise(Arc::clone(&slot), BACKOFF, Some(Arc::clone(&first)), open));
     first.end(&connection_lost());
     let next = slot.session(Operation::Publish, test_deadline()).await.unwrap();
     assert_eq!((next.id(), attempts.load(Ordering::Relaxed)), (5, 4));
@@ -105,7 +106,8 @@ async fn timeout_without_session_reports_disconnect_cause() {
     let first = FakeSession::new(1);
     let slot = ConnectionSlot::new(Arc::clone(&first));
     let never = |_| std::future::pending::<Result<Arc<FakeSession>, TransportError>>();
-    let supervisor = tokio::spawn(supervise(Arc::clone(&slot), BACKOFF, Arc::clone(&first), never));
+    let supervisor =
+        tokio::spawn(supervise(Arc::clone(&slot), BACKOFF, Some(Arc::clone(&first)), never));
     first.end(&connection_lost());
     let error =
         slot.session_for_subject(Operation::Append, "a.b", test_deadline()).await.unwrap_err();
@@ -134,7 +136,9 @@ async fn dropping_supervisor_closes_connection_and_session() {
     let slot = ConnectionSlot::new(Arc::clone(&first));
     let never = |_| std::future::pending::<Result<Arc<FakeSession>, TransportError>>();
     assert!(
-        supervise(Arc::clone(&slot), BACKOFF, Arc::clone(&first), never).now_or_never().is_none()
+        supervise(Arc::clone(&slot), BACKOFF, Some(Arc::clone(&first)), never)
+            .now_or_never()
+            .is_none()
     );
     assert!(slot.is_closed() && !first.is_connected());
     assert!(first.ended().await.to_string().contains("runtime has shut down"));

@@ -1,4 +1,4 @@
-//! The fence that stops EVENTS from accepting new events while a cutover is rolled back.
+//! The fence that stops EVENTS from accepting new events until a cutover switches to it.
 
 use mesh_core::port::{Administration, Drift, ErrorKind, Operation, TransportError};
 use mesh_core::topology::{StreamName, Topology};

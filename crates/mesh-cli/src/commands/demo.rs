@@ -32,8 +32,8 @@ how to move your own mesh.";
 
 const STEPS: [(Option<Command>, &str); 4] = [
     (None, "every module uses RabbitMQ"),
-    (Some(Command::Arm), "every module also connects to NATS, where its consumer is paused"),
-    (Some(Command::Switch), "publishers move first, then each consumer once its queue is empty"),
+    (Some(Command::Arm), "every module also connects to NATS, which accepts no events yet"),
+    (Some(Command::Switch), "the traffic moves at once, then RabbitMQ is fenced and proven empty"),
     (Some(Command::Finish), "the modules leave RabbitMQ"),
 ];
 

@@ -2,6 +2,7 @@
 
 use super::{ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule};
 use crate::catalog;
+use crate::cutover::{self, Answer, Request};
 use crate::dead_letter::FailureRecord;
 use crate::identity::{Principal, Responder};
 use crate::name::{ConsumerName, ModuleName, NodeName, PersonName, TokenId, ToolName};
@@ -9,8 +10,8 @@ use crate::port::QueueGroup;
 use crate::provision::{GRANT_TOOL, WITHDRAW_TOOL, is_reserved_tool};
 use crate::subject::{Filter, SubjectError};
 use crate::topology::{
-    AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, PullSubjects, ReplyAddress,
-    StreamName, api_filter,
+    Account, AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, PullSubjects,
+    ReplyAddress, StreamName, api_filter,
 };
 
 /// The operation that a rule applies to.
@@ -212,6 +213,7 @@ const CONTROL_QUEUE: Origin =
     Origin::Rule("the controller consumes reports, enrolments and build results");
 const NODE_REPLIES: Origin = Origin::Rule("the controller serves node requests");
 const ENROLMENT_REPLIES: Origin = Origin::Rule("the controller replies to enrolments");
+const CUTOVER: Origin = Origin::Rule("the controller coordinates a cutover with each process");
 const CALL_CATALOG: Origin = Origin::Rule("every person may list their tools");
 const SERVE_CATALOG: Origin = Origin::Rule("the controller lists a person's tools");
 
@@ -386,6 +388,24 @@ impl AnnotatedPermissions {
         annotated.allow_publish(replies, SERVE_CATALOG);
         let requests = Rule { filter: catalog::filter(), group: Some(QueueGroup::serve()) };
         annotated.allow_subscribe(requests, SERVE_CATALOG);
+        annotated
+    }
+
+    /// Returns the additional permissions that a user in `account` needs on the target of a cutover
+    /// (protocol §9).
+    #[must_use]
+    pub fn for_cutover(principal: &Principal, account: Account) -> Self {
+        let mut annotated = Self::default();
+        if cutover::takes_part(principal) {
+            let marker = PullSubjects::new(&cutover::marker().consumer);
+            let info = if account == Account::Edge { marker.imported_info } else { marker.info };
+            annotated.allow_publish(info.into(), CUTOVER);
+            annotated.allow_publish(Answer::subject(principal).into(), CUTOVER);
+            annotated.allow_subscribe(Filter::from(Request::subject(principal)), CUTOVER);
+        } else if matches!(principal, Principal::Controller { .. }) && account != Account::Bus {
+            annotated.allow_publish(filter_from("mesh.cutover.request.*.*"), CUTOVER);
+            annotated.allow_subscribe(filter_from("mesh.cutover.answer.*.*"), CUTOVER);
+        }
         annotated
     }
 

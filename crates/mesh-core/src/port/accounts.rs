@@ -46,6 +46,11 @@ pub trait BrokerAccounts: Send + Sync + fmt::Debug {
     /// Describes a consumer's primary queue, or returns `None` if it does not exist.
     async fn queue(&self, consumer: &ConsumerRef) -> Result<Option<QueueInfo>, TransportError>;
 
+    /// Returns the names of a cluster's nodes that are down. The names are untrusted. Default: none.
+    async fn stopped_nodes(&self) -> Result<Vec<String>, TransportError> {
+        Ok(Vec::new())
+    }
+
     /// Lists everything that is attached to the mesh's exchanges.
     async fn inventory(&self) -> Result<Inventory, TransportError>;
 

@@ -50,7 +50,8 @@ pub trait Administration: Send + Sync + fmt::Debug {
         selected: &[Drift],
     ) -> Result<Vec<Drift>, TransportError>;
 
-    /// Lists all streams and consumers on the broker.
+    /// Lists all streams and consumers on the broker, except for a cutover's
+    /// [marker](crate::cutover::marker).
     ///
     /// - `list_returns_all_resources`: the list includes resources that are not in any topology.
     ///   \[`Reconcile`, else `Unsupported`, and resources can only be inspected by name]
@@ -139,7 +140,8 @@ pub trait Administration: Send + Sync + fmt::Debug {
         Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
     }
 
-    /// Returns the ack floor of every consumer of a stream, including unmanaged consumers.
+    /// Returns the ack floor of every consumer of a stream, including unmanaged consumers but not
+    /// a cutover's marker.
     ///
     /// - `ack_floor_stays_below_unsettled_messages`: it passes a message only once that message and
     ///   all earlier ones of the consumer are settled. A new consumer's floor is just below its

@@ -36,5 +36,5 @@ pub use options::{
 };
 pub use requests::{Call, Calls, Replier, Requests};
 pub use state::{CloseReport, ConnectionState, ConnectionStates, CutoverState};
-pub use streams::{AppendAck, Deliveries, Streams, SubscriberState};
+pub use streams::{AppendAck, Backlog, Deliveries, Streams, SubscriberState};
 pub use transport::{Subscription, Transport};

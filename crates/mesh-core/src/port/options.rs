@@ -99,6 +99,9 @@ pub struct AppendOptions {
     /// A mismatch fails with `Conflict`. Requires [`Sequences`](super::Capability::Sequences).
     /// Default: no check.
     pub expected_last: Option<u64>,
+    /// Whether to wait if no stream receives the message, as happens during a restart or a leader
+    /// election on NATS. Otherwise the append fails at once with `NotFound`. Default: `true`.
+    pub wait_for_stream: bool,
     /// How long to wait for the broker to confirm the append. Default: 5 s.
     pub timeout: Duration,
 }
@@ -109,6 +112,7 @@ impl Default for AppendOptions {
             id: None,
             require_deduplication: false,
             expected_last: None,
+            wait_for_stream: true,
             timeout: Duration::from_secs(5),
         }
     }

@@ -1,8 +1,11 @@
 use std::fmt;
+use std::time::Duration;
 
 use async_trait::async_trait;
 
-use super::{AppendOptions, ConsumeOptions, Delivery, Incoming, TransportError};
+use super::{
+    AppendOptions, ConsumeOptions, Delivery, ErrorKind, Incoming, Operation, TransportError,
+};
 use crate::message::Message;
 use crate::name::ConsumerName;
 use crate::subject::Filter;
@@ -38,6 +41,17 @@ pub struct SubscriberState {
     pub filters: Option<Vec<Filter>>,
     /// Why the broker delivers nothing, although the subscription is open.
     pub error: Option<TransportError>,
+}
+
+/// The messages of a consumer, as seen from one connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
+pub struct Backlog {
+    /// Whether each message is settled, or has been yielded by this connection's subscription. It is
+    /// `false` if the adapter cannot be sure.
+    pub caught_up: bool,
+    /// The number of unsettled messages that this connection has received, including buffered ones.
+    pub unsettled: usize,
 }
 
 /// At-least-once messaging. The broker stores each message until its consumers have settled it.
@@ -165,6 +179,22 @@ pub trait Streams: Send + Sync + fmt::Debug {
     /// must forward it.
     fn subscriber_state(&self, _consumer: &ConsumerRef) -> Option<SubscriberState> {
         None
+    }
+
+    /// Asks the broker about the messages that an event consumer had when the call began. A cutover
+    /// keeps order across two brokers with it. It needs no subscription.
+    ///
+    /// It fails with `NotFound` only if the consumer does not exist, and by default with
+    /// `Unsupported`. A decorator must forward this method.
+    ///
+    /// - `backlog_includes_every_confirmed_message`: a subscriber has not caught up before its
+    ///   stream has yielded each message whose append was confirmed. \[if supported]
+    async fn backlog(
+        &self,
+        _consumer: &ConsumerRef,
+        _timeout: Duration,
+    ) -> Result<Backlog, TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
     }
 
     /// Returns the event consumer that the module's current credential names. The default, `None`,

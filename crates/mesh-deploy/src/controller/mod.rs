@@ -13,6 +13,7 @@ use mesh_control::controller::{Controller, Link, Ports, SqliteStore};
 use mesh_core::manifest::Isolation;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
+use mesh_transport_amqp::{AmqpOptions, CredentialProvider};
 
 use self::desired::DesiredFiles;
 use crate::broker::cluster;
@@ -77,10 +78,20 @@ async fn link(deployment: &Deployment, broker: BrokerKind) -> Result<Link> {
 
 /// Connects to the source of a cutover, unless the mesh has left it.
 async fn source(deployment: &Deployment) -> Result<Option<Link>> {
-    if !deployment.is_on_amqp() || deployment.project.cutover_phase()? == Phase::Finishing {
+    let phase = deployment.project.cutover_phase()?;
+    if !deployment.is_on_amqp() || phase == Phase::Finishing {
         return Ok(None);
     }
-    link(deployment, BrokerKind::Amqp).await.map(Some)
+    if !phase.is_active() {
+        return link(deployment, BrokerKind::Amqp).await.map(Some);
+    }
+    // During a cutover, the controller must start even if the source never returns.
+    let credential = deployment.project.controller_credential(BrokerKind::Amqp);
+    let options = AmqpOptions { retry_on_initial_connect: true, ..AmqpOptions::default() };
+    let streams = mesh_transport_amqp::connect(CredentialProvider::from_file(&credential), options)
+        .await
+        .map_err(|error| connect::explain(&error.into(), &credential))?;
+    Ok(Some(Link { requests: streams.clone(), streams }))
 }
 
 async fn control(project: &Project, target: Link, source: Option<Link>) -> Result<Infallible> {

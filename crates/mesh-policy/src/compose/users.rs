@@ -13,6 +13,7 @@ use mesh_core::permissions::{
 use mesh_core::port::QueueGroup;
 use mesh_core::store::BucketName;
 use mesh_core::subject::SubjectError;
+use mesh_core::topology;
 
 use super::model::{Account, ComposeOptions, FieldLocation, Gateway, Grant, GrantSource, User};
 
@@ -53,6 +54,17 @@ pub(super) fn compose_users(
         let location = locator.locate(format!("{entry}.name"));
         let locate = |field| locator.locate(format!("{entry}.{field}"));
         users.push(user(account, principal, &rules, Some(location), locate));
+    }
+    if bus.amqp.is_some() && bus.has_nats {
+        for user in &mut users {
+            let account = match user.account {
+                Account::Bus => topology::Account::Bus,
+                Account::Edge => topology::Account::Edge,
+                _ => topology::Account::Single,
+            };
+            let rules = AnnotatedPermissions::for_cutover(&user.principal, account);
+            user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
+        }
     }
     users.append(&mut realm_users(mesh, &locator));
     for token in &options.enrolments {
@@ -167,6 +179,11 @@ fn user(
 ) -> User {
     let (kind, id) = principal.inbox_tokens();
     let name = format!("{kind}.{id}");
+    let grants = to_grants(rules, locate);
+    User { name, account, principal, location, grants, responses: rules.responses() }
+}
+
+fn to_grants(rules: &AnnotatedPermissions, locate: impl Fn(String) -> FieldLocation) -> Vec<Grant> {
     let to_source = |origin: Origin| match origin {
         Origin::Rule(rule) => GrantSource::Rule(rule),
         origin => GrantSource::Field(locate(origin.field().unwrap_or_default())),
@@ -177,8 +194,7 @@ fn user(
         rule: entry.rule.clone(),
         source: to_source(entry.origin),
     });
-    let (grants, responses) = (grants.collect(), rules.responses());
-    User { name, account, principal, location, grants, responses }
+    grants.collect()
 }
 
 /// Locates users in the mesh file.

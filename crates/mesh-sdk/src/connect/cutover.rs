@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::credential::{BrokerUrl, Credential, Protocol};
-use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Connection, ConnectionState, ErrorKind, Operation, TransportError};
 use mesh_transport_amqp::AmqpOptions;
 use mesh_transport_util::{CredentialProvider, Endpoint, credential_error, read_credential_file};
 use metrics::gauge;
@@ -51,13 +51,21 @@ pub(super) async fn connect(
         }
         Ok(last.clone())
     });
-    let options = AmqpOptions { cutover: true, ..AmqpOptions::default() };
+    let staged = path.with_added_extension("move");
+    let files = Arc::new(Files { path: path.to_owned(), staged, original, nats: Mutex::default() });
+    // An armed process starts with either broker.
+    let is_armed = files.read().is_ok_and(|selection| selection != Selection::Amqp);
+    let options =
+        AmqpOptions { cutover: true, retry_on_initial_connect: is_armed, ..AmqpOptions::default() };
     let cutover = CutoverConnection::new(mesh_transport_amqp::connect(provider, options).await?);
     let connection = cutover.connection();
-    let (path, staged) = (path.to_owned(), path.with_added_extension("move"));
-    let files = Arc::new(Files { path, staged, original, nats: Mutex::default() });
     let mut watcher = Watcher { files, cutover, current: Selection::Amqp, logged: None };
     watcher.check().await;
+    if let Some(state) = connection.transport().cutover()
+        && let (Some(ConnectionState::Disconnected(error)), None) = (state.source, state.target)
+    {
+        return Err(state.error.unwrap_or(error));
+    }
     tokio::spawn(async move {
         tokio::time::sleep(POLL_INTERVAL).await;
         while watcher.cutover.is_in_use() {

@@ -15,6 +15,7 @@ use mesh_transport_util::{InFlight, InFlightGuard, closed_error};
 use tokio::sync::futures::OwnedNotified;
 use tokio::task::coop::has_budget_remaining;
 
+use super::gate::Gate;
 use super::{Shared, Side};
 
 /// Delays between attempts to subscribe on one broker while the other is in use.
@@ -24,10 +25,11 @@ type Opening<T> = BoxFuture<'static, Result<Incoming<T>, TransportError>>;
 type Open<T> = dyn Fn(Arc<Side>, bool) -> Opening<T> + Send + Sync;
 
 /// Subscribes with `open` on each current and future side. Its second argument is `true` until it
-/// has succeeded on that side.
+/// has succeeded on that side. A `gate` can delay each attempt.
 pub(super) async fn merge<T: Send + 'static, F>(
     shared: &Arc<Shared>,
     operation: Operation,
+    gate: Option<Arc<Gate>>,
     open: impl Fn(Arc<Side>, bool) -> F + Send + Sync + 'static,
 ) -> Result<Incoming<T>, TransportError>
 where
@@ -37,6 +39,7 @@ where
         changed: Box::pin(Arc::clone(&shared.changed).notified_owned()),
         shared: Arc::clone(shared),
         operation,
+        gate,
         open: Box::new(move |side, is_first| open(side, is_first).boxed()),
         readers: Vec::new(),
         has_ended: false,
@@ -50,6 +53,7 @@ struct Merged<T> {
     shared: Arc<Shared>,
     changed: Pin<Box<OwnedNotified>>,
     operation: Operation,
+    gate: Option<Arc<Gate>>,
     open: Box<Open<T>>,
     /// In the order in which they are polled. For deliveries, the source stays first.
     readers: Vec<Reader<T>>,
@@ -68,7 +72,7 @@ struct Reader<T> {
 }
 
 enum ReaderState<T> {
-    /// The delay before the next attempt.
+    /// The delay before the next attempt, and the wait for the gate.
     Waiting(BoxFuture<'static, ()>),
     Opening(Opening<T>),
     Open(Incoming<T>),
@@ -93,6 +97,13 @@ impl<T> Reader<T> {
         matches!(self.state, ReaderState::Open(_))
     }
 
+    /// Returns whether a connected broker has yet to respond to the first attempt.
+    fn is_opening(&self) -> bool {
+        matches!(self.state, ReaderState::Opening(_))
+            && self.error.is_none()
+            && !self.side.is_disconnected()
+    }
+
     fn is_removed(&self) -> bool {
         self.side.is_removed.load(Ordering::SeqCst)
     }
@@ -102,22 +113,29 @@ impl<T: Send + 'static> Merged<T> {
     /// Adds a reader for each new side, and retries failed readers at once, because their errors
     /// may be outdated.
     fn follow_route(&mut self) {
-        for reader in &mut self.readers {
-            if reader.error.take().is_some() {
-                let mut opening = (self.open)(Arc::clone(&reader.side), reader.is_first);
-                // A running attempt must finish. If it were cancelled, the broker could requeue its
-                // deliveries after it has sent later ones to the new subscription.
-                if let ReaderState::Opening(running) = &mut reader.state {
-                    let running = std::mem::replace(running, pending().boxed());
-                    opening = running.or_else(|_| opening).boxed();
-                }
-                (reader.state, reader.attempt) = (ReaderState::Opening(opening), 0);
+        for index in 0..self.readers.len() {
+            if self.readers[index].error.is_none() {
+                continue;
             }
+            let wait = self.wait(&self.readers[index].side, Duration::ZERO);
+            let is_handed_over = self.is_handed_over(&self.readers[index]);
+            let reader = &mut self.readers[index];
+            reader.attempt = 0;
+            // A running attempt must finish. If it were cancelled, the broker could requeue its
+            // deliveries after it has sent later ones to the new subscription.
+            reader.state = if let ReaderState::Opening(running) = &mut reader.state {
+                let running = std::mem::replace(running, pending().boxed());
+                let next = (self.open)(Arc::clone(&reader.side), reader.is_first);
+                ReaderState::Opening(running.or_else(|_| wait.then(|()| next)).boxed())
+            } else {
+                ReaderState::Waiting(wait)
+            };
+            reader.error.take_if(|_| !is_handed_over);
         }
         for side in self.shared.route().sides() {
             if !self.readers.iter().any(|reader| Arc::ptr_eq(&reader.side, &side)) {
                 self.readers.push(Reader {
-                    state: ReaderState::Opening((self.open)(Arc::clone(&side), true)),
+                    state: ReaderState::Waiting(self.wait(&side, Duration::ZERO)),
                     error: None,
                     attempt: 0,
                     is_first: true,
@@ -126,6 +144,21 @@ impl<T: Send + 'static> Merged<T> {
                 });
             }
         }
+    }
+
+    /// Returns the wait before an attempt to subscribe on `side`.
+    fn wait(&self, side: &Arc<Side>, delay: Duration) -> BoxFuture<'static, ()> {
+        let shared = Arc::clone(&self.shared);
+        let side = Arc::clone(side);
+        let gate = self.gate.clone();
+        Box::pin(async move {
+            if !delay.is_zero() {
+                shared.clock().sleep(delay).await;
+            }
+            if let Some(gate) = gate {
+                gate.wait_for_turn(&side).await;
+            }
+        })
     }
 
     /// Follows changes of the route and advances the readers that are not open.
@@ -155,9 +188,12 @@ impl<T: Send + 'static> Merged<T> {
         if let Some(error) = self.failure() {
             return Poll::Ready(Err(error));
         }
-        let is_usable = self.readers.iter().any(|r| r.is_open() || self.is_handed_over(r));
-        let mut waiting = self.readers.iter().filter(|r| !r.is_open() && r.error.is_none());
-        if is_usable && waiting.all(|reader| reader.side.is_disconnected()) {
+        // The gate opens the target a few seconds after the source has become unreachable.
+        let is_source_lost =
+            self.shared.source.is_disconnected() && !self.shared.in_use().is_source;
+        let is_usable =
+            is_source_lost || self.readers.iter().any(|r| r.is_open() || self.is_handed_over(r));
+        if is_usable && !self.readers.iter().any(Reader::is_opening) {
             return Poll::Ready(Ok(()));
         }
         Poll::Pending
@@ -165,14 +201,17 @@ impl<T: Send + 'static> Merged<T> {
 
     /// Records a failure and schedules the next attempt.
     fn retry(&mut self, index: usize, error: &TransportError) {
-        let reader = &mut self.readers[index];
-        let is_new = reader.error.as_ref().is_none_or(|last| last.kind() != error.kind());
-        let clock = Arc::clone(self.shared.source.clock());
-        let delay = BACKOFF.max_delay(reader.attempt);
-        reader.state = ReaderState::Waiting(Box::pin(async move { clock.sleep(delay).await }));
-        (reader.error, reader.attempt) = (Some(error.clone()), reader.attempt.saturating_add(1));
         let reader = &self.readers[index];
-        let is_expected = error.kind() == ErrorKind::Closed || self.is_handed_over(reader);
+        let is_new = reader.error.as_ref().is_none_or(|last| last.kind() != error.kind());
+        let wait = self.wait(&reader.side, BACKOFF.max_delay(reader.attempt));
+        let reader = &mut self.readers[index];
+        reader.state = ReaderState::Waiting(wait);
+        reader.attempt = reader.attempt.saturating_add(1);
+        // With `Conflict`, the gate leaves the target to another process, which is no failure.
+        reader.error = (error.kind() != ErrorKind::Conflict).then(|| error.clone());
+        let reader = &self.readers[index];
+        let is_expected = matches!(error.kind(), ErrorKind::Closed | ErrorKind::Conflict)
+            || self.is_handed_over(reader);
         if is_new && !is_expected && self.failure().is_none() {
             let system = reader.side.connection.system();
             tracing::warn!(system, %error, "subscription lost on one broker; retrying");
@@ -226,6 +265,9 @@ impl<T: Send + 'static> Stream for Merged<T> {
                     Poll::Pending => continue,
                     Poll::Ready(None) => this.retry(index, &closed_error(this.operation)),
                     Poll::Ready(Some(Err(ReceiveError::Ended(error)))) => this.retry(index, &error),
+                    // The orchestrator closes the idle connections to the source.
+                    Poll::Ready(Some(Err(ReceiveError::Interrupted)))
+                        if reader.side.is_source && !this.shared.in_use().is_source => {}
                     Poll::Ready(item) => {
                         // Only deliveries have an order across brokers. Other items take turns.
                         if this.operation != Operation::Consume {

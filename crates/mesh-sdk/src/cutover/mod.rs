@@ -1,44 +1,54 @@
 //! A connection that moves from one broker to another while it is in use.
 
+mod append;
 #[cfg(test)]
 mod conformance_tests;
+mod gate;
+mod marker;
 mod merge;
 mod ports;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use mesh_core::cutover::{QueueAccess, takes_part};
 use mesh_core::port::{
-    Capabilities, Capability, Connection, ConnectionState, ErrorKind, Operation, TransportError,
-    timeout,
+    Backlog, Capabilities, Capability, Clock, Connection, ConnectionState, ErrorKind, Operation,
+    SubscriberState, TransportError, timeout,
 };
+use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::{InFlight, closed_error};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 
+use self::append::Appends;
+use self::gate::Gate;
+use self::marker::Marker;
+
 /// How long a removed broker is still served, because other processes remove it a little later.
 const SERVE_GRACE: Duration = Duration::from_secs(3);
-/// How long a removed broker then stays connected for unfinished calls and deliveries.
+/// How long a removed broker then stays connected for unfinished deliveries, and for calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const CALL_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A [`Connection`] decorator that moves from a source broker to a target broker without a restart.
 ///
 /// The decorator uses only the source until it is [armed](Self::arm). It then uses both brokers, and
-/// their permissions decide where events go:
+/// follows the orchestrator's [marker](mesh_core::cutover::marker) (protocol §9):
 ///
 /// | Operation | While armed |
 /// |---|---|
-/// | `append` | Uses the source. After a denial, uses the target until the source has a new session. |
+/// | `append` | Prefers the target if the marker exists, and otherwise the source. |
 /// | `publish` | Uses the same broker as `append`. Heartbeats go to both. |
-/// | `consume`, `serve`, `subscribe` | Receives from both, and fails only if both fail. |
+/// | `consume`, `serve`, `subscribe` | Receives from both, and fails only if both fail. An ordered consumer keeps its order. |
 /// | `request` | Uses the target, or the source if the target is disconnected or has no responder. |
 ///
 /// The connection has the source's name, limits, capabilities and deduplication store, and no
-/// administration port. Its state is that of the broker to which it appends, so that an outage of
+/// administration port. Its state is that of the broker that it prefers, so that an outage of
 /// the idle broker does not make every service unready. Clones share one connection.
 ///
 /// ```
@@ -60,7 +70,7 @@ pub struct CutoverConnection(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     /// Provides the principal and the clock, also after it has been closed.
-    source: Connection,
+    source: Arc<Side>,
     capabilities: Capabilities,
     state: Mutex<State>,
     /// A `watch` channel would wake tasks in random order, which makes simulations irreproducible.
@@ -74,6 +84,14 @@ struct State {
     removed: Vec<Arc<Side>>,
     expects_target: bool,
     error: Option<TransportError>,
+    /// Why the process cannot receive the orchestrator's requests.
+    request_error: Option<TransportError>,
+    appends: Appends,
+    queue: QueueAccess,
+    /// How often `queue` has changed to `Denied`.
+    queue_denials: u64,
+    /// The latest event subscription.
+    gate: Weak<Gate>,
     closed: bool,
 }
 
@@ -90,10 +108,12 @@ enum Route {
 struct Side {
     connection: Connection,
     is_source: bool,
-    /// The operations, subscriptions, calls and deliveries that use the connection.
+    /// The subscriptions and deliveries that use the connection.
     in_flight: Arc<InFlight>,
-    /// On a target, the source session that denied an append which this target then confirmed.
-    denied_session: Mutex<Option<u64>>,
+    /// The running publishes and calls, in either direction.
+    operations: Arc<InFlight>,
+    /// Used only on a target.
+    marker: Mutex<Marker>,
     is_removed: AtomicBool,
     /// Set [`SERVE_GRACE`] after the removal.
     is_draining: AtomicBool,
@@ -107,11 +127,17 @@ impl CutoverConnection {
         // Each call states whether its own broker scopes replies.
         let common = declared.iter().filter(|capability| *capability != Capability::ScopedReplies);
         let capabilities = Capabilities::new(*declared.limits(), common);
+        let source = Side::new(source, true);
         let state = Mutex::new(State {
-            route: Route::Source(Side::new(source.clone(), true)),
+            route: Route::Source(Arc::clone(&source)),
             removed: Vec::new(),
             expects_target: false,
             error: None,
+            request_error: None,
+            appends: Appends::default(),
+            queue: QueueAccess::Allowed,
+            queue_denials: 0,
+            gate: Weak::new(),
             closed: false,
         });
         Self(Arc::new(Shared { source, capabilities, state, changed: Arc::default() }))
@@ -120,7 +146,8 @@ impl CutoverConnection {
     /// Returns the connection for the application. Closing it closes both brokers' connections.
     #[must_use]
     pub fn connection(&self) -> Connection {
-        let (source, ports) = (&self.0.source, Arc::new(ports::Ports(Arc::clone(&self.0))));
+        let source = &self.0.source.connection;
+        let ports = Arc::new(ports::Ports(Arc::clone(&self.0)));
         let (principal, clock) = (source.principal().clone(), Arc::clone(source.clock()));
         let mut connection = Connection::new(principal, clock, ports.clone())
             .with_system(source.system())
@@ -133,14 +160,14 @@ impl CutoverConnection {
     }
 
     /// Starts using `target` as well as the source. Open subscriptions extend to it. The target
-    /// must support the capabilities of the source.
+    /// must support the capabilities of the source. Call it in a tokio runtime.
     ///
     /// # Errors
     /// `Invalid` if `target` belongs to another principal, `Conflict` if there is a target already,
     /// or `Closed`.
     pub fn arm(&self, target: Connection) -> Result<(), TransportError> {
         let error = |kind| TransportError::new(kind, Operation::Connect);
-        let (found, expected) = (target.principal(), self.0.source.principal());
+        let (found, expected) = (target.principal(), self.0.source.connection.principal());
         if found != expected {
             let detail = format!("the target is for {found}, not {expected}");
             return Err(error(ErrorKind::Invalid).with_detail(detail));
@@ -148,8 +175,10 @@ impl CutoverConnection {
         self.0.update(|state| match &state.route {
             _ if state.closed => Err(closed_error(Operation::Connect)),
             Route::Source(source) => {
-                let (source, target) = (Arc::clone(source), Side::new(target, false));
-                state.route = Route::Both { source, target };
+                let target = Side::new(target, false);
+                tokio::spawn(marker::follow(Arc::downgrade(&self.0), Arc::clone(&target)));
+                state.route = Route::Both { source: Arc::clone(source), target };
+                state.appends = Appends::default();
                 Ok(())
             }
             _ => Err(error(ErrorKind::Conflict).with_detail("the connection has a target already")),
@@ -165,8 +194,8 @@ impl CutoverConnection {
     /// Uses only the target from now on. Does nothing unless armed.
     ///
     /// Sending to the source stops at once, but its calls are served for another 3 s. The source is
-    /// closed when its calls and deliveries have finished, or after a further 30 s. Once polled,
-    /// this completes even if the future is dropped.
+    /// closed when its deliveries and calls have finished, which may take 30 s and one hour. Once
+    /// polled, this completes even if the future is dropped.
     pub async fn finish(&self) {
         self.remove(|source, target| (Route::Target(target), source)).await;
     }
@@ -203,10 +232,11 @@ impl CutoverConnection {
         let Some(side) = removed else { return };
         let shared = Arc::clone(&self.0);
         let closing = tokio::spawn(async move {
-            let clock = shared.source.clock();
+            let clock = shared.clock();
             clock.sleep(SERVE_GRACE).await;
             shared.update(|_| side.is_draining.store(true, Ordering::SeqCst));
-            timeout(&**clock, DRAIN_TIMEOUT, side.in_flight.wait_until_idle()).await;
+            timeout(clock, DRAIN_TIMEOUT, side.in_flight.wait_until_idle()).await;
+            timeout(clock, CALL_DRAIN_TIMEOUT, side.operations.wait_until_idle()).await;
             side.connection.transport().close(CLOSE_TIMEOUT).await;
             shared.state.lock().removed.retain(|other| !Arc::ptr_eq(other, &side));
         });
@@ -218,6 +248,49 @@ impl CutoverConnection {
 impl Shared {
     fn route(&self) -> Route {
         self.state.lock().route.clone()
+    }
+
+    fn clock(&self) -> &dyn Clock {
+        &**self.source.connection.clock()
+    }
+
+    /// Returns the target while the process uses both brokers.
+    fn target(&self) -> Option<Arc<Side>> {
+        match &self.state.lock().route {
+            Route::Both { target, .. } => Some(Arc::clone(target)),
+            _ => None,
+        }
+    }
+
+    /// Returns the preferred broker, or the other one if only that is usable.
+    fn in_use(&self) -> Arc<Side> {
+        let (source, target) = match self.route() {
+            Route::Source(side) | Route::Target(side) => return side,
+            Route::Both { source, target } => (source, target),
+        };
+        let is_fenced = {
+            let state = self.state.lock();
+            state.appends.source_denied || state.queue == QueueAccess::Denied
+        };
+        let is_on_target = if takes_part(source.connection.principal()) {
+            target.has_marker() && (is_fenced || !target.is_disconnected())
+        } else {
+            source.is_disconnected()
+        };
+        if is_on_target { target } else { source }
+    }
+
+    fn queue_access(&self) -> QueueAccess {
+        self.state.lock().queue
+    }
+
+    fn set_queue_access(&self, access: QueueAccess) {
+        if self.queue_access() != access {
+            self.update(|state| {
+                state.queue = access;
+                state.queue_denials += u64::from(access == QueueAccess::Denied);
+            });
+        }
     }
 
     /// Returns whether a denial by the source can mean that the mesh has moved to the target.
@@ -242,17 +315,6 @@ impl Route {
             Self::Both { source, target } => vec![source, target],
         }
     }
-
-    /// Returns the side to which a message is sent first.
-    fn publisher(&self) -> Arc<Side> {
-        Arc::clone(match self {
-            Self::Source(side) | Self::Target(side) => side,
-            Self::Both { source, target } => {
-                let session = source.connection.transport().session();
-                if *target.denied_session.lock() == Some(session) { target } else { source }
-            }
-        })
-    }
 }
 
 impl Side {
@@ -261,7 +323,8 @@ impl Side {
             connection,
             is_source,
             in_flight: Arc::default(),
-            denied_session: Mutex::default(),
+            operations: Arc::default(),
+            marker: Mutex::default(),
             is_removed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
         })
@@ -274,6 +337,28 @@ impl Side {
     fn state(&self) -> ConnectionState {
         let mut states = self.connection.transport().states();
         unconstrained(states.next()).now_or_never().flatten().unwrap_or(ConnectionState::Connecting)
+    }
+
+    /// Returns `None` without a subscription or a connection.
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        self.connection
+            .streams()
+            .ok()?
+            .subscriber_state(consumer)
+            .filter(|_| !self.is_disconnected())
+    }
+
+    /// Fails at once while disconnected.
+    async fn backlog(
+        &self,
+        consumer: &ConsumerRef,
+        timeout: Duration,
+    ) -> Result<Backlog, TransportError> {
+        if let ConnectionState::Disconnected(cause) = self.state() {
+            let error = TransportError::new(ErrorKind::Disconnected, Operation::Inspect);
+            return Err(error.with_detail(cause.to_string()));
+        }
+        self.connection.streams()?.backlog(consumer, timeout).await
     }
 
     fn is_disconnected(&self) -> bool {

@@ -7,18 +7,21 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::cutover::QueueAccess;
 use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AppendAck, AppendOptions, Calls, Capabilities, Capability, CloseReport, ConnectionStates,
-    ConsumeOptions, CutoverState, Deliveries, ErrorKind, Incoming, Operation, PublishOptions,
-    Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
-    TransportError,
+    AppendAck, AppendOptions, Backlog, Calls, Capabilities, Capability, CloseReport,
+    ConnectionStates, ConsumeOptions, CutoverState, Deliveries, ErrorKind, Incoming, Operation,
+    PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState,
+    Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
-use mesh_core::topology::{ConsumerRef, MeshSubject};
+use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
+use super::append::Append;
+use super::gate::Gate;
 use super::merge::merge;
 use super::{Route, Shared, Side};
 
@@ -30,7 +33,7 @@ pub(super) struct Ports(pub(super) Arc<Shared>);
 impl Ports {
     /// Returns a function that gives the remainder of `timeout`, which starts now.
     fn countdown(&self, timeout: Duration) -> impl Fn() -> Duration + Send + Sync {
-        let clock = self.0.source.clock();
+        let clock = self.0.clock();
         let start = clock.monotonic();
         move || timeout.saturating_sub(clock.monotonic().saturating_sub(start))
     }
@@ -57,7 +60,7 @@ impl Transport for Ports {
                 for stream in &mut streams {
                     stream.next().await?;
                 }
-                let state = open.route().publisher().state();
+                let state = open.in_use().state();
                 drop(open);
                 let text = format!("{state:?}");
                 if text != last {
@@ -75,7 +78,7 @@ impl Transport for Ports {
     }
 
     fn session(&self) -> u64 {
-        self.0.source.transport().session()
+        self.0.source.connection.transport().session()
     }
 
     fn is_clustered(&self) -> bool {
@@ -83,20 +86,23 @@ impl Transport for Ports {
     }
 
     fn cutover(&self) -> Option<CutoverState> {
-        let route = self.0.route();
-        let sides = route.sides();
+        let sides = self.0.route().sides();
+        let error = {
+            let state = self.0.state.lock();
+            state.error.clone().or_else(|| state.request_error.clone())
+        };
         Some(CutoverState {
             source: sides.iter().find(|side| side.is_source).map(|side| side.state()),
             target: sides.iter().find(|side| !side.is_source).map(|side| side.state()),
-            publishes_to_target: !route.publisher().is_source,
-            error: self.0.state.lock().error.clone(),
+            publishes_to_target: !self.0.in_use().is_source,
+            error,
         })
     }
 
     async fn publish(&self, message: Message, options: PublishOptions) -> Result<()> {
         let (route, remaining) = (self.0.route(), self.countdown(options.timeout));
         let publish = async |side: Arc<Side>| {
-            let _guard = side.in_flight.begin();
+            let _guard = side.operations.begin();
             let options = PublishOptions { timeout: remaining(), ..options };
             side.connection.transport().publish(message.clone(), options).await
         };
@@ -107,7 +113,7 @@ impl Transport for Ports {
                 return result;
             }
         }
-        let result = publish(route.publisher()).await;
+        let result = publish(self.0.in_use()).await;
         match route {
             Route::Both { target, .. } if failed_with(&result, ErrorKind::Denied) => {
                 publish(target).await
@@ -117,7 +123,7 @@ impl Transport for Ports {
     }
 
     async fn subscribe(&self, filter: Filter, options: SubscribeOptions) -> Result<Subscription> {
-        merge(&self.0, Operation::Subscribe, move |side, _| {
+        merge(&self.0, Operation::Subscribe, None, move |side, _| {
             let (filter, options) = (filter.clone(), options.clone());
             async move { side.connection.transport().subscribe(filter, options).await }
         })
@@ -125,7 +131,9 @@ impl Transport for Ports {
     }
 
     async fn flush(&self, timeout: Duration) -> Result<()> {
-        let sides = self.0.route().sides();
+        let in_use = self.0.in_use();
+        let mut sides = self.0.route().sides();
+        sides.retain(|side| Arc::ptr_eq(side, &in_use) || !side.is_disconnected());
         let flushes = sides.iter().map(|side| side.connection.transport().flush(timeout));
         join_all(flushes).await.into_iter().collect()
     }
@@ -149,61 +157,19 @@ impl Transport for Ports {
 #[async_trait]
 impl Streams for Ports {
     async fn append(&self, message: Message, options: AppendOptions) -> Result<AppendAck> {
-        let remaining = self.countdown(options.timeout);
-        let append = async |side: Arc<Side>| {
-            let _guard = side.in_flight.begin();
-            let options = AppendOptions { timeout: remaining(), ..options.clone() };
-            side.connection.streams()?.append(message.clone(), options).await
-        };
-        let retry_later = |detail| {
-            let error = TransportError::new(ErrorKind::Disconnected, Operation::Append);
-            Err(error.with_subject(message.subject()).with_detail(detail))
-        };
-        loop {
-            let (first, session) = (self.0.route().publisher(), self.session());
-            let result = append(Arc::clone(&first)).await;
-            // A cluster reports a fenced stream and an election alike. Only a rollback also closes
-            // the source's connection. In both cases, the denial by the source still applies.
-            if failed_with(&result, ErrorKind::NoQuorum)
-                && let Route::Both { source, .. } = self.0.route()
-                && (source.is_disconnected() || self.session() != session)
-            {
-                return retry_later("the source is disconnected, and the target is unavailable");
-            }
-            let refusal = if first.is_source { ErrorKind::Denied } else { ErrorKind::NotFound };
-            // While a removed target is still connected, the process can appear to be armed.
-            let may_be_fenced =
-                || self.0.may_be_fenced() || !self.0.state.lock().removed.is_empty();
-            if !failed_with(&result, refusal) || first.is_source && !may_be_fenced() {
-                return result;
-            }
-            match self.0.route() {
-                Route::Target(_) if !first.is_source => return result,
-                // A rollback fences the target by removing the stream's subject.
-                _ if !first.is_source => *first.denied_session.lock() = None,
-                // A denial must belong to a known session, or the next session would not end it.
-                _ if self.session() != session => {}
-                Route::Source(_) => return retry_later("denied, and the target is not connected"),
-                Route::Both { target, .. } | Route::Target(target) => {
-                    let result = append(Arc::clone(&target)).await;
-                    if failed_with(&result, ErrorKind::NotFound) {
-                        return retry_later("denied, and the target has no matching stream");
-                    }
-                    let mut denied = target.denied_session.lock();
-                    *denied = denied.max(result.is_ok().then_some(session));
-                    return result;
-                }
-            }
-            if remaining().is_zero() {
-                return retry_later("the broker for this message changed");
-            }
-        }
+        let started = self.0.clock().monotonic();
+        Append { shared: &self.0, message, options, started }.run().await
     }
 
     async fn consume(&self, consumer: ConsumerRef, options: ConsumeOptions) -> Result<Deliveries> {
         let declares_ack_wait = self.0.capabilities.has(Capability::AckWait);
-        merge(&self.0, Operation::Consume, move |side, is_first| {
-            let (consumer, mut options) = (consumer.clone(), options.clone());
+        let is_ordered = options.config.is_some_and(|config| config.ordered);
+        let gate = (consumer.stream == StreamName::Events)
+            .then(|| Gate::new(&self.0, consumer.clone(), is_ordered));
+        merge(&self.0, Operation::Consume, gate.clone(), move |side, is_first| {
+            let gate = gate.clone();
+            let consumer = consumer.clone();
+            let mut options = options.clone();
             options.isolate_redeliveries &= is_first;
             // The prefetch was chosen for the source. A broker with an ack wait limits the
             // consumer itself.
@@ -212,7 +178,11 @@ impl Streams for Ports {
                 options.prefetch = limit.unwrap_or(options.prefetch);
             }
             async move {
-                let deliveries = side.connection.streams()?.consume(consumer, options).await?;
+                let opened = side.connection.streams()?.consume(consumer, options).await;
+                let deliveries = match gate {
+                    Some(gate) => gate.guard(&side, opened)?,
+                    None => opened?,
+                };
                 let guarded =
                     deliveries.map_ok(move |d| d.with_guard(side.in_flight.begin_owned()));
                 Ok(Incoming::new(guarded))
@@ -221,22 +191,30 @@ impl Streams for Ports {
         .await
     }
 
+    async fn backlog(&self, consumer: &ConsumerRef, timeout: Duration) -> Result<Backlog> {
+        self.0.in_use().backlog(consumer, timeout).await
+    }
+
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
-        let sides = self.0.route().sides();
-        let states = sides
-            .iter()
-            .filter_map(|side| side.connection.streams().ok()?.subscriber_state(consumer));
-        states.reduce(|first, second| SubscriberState {
-            ordered: first.ordered && second.ordered,
-            standby: first.standby || second.standby,
-            full: first.full || second.full,
-            filters: first.filters.or(second.filters),
-            error: first.error.and(second.error),
-        })
+        let gate = self.0.state.lock().gate.upgrade().filter(|gate| gate.consumer == *consumer);
+        let in_use = self.0.in_use().connection.streams().ok()?.subscriber_state(consumer);
+        let Some(gate) = gate.filter(|_| self.0.may_be_fenced()) else { return in_use };
+
+        // The process may be waiting for its turn on the broker in use.
+        let waiting = SubscriberState { ordered: gate.is_ordered, ..SubscriberState::default() };
+        let mut state = in_use.unwrap_or(waiting);
+        state.error = state.error.or_else(|| gate.error());
+        if self.0.queue_access() == QueueAccess::Allowed
+            && let Some(source) = self.0.source.subscriber_state(consumer)
+        {
+            state.standby = source.standby;
+            state.full |= source.full;
+        }
+        Some(state)
     }
 
     fn event_consumer(&self) -> Option<ConsumerName> {
-        self.0.route().publisher().connection.streams().ok()?.event_consumer()
+        self.0.in_use().connection.streams().ok()?.event_consumer()
     }
 }
 
@@ -250,7 +228,7 @@ impl Requests for Ports {
     ) -> Result<Message> {
         let remaining = self.countdown(timeout);
         let request = async |side: Arc<Side>| {
-            let _guard = side.in_flight.begin();
+            let _guard = side.operations.begin();
             side.connection
                 .requests()?
                 .request(responder.clone(), message.clone(), remaining())
@@ -259,6 +237,11 @@ impl Requests for Ports {
         match self.0.route() {
             Route::Source(side) | Route::Target(side) => request(side).await,
             Route::Both { source, target } if target.is_disconnected() => request(source).await,
+            Route::Both { source, target }
+                if source.is_disconnected() && !self.0.in_use().is_source =>
+            {
+                request(target).await
+            }
             Route::Both { source, target } => match request(target).await {
                 // After any other error, the call may have run.
                 Err(error) if error.kind() == ErrorKind::NoResponders => request(source).await,
@@ -268,8 +251,8 @@ impl Requests for Ports {
     }
 
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls> {
-        let clock = Arc::clone(self.0.source.clock());
-        merge(&self.0, Operation::Serve, move |side, _| {
+        let clock = Arc::clone(self.0.source.connection.clock());
+        merge(&self.0, Operation::Serve, None, move |side, _| {
             let (filter, options, clock) = (filter.clone(), options.clone(), Arc::clone(&clock));
             async move {
                 let calls = side.connection.requests()?.serve(filter, options).await?;
@@ -280,7 +263,7 @@ impl Requests for Ports {
                         let age = side.connection.clock().monotonic().saturating_sub(time);
                         call = call.with_received_at(clock.monotonic().saturating_sub(age));
                     }
-                    call.with_scoped_reply(is_scoped).with_guard(side.in_flight.begin_owned())
+                    call.with_scoped_reply(is_scoped).with_guard(side.operations.begin_owned())
                 })))
             }
         })

@@ -153,6 +153,14 @@ impl Streams for FakeTransport {
         })))
     }
 
+    async fn backlog(
+        &self,
+        consumer: &ConsumerRef,
+        timeout: Duration,
+    ) -> Result<port::Backlog, TransportError> {
+        self.inner.streams()?.backlog(consumer, timeout).await
+    }
+
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<port::SubscriberState> {
         self.inner.streams().ok()?.subscriber_state(consumer)
     }

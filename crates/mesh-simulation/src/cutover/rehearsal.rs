@@ -83,9 +83,10 @@ impl Rehearsal {
         // read every queue.
         let controller = self.source.controller().principal().clone();
         Ports {
-            source: self.source.broker().connect(controller, Permissions::allow_all()),
+            source: self.source.broker().connect(controller.clone(), Permissions::allow_all()),
             accounts: Arc::new(self.source.clone()),
             target: Ok(self.target.controller().clone()),
+            requests: self.target.connect_live(controller),
             clients: Arc::new(self.target.clone()),
             credentials: self.credentials.clone(),
             journal: self.journal.clone(),
@@ -140,7 +141,7 @@ impl Rehearsal {
 
     fn arm(&self, process: &CutoverConnection) -> Result<(), TransportError> {
         let principal = process.connection().principal().clone();
-        process.arm(self.prepare(self.target.connect(principal)?))
+        process.arm(self.prepare(self.target.connect_live(principal)?))
     }
 
     async fn follow_credentials(self, process: CutoverConnection, mut current: Stage) {

@@ -11,11 +11,11 @@ use mesh_core::identity::Responder;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckFloor, Administration, AppendAck, AppendOptions, Calls, Capabilities, Clock, CloseReport,
-    Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState, Deliveries,
-    Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions, Requests, Resource,
-    ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions, SubscriberState,
-    Subscription, Transport, TransportError,
+    AckFloor, Administration, AppendAck, AppendOptions, Backlog, Calls, Capabilities, Clock,
+    CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState,
+    Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions,
+    Requests, Resource, ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions,
+    SubscriberState, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::ToolFailure;
@@ -240,6 +240,10 @@ impl Streams for Port {
     async fn consume(&self, consumer: ConsumerRef, options: ConsumeOptions) -> Result<Deliveries> {
         let name = consumer.to_string();
         self.open(&name, self.inner.streams()?.consume(consumer, options)).await
+    }
+
+    async fn backlog(&self, consumer: &ConsumerRef, timeout: Duration) -> Result<Backlog> {
+        self.forward(Operation::Inspect, "", self.inner.streams()?.backlog(consumer, timeout)).await
     }
 
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {

@@ -26,7 +26,7 @@ pub(super) struct ConsumerChannel {
     pub(super) sources: Vec<Consumer>,
     next_source: usize,
     pub(super) isolation: Option<Isolation>,
-    /// Deliveries that were fetched during isolation and that the application has not received.
+    /// Deliveries that were fetched or counted, and that the application has not received.
     pub(super) fetched: VecDeque<Delivery>,
     /// Whether the broker has cancelled a consumer or closed the channel.
     pub(super) cancelled: bool,
@@ -106,7 +106,7 @@ impl ConsumerChannel {
     }
 
     /// Polls the queues in rotation.
-    fn poll_sources(&mut self, cx: &mut Context<'_>) -> Option<Delivery> {
+    pub(super) fn poll_sources(&mut self, cx: &mut Context<'_>) -> Option<Delivery> {
         for offset in 0..self.sources.len() {
             let index = (self.next_source + offset) % self.sources.len();
             match self.sources[index].poll_next_unpin(cx) {

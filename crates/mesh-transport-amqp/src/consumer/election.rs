@@ -13,12 +13,13 @@ use lapin::Channel;
 use lapin::options::BasicConsumeOptions;
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::topology::AmqpQueue;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{CONSUME, Consumer, ConsumerChannel};
 use crate::session::Session;
 
 const REPLY_SUCCESS: u16 = 200;
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a random delay, so that two standbys do not keep attaching at the same time.
 pub(super) fn poll_delay() -> Duration {
@@ -36,9 +37,10 @@ impl Consumer {
         if subscribers(&session, queues, deadline).await? > 0 {
             return Ok(());
         }
-        // The queue is missing until `mesh apply`, and while its node of a cluster is down.
+        // The queue is missing until `mesh apply`. While its node is down, the broker may not answer.
         let lock = AmqpQueue::for_lock(session.user.as_str()).name;
-        if session.queue_info(CONSUME, deadline, &lock).await?.is_none() {
+        let lookup = session.queue_info(CONSUME, deadline, &lock);
+        if timeout(LOCK_TIMEOUT, lookup).await.unwrap_or(Ok(None))?.is_none() {
             return self.attach(session, queues, deadline).await;
         }
         let channel = session.consuming.channel(CONSUME, deadline).await?;

@@ -8,6 +8,7 @@
 //! The subscribers of an ordered consumer hold an [election]. A standby has no channel.
 
 mod acks;
+mod backlog;
 mod channel;
 mod declare;
 mod decode;

@@ -285,7 +285,9 @@ impl BrokerAccounts for ManagementApi {
         let body = json!({ "configure": current.configure, "write": write, "read": read });
         self.http.put(&["permissions", &self.vhost, &name], &body).await?;
         // Every connection that has cached the old permissions must be listed from now on.
-        tokio::time::sleep(TRACKING_DELAY).await;
+        if restrictions != Restrictions::default() {
+            tokio::time::sleep(TRACKING_DELAY).await;
+        }
         Ok(())
     }
 
@@ -307,6 +309,12 @@ impl BrokerAccounts for ManagementApi {
         } else {
             self.close_by_user(user).await
         }
+    }
+
+    async fn stopped_nodes(&self) -> Result<Vec<String>, TransportError> {
+        let nodes: Vec<Value> = self.http.get(&["nodes"], CURRENT).await?;
+        let stopped = nodes.iter().filter(|node| node["running"] == false);
+        Ok(stopped.map(|node| text(&node["name"])).collect())
     }
 
     async fn processes(&self) -> Result<BTreeMap<Principal, Processes>, TransportError> {

@@ -8,7 +8,8 @@ use std::time::Duration;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AckKind, ConsumeOptions, ConsumerState, DeliveryInfo, Reason, SubscriberState, TransportError,
+    AckKind, Backlog, ConsumeOptions, ConsumerState, DeliveryInfo, Reason, SubscriberState,
+    TransportError,
 };
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, DeliverFrom, StreamName};
@@ -186,6 +187,14 @@ impl Consumer {
     /// Returns the number of unsettled messages that readers hold.
     pub(crate) fn delivered(&self) -> u64 {
         self.select(|unacked| matches!(unacked.state, State::Delivered { .. })).len() as u64
+    }
+
+    /// Returns the backlog of the connection that has these readers.
+    pub(crate) fn backlog_of(&self, readers: &[u64], log: &Log) -> Backlog {
+        let held = self.select(|unacked| {
+            matches!(&unacked.state, State::Delivered { reader } if readers.contains(reader))
+        });
+        Backlog { caught_up: self.state(log).backlog() == held.len() as u64, unsettled: held.len() }
     }
 
     pub(crate) fn wake(&mut self, effects: &mut Effects) {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::ErrorCode;
 use async_trait::async_trait;
+use mesh_core::cutover::marker;
 use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
@@ -86,6 +87,7 @@ impl<R: Requester> Administration for Admin<R> {
                 resources.push(consumer_resource(stream, &name));
             }
         }
+        resources.retain(|resource| *resource != Resource::Consumer(marker()));
         Ok(resources)
     }
 
@@ -268,7 +270,10 @@ impl<R: Requester> Administration for Admin<R> {
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
-        self.api.consumers(stream).await?.iter().map(|info| ack_floor(stream, info)).collect()
+        let mut consumers = self.api.consumers(stream).await?;
+        consumers
+            .retain(|info| consumer_resource(stream, &info.name) != Resource::Consumer(marker()));
+        consumers.iter().map(|info| ack_floor(stream, info)).collect()
     }
 
     async fn replica_groups(

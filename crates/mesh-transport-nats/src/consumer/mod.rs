@@ -14,7 +14,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -88,7 +88,6 @@ pub(crate) async fn consume(
         state: Mutex::new(State::new(config)),
         unsubscribing: tokio::sync::Mutex::default(),
         pull_subjects: PullSubjects::new(&reference.consumer),
-        info_subject: OnceLock::new(),
         reply_prefix: format!("{delivery_subject}.{:032x}.", rand::random::<u128>()),
         pull_due: Notify::new(),
         info_due: Notify::new(),
@@ -165,7 +164,6 @@ pub(crate) struct Consumer {
 
     // The remaining fields are used only by pull consumers.
     pull_subjects: PullSubjects,
-    info_subject: OnceLock<mesh_core::subject::Subject>,
     /// The start of each pull's reply address. An address in the inbox would reach every replica.
     reply_prefix: String,
     pull_due: Notify,

@@ -7,15 +7,16 @@ use std::time::Duration;
 use async_nats::Message;
 use async_nats::message::OutboundMessage;
 use bytes::Bytes;
-use mesh_core::port::{ErrorKind, SubscriberState, TransportError};
+use mesh_core::port::{Backlog, ErrorKind, SubscriberState, TransportError};
 use mesh_core::subject::{Filter, Subject};
-use mesh_core::topology::{ConsumerConfig, Inbox, PullSubjects};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, Inbox, PullSubjects};
 use mesh_transport_util::deadline;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::pull::{Action, PACE, PIN_TIMEOUT, Pull};
-use super::{CONSUME, Consumer, NAK, State, ack_message};
+use super::{CONSUME, Consumer, Consumers, NAK, State, ack_message};
+use crate::client::Shared;
 use crate::error::{error, sanitize};
 use crate::jetstream;
 use crate::session::Session;
@@ -33,6 +34,8 @@ const MAX_TAKEOVER: Duration = Duration::from_secs(30);
 pub(super) struct Info {
     config: Config,
     num_ack_pending: usize,
+    #[serde(default)]
+    num_pending: u64,
     #[serde(default)]
     priority_groups: Vec<PriorityGroup>,
     cluster: Option<Cluster>,
@@ -60,6 +63,80 @@ struct PriorityGroup {
 #[derive(Deserialize)]
 struct Cluster {
     leader: Option<String>,
+}
+
+impl Info {
+    async fn read(
+        shared: &Shared,
+        session: &Session,
+        consumer: &ConsumerRef,
+        deadline: Instant,
+    ) -> Result<Self, TransportError> {
+        let response = Self::request(shared, session, consumer, deadline).await?;
+        let name = consumer.to_string();
+        let info: Self = jetstream::parse(CONSUME, &name, &response.payload)?;
+        // A member that is starting describes each of its consumers as empty.
+        let has_leader = info.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_some());
+        if shared.is_clustered && !has_leader {
+            return Err(error(ErrorKind::NoQuorum, CONSUME, &name));
+        }
+        Ok(info)
+    }
+
+    /// The subject depends on the account layout, which a client does not know. This function tries
+    /// the imported subject first, and remembers which one works.
+    async fn request(
+        shared: &Shared,
+        session: &Session,
+        consumer: &ConsumerRef,
+        deadline: Instant,
+    ) -> Result<Message, TransportError> {
+        let PullSubjects { info, imported_info, .. } = PullSubjects::new(&consumer.consumer);
+        let request = |subject: &Subject| {
+            let message = ack_message(subject.as_str().into(), Bytes::new());
+            session.request(CONSUME, message, Inbox::confirmation, deadline)
+        };
+        if let Some(is_imported) = shared.imports_info.get() {
+            return request(if *is_imported { &imported_info } else { &info }).await;
+        }
+        let (is_imported, response) = match request(&imported_info).await {
+            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::NoResponders) => {
+                match request(&info).await {
+                    Err(other) if other.kind() == ErrorKind::Denied => return Err(error),
+                    direct => (false, direct?),
+                }
+            }
+            response => (true, response?),
+        };
+        shared.imports_info.get_or_init(|| is_imported);
+        Ok(response)
+    }
+}
+
+impl Consumers {
+    pub(crate) async fn backlog(
+        &self,
+        shared: &Shared,
+        reference: &ConsumerRef,
+        deadline: Instant,
+    ) -> Result<Backlog, TransportError> {
+        let session = shared.slot.session(CONSUME, deadline).await?;
+        let info = Info::read(shared, &session, reference, deadline).await?;
+        let mut yielded = 0;
+        let mut unsettled = 0;
+        for consumer in self.list().iter().filter(|it| it.reference == *reference) {
+            let state = consumer.state.lock();
+            unsettled += state.unacked.len() + state.buffered.len();
+            // Otherwise the deliveries have been revoked, and will be yielded again.
+            if state.puller.is_active() {
+                yielded += state.unacked.len();
+            }
+        }
+        Ok(Backlog {
+            caught_up: info.num_pending == 0 && info.num_ack_pending <= yielded,
+            unsettled,
+        })
+    }
 }
 
 impl Consumer {
@@ -106,14 +183,8 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<(), TransportError> {
         let last_delivery = self.state.lock().puller.last_delivery();
-        let response = self.request_info(session, deadline).await?;
+        let info = Info::read(&self.shared, session, &self.reference, deadline).await?;
         let name = self.reference.to_string();
-        let info: Info = jetstream::parse(CONSUME, &name, &response.payload)?;
-        // A member that is starting describes each of its consumers as empty.
-        let has_leader = info.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_some());
-        if self.shared.is_clustered && !has_leader {
-            return Err(error(ErrorKind::NoQuorum, CONSUME, &name));
-        }
         if info.config.deliver_subject.is_some() {
             return Err(error(ErrorKind::NotFound, CONSUME, &name).with_detail(
                 "found a push consumer; `mesh apply` replaces it with a pull consumer",
@@ -137,37 +208,6 @@ impl Consumer {
         self.perform(action, state);
         self.pull_due.notify_one();
         Ok(())
-    }
-
-    /// The subject depends on the account layout, which a client does not know. This method tries
-    /// the imported subject first, and remembers if only the other one works.
-    async fn request_info(
-        &self,
-        session: &Session,
-        deadline: Instant,
-    ) -> Result<Message, TransportError> {
-        let PullSubjects { info, imported_info, .. } = &self.pull_subjects;
-        let request = |subject: &Subject| {
-            let message = ack_message(subject.as_str().into(), Bytes::new());
-            session.request(CONSUME, message, Inbox::confirmation, deadline)
-        };
-        if let Some(subject) = self.info_subject.get() {
-            return request(subject).await;
-        }
-        let (subject, response) = match request(imported_info).await {
-            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::NoResponders) => {
-                let direct = request(info).await;
-                (
-                    info,
-                    direct.map_err(|other| {
-                        if other.kind() == ErrorKind::Denied { error } else { other }
-                    })?,
-                )
-            }
-            response => (imported_info, response?),
-        };
-        self.info_subject.get_or_init(|| subject.clone());
-        Ok(response)
     }
 
     /// Sends each pull when it is due, and stands by if the pin may have expired.

@@ -39,14 +39,14 @@ pub(crate) struct CutoverArgs {
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// List the blockers, backlogs and changes in behaviour. Changes nothing.
-    Plan,
-    /// Pause the NATS consumers, and write a NATS credential beside each RabbitMQ credential.
-    Arm,
+    Plan(RestartArgs),
+    /// Connect the modules to NATS too, by writing a NATS credential beside each RabbitMQ one.
+    Arm(RestartArgs),
     /// Show the phase, what the cutover is waiting for, and the next command.
     Status,
-    /// Move the publishers to NATS, then each consumer once its RabbitMQ queue is empty.
+    /// Move the traffic to NATS, then prove that nothing is left on RabbitMQ.
     Switch {
-        /// Do not wait for these offline or restart-only users to arm, for example n1.mail.
+        /// Do not wait for these offline users to arm, for example n1.mail.
         #[arg(long, value_name = "USER", num_args = 1..)]
         without: Vec<String>,
     },
@@ -56,6 +56,9 @@ enum Verb {
         /// For host.NODE, do not wait for that node.
         #[arg(long, value_name = "USER", num_args = 1..)]
         abandon: Vec<String>,
+        /// Finish although RabbitMQ is permanently lost. Abandoned modules lose their backlog.
+        #[arg(long)]
+        source_lost: bool,
     },
     /// Return to RabbitMQ.
     Rollback {
@@ -71,29 +74,40 @@ enum Verb {
     },
 }
 
+#[derive(Debug, Args)]
+struct RestartArgs {
+    /// These users cannot switch live, but work with a NATS credential after a restart.
+    #[arg(long, value_name = "USER", num_args = 1..)]
+    restart_only: Vec<String>,
+}
+
 pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let cutover = args.mesh.project(shell)?.with_timeout(args.wait.timeout).cutover();
+    let mut cutover = args.mesh.project(shell)?.with_timeout(args.wait.timeout).cutover();
+    if let Verb::Plan(users) | Verb::Arm(users) = &args.verb {
+        cutover = cutover.with_restart_only(users.restart_only.clone());
+    }
     let exit = until_interrupted(execute(&args.verb, &cutover, shell))?;
-    let only_reads = matches!(args.verb, Verb::Plan | Verb::Status | Verb::Retire { .. });
+    let only_reads = matches!(args.verb, Verb::Plan(_) | Verb::Status | Verb::Retire { .. });
     if exit == Exit::Interrupted && !only_reads {
-        shell.print_note("interrupted; consumers may stay paused until you repeat the command");
+        shell.print_note("interrupted; repeat the command to complete it");
     }
     Ok(exit)
 }
 
 async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Exit, Failure> {
     let result = match verb {
-        Verb::Plan => {
+        Verb::Plan(_) => {
             let plan = cutover.plan().await?;
             return shell
                 .print(&Output(&plan))
                 .map(|()| Exit::success_if(plan.blockers.is_empty()));
         }
         Verb::Retire { quiet } => return retire(cutover, *quiet, shell).await,
-        Verb::Arm => cutover.arm().await,
+        Verb::Arm(_) => cutover.arm().await,
         Verb::Status => cutover.status().await,
         Verb::Switch { without } => cutover.switch(without).await,
-        Verb::Finish { abandon } => cutover.finish(abandon).await,
+        Verb::Finish { abandon, source_lost: false } => cutover.finish(abandon).await,
+        Verb::Finish { abandon, source_lost: true } => cutover.finish_without_source(abandon).await,
         Verb::Rollback { unordered: false } => cutover.rollback().await,
         Verb::Rollback { unordered: true } => cutover.rollback_unordered().await,
     };
@@ -105,7 +119,8 @@ async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Ex
         status => status?,
     };
     // `arm` does not wait for the processes to connect.
-    let is_done = if let Verb::Arm = verb { status.phase == Phase::Armed } else { status.complete };
+    let is_done =
+        if let Verb::Arm(_) = verb { status.phase == Phase::Armed } else { status.complete };
     shell.print(&Output(&status)).map(|()| Exit::success_if(is_done))
 }
 

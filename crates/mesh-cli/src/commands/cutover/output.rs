@@ -109,13 +109,15 @@ fn write_users(
             if *fenced { "yes" } else { "no" }.to_owned(),
             cell(consumer.map(|it| json_name(&it.state))),
             cell(consumer.and_then(|it| it.source_backlog)),
+            cell(consumer.and_then(|it| it.source_unacknowledged)),
             cell(consumer.and_then(|it| it.target_backlog)),
         ]
     };
     let mut rows: Vec<_> = users.iter().map(row).collect();
     let all = rows.clone();
     rows.sort_by_cached_key(|row| all.iter().filter(|other| other[1..4] == row[1..4]).count());
-    let header = ["USER", "STATE", "FENCED", "CONSUMER", "SOURCE BACKLOG", "TARGET BACKLOG"];
+    let header =
+        ["USER", "STATE", "FENCED", "CONSUMER", "SOURCE READY", "UNACKED", "TARGET BACKLOG"];
     table::write(f, header, rows.into_iter().take(LISTED))?;
     write_omitted(f, users.len())?;
     writeln!(f)

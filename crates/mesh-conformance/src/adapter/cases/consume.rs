@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
+use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::message::Message;
@@ -23,6 +24,7 @@ pub(super) const CASES: &[Case] = &[
     case!(consume_respects_prefetch),
     case!(consume_ignores_patterns),
     case!(consume_ordered_has_one_active_subscriber),
+    case!(backlog_includes_every_confirmed_message),
     case!(consume_without_permission_is_denied, Permissions),
     case!(consume_ends_when_consumer_is_retired),
     case!(consume_after_close_is_closed),
@@ -175,6 +177,28 @@ async fn consume_ordered_has_one_active_subscriber(context: &Context<'_>) -> Cas
     for body in ["2", "3"] {
         let delivery = fixture.expect(&mut second, body).await?;
         fixture.ack(delivery).await?;
+    }
+    Ok(())
+}
+
+async fn backlog_includes_every_confirmed_message(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_durable_with(topology(context.time_unit() * 100)).await?;
+    let (reader, mut deliveries) = fixture.reader("mail").await?;
+    let streams = reader.streams()?;
+    let consumer = event_consumer("mail");
+    let backlog = || streams.backlog(&consumer, Duration::from_secs(30));
+    if backlog().await.is_err_and(|error| error.kind() == ErrorKind::Unsupported) {
+        return Ok(());
+    }
+    // Each round lets a delivery race with the broker's count.
+    for _ in 0..20 {
+        fixture.append_all(&["1"]).await?;
+        ensure!(!backlog().await?.caught_up, "caught up before receiving a confirmed message");
+        let delivery = fixture.expect(&mut deliveries, "1").await?;
+        let found = backlog().await?;
+        ensure!(found.caught_up && found.unsettled == 1, "holding the only message: {found:?}");
+        fixture.ack(delivery).await?;
+        reader.transport().flush(Duration::from_secs(30)).await?;
     }
     Ok(())
 }

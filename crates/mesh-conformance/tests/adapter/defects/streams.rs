@@ -42,6 +42,7 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("consume_respects_prefetch", "ignores the prefetch limit"),
     ("consume_ignores_patterns", "refuses deliveries that match no filter"),
     ("consume_ordered_has_one_active_subscriber", "claims ordered consumers"),
+    ("backlog_includes_every_confirmed_message", "always claims to have caught up"),
     ("consume_without_permission_is_denied", "ignores consume permissions"),
     ("consume_ends_when_consumer_is_retired", "does not notify readers of retirement"),
     ("consume_is_cancel_safe", "keeps consuming after cancellation"),

@@ -9,8 +9,9 @@ use async_trait::async_trait;
 use futures_util::stream;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AckKind, Acker, AppendAck, AppendOptions, Capability, ConsumeOptions, Deliveries, Delivery,
-    ErrorKind, Operation, ReceiveError, RefusalReason, Streams, SubscriberState, TransportError,
+    AckKind, Acker, AppendAck, AppendOptions, Backlog, Capability, ConsumeOptions, Deliveries,
+    Delivery, ErrorKind, Operation, ReceiveError, RefusalReason, Streams, SubscriberState,
+    TransportError,
 };
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, DeliverySubject, Retention};
 use tokio::sync::oneshot;
@@ -263,6 +264,13 @@ impl Client {
 
 #[async_trait]
 impl Streams for Client {
+    async fn backlog(&self, _: &ConsumerRef, _: Duration) -> Result<Backlog, TransportError> {
+        if self.has_defect("always claims to have caught up") {
+            return Ok(Backlog { caught_up: true, unsettled: 1 });
+        }
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
+    }
+
     fn subscriber_state(&self, _: &ConsumerRef) -> Option<SubscriberState> {
         let ordered = self.has_defect("claims ordered consumers");
         Some(SubscriberState { ordered, ..SubscriberState::default() })

@@ -1,0 +1,263 @@
+//! Proves that nothing is left on the source, while the traffic already runs on the target.
+//!
+//! ```text
+//!            (1)                 (2)                 (3)           (4)
+//!  unfenced ────▶ may not write ────▶ may not read ────▶ closed ────▶ drained
+//!                       ▲                  │               │
+//!                       └─── the queue has a message ──────┘
+//! ```
+//!
+//! | | Guard | Invariant |
+//! |---|---|---|
+//! | 1 | EVENTS is open | A refused publisher can use the target |
+//! | 2 | Every publisher has moved, the queue is empty, and the user's processes are idle | An ordered module stops waiting for its queue only when no older event can be in it |
+//! | 3 | The processes are still idle | No handler, publish or call is interrupted |
+//! | 4 | The connections that the user and all publishers had are gone; then the queue has no message and no reader; then the restrictions still hold | No event is stranded |
+//!
+//! Guards 2 and 3 rely on the answers of the processes. Guard 4 relies only on the broker: an open
+//! connection keeps its permissions and hides its unacknowledged messages, so it has to end. A user
+//! without a queue skips 2 and 4. A process that does not answer for [`MAX_SILENCE`] counts as idle.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use mesh_core::cutover::QueueAccess;
+use mesh_core::identity::Principal;
+use mesh_core::port::Restrictions;
+use mesh_core::time::Timestamp;
+
+use crate::observation::Observation;
+use crate::status::Survey;
+use crate::{ACCOUNTS, Cutover, Phase, Record, Result, Round, User, all, broker};
+
+const MAX_SILENCE: Duration = Duration::from_secs(10);
+/// How many users are closed at a time. If all reconnected at once, that would delay their events.
+const CLOSE_CONCURRENCY: usize = 2;
+
+/// The next step for one user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    AllowReading,
+    DenyReadingAndClose,
+    Close,
+}
+
+impl Cutover {
+    /// Moves the traffic and drains the source. Afterwards, the phase is `Switched` if that is done.
+    /// The backlog of the modules in `abandon` becomes dead letters.
+    pub(crate) async fn drain(
+        &self,
+        record: &mut Record,
+        abandon: &BTreeSet<Principal>,
+    ) -> Result<()> {
+        let deadline = self.deadline();
+        while self.repeats(self.drain_once(record, abandon).await, deadline).await? {}
+        for user in self.users.iter().filter(|user| record.restart_only.contains(&user.name)) {
+            if record.stopped && (user.consumer.is_none() || record.drained.contains(&user.name)) {
+                self.promote(user).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn drain_once(
+        &self,
+        record: &mut Record,
+        abandon: &BTreeSet<Principal>,
+    ) -> Result<Round> {
+        let survey = self.survey(record).await.checked()?;
+        self.update(record, |record| observe(record, &survey, self.ports.clock.now())).await?;
+        self.move_to_target(&survey).await?;
+        if self.deny_writing(record, &survey).await? {
+            return Ok(Round::Repeat);
+        }
+        let mut has_advanced = false;
+        for seen in survey.users.iter().filter(|seen| seen.source_ready() > 0) {
+            if abandon.contains(&seen.user.principal) {
+                self.abandon(seen.user).await?;
+                has_advanced = true;
+            }
+        }
+        if record.stopped {
+            has_advanced |= self.prove_drained(record, &survey).await?;
+            if survey.users.iter().all(|seen| seen.is_switched(record)) {
+                self.update(record, |record| record.phase = Phase::Switched).await?;
+                return Ok(Round::Done);
+            }
+            has_advanced |= self.take_steps(record, &survey).await?;
+        }
+        Ok(if has_advanced { Round::Repeat } else { self.waiting(&survey) })
+    }
+
+    /// Returns whether a permission has changed.
+    async fn deny_writing(&self, record: &Record, survey: &Survey<'_>) -> Result<bool> {
+        // Restart-only modules publish on the source until they are stopped.
+        let is_exempt = |user: &User| !record.stopped && record.restart_only.contains(&user.name);
+        let unfenced = survey.users.iter().filter(|seen| seen.may_write() && !is_exempt(seen.user));
+        let changed = all(unfenced.map(|seen| {
+            self.restrict(
+                seen.user,
+                Restrictions { deny_append: true, deny_consume: !seen.may_read() },
+            )
+        }));
+        Ok(!changed.await?.is_empty())
+    }
+
+    /// Journals the consumers that pass guard 4. Returns whether there were any to check.
+    async fn prove_drained(&self, record: &mut Record, survey: &Survey<'_>) -> Result<bool> {
+        let empty =
+            survey.users.iter().filter(|seen| seen.is_closed(record) && seen.is_queue_drained());
+        let proven: Vec<_> =
+            empty.filter(|seen| !record.drained.contains(&seen.user.name)).collect();
+        if proven.is_empty() || !survey.publishers().all(|seen| seen.is_closed(record)) {
+            return Ok(false);
+        }
+        let unchanged = all(survey
+            .publishers()
+            .chain(proven.iter().copied())
+            .map(|seen| async { Ok(self.restrictions(seen.user).await? == seen.restrictions) }));
+        if !unchanged.await?.contains(&false) {
+            record.drained.extend(proven.iter().map(|seen| seen.user.name.clone()));
+            self.save(record).await?;
+            for seen in proven {
+                self.report("handed-over", Some(seen.user), "has nothing left on the source");
+            }
+        }
+        Ok(true)
+    }
+
+    /// Takes each user's next step. Returns whether there was any.
+    async fn take_steps(&self, record: &mut Record, survey: &Survey<'_>) -> Result<bool> {
+        let steps = next_steps(record, survey, self.ports.clock.now());
+        // Only connections that were listed after the latest denial count.
+        let forget = |record: &mut Record| {
+            for (seen, _) in steps.iter().filter(|(_, step)| *step == Step::DenyReadingAndClose) {
+                record.closing.remove(&seen.user.name);
+            }
+        };
+        self.update(record, forget).await?;
+
+        let running = steps
+            .iter()
+            .map(|&(seen, step)| async move { (seen.user, self.take_step(seen, step).await) });
+        let mut results = stream::iter(Vec::from_iter(running)).buffered(CLOSE_CONCURRENCY);
+        while let Some((user, closed)) = results.next().await {
+            let Some(names) = closed? else { continue };
+            if !names.is_empty() {
+                self.report("fenced", Some(user), "reconnects to the source with its restrictions");
+            }
+            record.closing.insert(user.name.clone(), names);
+            record.silent_since.remove(&user.name);
+        }
+        if !steps.is_empty() {
+            self.save(record).await?;
+        }
+        Ok(!steps.is_empty())
+    }
+
+    /// Returns the names of the connections that are closing, if the step has closed them.
+    async fn take_step(&self, seen: &Observation<'_>, step: Step) -> Result<Option<Vec<String>>> {
+        let user = seen.user;
+        let access = match step {
+            Step::AllowReading => QueueAccess::Allowed,
+            Step::Close if seen.may_read() => QueueAccess::Allowed,
+            Step::Close | Step::DenyReadingAndClose => QueueAccess::Denied,
+        };
+        // The write permission is read again, so that a vanished fence stays detectable.
+        if step != Step::Close
+            && let Some(current) = self.restrictions(user).await?
+        {
+            let deny_consume = access == QueueAccess::Denied;
+            self.restrict(user, Restrictions { deny_consume, ..current }).await?;
+        }
+        let names = self.connections(user).await?;
+        let expected = seen.answers.list.len();
+        let answers = self.ask(user, Some(access), expected).await?;
+        // A process that has connected since the survey has not been asked.
+        let is_idle = answers.list.len() >= expected
+            && answers.are_idle()
+            && names.len() <= seen.connections.len();
+        if step == Step::AllowReading || !is_idle {
+            return Ok(None);
+        }
+        if !names.is_empty() {
+            self.ports.accounts.disconnect(&user.principal).await.map_err(broker(ACCOUNTS))?;
+        }
+        Ok(Some(names))
+    }
+
+    pub(crate) async fn restrict(&self, user: &User, restrictions: Restrictions) -> Result<()> {
+        self.ports.accounts.restrict(&user.principal, restrictions).await.map_err(broker(ACCOUNTS))
+    }
+}
+
+/// Updates the record from a survey, and withdraws the proofs that no longer hold.
+fn observe(record: &mut Record, survey: &Survey<'_>, now: Timestamp) {
+    for seen in &survey.users {
+        let name = &seen.user.name;
+        if seen.may_write() {
+            record.closing.remove(name);
+        }
+        if seen.may_write() && seen.user.appends {
+            record.drained.clear();
+        } else if !seen.is_queue_drained() {
+            record.drained.remove(name);
+        }
+        // The source may reuse the name of a connection that has ended.
+        if let Some(names) = record.closing.get_mut(name) {
+            names.retain(|name| seen.connections.contains(name));
+        }
+        if seen.has_answered() {
+            record.silent_since.remove(name);
+        } else {
+            record.silent_since.entry(name.clone()).or_insert(now.as_millis());
+        }
+    }
+    if !survey.users.iter().all(|seen| seen.is_switched(record)) {
+        record.phase = Phase::Switching;
+    }
+    let mut restart_only =
+        survey.users.iter().filter(|seen| record.restart_only.contains(&seen.user.name));
+    record.stopped |= restart_only.all(|seen| !seen.on_source() && seen.source_ready() == 0);
+}
+
+fn next_steps<'s, 'u>(
+    record: &Record,
+    survey: &'s Survey<'u>,
+    now: Timestamp,
+) -> Vec<(&'s Observation<'u>, Step)> {
+    let publishers_have_moved = survey.publishers().all(|seen| {
+        let has_moved = seen.answers.list.iter().all(|answer| answer.marker && !answer.busy);
+        seen.is_closed(record) || seen.has_answered() && has_moved
+    });
+    let next_step = |seen: &Observation<'_>| {
+        let name = &seen.user.name;
+        let has_queue = seen.user.consumer.is_some();
+        let reads_queue = has_queue && seen.may_read();
+        let is_misinformed = reads_queue
+            && seen.answers.list.iter().any(|answer| answer.queue == QueueAccess::Denied);
+        let is_denied = seen.restrictions.is_some_and(|it| it.deny_consume);
+        if is_misinformed || is_denied && seen.source_ready() > 0 {
+            return Some(Step::AllowReading);
+        }
+
+        let silent_since = record.silent_since.get(name).copied().map(Timestamp::from_millis);
+        let is_unresponsive = !record.restart_only.contains(name)
+            && silent_since.is_some_and(|since| now >= since.saturating_add(MAX_SILENCE));
+        if !seen.answers.are_idle() || !(seen.has_answered() || is_unresponsive) {
+            return None;
+        }
+        if reads_queue && publishers_have_moved && seen.source_ready() == 0 {
+            return Some(Step::DenyReadingAndClose);
+        }
+        // A running reader is closed only once, unless the other consumers would wait for it.
+        let is_due = if reads_queue {
+            seen.user.appends && (is_unresponsive || !seen.on_source())
+        } else {
+            seen.user.appends || has_queue
+        };
+        (is_due && !record.closing.contains_key(name)).then_some(Step::Close)
+    };
+    survey.users.iter().filter_map(|seen| Some((seen, next_step(seen)?))).collect()
+}

@@ -1,0 +1,82 @@
+//! Asking the armed processes for their state.
+
+use std::time::Duration;
+
+use mesh_core::cutover::{Answer, QueueAccess, Request, takes_part};
+use mesh_core::message::Message;
+use mesh_core::port::{ErrorKind, PublishOptions, TransportError, timeout};
+
+use crate::{Cutover, Result, TARGET, User, broker};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The answers of one user's processes.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Answers {
+    /// Whether any process is subscribed to the requests, even if it did not answer.
+    pub(crate) has_listener: bool,
+    pub(crate) list: Vec<Answer>,
+}
+
+impl Answers {
+    pub(crate) fn are_idle(&self) -> bool {
+        self.list.iter().all(Answer::is_idle)
+    }
+
+    pub(crate) fn unsettled(&self) -> u64 {
+        self.list.iter().map(|answer| u64::from(answer.unsettled)).sum()
+    }
+}
+
+impl Cutover {
+    /// Sends a request to the processes of `user`, and waits up to 2 s for `expected` answers.
+    pub(crate) async fn ask(
+        &self,
+        user: &User,
+        queue: Option<QueueAccess>,
+        expected: usize,
+    ) -> Result<Answers> {
+        if !takes_part(&user.principal) {
+            return Ok(Answers::default());
+        }
+        // The ID separates this request from earlier ones, and from those of a concurrent `status`.
+        let id = self.ports.clock.monotonic().subsec_nanos().into();
+        match self.collect(user, Request { id, queue }, expected).await {
+            Ok(list) => Ok(Answers { has_listener: true, list }),
+            Err(error) if error.kind() == ErrorKind::NoResponders => Ok(Answers::default()),
+            Err(error) => Err(broker(TARGET)(error)),
+        }
+    }
+
+    async fn collect(
+        &self,
+        user: &User,
+        request: Request,
+        expected: usize,
+    ) -> Result<Vec<Answer>, TransportError> {
+        let transport = self.ports.requests.as_ref().map_err(Clone::clone)?.transport();
+        let subject = Answer::subject(&user.principal);
+        let mut messages = transport.subscribe(subject.clone().into(), Default::default()).await?;
+        // Serializing a number and a name cannot fail.
+        let payload = serde_json::to_vec(&request).unwrap_or_default();
+        let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
+        transport
+            .publish(Message::new(Request::subject(&user.principal), payload), options)
+            .await?;
+
+        let mut answers = Vec::new();
+        let receive = async {
+            while answers.len() < expected
+                && let Some(next) = messages.next().await
+            {
+                // A delivery that another user has redirected here has another subject.
+                let message = next.ok().filter(|message| *message.subject() == subject);
+                let answer =
+                    message.and_then(|it| serde_json::from_slice::<Answer>(it.payload()).ok());
+                answers.extend(answer.filter(|answer| answer.id == request.id));
+            }
+        };
+        timeout(&*self.ports.clock, ANSWER_TIMEOUT, receive).await;
+        Ok(answers)
+    }
+}

@@ -1,0 +1,147 @@
+//! Chooses the broker that stores a message.
+//!
+//! An armed process tries the target first if the marker exists, and the source first otherwise. It
+//! tries the other broker only if the first has certainly not stored the message.
+//!
+//! Once the target has stored an event, a later event on the source could overtake it. A target that
+//! is closed for a rollback looks like one that is restarting, so the process returns to the source
+//! only when the marker is gone, or when the target has been unavailable for too long.
+
+use std::time::Duration;
+
+use mesh_core::message::Message;
+use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
+
+use super::{Route, Shared, Side};
+
+/// How long a single server, and a cluster, may be unavailable. An election takes up to 9 s.
+const MAX_OUTAGE: Duration = Duration::from_secs(3);
+const MAX_CLUSTER_OUTAGE: Duration = Duration::from_secs(12);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+type Result<T> = std::result::Result<T, TransportError>;
+
+/// The outcome of the recent appends.
+#[derive(Debug, Default)]
+pub(super) struct Appends {
+    /// Whether the target stored the latest message.
+    on_target: bool,
+    /// Since when the target has been unavailable, in monotonic time.
+    outage_start: Option<Duration>,
+    /// Whether the source denied the latest message that was sent to it.
+    pub(super) source_denied: bool,
+}
+
+/// One call to `append`.
+pub(super) struct Append<'a> {
+    pub(super) shared: &'a Shared,
+    pub(super) message: Message,
+    pub(super) options: AppendOptions,
+    /// In monotonic time.
+    pub(super) started: Duration,
+}
+
+impl Append<'_> {
+    pub(super) async fn run(&self) -> Result<AppendAck> {
+        match self.shared.route() {
+            Route::Source(source) => match self.send(&source, self.options.clone()).await {
+                Err(error) if error.kind() == ErrorKind::Denied && self.shared.may_be_fenced() => {
+                    Err(self.retry_later("denied, and the target is not connected"))
+                }
+                result => result,
+            },
+            Route::Both { target, .. } => self.on_either(&target).await,
+            Route::Target(target) => self.send(&target, self.options.clone()).await,
+        }
+    }
+
+    async fn on_either(&self, target: &Side) -> Result<AppendAck> {
+        // An earlier process of this module may have published on the target.
+        if target.marker.lock().exists.is_none() {
+            self.shared.check_marker(target).await;
+        }
+        let stored = if target.has_marker() {
+            self.on_target_first(target).await?
+        } else if let Some(ack) = self.on_source().await? {
+            Some(ack)
+        } else {
+            self.shared.check_marker(target).await;
+            self.on_target(target).await?
+        };
+        stored.ok_or_else(|| {
+            self.retry_later("each broker is unavailable or fenced; see `mesh cutover status`")
+        })
+    }
+
+    async fn on_target_first(&self, target: &Side) -> Result<Option<AppendAck>> {
+        loop {
+            if let Some(ack) = self.on_target(target).await? {
+                return Ok(Some(ack));
+            }
+            if self.may_return(target) || self.shared.check_marker(target).await == Some(false) {
+                return self.on_source().await;
+            }
+            if self.remaining() <= RETRY_DELAY {
+                return Ok(None);
+            }
+            self.shared.clock().sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Returns whether the source may be used although the marker exists.
+    fn may_return(&self, target: &Side) -> bool {
+        let is_clustered = target.connection.transport().is_clustered();
+        let limit = if is_clustered { MAX_CLUSTER_OUTAGE } else { MAX_OUTAGE };
+        let now = self.shared.clock().monotonic();
+        let appends = &mut self.shared.state.lock().appends;
+        !appends.on_target || now >= *appends.outage_start.get_or_insert(now) + limit
+    }
+
+    /// Returns `None` if the source is disconnected or fenced.
+    async fn on_source(&self) -> Result<Option<AppendAck>> {
+        let source = &self.shared.source;
+        if source.is_disconnected() {
+            return Ok(None);
+        }
+        let result = self.send(source, self.options.clone()).await;
+        let appends = &mut self.shared.state.lock().appends;
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied) {
+            appends.source_denied = true;
+            return Ok(None);
+        }
+        *appends = Appends::default();
+        result.map(Some)
+    }
+
+    /// Returns `None` if the target is disconnected, or no stream receives the message.
+    async fn on_target(&self, target: &Side) -> Result<Option<AppendAck>> {
+        if target.is_disconnected() {
+            return Ok(None);
+        }
+        let options = AppendOptions { wait_for_stream: false, ..self.options.clone() };
+        let ack = match self.send(target, options).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            result => result?,
+        };
+        let appends = &mut self.shared.state.lock().appends;
+        appends.on_target = true;
+        appends.outage_start = None;
+        Ok(Some(ack))
+    }
+
+    async fn send(&self, side: &Side, options: AppendOptions) -> Result<AppendAck> {
+        let _running = side.operations.begin();
+        let options = AppendOptions { timeout: self.remaining(), ..options };
+        side.connection.streams()?.append(self.message.clone(), options).await
+    }
+
+    fn remaining(&self) -> Duration {
+        let elapsed = self.shared.clock().monotonic().saturating_sub(self.started);
+        self.options.timeout.saturating_sub(elapsed)
+    }
+
+    fn retry_later(&self, detail: &'static str) -> TransportError {
+        let error = TransportError::new(ErrorKind::Disconnected, Operation::Append);
+        error.with_subject(self.message.subject()).with_detail(detail)
+    }
+}

@@ -1,0 +1,130 @@
+//! Follows the marker on the target, and answers the orchestrator's requests (protocol §9).
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use mesh_core::cutover::{Answer, Request, marker, takes_part};
+use mesh_core::message::Message;
+use mesh_core::port::{ErrorKind, Subscription, TransportError, timeout};
+
+use super::{Shared, Side};
+
+/// How often the marker is checked, in case a request of the orchestrator was lost.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a process knows about the marker.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Marker {
+    /// `None` until the first check has ended.
+    pub(super) exists: Option<bool>,
+    /// Whether the latest check failed, which leaves `exists` as it was.
+    pub(super) is_stale: bool,
+    /// Checks run concurrently. They are numbered so that a late result cannot replace a newer one.
+    started: u64,
+    applied: u64,
+}
+
+impl Side {
+    pub(super) fn has_marker(&self) -> bool {
+        self.marker.lock().exists == Some(true)
+    }
+}
+
+impl Shared {
+    /// Returns whether the marker exists, or `None` if the target does not say.
+    pub(super) async fn check_marker(&self, target: &Side) -> Option<bool> {
+        let number = {
+            let mut marker = target.marker.lock();
+            marker.started += 1;
+            marker.started
+        };
+        let exists = match target.backlog(&marker(), CHECK_TIMEOUT).await {
+            Ok(_) => Some(true),
+            Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
+        };
+        let mut marker = target.marker.lock();
+        let existed = *marker.exists.get_or_insert(false);
+        marker.is_stale = exists.is_none();
+        if exists.is_some() && number > marker.applied {
+            marker.applied = number;
+            marker.exists = exists;
+            if exists != Some(existed) {
+                self.changed.notify_waiters();
+            }
+        }
+        exists
+    }
+
+    async fn answer(&self, target: &Side, request: Request) -> Result<(), TransportError> {
+        // An ordered consumer must know the direction before it returns to its queue.
+        self.check_marker(target).await;
+        if let Some(access) = request.queue {
+            self.set_queue_access(access);
+        }
+        let gate = self.state.lock().gate.upgrade();
+        let backlog = match gate.filter(|_| !self.source.is_disconnected()) {
+            Some(gate) => {
+                let backlog = self.source.backlog(&gate.consumer, CHECK_TIMEOUT).await;
+                backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
+            }
+            None => Some(0),
+        };
+        let answer = Answer {
+            id: request.id,
+            marker: target.has_marker(),
+            queue: self.queue_access(),
+            unsettled: backlog.unwrap_or(0),
+            busy: backlog.is_none() || !self.source.operations.is_idle(),
+        };
+        // Serializing numbers and flags cannot fail.
+        let payload = serde_json::to_vec(&answer).unwrap_or_default();
+        let message = Message::new(Answer::subject(target.connection.principal()), payload);
+        target.connection.transport().publish(message, Default::default()).await
+    }
+}
+
+/// Runs until the process has left the cutover, or the connection is closed or dropped.
+pub(super) async fn follow(shared: Weak<Shared>, target: Arc<Side>) {
+    let connection = &target.connection;
+    if !takes_part(connection.principal()) {
+        return;
+    }
+    let subject = Request::subject(connection.principal());
+    let mut requests = None::<Subscription>;
+    let mut request = None;
+    while let Some(shared) = shared.upgrade() {
+        let has_left =
+            [&shared.source, &target].iter().any(|side| side.is_draining.load(Ordering::SeqCst));
+        if has_left || shared.state.lock().closed {
+            return;
+        }
+        if requests.is_none() {
+            let result =
+                connection.transport().subscribe(subject.clone().into(), Default::default()).await;
+            shared.state.lock().request_error = result.as_ref().err().cloned();
+            requests = result.ok();
+        }
+        if let Some(request) = request.take() {
+            // The orchestrator repeats its request.
+            let _ = shared.answer(&target, request).await;
+        } else {
+            shared.check_marker(&target).await;
+        }
+        drop(shared);
+
+        let Some(subscription) = &mut requests else {
+            connection.clock().sleep(CHECK_INTERVAL).await;
+            continue;
+        };
+        match timeout(&**connection.clock(), CHECK_INTERVAL, subscription.next()).await {
+            // A delivery that was redirected to this subscription has another subject.
+            Some(Some(Ok(message))) if *message.subject() == subject => {
+                request = serde_json::from_slice(message.payload()).ok();
+            }
+            Some(None) => requests = None,
+            _ => {}
+        }
+    }
+}
