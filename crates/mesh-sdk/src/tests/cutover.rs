@@ -1,5 +1,7 @@
 //! Rules of the connection decorator that a complete cutover does not exercise.
 
+use mesh_core::cutover::{marker, marker_subject};
+use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom};
 use mesh_testkit::fixtures::permissions;
 
 use super::*;
@@ -32,10 +34,6 @@ async fn denied_publish_waits_only_for_an_expected_target() {
         source.advance(SECOND).await;
     });
     assert_eq!(published.unwrap().sequence, Some(1));
-    // The denial holds for the whole session, even if the source would accept the next event.
-    source.broker.set_permissions(mail.principal(), &Permissions::allow_all());
-    mail.publish("sent", &3).await.unwrap();
-    assert_eq!((source.stored_events().await, target.stored_events().await), (0, 2));
     deny_all(&target, "mail");
     assert_error(mail.publish("sent", &4).await, "denied");
 }
@@ -45,20 +43,27 @@ async fn election_on_the_target_is_not_a_rollback() {
     let (source, target, cutover, mail) = start("mail").await;
     let fake = target.fake("mail");
     fake.faults.lock().is_clustered = true;
+    let topology = Topology::new().with_consumer(ConsumerSpec {
+        reference: marker(),
+        filters: vec![marker_subject().into()],
+        config: ConsumerConfig::for_stream(StreamName::Events),
+        deliver_from: DeliverFrom::New,
+        legacy: false,
+    });
+    let admin = target.controller.administration().unwrap();
+    admin.assert(&topology, DriftMode::Report).await.unwrap();
     cutover.arm(fake.connection()).unwrap();
-    deny_all(&source, "mail");
-    mail.publish("sent", &1).await.unwrap();
-    source.broker.set_permissions(mail.principal(), &Permissions::allow_all());
-    let publish = async |failures| {
-        fake.faults.lock().append_errors = vec![ErrorKind::NoQuorum; failures].into();
-        let (result, ()) = tokio::join!(mail.publish("sent", &2), source.advance(20 * SECOND));
-        result.err().map(|error| error.kind())
+    let publish = async |refusals| {
+        fake.faults.lock().append_errors = vec![ErrorKind::NotFound; refusals].into();
+        let (result, ()) = tokio::join!(mail.publish("sent", &1), source.advance(20 * SECOND));
+        result.unwrap();
+        (source.stored_events().await, target.stored_events().await)
     };
-    // Twelve retries take longer than the timeout for a single server.
-    assert_eq!((publish(12).await, publish(100).await), (None, Some("no_quorum")));
-    assert_eq!((source.stored_events().await, target.stored_events().await), (0, 2));
-    source.broker.disconnect(mail.principal());
-    assert_eq!(publish(100).await, Some("disconnected"));
+    assert_eq!(publish(1).await, (1, 0), "the target has not been opened yet");
+    assert_eq!(publish(0).await, (1, 1));
+    assert_eq!(publish(300).await, (1, 2), "an election of about 6 s");
+    admin.retire(&marker()).await.unwrap();
+    assert_eq!(publish(1).await, (2, 2));
 }
 
 #[tokio::test]

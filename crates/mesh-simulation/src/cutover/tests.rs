@@ -1,4 +1,4 @@
-//! Seeded cutovers under traffic and faults, and shortcuts that the checker must detect.
+//! Seeded cutovers under traffic and faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,7 +14,6 @@ use mesh_core::port::{
 use mesh_core::topology::ConsumerRef;
 use mesh_cutover::Command::{self, Arm, Finish, Rollback, Switch};
 use mesh_cutover::{Cutover, Phase, Ports};
-use mesh_sdk::MemoryDedupStore;
 use parking_lot::Mutex;
 
 use super::{Rehearsal, Traffic, TrafficTotals};
@@ -33,13 +32,6 @@ rule = [
 
 const STEPS: [Command; 6] = [Arm, Switch, Rollback, Arm, Switch, Finish];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shortcut {
-    FenceWithoutClosing,
-    NoPause,
-    NoDedupStore,
-}
-
 type Result<T> = std::result::Result<T, TransportError>;
 
 /// Adds latency to the source's accounts, so that the orchestrator can be stopped within a step.
@@ -48,7 +40,6 @@ struct Accounts {
     rehearsal: Rehearsal,
     clock: ManualClock,
     rng: Mutex<Rng>,
-    shortcut: Option<Shortcut>,
     /// Replaces what the source reports about its exchanges and about every queue.
     report: Option<(Inventory, QueueInfo)>,
 }
@@ -64,12 +55,6 @@ impl Accounts {
         self.clock.sleep(self.random_duration(Duration::from_millis(20))).await;
         reply
     }
-
-    /// Returns whether the shortcut leaves a user's connections open. A handover still closes them.
-    async fn skips_close(&self, user: &Principal) -> Result<bool> {
-        let restrictions = self.rehearsal.source().restrictions(user).await?.unwrap_or_default();
-        Ok(self.shortcut == Some(Shortcut::FenceWithoutClosing) && !restrictions.deny_consume)
-    }
 }
 
 #[async_trait]
@@ -83,16 +68,10 @@ impl BrokerAccounts for Accounts {
     }
 
     async fn connections(&self, user: &Principal) -> Result<Vec<String>> {
-        if self.skips_close(user).await? {
-            return Ok(Vec::new());
-        }
         self.delayed(self.rehearsal.source().connections(user)).await
     }
 
     async fn disconnect(&self, user: &Principal) -> Result<()> {
-        if self.skips_close(user).await? {
-            return Ok(());
-        }
         self.delayed(self.rehearsal.source().disconnect(user)).await
     }
 
@@ -122,18 +101,6 @@ impl BrokerAccounts for Accounts {
     }
 }
 
-/// Undoes every pause of the target's consumers during the switch.
-async fn resume_consumers(rehearsal: Rehearsal) {
-    let Ports { journal, target, clock, .. } = rehearsal.ports();
-    let (target, topology) = (target.unwrap(), rehearsal.target().mesh().topology().unwrap());
-    while let Ok(phase @ (Phase::Armed | Phase::Switching)) = Phase::read(&*journal).await {
-        for consumer in topology.consumers().iter().filter(|_| phase == Phase::Switching) {
-            target.administration().unwrap().set_paused(&consumer.reference, false).await.unwrap();
-        }
-        clock.sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// Runs a command on a new orchestrator, and returns whether it completed.
 async fn execute(accounts: &Arc<Accounts>, command: Command) -> bool {
     let ports = Ports { accounts: accounts.clone(), ..accounts.rehearsal.ports() };
@@ -149,9 +116,8 @@ async fn execute(accounts: &Arc<Accounts>, command: Command) -> bool {
     if command == Arm { status.phase == Phase::Armed } else { status.complete }
 }
 
-/// Returns the totals and the virtual duration of one run. A run with a shortcut ends
-/// after the first switch.
-fn simulate(seed: u64, shortcut: Option<Shortcut>) -> (TrafficTotals, Duration) {
+/// Returns the totals and the virtual duration of one run.
+fn simulate(seed: u64) -> (TrafficTotals, Duration) {
     let clock = ManualClock::new();
     Executor::new(clock.clone()).unwrap().run(async {
         let faults = Faults::new(Plan::from_toml(FAULTS).unwrap().with_seed(seed));
@@ -160,32 +126,13 @@ fn simulate(seed: u64, shortcut: Option<Shortcut>) -> (TrafficTotals, Duration) 
         let modules: Vec<_> = rehearsal.source().mesh().instances().map(Principal::from).collect();
         let mut traffic = Traffic::new(rehearsal.clone());
         traffic.slowdown = 10;
-        if shortcut == Some(Shortcut::NoDedupStore) {
-            traffic.wrap = |connection| {
-                let clock = Arc::clone(connection.clock());
-                // It remembers only the latest event.
-                let store = MemoryDedupStore::with_limits(clock, 1, Duration::from_hours(24));
-                connection.with_dedup_store(Arc::new(store))
-            };
-        }
+        traffic.standbys = usize::from(seed % 2 == 1);
         traffic.start().await.unwrap();
         let rng = Mutex::new(Rng::new(seed));
-        let accounts =
-            Arc::new(Accounts { rehearsal, clock: clock.clone(), rng, shortcut, report: None });
+        let accounts = Arc::new(Accounts { rehearsal, clock: clock.clone(), rng, report: None });
         let mut rng = Rng::for_name(seed, "crashes");
-        for &command in &STEPS[..if shortcut.is_some() { 2 } else { STEPS.len() }] {
+        for command in STEPS {
             clock.sleep(accounts.random_duration(Duration::from_secs(2))).await;
-            if shortcut == Some(Shortcut::NoPause) && command == Switch {
-                // An outage of `mail` leaves a backlog for the target's events to overtake.
-                traffic.crash(&Principal::from_amqp_user("n1.mail").unwrap()).await;
-                clock.sleep(Duration::from_secs(10)).await;
-                traffic.start().await.unwrap();
-                tokio::spawn(resume_consumers(accounts.rehearsal.clone()));
-            }
-            if shortcut.is_some() {
-                execute(&accounts, command).await;
-                continue;
-            }
             for attempt in 1.. {
                 assert!(attempt < 50, "seed {seed}: {command} does not complete");
                 let lifetime = accounts.random_duration(Duration::from_millis(400) * attempt);
@@ -206,7 +153,7 @@ fn simulate(seed: u64, shortcut: Option<Shortcut>) -> (TrafficTotals, Duration) 
 
 fn assert_no_violations(seeds: Range<u64>) {
     for seed in seeds {
-        let (totals @ TrafficTotals { events, .. }, _) = simulate(seed, None);
+        let (totals @ TrafficTotals { events, .. }, _) = simulate(seed);
         let violations =
             (events.lost, events.duplicated, events.reordered, totals.failed_publishes);
         assert_eq!(violations, (0, 0, 0, 0), "seed {seed}: {totals:?}");
@@ -230,7 +177,7 @@ fn full_tier_cutover_and_rollback_survive_faults() {
 
 #[test]
 fn same_seed_gives_same_result() {
-    assert_eq!(simulate(1, None), simulate(1, None));
+    assert_eq!(simulate(1), simulate(1));
 }
 
 #[test]
@@ -254,7 +201,7 @@ fn plan_blocks_clients_and_events_that_cannot_move() {
         let subscribers = vec!["n1.mail".to_owned()];
         let queue = QueueInfo { messages: 1, bytes: 1 << 30, subscribers, ..Default::default() };
         let (ports, report) = (rehearsal.ports(), Some((inventory, queue)));
-        let accounts = Arc::new(Accounts { rehearsal, clock, rng, shortcut: None, report });
+        let accounts = Arc::new(Accounts { rehearsal, clock, rng, report });
         Cutover::new(mesh, Ports { accounts, ..ports }).plan().await.unwrap()
     });
     let found = plan.blockers.iter().map(|it| (it.code, it.message.split_once(':').unwrap().0));
@@ -267,12 +214,4 @@ fn plan_blocks_clients_and_events_that_cannot_move() {
     ];
     assert_eq!(Vec::from_iter(found), expected);
     assert!(plan.warnings.iter().any(|warning| warning.code == "unenforced-manifests"));
-}
-
-#[test]
-fn shortcuts_cause_violations() {
-    let runs = |shortcut| (0..10).map(move |seed| simulate(seed, Some(shortcut)).0.events);
-    assert!(runs(Shortcut::FenceWithoutClosing).any(|events| events.lost > 0));
-    assert!(runs(Shortcut::NoPause).any(|events| events.reordered > 0));
-    assert!(runs(Shortcut::NoDedupStore).any(|events| events.duplicated > 0));
 }

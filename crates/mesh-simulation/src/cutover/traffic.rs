@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, Mesh, ModuleManifest};
-use mesh_core::port::{Clock, Connection};
+use mesh_core::port::Clock;
 use mesh_sdk::{Broker, ReceivedEvent, SubscribeOptions, ToolCall};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -40,10 +40,10 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub struct Traffic {
     rehearsal: Rehearsal,
     log: Arc<Mutex<Log>>,
-    processes: BTreeMap<Principal, (Broker, JoinSet<()>)>,
+    processes: BTreeMap<Principal, Vec<(Broker, JoinSet<()>)>>,
     started: u64,
-    /// Applied to the connection of each process.
-    pub(super) wrap: fn(Connection) -> Connection,
+    /// The number of additional processes of each consuming module.
+    pub(super) standbys: usize,
     /// The factor by which the modules are slower than documented.
     pub(super) slowdown: u32,
 }
@@ -86,7 +86,7 @@ impl Traffic {
     #[must_use]
     pub fn new(rehearsal: Rehearsal) -> Self {
         let (log, processes, started) = Default::default();
-        Self { rehearsal, log, processes, started, wrap: |connection| connection, slowdown: 1 }
+        Self { rehearsal, log, processes, started, standbys: 0, slowdown: 1 }
     }
 
     /// Starts the modules that are not running.
@@ -101,24 +101,28 @@ impl Traffic {
             if self.processes.contains_key(&principal) {
                 continue;
             }
-            let connection = (self.wrap)(self.rehearsal.connect(principal.clone())?);
-            let clock = Arc::clone(connection.clock());
-            let (log, slowdown) = (Arc::clone(&self.log), self.slowdown);
-            self.started += 1;
-            let broker =
-                Broker::builder(connection).manifest(manifest).seed(self.started).build()?;
-            let module = Module { broker: broker.clone(), clock, log, slowdown };
-            self.processes.insert(principal, (broker, module.start(manifest).await?));
+            let standbys = if manifest.consumes.is_empty() { 0 } else { self.standbys };
+            for _ in 0..=standbys {
+                let connection = self.rehearsal.connect(principal.clone())?;
+                let clock = Arc::clone(connection.clock());
+                let (log, slowdown) = (Arc::clone(&self.log), self.slowdown);
+                self.started += 1;
+                let broker =
+                    Broker::builder(connection).manifest(manifest).seed(self.started).build()?;
+                let module = Module { broker: broker.clone(), clock, log, slowdown };
+                let tasks = module.start(manifest).await?;
+                self.processes.entry(principal.clone()).or_default().push((broker, tasks));
+            }
         }
         Ok(())
     }
 
-    /// Ends a module's process without settling its deliveries.
+    /// Ends a module's processes without settling their deliveries.
     #[cfg(test)]
     pub(super) async fn crash(&mut self, principal: &Principal) {
         self.rehearsal.source().broker().disconnect(principal);
         self.rehearsal.target().broker().disconnect(principal);
-        if let Some((broker, tasks)) = self.processes.remove(principal) {
+        for (broker, tasks) in self.processes.remove(principal).unwrap_or_default() {
             drop(tasks);
             broker.close(Duration::ZERO).await;
         }
@@ -128,7 +132,7 @@ impl Traffic {
     pub async fn finish(self) -> TrafficTotals {
         self.log.lock().is_stopping = true;
         self.rehearsal.target().controller().clock().sleep(DRAIN_TIME).await;
-        for (broker, _) in self.processes.values() {
+        for (broker, _) in self.processes.values().flatten() {
             broker.close(Duration::ZERO).await;
         }
         let log = self.log.lock();

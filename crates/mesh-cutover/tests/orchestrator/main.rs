@@ -1,6 +1,9 @@
 //! Scenarios for the orchestrator's special cases.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
+mod availability;
+mod shortcuts;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +23,7 @@ use mesh_cutover::{
     Credentials, Cutover, CutoverError, Finding, Phase, Ports, Retirement, Status, StorageError,
     retire,
 };
-use mesh_sdk::{Broker, ReceivedEvent, SubscribeOptions};
+use mesh_sdk::{Broker, HandlerError, MemoryDedupStore, ReceivedEvent, SubscribeOptions};
 use mesh_simulation::Executor;
 use mesh_simulation::clock::ManualClock;
 use mesh_simulation::cutover::{Rehearsal, Traffic};
@@ -31,6 +34,10 @@ const NOBODY: &BTreeSet<Principal> = &BTreeSet::new();
 const SECOND: Duration = Duration::from_secs(1);
 /// The event that `mail` takes 15 s to handle.
 const SLOW: u32 = 99;
+/// The event that fails five times, over about half a minute.
+const RETRYING: u32 = 98;
+/// The first event with another ordering key.
+const OTHER_KEY: u32 = 100;
 
 fn user(name: &str) -> Principal {
     Principal::from_amqp_user(name).unwrap()
@@ -43,7 +50,7 @@ fn only(name: &str) -> BTreeSet<Principal> {
 /// Returns a mesh in which `mail` and `audit` consume the events of `shop`.
 fn mesh(bus: &str) -> Mesh {
     let mut file = format!("nodes = [{{ name = 'n1' }}]\nbus = {{ {bus} }}\n");
-    let consumes = "consumes = ['shop.sold']\ndelivery.ordered = true";
+    let consumes = "consumes = ['shop.sold']\ndelivery = { ordered = true, max_in_flight = 16 }";
     let modules = [("shop", "emits = ['sold']"), ("mail", consumes), ("audit", consumes)];
     let manifests = modules.map(|(name, rest)| {
         file +=
@@ -87,17 +94,38 @@ impl Context {
             let (clock, log) = (clock.clone(), Arc::clone(&log));
             async move {
                 let number = event.decode()?;
+                if number == RETRYING && event.attempt <= 5 {
+                    return Err(HandlerError::retry("not yet"));
+                }
                 clock.sleep(SECOND * if number == SLOW { 15 } else { 0 }).await;
                 log.lock().push(number);
                 Ok(())
             }
         };
-        broker.subscribe(options.ordered_by(|event| event.module.clone()), handler).await.unwrap();
+        let options = options.ordered_by(|event| event.decode::<u32>().unwrap() / OTHER_KEY);
+        broker.subscribe(options, handler).await.unwrap();
         broker
     }
 
     async fn mail(&self) -> Broker {
         self.subscribe(self.rehearsal.connect(user("n1.mail")).unwrap(), self.mailed.clone()).await
+    }
+
+    /// Starts a process of `mail` that shares no deduplication store.
+    async fn remote_mail(&self) -> Broker {
+        let store = Arc::new(MemoryDedupStore::new(Arc::new(self.clock.clone())));
+        let connection = self.rehearsal.connect(user("n1.mail")).unwrap();
+        self.subscribe(connection.with_dedup_store(store), self.mailed.clone()).await
+    }
+
+    /// Returns an orchestrator that waits for only 3 s.
+    fn impatient(&self) -> Cutover {
+        self.rehearsal.cutover().with_timeout(SECOND * 3)
+    }
+
+    async fn arm(&self) {
+        self.rehearsal.cutover().arm().await.unwrap();
+        self.clock.sleep(SECOND * 2).await;
     }
 
     async fn restart_only_mail(&self) -> Broker {
@@ -238,12 +266,12 @@ fn offline_module_delays_only_its_own_handover() {
         context.publish(1).await;
         cutover.arm().await.unwrap();
         assert_waits(cutover.switch(NOBODY).await, &[Arming]);
-        assert_fails(cutover.switch(&only("n1.shop")).await, "can switch live");
+        assert_fails(cutover.switch(&only("n1.shop")).await, "is connected");
         assert_fails(cutover.switch(&only("n1.mial")).await, "has no user n1.mial");
         assert_waits(cutover.switch(&only("n1.mail")).await, &[Start]);
         context.publish(2).await;
         let status = assert_waits(cutover.finish(NOBODY).await, &[Start]);
-        assert_eq!(codes(&status.warnings), ["paused-backlog"]);
+        assert_eq!(codes(&status.warnings), ["unread-backlog"]);
         assert_fails(cutover.rollback(false).await, "--unordered");
         let _mail = context.mail().await;
         assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
@@ -300,6 +328,8 @@ fn missing_credential_blocks_arm_and_keeps_finish_reversible() {
 fn arm_forgets_an_interrupted_rollback() {
     scenario(async |context, cutover| {
         let _mail = context.restart_only_mail().await;
+        assert_fails(cutover.arm().await, "may speak only AMQP");
+        let cutover = cutover.with_restart_only(&only("n1.mail"));
         cutover.arm().await.unwrap();
         let (credentials, ports) = (Arc::new(Deleted), context.rehearsal.ports());
         let broken = Cutover::new(mesh(""), Ports { credentials, target: down(), ..ports });
@@ -327,28 +357,11 @@ fn finish_explains_that_the_dead_letters_do_not_fit() {
 }
 
 #[test]
-fn slow_handler_keeps_its_read_permission_and_order() {
-    scenario(async |context, cutover| {
-        let _mail = context.mail().await;
-        cutover.arm().await.unwrap();
-        context.publish(SLOW).await;
-        let impatient = context.rehearsal.cutover().with_timeout(SECOND * 3);
-        assert_waits(impatient.switch(NOBODY).await, &[Backlog, Backlog]);
-        let source = context.rehearsal.source();
-        assert!(!source.restrictions(&user("n1.mail")).await.unwrap().unwrap().deny_consume);
-        let before = source.activity().await.unwrap().connections_created;
-        context.publish(1).await;
-        assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
-        context.assert_mailed(&[SLOW, 1]).await;
-        // Each of the two consumers is closed once more.
-        assert_eq!(source.activity().await.unwrap().connections_created - before, 2);
-    });
-}
-
-#[test]
 fn restart_only_module_is_restarted_in_both_directions() {
     scenario(async |context, cutover| {
         let mail = context.restart_only_mail().await;
+        assert_fails(cutover.arm().await, "may speak only AMQP");
+        let cutover = cutover.with_restart_only(&only("n1.mail"));
         cutover.arm().await.unwrap();
         assert_waits(cutover.switch(&only("n1.mail")).await, &[Stop]);
         mail.close(SECOND).await;
@@ -379,9 +392,9 @@ fn vanished_fence_is_reported_and_repeated() {
         context.switch().await;
         mail.close(SECOND).await;
         source.restrict(&user("n1.shop"), Restrictions::default()).await.unwrap();
-        source.disconnect(&user("n1.shop")).await.unwrap();
-        context.clock.sleep(SECOND).await;
-        context.publish(1).await;
+        let unarmed = broker(source.connect(user("n1.shop")).unwrap());
+        unarmed.publish("sold", &1).await.unwrap();
+        unarmed.close(SECOND).await;
         assert_waits(cutover.status().await, &[Backlog, Start, Fence]);
         assert_waits(cutover.finish(NOBODY).await, &[Start]);
         context.publish(2).await;
@@ -400,6 +413,7 @@ fn unordered_rollback_restores_the_source_while_the_target_is_down() {
         context.publish(1).await;
         assert_fails(context.with_target(down()).rollback(false).await, "--unordered");
         assert_waits(context.with_target(down()).rollback(true).await, &[Down]);
+        context.rehearsal.target().broker().disconnect(&user("n1.shop"));
         context.publish(2).await;
         let status = assert_waits(cutover.rollback(false).await, &[Start]);
         assert_eq!(status.consumers[1].target_backlog, Some(1));

@@ -1,0 +1,128 @@
+//! Delivery continues during a cutover, and after the loss of the source.
+
+use mesh_cutover::Command;
+
+use super::*;
+
+impl Context {
+    /// Checks that a new event is handled within 100 ms.
+    async fn assert_delivers(&self, number: u32) {
+        self.publish(number).await;
+        self.clock.sleep(SECOND / 10).await;
+        assert_eq!(self.mailed.lock().last(), Some(&number));
+    }
+
+    fn lose_source(&self) -> Cutover {
+        for name in ["n1.shop", "n1.mail", "n1.audit"] {
+            self.rehearsal.source().broker().disconnect(&user(name));
+        }
+        Cutover::new(mesh(""), Ports { source: down(), ..self.rehearsal.ports() })
+    }
+}
+
+#[test]
+fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
+    for held in [SLOW, RETRYING] {
+        scenario(async |context, cutover| {
+            let _active = context.remote_mail().await;
+            context.publish(held).await;
+            context.arm().await;
+            let standby = context.remote_mail().await;
+
+            let status = assert_waits(context.impatient().switch(NOBODY).await, &[Backlog; 2]);
+            assert_eq!(status.consumers[1].source_unacknowledged, Some(1));
+            assert!(standby.health().standby && standby.health().is_healthy());
+            context.publish(1).await;
+            context.assert_delivers(OTHER_KEY).await;
+            assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
+
+            context.publish(held).await;
+            assert_waits(context.impatient().rollback(false).await, &[Backlog; 2]);
+            context.publish(2).await;
+            context.assert_delivers(OTHER_KEY + 1).await;
+            assert_complete(cutover.rollback(false).await, Phase::Idle);
+            context.assert_mailed(&[OTHER_KEY, held, 1, OTHER_KEY + 1, held, 2]).await;
+        });
+    }
+}
+
+#[test]
+fn switch_reports_unacknowledged_events_while_it_waits() {
+    scenario(async |context, cutover| {
+        let _mail = context.mail().await;
+        context.arm().await;
+        context.publish(SLOW).await;
+        let (sender, steps) = std::sync::mpsc::channel();
+        let cutover = cutover.with_progress(move |step| sender.send(step.clone()).unwrap());
+        cutover.switch(NOBODY).await.unwrap();
+        let step = steps.try_iter().find(|step| step.step == "draining").unwrap();
+        assert_eq!(step.message, "has 0 ready and 1 unacknowledged events on the source");
+    });
+}
+
+#[test]
+fn publisher_that_ignores_the_cutover_is_closed_before_the_proof() {
+    scenario(async |context, cutover| {
+        let _mail = context.mail().await;
+        context.arm().await;
+        let source = context.rehearsal.source().clone();
+        let late = Arc::new(Mutex::new(None));
+        let slot = Arc::clone(&late);
+        // It connects after the check that every process is armed, and before the fence.
+        let racing = context.impatient().with_progress(move |step| {
+            if step.step == "opened" {
+                *slot.lock() = Some(broker(source.connect_live(user("n1.shop")).unwrap()));
+            }
+        });
+        assert_waits(racing.switch(NOBODY).await, &[Backlog, Backlog, Disconnection]);
+        let late = late.lock().take().unwrap();
+        late.publish("sold", &1).await.unwrap();
+        assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
+        late.publish("sold", &2).await.unwrap_err();
+        context.assert_mailed(&[1]).await;
+    });
+}
+
+#[test]
+fn switched_mesh_runs_and_finishes_without_the_source() {
+    scenario(async |context, cutover| {
+        let mail = context.mail().await;
+        context.switch().await;
+        assert_fails(cutover.finish_without_source(NOBODY).await, "the source is reachable");
+        let cutover = context.lose_source();
+        context.assert_delivers(1).await;
+        assert!(mail.health().is_healthy() && context.shop.health().is_healthy());
+
+        cutover.rollback(false).await.unwrap_err();
+        cutover.finish(NOBODY).await.unwrap_err();
+        let status = cutover.status().await.unwrap();
+        assert_eq!((status.phase, status.next), (Phase::Switched, Some(Command::Status)));
+        let status = assert_complete(cutover.finish_without_source(NOBODY).await, Phase::Finished);
+        assert_eq!(codes(&status.warnings), ["source-lost"]);
+        context.assert_delivers(2).await;
+    });
+}
+
+#[test]
+fn unproven_consumer_must_be_abandoned_with_the_source() {
+    scenario(async |context, cutover| {
+        context.publish(1).await;
+        context.arm().await;
+        cutover.switch(&only("n1.mail")).await.unwrap();
+        let cutover = context.lose_source();
+        assert_fails(cutover.finish_without_source(NOBODY).await, "`--abandon n1.mail`");
+        assert_complete(cutover.finish_without_source(&only("n1.mail")).await, Phase::Finished);
+    });
+}
+
+#[test]
+fn switched_consumer_is_unhealthy_without_the_target() {
+    scenario(async |context, _| {
+        let mail = context.mail().await;
+        context.switch().await;
+        context.rehearsal.target().broker().disconnect(&user("n1.mail"));
+        assert!(!mail.health().is_healthy());
+        let status = context.with_target(down()).status().await.unwrap();
+        assert_eq!(status.next, Some(Command::Status));
+    });
+}
