@@ -64,6 +64,8 @@ pub struct Answer {
     pub id: u64,
     /// Whether the process sees the marker.
     pub marker: bool,
+    /// Whether the process is connected to the source.
+    pub on_source: bool,
     /// The permission that the process last learned of.
     pub queue: QueueAccess,
     /// The number of events from the source that the process has not settled.

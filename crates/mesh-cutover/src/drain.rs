@@ -172,10 +172,10 @@ impl Cutover {
             self.restrict(user, Restrictions { deny_consume, ..current }).await?;
         }
         let names = self.connections(user).await?;
-        let expected = seen.answers.list.len();
+        let expected = seen.answers.on_source();
         let answers = self.ask(user, Some(access), expected).await?;
         // A process that has connected since the survey has not been asked.
-        let is_idle = answers.list.len() >= expected
+        let is_idle = answers.on_source() >= expected
             && answers.are_idle()
             && names.len() <= seen.connections.len();
         if step == Step::AllowReading || !is_idle {

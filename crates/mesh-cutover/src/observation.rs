@@ -54,7 +54,7 @@ impl<'a> Observation<'a> {
     /// Returns whether every process that is connected to the source has answered.
     pub(crate) fn has_answered(&self) -> bool {
         let Processes { live, restart_only } = self.processes;
-        !self.on_source() || self.answers.list.len() >= (live + restart_only).max(1)
+        !self.on_source() || self.answers.on_source() >= (live + restart_only).max(1)
     }
 
     /// Returns whether the connections from before the user's latest restriction have ended.

@@ -9,6 +9,7 @@ use mesh_core::port::{ErrorKind, PublishOptions, TransportError, timeout};
 use crate::{Cutover, Result, TARGET, User, broker};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_ANSWERS: usize = 4096;
 
 /// The answers of one user's processes.
 #[derive(Debug, Clone, Default)]
@@ -19,6 +20,11 @@ pub(crate) struct Answers {
 }
 
 impl Answers {
+    /// Returns the number of answers from processes that are connected to the source.
+    pub(crate) fn on_source(&self) -> usize {
+        self.list.iter().filter(|answer| answer.on_source).count()
+    }
+
     pub(crate) fn are_idle(&self) -> bool {
         self.list.iter().all(Answer::is_idle)
     }
@@ -29,7 +35,8 @@ impl Answers {
 }
 
 impl Cutover {
-    /// Sends a request to the processes of `user`, and waits up to 2 s for `expected` answers.
+    /// Sends a request to the processes of `user`, and waits up to 2 s for the first answer, and for
+    /// those of the `expected` processes on the source.
     pub(crate) async fn ask(
         &self,
         user: &User,
@@ -42,9 +49,8 @@ impl Cutover {
         // The ID separates this request from earlier ones, and from those of a concurrent `status`.
         let id = self.ports.clock.monotonic().subsec_nanos().into();
         match self.collect(user, Request { id, queue }, expected).await {
-            Ok(list) => Ok(Answers { has_listener: true, list }),
             Err(error) if error.kind() == ErrorKind::NoResponders => Ok(Answers::default()),
-            Err(error) => Err(broker(TARGET)(error)),
+            result => result.map_err(broker(TARGET)),
         }
     }
 
@@ -53,7 +59,7 @@ impl Cutover {
         user: &User,
         request: Request,
         expected: usize,
-    ) -> Result<Vec<Answer>, TransportError> {
+    ) -> Result<Answers, TransportError> {
         let transport = self.ports.requests.as_ref().map_err(Clone::clone)?.transport();
         let subject = Answer::subject(&user.principal);
         let mut messages = transport.subscribe(subject.clone().into(), Default::default()).await?;
@@ -64,16 +70,17 @@ impl Cutover {
             .publish(Message::new(Request::subject(&user.principal), payload), options)
             .await?;
 
-        let mut answers = Vec::new();
+        let mut answers = Answers { has_listener: true, list: Vec::new() };
         let receive = async {
-            while answers.len() < expected
+            while (answers.list.is_empty() || answers.on_source() < expected)
+                && answers.list.len() < MAX_ANSWERS
                 && let Some(next) = messages.next().await
             {
                 // A delivery that another user has redirected here has another subject.
                 let message = next.ok().filter(|message| *message.subject() == subject);
                 let answer =
                     message.and_then(|it| serde_json::from_slice::<Answer>(it.payload()).ok());
-                answers.extend(answer.filter(|answer| answer.id == request.id));
+                answers.list.extend(answer.filter(|answer| answer.id == request.id));
             }
         };
         timeout(&*self.ports.clock, ANSWER_TIMEOUT, receive).await;

@@ -187,7 +187,7 @@ impl Cutover {
         let reads = all(users.iter_mut().map(|seen| async move {
             if record.phase != Phase::Finished {
                 // The statistics omit a new process. Its two connections are listed at once.
-                let expected = seen.processes.live.max(seen.connections.len() / 2).max(1);
+                let expected = seen.processes.live.max(seen.connections.len() / 2);
                 seen.answers = self.ask(seen.user, None, expected).await?;
             }
             seen.on_target =

@@ -17,7 +17,7 @@ impl Cutover {
             return Ok(());
         }
         self.create_marker().await?;
-        all(survey.users.iter().map(|seen| self.ask(seen.user, None, seen.answers.list.len())))
+        all(survey.users.iter().map(|seen| self.ask(seen.user, None, seen.answers.on_source())))
             .await?;
         self.open_events().await?;
         self.report("opened", None, "new events go to the target");

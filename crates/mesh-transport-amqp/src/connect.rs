@@ -97,7 +97,7 @@ pub async fn connect(
         resent: Counter::default(),
         requeued: Mutex::default(),
     });
-    let broker = session.consuming.broker.clone();
+    let broker = session.as_ref().and_then(|session| session.consuming.broker.clone());
     tokio::spawn(reconnect(Arc::clone(&client), provider, session));
 
     let clock = Arc::clone(&client.clock);

@@ -72,7 +72,7 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
     bus.reconfigure("EVENTS/n1_mail", json!({ "max_ack_pending": 7 }), false).await;
     assert_eq!(bus.genesis(Mode::Reconcile).await.drift.len(), 1);
     let status = inspect(&bus, None).await;
-    assert!(has_alarm(&status, "n1_mail has 1 pending messages and is paused for a cutover"));
+    assert!(has_alarm(&status, "n1_mail has 1 pending messages and is paused"));
     assert_eq!(status.genesis.drift, []);
 }
 

@@ -23,8 +23,8 @@ const FORWARDING_TIME: Duration = Duration::from_secs(5);
 const STALL_TIME: Duration = Duration::from_secs(30);
 /// The number of stored events from which their average size is trusted.
 const MIN_SAMPLE: u64 = 1000;
-const PAUSED: &str = "paused for a cutover";
-const PAUSED_HINT: &str = "run `mesh cutover status` to see what the cutover is waiting for";
+const PAUSED: &str = "paused";
+const PAUSED_HINT: &str = "mesh pauses no consumer; resume it with `nats consumer resume`";
 
 /// A condition that needs an operator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

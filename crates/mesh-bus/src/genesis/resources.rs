@@ -83,7 +83,7 @@ pub struct ConsumerStatus {
     pub redelivered: Option<u64>,
     /// Whether the consumer has a subscriber and is not paused.
     pub has_subscriber: Option<bool>,
-    /// Whether the consumer is paused, as it is during a cutover until its handover.
+    /// Whether the consumer is paused.
     pub paused: bool,
     /// For an event consumer, the number of its dead letters among those that were read.
     pub dead_letters: Option<u64>,

@@ -294,7 +294,7 @@ impl<'a> Genesis<'a> {
             let name = consumer.to_string();
             let is_push =
                 drift.iter().any(|drift| drift.object == name && drift.field == "deliver_subject");
-            // A new consumer would have the new filters, and would not be paused for a cutover.
+            // A new consumer would have the new filters, and would not be paused.
             let is_replaceable = is_push
                 && !drift.iter().any(|drift| drift.object == name && drift.field == "filters")
                 && admin.inspect_consumer(consumer).await?.is_some_and(|state| !state.paused);

@@ -64,7 +64,8 @@ impl Shared {
             self.set_queue_access(access);
         }
         let gate = self.state.lock().gate.upgrade();
-        let backlog = match gate.filter(|_| !self.source.is_disconnected()) {
+        let on_source = !self.source.is_disconnected();
+        let backlog = match gate.filter(|_| on_source) {
             Some(gate) => {
                 let backlog = self.source.backlog(&gate.consumer, CHECK_TIMEOUT).await;
                 backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
@@ -74,6 +75,7 @@ impl Shared {
         let answer = Answer {
             id: request.id,
             marker: target.has_marker(),
+            on_source,
             queue: self.queue_access(),
             unsettled: backlog.unwrap_or(0),
             busy: backlog.is_none() || !self.source.operations.is_idle(),

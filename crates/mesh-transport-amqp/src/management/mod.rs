@@ -194,23 +194,6 @@ impl ManagementApi {
         self.find(&["permissions", &self.vhost, user], None).await
     }
 
-    /// Closes by user, because closing by name fails until a connection appears in the statistics.
-    async fn close_by_user(&self, user: &Principal) -> Result<(), TransportError> {
-        let open = self.connections(user).await?;
-        let result = self.http.delete(&["connections", "username", &self.user_name(user)]).await;
-        // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
-        // second one does. Repeating it would also close the client's new connections.
-        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
-            for _ in 0..CLOSE_POLLS {
-                tokio::time::sleep(TRACKING_DELAY).await;
-                if !self.connections(user).await?.iter().any(|name| open.contains(name)) {
-                    return Ok(());
-                }
-            }
-        }
-        result
-    }
-
     /// Deletes a user, or only its permissions if it has access to something else.
     async fn remove_access(&self, user: &Principal) -> Result<(), TransportError> {
         let name = self.user_name(user);
@@ -297,18 +280,27 @@ impl BrokerAccounts for ManagementApi {
         Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
     }
 
+    /// Closes by user, because closing by name fails until a connection appears in the statistics.
     async fn disconnect(&self, user: &Principal) -> Result<(), TransportError> {
-        self.close_by_user(user).await
+        let open = self.connections(user).await?;
+        let result = self.http.delete(&["connections", "username", &self.user_name(user)]).await;
+        // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
+        // second one does. Repeating it would also close the client's new connections.
+        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
+            for _ in 0..CLOSE_POLLS {
+                tokio::time::sleep(TRACKING_DELAY).await;
+                if !self.connections(user).await?.iter().any(|name| open.contains(name)) {
+                    return Ok(());
+                }
+            }
+        }
+        result
     }
 
     async fn remove_user(&self, user: &Principal) -> Result<(), TransportError> {
         self.remove_access(user).await?;
         // LavinMQ keeps even a deleted user's connections open, with all their permissions.
-        if self.connections(user).await?.is_empty() {
-            Ok(())
-        } else {
-            self.close_by_user(user).await
-        }
+        if self.connections(user).await?.is_empty() { Ok(()) } else { self.disconnect(user).await }
     }
 
     async fn stopped_nodes(&self) -> Result<Vec<String>, TransportError> {
