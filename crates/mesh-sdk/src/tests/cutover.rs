@@ -17,6 +17,18 @@ async fn start(name: &str) -> (Fixture, Fixture, CutoverConnection, Broker) {
     (source, target, cutover, broker.build().unwrap())
 }
 
+async fn create_marker(target: &Fixture) {
+    let topology = Topology::new().with_consumer(ConsumerSpec {
+        reference: marker(),
+        filters: vec![marker_subject().into()],
+        config: ConsumerConfig::for_stream(StreamName::Events),
+        deliver_from: DeliverFrom::New,
+        legacy: false,
+    });
+    let admin = target.controller.administration().unwrap();
+    admin.assert(&topology, DriftMode::Report).await.unwrap();
+}
+
 fn deny_all(fixture: &Fixture, name: &str) {
     let principal = module("n1", name);
     fixture.broker.set_permissions(&principal, &permissions(&principal, &[], &[]));
@@ -43,15 +55,7 @@ async fn election_on_the_target_is_not_a_rollback() {
     let (source, target, cutover, mail) = start("mail").await;
     let fake = target.fake("mail");
     fake.faults.lock().is_clustered = true;
-    let topology = Topology::new().with_consumer(ConsumerSpec {
-        reference: marker(),
-        filters: vec![marker_subject().into()],
-        config: ConsumerConfig::for_stream(StreamName::Events),
-        deliver_from: DeliverFrom::New,
-        legacy: false,
-    });
-    let admin = target.controller.administration().unwrap();
-    admin.assert(&topology, DriftMode::Report).await.unwrap();
+    create_marker(&target).await;
     cutover.arm(fake.connection()).unwrap();
     let publish = async |refusals| {
         fake.faults.lock().append_errors = vec![ErrorKind::NotFound; refusals].into();
@@ -62,7 +66,7 @@ async fn election_on_the_target_is_not_a_rollback() {
     assert_eq!(publish(1).await, (1, 0), "the target has not been opened yet");
     assert_eq!(publish(0).await, (1, 1));
     assert_eq!(publish(300).await, (1, 2), "an election of about 6 s");
-    admin.retire(&marker()).await.unwrap();
+    target.controller.administration().unwrap().retire(&marker()).await.unwrap();
     assert_eq!(publish(1).await, (2, 2));
 }
 
@@ -72,6 +76,7 @@ async fn slow_handler_on_the_target_runs_once_while_the_source_denies() {
     deny_all(&source, "audit");
     cutover.expect_target(true);
     let runs = listen(&audit, "mail.sent", attempt, hang).await;
+    create_marker(&target).await;
     let fake = target.fake("audit");
     cutover.arm(fake.connection()).unwrap();
     target.publish(()).await;

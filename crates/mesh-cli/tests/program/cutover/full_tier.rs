@@ -142,16 +142,17 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
     assert_contains(&rig.expect(1, "mesh cutover switch --timeout 10s").await, "n1.mail");
 
     // A frozen process does not count as armed, so it freezes once the switch has begun. It stays
-    // frozen for longer than `switch` waits before it closes connections.
+    // frozen until `switch` has closed its connections.
     let line = "mesh cutover switch --without n1.mail --timeout 25s";
     let switch = run_until(&rig, line, |step| step.contains("\"opened\"")).await.unwrap();
     rig.signal("module4", Signal::STOP);
     assert_eq!(exit_code(switch).await, 1);
-    rig.signal("module4", Signal::CONT);
 
     // Follows the instructions until only the offline module's backlog remains.
     let switch = "mesh cutover switch --without n1.mail --timeout 5s --json";
-    let (mut seen, mut stopped) = (BTreeSet::new(), false);
+    let mut seen = BTreeSet::new();
+    let mut stopped = false;
+    let mut was_closed = false;
     let follow = async {
         loop {
             let output = rig.expect(1, switch).await;
@@ -162,6 +163,10 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
                 waiting.map(|item| ["kind", "user"].map(|key| item[key].as_str().unwrap()));
             let waiting: Vec<_> = waiting.map(|item| item.join(" ")).collect();
             let has = |item: &str| waiting.iter().any(|waiting| waiting == item);
+            if output.contains("n1.module4 has a connection that is closing") {
+                was_closed = true;
+                rig.signal("module4", Signal::CONT);
+            }
             if has("stop n1.module5") && !std::mem::replace(&mut stopped, true) {
                 rig.stop_module("module5").await;
             } else if has("start n1.module5") && std::mem::take(&mut stopped) {
@@ -173,7 +178,7 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
         }
     };
     wait(follow).await;
-    assert!(seen.contains("start n1.module5"));
+    assert!(was_closed && seen.contains("start n1.module5"));
     assert_ne!(rig.run("mesh cutover finish --timeout 1s").await.0, 0);
 
     rig.start_module("mail");
