@@ -151,12 +151,16 @@ impl Cutover {
 
     /// Takes the steps that cannot be undone.
     async fn leave_source(&self, record: &mut Record) -> Result<Status> {
+        let mut warnings = Vec::new();
         if record.phase == Phase::Finishing {
             if record.left_behind.is_none() {
                 let status = self.replace_credentials(record).await?;
                 if !status.complete {
                     return Ok(status);
                 }
+                // The final status does not read the source.
+                warnings
+                    .extend(status.warnings.into_iter().filter(|it| it.code == "source-node-down"));
             }
             if !record.source_lost {
                 self.remove_users(record).await?;
@@ -165,7 +169,9 @@ impl Cutover {
             self.delete_marker().await?;
             self.update(record, |record| record.phase = Phase::Finished).await?;
         }
-        Ok(self.outcome(record, Phase::Finished).await)
+        let mut status = self.outcome(record, Phase::Finished).await;
+        status.warnings.extend(warnings);
+        Ok(status)
     }
 
     /// Replaces the credentials, and waits until every process and node has applied them.

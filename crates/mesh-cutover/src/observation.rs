@@ -163,7 +163,7 @@ impl<'a> Observation<'a> {
     }
 
     fn switch_condition(&self, record: &Record, may_stop: bool) -> Option<Condition> {
-        use WaitingKind::{Arming, Backlog, Disconnection, Fence, Start, Stop};
+        use WaitingKind::{Arming, Disconnection, Fence, Proof, Start, Stop};
 
         let Self { user, state, .. } = *self;
         let restarts = record.restart_only.contains(&user.name);
@@ -196,7 +196,7 @@ impl<'a> Observation<'a> {
                 (Disconnection, "has a publish or a call running on the source")
             }
             _ if is_pending => {
-                (Backlog, "is idle on the source, and waits until all publishers are fenced")
+                (Proof, "is idle on the source, and waits until all publishers are fenced")
             }
             UserState::Offline if restarts => (Start, START),
             UserState::Source | UserState::RestartOnly if user.is_module() || user.appends => (

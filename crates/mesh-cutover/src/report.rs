@@ -176,6 +176,8 @@ pub enum WaitingKind {
     Disconnection,
     /// A queue or consumer must become empty.
     Backlog,
+    /// The user has nothing to do, but its proof depends on other users.
+    Proof,
     /// The operator must stop this restart-only module.
     Stop,
     /// The operator must start this module, with its current credential.

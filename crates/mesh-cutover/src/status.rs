@@ -121,8 +121,7 @@ impl Cutover {
         let is_unattended = phase == Phase::Idle && self.hosts.is_none();
         if !stopped_nodes.is_empty() {
             let message = format!(
-                "{} is down. The cutover can continue, but does not check the source for unread \
-                 reports and build requests",
+                "{} is down, so the source is not checked for unread reports and build requests",
                 stopped_nodes.join(", ")
             );
             status.warnings.push(Finding::new("source-node-down", message));
@@ -340,8 +339,9 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
     for seen in users {
         let user = seen.user.name.clone();
         if let Some((kind, condition)) = seen.condition(record, may_stop) {
-            if record.phase == Phase::Switched {
-                status.next = Some(Command::Switch);
+            if record.phase == Phase::Switched && status.next != Some(Command::Switch) {
+                let needs_operator = kind == WaitingKind::Arming;
+                status.next = Some(if needs_operator { Command::Status } else { Command::Switch });
             }
             let message = format!("{user} {condition}");
             status.waiting_for.push(Waiting { kind, user: Some(user.clone()), message });

@@ -79,12 +79,17 @@ impl Cutover {
     fn report_conditions(&self, conditions: &[Waiting]) {
         let now = self.ports.clock.monotonic();
         let mut reported = self.reported.lock();
-        if now < *reported.latest.get_or_insert(now) + REPORT_INTERVAL {
+        // Other conditions usually end within the first interval.
+        let is_first_backlog = reported.messages.is_empty()
+            && conditions.iter().any(|it| it.kind == WaitingKind::Backlog);
+        if now < *reported.latest.get_or_insert(now) + REPORT_INTERVAL && !is_first_backlog {
             return;
         }
         reported.latest = Some(now);
         reported.messages.retain(|_, time| now < *time + REPEAT_INTERVAL);
-        for Waiting { kind, user, message } in conditions {
+        for Waiting { kind, user, message } in
+            conditions.iter().filter(|it| it.kind != WaitingKind::Proof)
+        {
             if *reported.messages.entry(message.clone()).or_insert(now) == now {
                 let step = if *kind == WaitingKind::Backlog { "draining" } else { "waiting" };
                 let text =

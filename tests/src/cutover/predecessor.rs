@@ -31,7 +31,7 @@ impl Predecessor {
         let own = format!("^{PREDECESSOR}$");
         Definitions::new()
             .vhost(vhost)
-            .account(vhost, &Account::new(PREDECESSOR, "pw").resource_permissions("", &own, &own))
+            .account(vhost, &Account::new(PREDECESSOR, "pw").resource_permissions(&own, &own, &own))
             .exchange(vhost, PREDECESSOR, "fanout")
             .queue(vhost, PREDECESSOR, &json!({}))
             .binding(vhost, PREDECESSOR, PREDECESSOR, "")
@@ -71,6 +71,9 @@ impl Predecessor {
 
     pub async fn disconnect(&self) {
         self.task.abort();
+        // A message that is left in the queue would keep the broker from being retired.
+        let channel = self.connection.create_channel().await.unwrap();
+        channel.queue_delete(PREDECESSOR.into(), Default::default()).await.unwrap();
         self.connection.close(200, "done".into()).await.unwrap();
     }
 }

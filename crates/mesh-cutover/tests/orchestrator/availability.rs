@@ -74,7 +74,7 @@ fn publisher_that_ignores_the_cutover_is_closed_before_the_proof() {
                 *slot.lock() = Some(broker(source.connect_live(user("n1.shop")).unwrap()));
             }
         });
-        assert_waits(racing.switch(NOBODY).await, &[Backlog, Backlog, Disconnection]);
+        assert_waits(racing.switch(NOBODY).await, &[Proof, Proof, Disconnection]);
         let late = late.lock().take().unwrap();
         late.publish("sold", &1).await.unwrap();
         assert_complete(cutover.switch(NOBODY).await, Phase::Switched);

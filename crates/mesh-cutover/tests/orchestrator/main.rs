@@ -17,7 +17,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_cutover::WaitingKind::{
-    self, Arming, Backlog, Broker as Down, Disconnection, Fence, Start, Stop,
+    self, Arming, Backlog, Broker as Down, Disconnection, Fence, Proof, Start, Stop,
 };
 use mesh_cutover::{
     Credentials, Cutover, CutoverError, Finding, Phase, Ports, Retirement, Status, StorageError,

@@ -94,8 +94,6 @@ async fn killed_orchestrator_resumes_at_every_step() {
     assert_eq!(rig.expect(0, "mesh dlq list").await.matches("shop.invalid").count(), 1);
     assert!(rig.source.predecessor.is_connected().await);
     rig.source.predecessor.disconnect().await;
-    // The predecessor can leave a message behind, which `retire` would report.
-    rig.source.management.delete(&["queues", "mesh", PREDECESSOR]).await.unwrap();
     rig.expect(0, "mesh cutover retire --quiet 15s").await;
     assert_undisturbed(&mut rig).await;
 }
@@ -137,6 +135,8 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
     let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(Setup { restart_only: Some("module5"), ..setup(7, 70) }).await;
     rig.stop_module("mail").await;
+    // RabbitMQ takes a few seconds to list the properties of a new client.
+    wait(async { while rig.run("mesh cutover plan").await.0 == 0 {} }).await;
     assert_contains(&rig.expect(1, ARM).await, "n1.module5");
     rig.complete("mesh cutover arm --restart-only n1.module5").await;
     assert_contains(&rig.expect(1, "mesh cutover switch --timeout 10s").await, "n1.mail");
