@@ -6,8 +6,7 @@ use mesh_core::port::{Operation, TransportError};
 use mesh_core::time::Backoff;
 use tokio::time::Instant;
 
-use crate::slot::Phase;
-use crate::slot::runtime_shutdown_error;
+use crate::slot::{Phase, runtime_shutdown_error};
 use crate::{ConnectionSlot, Session};
 
 /// Replaces lost sessions until the connection is closed.

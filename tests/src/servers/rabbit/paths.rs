@@ -1,12 +1,11 @@
 //! The directory, ports and environment of a RabbitMQ test node.
 
-use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::{env, io};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
