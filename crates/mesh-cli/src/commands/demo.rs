@@ -144,7 +144,7 @@ async fn run_steps(clock: ManualClock) -> DemoResult<Report> {
         steps.push(Step {
             command,
             description,
-            progress: progress.try_iter().collect(),
+            progress: progress.try_iter().filter(|it| it.step != "waiting").collect(),
             source_events: stored_events(source).await? - before.0,
             target_events: stored_events(target).await? - before.1,
         });

@@ -171,7 +171,7 @@ impl Gate {
         role == Role::Standby && time >= MAX_STANDBY && !self.state.lock().is_returning
     }
 
-    /// Waits until the orchestrator allows the queue, or may have done so without being heard.
+    /// Waits until the orchestrator allows the queue, or its request may have been lost.
     async fn wait_while_denied(&self) {
         loop {
             let changed = self.shared.changed.notified();
