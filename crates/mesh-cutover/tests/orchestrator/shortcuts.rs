@@ -20,7 +20,7 @@ enum Path {
 fn assert_detected(
     violations: fn(Totals) -> u64,
     expected: &[u32],
-    test: impl AsyncFn(&Context, Path),
+    test: impl AsyncFn(&Context, Path) + Copy,
 ) {
     for path in [Path::Protocol, Path::Shortcut] {
         scenario(async |context, _| {
@@ -36,7 +36,7 @@ fn assert_detected(
             let totals = checker.totals();
             match path {
                 Path::Protocol => {
-                    assert_eq!(totals.lost + totals.duplicated + totals.reordered, 0, "{totals:?}")
+                    assert_eq!(totals.lost + totals.duplicated + totals.reordered, 0, "{totals:?}");
                 }
                 Path::Shortcut => assert_ne!(violations(totals), 0, "{totals:?}"),
             }
