@@ -12,7 +12,7 @@ use std::time::Duration;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
 
-use super::{Route, Shared, Side};
+use super::{NO_TARGET, Route, Shared, Side};
 
 /// How long a single server, and a cluster, may be unavailable. An election takes up to 9 s.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
@@ -44,9 +44,9 @@ pub(super) struct Append<'a> {
 impl Append<'_> {
     pub(super) async fn run(&self) -> Result<AppendAck> {
         match self.shared.route() {
-            Route::Source(source) => match self.send(&source, self.options.clone()).await {
+            Route::Source(_) => match self.send_to_source().await {
                 Err(error) if error.kind() == ErrorKind::Denied && self.shared.may_be_fenced() => {
-                    Err(self.retry_later("denied, and the target is not connected"))
+                    Err(self.retry_later(NO_TARGET))
                 }
                 result => result,
             },
@@ -99,18 +99,30 @@ impl Append<'_> {
 
     /// Returns `None` if the source is disconnected or fenced.
     async fn on_source(&self) -> Result<Option<AppendAck>> {
-        let source = &self.shared.source;
-        if source.is_disconnected() {
+        if self.shared.source.is_disconnected() {
             return Ok(None);
         }
-        let result = self.send(source, self.options.clone()).await;
+        match self.send_to_source().await {
+            Err(error) if error.kind() == ErrorKind::Denied => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Sends the message to the source, and records whether that is fenced.
+    async fn send_to_source(&self) -> Result<AppendAck> {
+        let result = self.send(&self.shared.source, self.options.clone()).await;
+        let is_denied = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied);
+        let is_fenced = is_denied && self.shared.may_be_fenced();
         let appends = &mut self.shared.state.lock().appends;
-        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied) {
-            appends.source_denied = true;
-            return Ok(None);
+        if appends.source_denied != is_fenced {
+            self.shared.changed.notify_waiters();
         }
-        *appends = Appends::default();
-        result.map(Some)
+        if is_fenced {
+            appends.source_denied = true;
+        } else {
+            *appends = Appends::default();
+        }
+        result
     }
 
     /// Returns `None` if the target is disconnected, or no stream receives the message.

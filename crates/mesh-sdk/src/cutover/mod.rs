@@ -35,6 +35,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const CALL_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+const NO_TARGET: &str = "the source is fenced, and the target is not connected";
+
 /// A [`Connection`] decorator that moves from a source broker to a target broker without a restart.
 ///
 /// The decorator uses only the source until it is [armed](Self::arm). It then uses both brokers, and
@@ -268,16 +270,26 @@ impl Shared {
             Route::Source(side) | Route::Target(side) => return side,
             Route::Both { source, target } => (source, target),
         };
-        let is_fenced = {
-            let state = self.state.lock();
-            state.appends.source_denied || state.queue == QueueAccess::Denied
-        };
+        let is_fenced = self.state.lock().is_fenced();
         let is_on_target = if takes_part(source.connection.principal()) {
             target.has_marker() && (is_fenced || !target.is_disconnected())
         } else {
             source.is_disconnected()
         };
         if is_on_target { target } else { source }
+    }
+
+    /// Returns the state of the broker in use. That is the target if the source is fenced, even if
+    /// the process has never reached the target.
+    fn connection_state(&self) -> ConnectionState {
+        let in_use = self.in_use().state();
+        let state = self.state.lock();
+        let lacks_target = state.expects_target && matches!(state.route, Route::Source(_));
+        if lacks_target && state.is_fenced() && in_use.is_connected() {
+            let error = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
+            return ConnectionState::Disconnected(error.with_detail(NO_TARGET));
+        }
+        in_use
     }
 
     fn queue_access(&self) -> QueueAccess {
@@ -289,6 +301,10 @@ impl Shared {
             self.update(|state| {
                 state.queue = access;
                 state.queue_denials += u64::from(access == QueueAccess::Denied);
+                // A rollback allows writing before it allows reading.
+                if access == QueueAccess::Allowed {
+                    state.appends.source_denied = false;
+                }
             });
         }
     }
@@ -304,6 +320,13 @@ impl Shared {
         let result = change(&mut self.state.lock());
         self.changed.notify_waiters();
         result
+    }
+}
+
+impl State {
+    /// Returns whether the source has denied the queue or the latest append.
+    fn is_fenced(&self) -> bool {
+        self.appends.source_denied || self.queue == QueueAccess::Denied
     }
 }
 

@@ -60,7 +60,7 @@ impl Transport for Ports {
                 for stream in &mut streams {
                     stream.next().await?;
                 }
-                let state = open.in_use().state();
+                let state = open.connection_state();
                 drop(open);
                 let text = format!("{state:?}");
                 if text != last {

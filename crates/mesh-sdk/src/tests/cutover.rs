@@ -101,6 +101,32 @@ async fn outage_of_the_idle_broker_keeps_the_module_healthy() {
 }
 
 #[tokio::test]
+async fn fenced_consumer_that_has_never_reached_the_target_is_unhealthy() {
+    let (source, _, cutover, audit) = start("audit").await;
+    deny_all(&source, "audit");
+    cutover.expect_target(true);
+    listen(&audit, "mail.sent", attempt, hang).await;
+    assert!(!audit.health().is_healthy());
+}
+
+#[tokio::test]
+async fn publisher_that_has_never_reached_the_target_is_unhealthy_while_it_is_fenced() {
+    let source = Fixture::new().await;
+    let fake = source.fake("mail");
+    let cutover = CutoverConnection::new(fake.connection());
+    let mail = Broker::builder(cutover.connection()).build().unwrap();
+    cutover.expect_target(true);
+    fake.faults.lock().append_errors = vec![ErrorKind::Denied].into();
+    let (published, ()) = tokio::join!(mail.publish("sent", &1), async {
+        source.run_until_idle().await;
+        assert!(!mail.health().is_healthy());
+        source.advance(SECOND).await;
+    });
+    published.unwrap();
+    assert!(mail.health().is_healthy());
+}
+
+#[tokio::test]
 async fn removed_broker_finishes_its_calls_before_closing() {
     let (source, target, cutover, mail) = start("mail").await;
     let gate = Gate::default();
