@@ -193,3 +193,33 @@ fn invalid_action_reports_invalid_part() {
         "invalid subject: unexpected wildcard at offset 2"
     );
 }
+
+#[test]
+fn module_has_only_its_own_cutover_subjects_and_only_with_two_brokers() {
+    let amqp = format!("{{ url = 'amqps://rabbit/shop', fingerprint = '{RANDOM}{RANDOM}' }}");
+    let brokers = format!("bus = {{ listen = '127.0.0.1:4222', amqp = {amqp} }}\nnodes = [{{");
+    let one_broker = composed(&[]);
+    let two_brokers = composed(&[("nodes = [{", &brokers)]);
+    let allows = |mesh, action: &Action| explain(mesh, "mail.n1", action).starts_with("yes");
+    let publish = |subject| Action::publish(subject, None).unwrap();
+    let subscribe = |filter| Action::subscribe(filter, None).unwrap();
+
+    for action in [
+        publish("mesh.info.cutover"),
+        publish("mesh.cutover.answer.n1.mail"),
+        subscribe("mesh.cutover.request.n1.mail"),
+    ] {
+        assert!(allows(&two_brokers, &action), "{action:?}");
+        assert!(!allows(&one_broker, &action), "{action:?}");
+    }
+    for action in [
+        publish("mesh.cutover.answer.n1.vault"),
+        publish("mesh.cutover.request.n1.mail"),
+        publish("mesh.cutover.request.n1.vault"),
+        publish("$JS.API.CONSUMER.DELETE.EVENTS.cutover"),
+        subscribe("mesh.cutover.answer.n1.vault"),
+        subscribe("mesh.cutover.request.n1.vault"),
+    ] {
+        assert!(!allows(&two_brokers, &action), "{action:?}");
+    }
+}
