@@ -10,6 +10,7 @@ use mesh_core::message::PublishId;
 use mesh_core::port::{AppendOptions, ErrorKind, Limits, Operation, Reason, TransportError};
 use mesh_core::topology::ConsumerRef;
 
+use crate::hosts::advise_on_nodes;
 use crate::{
     ACCOUNTS, Command, Cutover, CutoverError, Phase, Record, Result, SOURCE, Status, User,
     UserState, WaitingKind, all, blocked, broker,
@@ -38,7 +39,7 @@ impl Cutover {
         if matches!(record.phase, Phase::Switching | Phase::Switched) {
             let status = self.complete_switch(&mut record, abandon).await?;
             if !status.complete {
-                return Ok(status);
+                return Ok(advise_on_nodes(status));
             }
             self.check_credentials().await?;
             self.import(None).await?;
@@ -156,7 +157,7 @@ impl Cutover {
             if record.left_behind.is_none() {
                 let status = self.replace_credentials(record).await?;
                 if !status.complete {
-                    return Ok(status);
+                    return Ok(advise_on_nodes(status));
                 }
                 // The final status does not read the source.
                 warnings

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::name::NodeName;
 
-use crate::{Cutover, Phase, Record, StorageError, Waiting, WaitingKind};
+use crate::{Cutover, Finding, Phase, Record, Status, StorageError, Waiting, WaitingKind};
 
 /// The controller of a mesh whose hosts receive their credentials in declarations.
 #[async_trait]
@@ -39,13 +39,20 @@ impl Cutover {
     }
 }
 
+/// Adds the way forward to the status of a `finish` that has waited for a node in vain.
+pub(crate) fn advise_on_nodes(mut status: Status) -> Status {
+    let mut conditions = status.waiting_for.iter().filter(|it| it.kind == WaitingKind::Controller);
+    if let Some(user) = conditions.find_map(|it| it.user.as_ref()) {
+        let message = format!("if a node is gone, name its host, as in `finish --abandon {user}`");
+        status.warnings.push(Finding::new("lagging-node", message));
+    }
+    status
+}
+
 fn nodes(lagging: Vec<NodeName>, record: &Record) -> Vec<Waiting> {
     let users = lagging.into_iter().map(|node| Principal::Host { node }.amqp_user());
     let conditions = users.filter(|user| !record.abandoned.contains(user)).map(|user| {
-        let message = format!(
-            "{user} has not confirmed its credentials on the target yet; if the node is gone, use \
-             `finish --abandon {user}`"
-        );
+        let message = format!("{user} has not confirmed its credentials on the target yet");
         waiting(Some(user), message)
     });
     conditions.collect()

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Command, StorageError};
 
-const VERSION: u64 = 1;
+const VERSION: u64 = 2;
 
 /// The stage that a cutover has reached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,8 +119,11 @@ impl Record {
         let Some(document) = document else { return Ok(Self::default()) };
         let corrupt = |error: serde_json::Error| JournalError::Corrupt(error.to_string());
         let document: serde_json::Value = serde_json::from_str(document).map_err(corrupt)?;
+        let record = Self::deserialize(&document["state"]).map_err(corrupt);
         match u64::deserialize(&document["version"]).map_err(corrupt)? {
-            VERSION => Self::deserialize(&document["state"]).map_err(corrupt),
+            VERSION => record,
+            // Version 1 fenced the source differently, so its cutover cannot be continued or undone.
+            1 if record.as_ref().is_ok_and(|record| !record.phase.is_active()) => record,
             other => Err(JournalError::Version(other)),
         }
     }
@@ -140,7 +143,9 @@ pub enum JournalError {
     #[error("the cutover journal is corrupt ({0}); restore it from a backup")]
     Corrupt(String),
     /// The journal has this unsupported format version.
-    #[error("the cutover journal has version {0}, not {VERSION}; use the release that wrote it")]
+    #[error(
+        "the cutover journal has version {0}, not {VERSION}; finish or roll back with the release that wrote it"
+    )]
     Version(u64),
 }
 

@@ -226,10 +226,13 @@ impl Cutover {
         let admin = self.source()?.administration().map_err(broker(SOURCE))?;
         let dead = admin.inspect(StreamName::EventsDead).await.map_err(broker(SOURCE))?;
         if let Some(count @ 1..) = dead.map(|dead| dead.messages) {
-            let text = format!("has {count} dead letters, which `finish` moves to the target");
+            let text = format!(
+                "has dead letters ({count}), which cannot be replayed from `arm` until `finish`"
+            );
             warnings.add("old-dead-letters", "source", text);
         }
-        let text = "definitions imported at boot undo the fences; turn the import off before `arm`";
+        let text =
+            "if it imports definitions at boot, turn that off: a restart would undo the fences";
         warnings.add("boot-definitions", "source", text);
         Ok(())
     }

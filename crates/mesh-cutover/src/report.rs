@@ -98,8 +98,9 @@ pub struct UserStatus {
     pub user: String,
     /// The user's connections.
     pub state: UserState,
-    /// Whether the source refuses the user's appends.
-    pub fenced: bool,
+    /// Whether the source refuses the user's appends. It is `None` if the source is unreachable, or
+    /// does not have the user.
+    pub fenced: Option<bool>,
 }
 
 /// The brokers to which a user's processes are connected.

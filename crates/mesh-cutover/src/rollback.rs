@@ -11,8 +11,7 @@ use mesh_core::topology::StreamName;
 use crate::observation::Observation;
 use crate::status::Survey;
 use crate::{
-    Command, Cutover, Finding, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker,
-    storage,
+    Command, Cutover, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker, storage,
 };
 
 /// What one run of `rollback` has done so far.
@@ -61,16 +60,9 @@ impl Cutover {
                 self.hand_back(&mut record).await?;
             }
         }
-        let mut status = self.outcome(&record, Phase::Idle).await;
+        let status = self.outcome(&record, Phase::Idle).await;
         if status.complete && status.errors.is_empty() && !record.restart_only.is_empty() {
             self.save(&Record::default()).await?;
-        }
-        if status.errors.is_empty()
-            && let Ok(Some(dead)) = self.target_admin()?.inspect(StreamName::EventsDead).await
-            && dead.messages > 0
-        {
-            let message = format!("{} dead letters stay on the target", dead.messages);
-            status.warnings.push(Finding::new("target-dead-letters", message));
         }
         Ok(status)
     }

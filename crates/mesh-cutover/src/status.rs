@@ -131,6 +131,9 @@ impl Cutover {
         if target_error.is_none() {
             target_error = self.check_target(record, &users, &mut status).await.err();
         }
+        if source_error.is_none() && target_error.is_none() && stopped_nodes.is_empty() {
+            status.warnings.extend(self.dead_letters_on_idle_broker(phase).await);
+        }
         for (code, error) in
             [("source-unreachable", &source_error), ("target-unreachable", &target_error)]
         {
@@ -205,6 +208,20 @@ impl Cutover {
                 .extend(state.and_then(|state| unread(stream, state.messages, "source")));
         }
         Ok(())
+    }
+
+    /// Returns a warning if the broker that carries no events has dead letters.
+    async fn dead_letters_on_idle_broker(&self, phase: Phase) -> Option<Finding> {
+        let (connection, code, text) = match phase {
+            Phase::Switched => {
+                (self.source(), "old-dead-letters", "on the source, which `finish` moves")
+            }
+            Phase::Idle => (self.target(), "target-dead-letters", "that stay on the target"),
+            _ => return None,
+        };
+        let admin = connection.ok()?.administration().ok()?;
+        let count = admin.inspect(StreamName::EventsDead).await.ok()??.messages;
+        (count > 0).then(|| Finding::new(code, format!("dead letters {text}: {count}")))
     }
 
     async fn check_target(
@@ -364,7 +381,7 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
             );
             status.warnings.push(Finding::new("missing-credential", message));
         }
-        let fenced = seen.restrictions.is_some_and(|restrictions| restrictions.deny_append);
+        let fenced = seen.restrictions.map(|restrictions| restrictions.deny_append);
         status.users.push(UserStatus { user, state: seen.state, fenced });
     }
     if record.source_lost {

@@ -182,7 +182,7 @@ impl Project {
     /// Fails if the journal is unreadable.
     pub fn cutover_phase(&self) -> Result<Phase> {
         FileJournal::phase(&self.cutover_dir()).map_err(|error| {
-            let hint = "restore the journal; the state of the cutover is unknown without it";
+            let hint = "do not delete the journal; the state of the cutover is unknown without it";
             Error::new(ErrorKind::Storage, error, hint).at(self.cutover_dir())
         })
     }

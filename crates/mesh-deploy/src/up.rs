@@ -64,7 +64,7 @@ pub enum LocalHost {
 #[derive(Debug, Clone, Serialize)]
 #[non_exhaustive]
 pub struct Ready {
-    /// The address in the modules' credentials.
+    /// The address of the broker that carries the events.
     pub url: String,
     /// The address of the NATS server that a cutover moves to.
     pub target: Option<String>,
@@ -387,7 +387,7 @@ fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {
     );
     let url = |broker| deployment.endpoint(broker).map(|endpoint| endpoint.url.to_string());
     Ok(Ready {
-        url: url(deployment.primary)?,
+        url: url(deployment.active_broker()?)?,
         target: deployment.brokers().into_iter().nth(1).map(url).transpose()?,
         servers: deployment.bus().servers.iter().map(|member| member.client.clone()).collect(),
         node,

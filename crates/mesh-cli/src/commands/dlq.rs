@@ -135,11 +135,15 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
     if matches!(command, Command::Replay(_)) {
         project.check_replay()?;
     }
-    if project.cutover_phase()?.is_active() {
-        shell.print_note("until `mesh cutover finish`, each broker has its own dead letters");
-    }
+    let is_moving = project.cutover_phase()?.is_active();
     until_interrupted(async {
         let controller = project.connect().await?;
+        if is_moving {
+            shell.print_note(&format!(
+                "using the dead letters on {}; until `mesh cutover finish`, each broker has its own",
+                controller.system()
+            ));
+        }
         let result = execute(command, &files, &controller, &selection, shell).await;
         controller.transport().close(CLOSE_TIMEOUT).await;
         result

@@ -74,7 +74,17 @@ mod tests {
         let _first = FileJournal::lock(dir.path()).unwrap();
         let error = FileJournal::lock(dir.path()).unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&JournalError::Locked));
-        assert_eq!(Record::parse(Some(r#"{"version": 2}"#)).unwrap_err(), JournalError::Version(2));
+        assert_eq!(Record::parse(Some(r#"{"version": 9}"#)).unwrap_err(), JournalError::Version(9));
         assert!(matches!(Record::parse(Some("[]")), Err(JournalError::Corrupt(_))));
+    }
+
+    #[test]
+    fn journal_of_version_1_is_refused_only_during_a_cutover() {
+        let parse = |phase| {
+            let state = Record { phase, ..Record::default() };
+            Record::parse(Some(&serde_json::json!({"version": 1, "state": state}).to_string()))
+        };
+        assert_eq!(parse(Phase::Switched), Err(JournalError::Version(1)));
+        assert_eq!(parse(Phase::Finished).unwrap().phase, Phase::Finished);
     }
 }

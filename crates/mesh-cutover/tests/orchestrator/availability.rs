@@ -47,6 +47,18 @@ fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
 }
 
 #[test]
+fn rollback_moves_the_traffic_even_without_time_to_wait() {
+    scenario(async |context, cutover| {
+        let _mail = context.mail().await;
+        context.switch().await;
+        let status = cutover.with_timeout(Duration::ZERO).rollback(false).await.unwrap();
+        assert_eq!(status.phase, Phase::RollingBack);
+        context.rehearsal.target().broker().disconnect(&user("n1.shop"));
+        context.assert_delivers(1).await;
+    });
+}
+
+#[test]
 fn switch_reports_unacknowledged_events_while_it_waits() {
     scenario(async |context, cutover| {
         let _mail = context.mail().await;

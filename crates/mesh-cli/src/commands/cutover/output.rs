@@ -4,7 +4,7 @@ use std::{env, fmt};
 
 use anstyle::Style;
 use mesh_core::text::Printable;
-use mesh_cutover::{Command, ConsumerStatus, Finding, Plan, Retirement, Status, UserStatus};
+use mesh_cutover::{Command, ConsumerStatus, Finding, Phase, Plan, Retirement, Status, UserStatus};
 use serde::Serialize;
 
 use crate::shell::style::{ERROR, GOOD, HINT, STRONG, WARNING};
@@ -13,6 +13,8 @@ use crate::shell::{CommandOutput, table};
 
 /// The number of table rows, and of conditions, that the text form lists.
 const LISTED: usize = 20;
+
+const LAST_STEP: &str = "remove `[bus.amqp]` from the mesh file, and run `mesh apply`";
 
 #[derive(Debug, Serialize)]
 pub(super) struct Output<'a, T>(pub(super) &'a T);
@@ -46,12 +48,17 @@ impl fmt::Display for Output<'_, Status> {
         write_users(f, &status.users, &status.consumers)?;
         write_findings(f, WARNING, "warning", &status.warnings)?;
         writeln!(f, "{STRONG}phase{STRONG:#}: {}", status.phase)?;
+        // A command that is done leaves these conditions to the next one.
+        let (style, label) = if status.complete { (HINT, "pending") } else { (WARNING, "waiting") };
         for waiting in status.waiting_for.iter().take(LISTED) {
-            writeln!(f, "{WARNING}waiting{WARNING:#}: {}", Printable(&waiting.message))?;
+            writeln!(f, "{style}{label}{style:#}: {}", Printable(&waiting.message))?;
         }
         write_omitted(f, status.waiting_for.len())?;
-        let Some(next) = status.next else { return Ok(()) };
-        writeln!(f, "{STRONG}next{STRONG:#}: {}", command_line(next))
+        if status.phase == Phase::Switched && status.next == Some(Command::Finish) {
+            writeln!(f, "{HINT}note{HINT:#}: `rollback` is possible only until `finish`")?;
+        }
+        let next = status.next.map_or(LAST_STEP.to_owned(), command_line);
+        writeln!(f, "{STRONG}next{STRONG:#}: {next}")
     }
 }
 
@@ -63,7 +70,8 @@ impl fmt::Display for Output<'_, Retirement> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Retirement::Proven => {
-                writeln!(f, "{GOOD}proven{GOOD:#}: the source has no clients, messages or links")
+                writeln!(f, "{GOOD}proven{GOOD:#}: the source has no clients, messages or links")?;
+                writeln!(f, "{STRONG}next{STRONG:#}: stop the source, {LAST_STEP}")
             }
             Retirement::Disproven { users, connections_created, messages, links } => {
                 writeln!(f, "{ERROR}disproven{ERROR:#}: the source is still in use")?;
@@ -106,7 +114,7 @@ fn write_users(
         [
             user.clone(),
             json_name(state),
-            if *fenced { "yes" } else { "no" }.to_owned(),
+            cell(fenced.map(|fenced| if fenced { "yes" } else { "no" })),
             cell(consumer.map(|it| json_name(&it.state))),
             cell(consumer.and_then(|it| it.source_backlog)),
             cell(consumer.and_then(|it| it.source_unacknowledged)),

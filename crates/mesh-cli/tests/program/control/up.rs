@@ -102,9 +102,9 @@ fn up_without_a_server_or_with_invalid_files_creates_nothing() {
 fn cutover_freezes_the_mesh() {
     let project = Project::initialised();
     drop(project.up());
-    let journal = r#"{"version": 1, "state": {"phase": "armed", "controller": "", "modules": {},
+    let journal = r#"{"version": 2, "state": {"phase": "armed", "controller": "", "modules": {},
         "staged": [], "without": [], "restart_only": [], "stopped": false, "switched_at": 0,
-        "closing": {}, "retry_at": {}, "unordered": false}}"#;
+        "closing": {}, "unordered": false}}"#;
     project.write(".mesh/cutover/journal.json", journal);
     let original = project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     let _up = project.up();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mesh_simulation::Rng;
 use mesh_tests::amqp::wait;
 use mesh_tests::cutover::REPLICATED;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Child;
@@ -95,6 +95,29 @@ async fn killed_orchestrator_resumes_at_every_step() {
     assert!(rig.source.predecessor.is_connected().await);
     rig.source.predecessor.disconnect().await;
     rig.expect(0, "mesh cutover retire --quiet 15s").await;
+    assert_undisturbed(&mut rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn delivery_continues_after_ctrl_c_at_the_start_of_a_rollback() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let mut rig = Rig::start(setup(4, 20)).await;
+    rig.complete(ARM).await;
+    rig.complete(SWITCH).await;
+
+    let rollback = rig.command(ROLLBACK).stdout(Stdio::null()).spawn().unwrap();
+    let journalled = async {
+        while !rig.read(".mesh/cutover/journal.json").contains("rolling-back") {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    wait(journalled).await;
+    let pid = Pid::from_raw(rollback.id().unwrap().cast_signed()).unwrap();
+    kill_process(pid, Signal::INT).unwrap();
+    assert_eq!(exit_code(rollback).await, 130);
+
+    rig.expect_traffic(Backend::RabbitMq).await;
     assert_undisturbed(&mut rig).await;
 }
 

@@ -75,10 +75,12 @@ async fn runbook_moves_a_running_mesh() {
     assert_contains(&rig.expect(2, "mesh cutover switch").await, "another");
     drop(other_command);
     move_to(&mut rig, "switch", Backend::Nats).await;
+    let (_, status) = rig.run("mesh cutover status").await;
+    assert_contains(&status, "dead letters on the source, which `finish` moves: 1");
     move_to(&mut rig, "finish", Backend::Nats).await;
 
     // The predecessor stays connected, so `retire` waits for its whole timeout.
-    let retire = runbook_line("retire").split("--timeout").next().unwrap();
+    let retire = runbook_line("retire");
     assert_contains(&rig.expect(1, &format!("{retire} --timeout 5s")).await, PREDECESSOR);
 
     let letters = rig.expect(0, "mesh dlq list").await;
