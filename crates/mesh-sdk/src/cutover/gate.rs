@@ -91,7 +91,9 @@ impl Gate {
             state: Mutex::default(),
             arrived: Notify::new(),
         });
-        shared.state.lock().gate = Arc::downgrade(&gate);
+        let mut state = shared.state.lock();
+        state.gate = Arc::downgrade(&gate);
+        state.consumer = Some(gate.consumer.clone());
         gate
     }
 

@@ -63,11 +63,11 @@ impl Shared {
         if let Some(access) = request.queue {
             self.set_queue_access(access);
         }
-        let gate = self.state.lock().gate.upgrade();
+        let consumer = self.state.lock().consumer.clone();
         let on_source = !self.source.is_disconnected();
-        let backlog = match gate.filter(|_| on_source) {
-            Some(gate) => {
-                let backlog = self.source.backlog(&gate.consumer, CHECK_TIMEOUT).await;
+        let backlog = match consumer.filter(|_| on_source) {
+            Some(consumer) => {
+                let backlog = self.source.backlog(&consumer, CHECK_TIMEOUT).await;
                 backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
             }
             None => Some(0),

@@ -94,6 +94,8 @@ struct State {
     queue_denials: u64,
     /// The latest event subscription.
     gate: Weak<Gate>,
+    /// Its consumer. Handlers can still be running after the subscription has ended.
+    consumer: Option<ConsumerRef>,
     closed: bool,
 }
 
@@ -140,6 +142,7 @@ impl CutoverConnection {
             queue: QueueAccess::Allowed,
             queue_denials: 0,
             gate: Weak::new(),
+            consumer: None,
             closed: false,
         });
         Self(Arc::new(Shared { source, capabilities, state, changed: Arc::default() }))

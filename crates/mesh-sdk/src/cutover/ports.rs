@@ -201,7 +201,12 @@ impl Streams for Ports {
         let Some(gate) = gate.filter(|_| self.0.may_be_fenced()) else { return in_use };
 
         // The process may be waiting for its turn on the broker in use.
-        let waiting = SubscriberState { ordered: gate.is_ordered, ..SubscriberState::default() };
+        let on_target = self.0.target().and_then(|target| target.subscriber_state(consumer));
+        let waiting = SubscriberState {
+            ordered: gate.is_ordered,
+            standby: on_target.is_some_and(|state| state.standby),
+            ..SubscriberState::default()
+        };
         let mut state = in_use.unwrap_or(waiting);
         state.error = state.error.or_else(|| gate.error());
         if self.0.queue_access() == QueueAccess::Allowed

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use mesh_core::time::parse_duration;
 use mesh_cutover::{Phase, Retirement};
-use mesh_deploy::{Cutover, ErrorKind, Project};
+use mesh_deploy::{Cutover, ErrorKind};
 
 use self::output::Output;
 use crate::args::{MeshArgs, TimeoutArgs};
@@ -82,29 +82,16 @@ struct RestartArgs {
 }
 
 pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let project = args.mesh.project(shell)?;
-    let mut cutover = project.clone().with_timeout(args.wait.timeout).cutover();
+    let mut cutover = args.mesh.project(shell)?.with_timeout(args.wait.timeout).cutover();
     if let Verb::Plan(users) | Verb::Arm(users) = &args.verb {
         cutover = cutover.with_restart_only(users.restart_only.clone());
     }
     let exit = until_interrupted(execute(&args.verb, &cutover, shell))?;
-    if exit == Exit::Interrupted && matches!(args.verb, Verb::Rollback { .. }) {
-        until_interrupted(complete_move_to_source(project, shell))?;
-    }
     let only_reads = matches!(args.verb, Verb::Plan(_) | Verb::Status | Verb::Retire { .. });
     if exit == Exit::Interrupted && !only_reads {
         shell.print_note("interrupted; repeat the command to complete it");
     }
     Ok(exit)
-}
-
-/// Takes the first steps of an interrupted rollback, between which ordered modules receive nothing.
-async fn complete_move_to_source(project: Project, shell: &mut Shell) -> Result<Exit, Failure> {
-    if project.cutover_phase()? == Phase::RollingBack {
-        shell.print_note("stopping once every module may read RabbitMQ again");
-        project.with_timeout(Duration::ZERO).cutover().rollback().await?;
-    }
-    Ok(Exit::Interrupted)
 }
 
 async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Exit, Failure> {
