@@ -98,6 +98,9 @@ pub(crate) struct Record {
     /// Whether `finish` has given up the source.
     #[serde(default)]
     pub(crate) source_lost: bool,
+    /// Whether a rollback has yet to move the traffic.
+    #[serde(default)]
+    pub(crate) is_returning: bool,
     pub(crate) unordered: bool,
     /// The number of messages that stay on the source. It is set once `finish` has read the queues
     /// for the last time.
@@ -105,6 +108,10 @@ pub(crate) struct Record {
 }
 
 impl Record {
+    pub(crate) fn has_pending_rollback(&self) -> bool {
+        self.phase == Phase::RollingBack && self.is_returning
+    }
+
     pub(crate) async fn load(journal: &dyn Journal) -> Result<Self, StorageError> {
         Ok(Self::parse(journal.load().await?.as_deref())?)
     }

@@ -5,7 +5,7 @@ use mesh_core::port::{ConsumerState, Processes, Restrictions};
 use crate::processes::Answers;
 use crate::{ConsumerPhase, Phase, Record, User, UserState, WaitingKind};
 
-const STOP: &str = "cannot change brokers while it runs; stop it and repeat the command";
+pub(crate) const STOP: &str = "cannot change brokers while it runs; stop it and repeat the command";
 const START: &str = "is stopped; start it with its current credential";
 
 /// A condition, as a sentence without the user's name.
@@ -41,6 +41,10 @@ impl<'a> Observation<'a> {
 
     pub(crate) fn on_source(&self) -> bool {
         !self.connections.is_empty()
+    }
+
+    pub(crate) fn is_restart_only_on_target(&self, record: &Record) -> bool {
+        self.on_target && record.restart_only.contains(&self.user.name)
     }
 
     pub(crate) fn may_write(&self) -> bool {
@@ -134,6 +138,11 @@ impl<'a> Observation<'a> {
         let restarts = record.restart_only.contains(&user.name);
         let is_excused = restarts || record.without.contains(&user.name);
         let (kind, text) = match record.phase {
+            Phase::RollingBack
+                if state == Unknown && restarts && record.unordered && !self.on_source() =>
+            {
+                (Start, "is not on the source; restart it with its current credential")
+            }
             _ if state == Unknown => return None,
             Phase::Idle if restarts && state == Offline => (Start, START),
             Phase::Idle if self.answers.has_listener => (

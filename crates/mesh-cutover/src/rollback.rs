@@ -8,10 +8,11 @@ use mesh_core::cutover::QueueAccess;
 use mesh_core::port::{Resource, Restrictions};
 use mesh_core::topology::StreamName;
 
-use crate::observation::Observation;
+use crate::observation::{Observation, STOP};
 use crate::status::Survey;
 use crate::{
-    Command, Cutover, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker, storage,
+    ACCOUNTS, Command, Cutover, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker,
+    storage,
 };
 
 /// What one run of `rollback` has done so far.
@@ -39,8 +40,9 @@ impl Cutover {
     ///
     /// # Errors
     /// Fails once `finish` has started to replace credentials, and after `switch` if the source is
-    /// down. Without `unordered`, it also fails in the middle of `switch`, and after it if the
-    /// target is down. Nothing has changed in these cases.
+    /// down or blocks publishers. Without `unordered`, it also fails in the middle of `switch`, and
+    /// after it if the target is down or a restart-only publisher has to be stopped first. Nothing has
+    /// changed in these cases.
     pub async fn rollback(&self, unordered: bool) -> Result<Status> {
         let mut phases =
             vec![Phase::Idle, Phase::Arming, Phase::Armed, Phase::Switched, Phase::RollingBack];
@@ -67,16 +69,54 @@ impl Cutover {
         Ok(status)
     }
 
+    /// Moves the traffic for a rollback that was interrupted, or that could not reach the target.
+    /// Otherwise it does nothing. It changes no credential, so it can run unattended.
+    ///
+    /// # Errors
+    /// Fails if a broker is unreachable.
+    pub async fn resume_rollback(&self) -> Result<()> {
+        let mut record = self.load().await?;
+        if !record.has_pending_rollback() {
+            return Ok(());
+        }
+        self.start_rollback(&mut record).await?;
+        let survey = self.survey(&record).await.checked()?;
+        let is_in_use = survey.publishers().any(|seen| seen.is_restart_only_on_target(&record));
+        let events = if is_in_use { Events::Open } else { Events::Closed };
+        self.move_to_source(&mut record, &survey, events).await
+    }
+
+    /// Refuses a rollback that would interrupt the service.
+    async fn check_rollback(&self, record: &Record, survey: &Survey<'_>) -> Result<()> {
+        if self.ports.accounts.has_resource_alarm().await.map_err(broker(ACCOUNTS))? {
+            let message = "the source blocks publishers because of a memory or disk alarm";
+            return Err(blocked("source-alarm", message));
+        }
+        if record.unordered {
+            return Ok(());
+        }
+        if survey.target_error.is_some() {
+            let message = "the target is unreachable; wait, or use `rollback --unordered`";
+            return Err(blocked("target-unreachable", message));
+        }
+        // Ordered modules wait for such a publisher. One that also consumes has to drain first.
+        let running = survey
+            .publishers()
+            .find(|seen| seen.is_restart_only_on_target(record) && seen.user.consumer.is_none());
+        match running {
+            Some(seen) => Err(blocked("user-connected", format!("{} {STOP}", seen.user.name))),
+            None => Ok(()),
+        }
+    }
+
     /// Checks the brokers, journals the rollback, and allows writing to the source.
     async fn start_rollback(&self, record: &mut Record) -> Result<()> {
         let mut survey = self.survey(record).await;
         survey.source_error.take().map_or(Ok(()), Err)?;
         if record.phase != Phase::RollingBack {
-            if survey.target_error.is_some() && !record.unordered {
-                let message = "the target is unreachable; wait, or use `rollback --unordered`";
-                return Err(blocked("target-unreachable", message));
-            }
+            self.check_rollback(record, &survey).await?;
             record.phase = Phase::RollingBack;
+            record.is_returning = true;
             record.stopped = false;
             record.closing.clear();
             record.drained.clear();
@@ -92,9 +132,13 @@ impl Cutover {
     }
 
     async fn hand_back(&self, record: &mut Record) -> Result<()> {
-        // An unordered rollback has already restored the service.
+        // In an unordered rollback, the armed processes return to the source by themselves.
         if self.ports.target.is_err() {
-            return Ok(());
+            return if record.unordered {
+                self.restore(&record.restart_only).await
+            } else {
+                Ok(())
+            };
         }
         let deadline = self.deadline();
         let mut run = Run::default();
@@ -111,7 +155,7 @@ impl Cutover {
             Events::Closed
         };
         if run.events != Some(events) {
-            self.move_to_source(&survey, events).await?;
+            self.move_to_source(record, &survey, events).await?;
             run.events = Some(events);
             // Only a count after the stream was closed proves that a consumer is drained.
             return Ok(Round::Repeat);
@@ -165,7 +209,13 @@ impl Cutover {
     }
 
     /// Moves the armed publishers to the source, and lets the consumers follow them.
-    async fn move_to_source(&self, survey: &Survey<'_>, events: Events) -> Result<()> {
+    async fn move_to_source(
+        &self,
+        record: &mut Record,
+        survey: &Survey<'_>,
+        events: Events,
+    ) -> Result<()> {
+        self.update(record, |record| record.is_returning = true).await?;
         self.resume_consumers(survey).await?;
         let readers = survey.users.iter().filter(|seen| seen.may_read());
         all(readers.map(|seen| self.ask(seen.user, Some(QueueAccess::Allowed), 0))).await?;
@@ -182,6 +232,7 @@ impl Cutover {
             self.ask(seen.user, may_return.then_some(QueueAccess::Allowed), 0).await
         }));
         returns.await?;
+        self.update(record, |record| record.is_returning = false).await?;
         if events == Events::Closed {
             self.report("target-fenced", None, "new events go to the source");
         }

@@ -329,6 +329,9 @@ fn outage_advice(
         (None, Some(_)) if matches!(phase, Phase::Switching | Phase::Switched) => {
             "if the target stays down, `rollback --unordered` restores the service"
         }
+        (None, Some(_)) if phase == Phase::RollingBack => {
+            "when the target is back, repeat `rollback` to drain it"
+        }
         _ => return None,
     };
     Some(Finding::new("outage", message))
@@ -383,6 +386,12 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
         }
         let fenced = seen.restrictions.map(|restrictions| restrictions.deny_append);
         status.users.push(UserStatus { user, state: seen.state, fenced });
+    }
+    let is_held = |seen: &Observation<'_>| seen.restrictions.is_some_and(|it| it.deny_consume);
+    if record.phase == Phase::RollingBack && !record.is_returning && users.iter().any(is_held) {
+        let message = "ordered modules receive no new events, and are unhealthy, until the restart-only \
+            publishers are stopped and `rollback` is repeated; `--unordered` releases them now";
+        status.warnings.push(Finding::new("ordered-modules-held", message));
     }
     if record.source_lost {
         let message = "the source's dead letters and control messages were not recovered, and the \

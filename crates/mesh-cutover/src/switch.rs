@@ -70,22 +70,18 @@ impl Cutover {
     /// Waits until every user is armed, moves the traffic, and proves that the source is drained.
     /// Only the phase waits for slow and retrying handlers; delivery continues.
     ///
-    /// `without` names offline users, in addition to those of earlier calls.
+    /// `without` names users that may be offline, in addition to those of earlier calls.
     ///
     /// # Errors
-    /// Returns [`CutoverError::Blocked`] if `without` names another user, or if the target is no
+    /// Returns [`CutoverError::Blocked`] if `without` names an unknown user, or if the target is no
     /// longer as `arm` left it.
     pub async fn switch(&self, without: &BTreeSet<Principal>) -> Result<Status> {
         let phases = [Phase::Armed, Phase::Switching, Phase::Switched];
         let mut record = self.begin(Command::Switch, &phases).await?;
         let survey = self.survey(&record).await.checked()?;
         for name in without.iter().map(Principal::amqp_user) {
-            let may_skip =
-                survey.state(&name)? == UserState::Offline || record.restart_only.contains(&name);
-            if record.without.insert(name.clone()) && !may_skip {
-                let message = format!("{name} is connected; remove it from `--without`");
-                return Err(blocked("user-connected", message));
-            }
+            survey.state(&name)?;
+            record.without.insert(name);
         }
         self.save(&record).await?;
         if record.phase == Phase::Armed {

@@ -1,6 +1,7 @@
 //! Connects the orchestrator of `mesh-cutover` to a project's brokers, files and controller.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use mesh_cutover::{
 };
 use mesh_sdk::CredentialProvider;
 use mesh_transport_util::SystemClock;
+use tokio::time::{Instant, sleep};
 
 use crate::accounts::Stores;
 use crate::broker::amqp::Amqp;
@@ -21,6 +23,13 @@ use crate::error::{Error, ErrorKind, Result, error_chain};
 use crate::event::Event;
 use crate::project::{BrokerKind, Project, remove};
 use crate::{broker, issued, plan};
+
+/// How often the controller looks for an interrupted rollback, and how long it waits after a failure.
+const RESUME_INTERVAL: Duration = Duration::from_millis(250);
+const RESUME_BACKOFF: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a command waits for the journal while the controller may be using it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The move of a running mesh from RabbitMQ (the source) to NATS (the target).
 ///
@@ -71,17 +80,17 @@ impl Cutover {
         // The journal is locked only once a running `apply` or rotation has ended.
         let journal = {
             let _stores = Stores::lock(&self.project, "mesh cutover arm").await?;
-            self.lock_journal()?
+            self.lock_journal().await?
         };
         let session = self.open(journal).await?;
         session.close(session.orchestrator.arm().await).await
     }
 
-    /// Moves the traffic to NATS, and proves that RabbitMQ is drained. It does not wait for the offline
-    /// users in `without` to arm.
+    /// Moves the traffic to NATS, and proves that RabbitMQ is drained. The users in `without` may be
+    /// offline.
     pub async fn switch(&self, without: &[String]) -> Result<Status> {
         let without = self.principals(without)?;
-        let session = self.open(self.lock_journal()?).await?;
+        let session = self.open(self.lock_journal().await?).await?;
         session.close(session.orchestrator.switch(&without).await).await
     }
 
@@ -89,7 +98,7 @@ impl Cutover {
     /// cannot be undone. The backlog of the modules in `abandon` becomes dead letters.
     pub async fn finish(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
-        let session = self.open(self.lock_journal()?).await?;
+        let session = self.open(self.lock_journal().await?).await?;
         self.clean_up(&session, session.orchestrator.finish(&abandon).await).await
     }
 
@@ -97,7 +106,7 @@ impl Cutover {
     /// drained must be in `abandon`, and lose their backlog.
     pub async fn finish_without_source(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
-        let session = self.open(self.lock_journal()?).await?;
+        let session = self.open(self.lock_journal().await?).await?;
         self.clean_up(&session, session.orchestrator.finish_without_source(&abandon).await).await
     }
 
@@ -116,13 +125,13 @@ impl Cutover {
 
     /// Returns to RabbitMQ, and keeps the order of events.
     pub async fn rollback(&self) -> Result<Status> {
-        let session = self.open(self.lock_journal()?).await?;
+        let session = self.open(self.lock_journal().await?).await?;
         session.close(session.orchestrator.rollback(false).await).await
     }
 
     /// Returns to RabbitMQ at once, also during a switch or with NATS down. Events can be reordered.
     pub async fn rollback_unordered(&self) -> Result<Status> {
-        let session = self.open(self.lock_journal()?).await?;
+        let session = self.open(self.lock_journal().await?).await?;
         session.close(session.orchestrator.rollback(true).await).await
     }
 
@@ -136,6 +145,29 @@ impl Cutover {
         Ok(mesh_cutover::retire(&api, &clock, &disposable, quiet, self.project.timeout).await?)
     }
 
+    /// Moves the traffic for each rollback that could not do so itself. Otherwise, ordered modules
+    /// would wait after its crash, and publishers would return to a `target` that had been down.
+    pub(crate) async fn resume_rollbacks(self, target: &Connection) -> Infallible {
+        let dir = self.project.cutover_dir();
+        loop {
+            sleep(RESUME_INTERVAL).await;
+            // A running command holds the lock, and reports an unreadable journal.
+            if FileJournal::has_pending_rollback(&dir).unwrap_or(false)
+                && target.transport().flush(PING_TIMEOUT).await.is_ok()
+                && let Ok(journal) = FileJournal::lock(&dir)
+                && let Err(error) = self.resume_rollback(journal).await
+            {
+                tracing::warn!(%error, "cannot resume the rollback; retrying");
+                sleep(RESUME_BACKOFF).await;
+            }
+        }
+    }
+
+    async fn resume_rollback(&self, journal: FileJournal) -> Result<()> {
+        let session = self.open(journal).await?;
+        session.close(session.orchestrator.resume_rollback().await).await
+    }
+
     fn principals(&self, names: &[String]) -> Result<BTreeSet<Principal>> {
         let files = self.project.files()?;
         names.iter().map(|name| Ok(files.user(name)?.principal().clone())).collect()
@@ -145,11 +177,20 @@ impl Cutover {
         FileJournal::read_only(&self.project.cutover_dir())
     }
 
-    fn lock_journal(&self) -> Result<FileJournal> {
+    async fn lock_journal(&self) -> Result<FileJournal> {
         self.project.create_state_dir()?;
-        FileJournal::lock(&self.project.cutover_dir()).map_err(|error| {
-            Error::refused(error_chain(&*error), "`mesh cutover status` shows the progress")
-        })
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            let error = match FileJournal::lock(&self.project.cutover_dir()) {
+                Ok(journal) => return Ok(journal),
+                Err(error) => error,
+            };
+            if self.project.cutover_phase()? != Phase::RollingBack || Instant::now() >= deadline {
+                let hint = "`mesh cutover status` shows the progress";
+                return Err(Error::refused(error_chain(&*error), hint));
+            }
+            sleep(RESUME_INTERVAL).await;
+        }
     }
 
     async fn open(&self, journal: FileJournal) -> Result<Session> {

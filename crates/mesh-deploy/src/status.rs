@@ -156,6 +156,10 @@ async fn inspect_queues(
     status: &mut genesis::Status,
 ) -> Result<Vec<Change>> {
     let amqp = Amqp::new(deployment)?;
+    if amqp.api.has_resource_alarm().await.map_err(api_error)? {
+        let message = "the broker blocks publishers because of a memory or disk alarm";
+        status.alarms.push(Alarm::new(message, "see `rabbitmq-diagnostics alarms`"));
+    }
     for spec in deployment.files.composition().topology().consumers() {
         let doubt = Alarm::no_dead_letter_argument(&spec.reference.to_string());
         if !spec.legacy && !status.alarms.contains(&doubt) {

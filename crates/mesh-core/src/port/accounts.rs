@@ -51,6 +51,12 @@ pub trait BrokerAccounts: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
+    /// Returns whether the broker blocks publishers because it lacks memory or disk space. The answer
+    /// can be 10 s old. Default: `false`.
+    async fn has_resource_alarm(&self) -> Result<bool, TransportError> {
+        Ok(false)
+    }
+
     /// Lists everything that is attached to the mesh's exchanges.
     async fn inventory(&self) -> Result<Inventory, TransportError>;
 

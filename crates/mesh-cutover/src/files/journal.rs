@@ -44,6 +44,14 @@ impl FileJournal {
         Ok(Record::parse(Self::read_only(dir).read()?.as_deref())?.phase)
     }
 
+    /// Returns whether there is work for [`Cutover::resume_rollback`](crate::Cutover::resume_rollback).
+    ///
+    /// # Errors
+    /// As for [`phase`](Self::phase).
+    pub fn has_pending_rollback(dir: &Path) -> Result<bool, StorageError> {
+        Ok(Record::parse(Self::read_only(dir).read()?.as_deref())?.has_pending_rollback())
+    }
+
     fn read(&self) -> io::Result<Option<String>> {
         match fs::read_to_string(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -24,7 +24,7 @@ impl Context {
 fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
     for held in [SLOW, RETRYING] {
         scenario(async |context, cutover| {
-            let _active = context.remote_mail().await;
+            let active = context.remote_mail().await;
             context.publish(held).await;
             context.arm().await;
             let standby = context.remote_mail().await;
@@ -38,6 +38,7 @@ fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
 
             context.publish(held).await;
             assert_waits(context.impatient().rollback(false).await, &[Backlog; 2]);
+            assert!(active.health().standby != standby.health().standby);
             context.publish(2).await;
             context.assert_delivers(OTHER_KEY + 1).await;
             assert_complete(cutover.rollback(false).await, Phase::Idle);
@@ -47,13 +48,51 @@ fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
 }
 
 #[test]
-fn rollback_moves_the_traffic_even_without_time_to_wait() {
+fn closing_process_is_not_disconnected_under_its_handler() {
+    scenario(async |context, cutover| {
+        let active = context.remote_mail().await;
+        context.publish(SLOW).await;
+        context.arm().await;
+        let _standby = context.remote_mail().await;
+        let switch = async {
+            assert_waits(context.impatient().switch(NOBODY).await, &[Backlog; 2]);
+            assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
+        };
+        futures_util::future::join(active.close(SECOND * 30), switch).await;
+        context.assert_mailed(&[SLOW]).await;
+    });
+}
+
+#[test]
+fn rollback_changes_nothing_until_a_restart_only_publisher_has_stopped() {
     scenario(async |context, cutover| {
         let _mail = context.mail().await;
-        context.switch().await;
-        let status = cutover.with_timeout(Duration::ZERO).rollback(false).await.unwrap();
-        assert_eq!(status.phase, Phase::RollingBack);
+        context.shop.close(SECOND).await;
+        let cutover = cutover.with_restart_only(&only("n1.shop"));
+        cutover.arm().await.unwrap();
+        cutover.switch(NOBODY).await.unwrap();
+        let start = || broker(context.rehearsal.connect_restart_only(user("n1.shop")).unwrap());
+
+        let shop = start();
+        assert_fails(cutover.rollback(false).await, "n1.shop cannot change brokers while it runs");
+        assert_complete(cutover.status().await, Phase::Switched);
+        shop.publish("sold", &1).await.unwrap();
+        shop.close(SECOND).await;
+        assert_eq!(cutover.rollback(false).await.unwrap().phase, Phase::Idle);
+        start().publish("sold", &2).await.unwrap();
+        context.assert_mailed(&[1, 2]).await;
+    });
+}
+
+#[test]
+fn restart_only_module_returns_to_the_source_without_the_target() {
+    scenario(async |context, cutover| {
+        let cutover = cutover.with_restart_only(&only("n1.mail"));
+        cutover.arm().await.unwrap();
+        cutover.switch(NOBODY).await.unwrap();
+        context.with_target(down()).rollback(true).await.unwrap();
         context.rehearsal.target().broker().disconnect(&user("n1.shop"));
+        let _mail = context.restart_only_mail().await;
         context.assert_delivers(1).await;
     });
 }

@@ -266,7 +266,8 @@ fn offline_module_delays_only_its_own_handover() {
         context.publish(1).await;
         cutover.arm().await.unwrap();
         assert_waits(cutover.switch(NOBODY).await, &[Arming]);
-        assert_fails(cutover.switch(&only("n1.shop")).await, "is connected");
+        // A short-lived publisher may happen to be running.
+        assert_waits(cutover.switch(&only("n1.shop")).await, &[Arming]);
         assert_fails(cutover.switch(&only("n1.mial")).await, "has no user n1.mial");
         assert_waits(cutover.switch(&only("n1.mail")).await, &[Start]);
         context.publish(2).await;

@@ -54,6 +54,7 @@ impl Project {
             // Maintenance does not wait for RabbitMQ, because NATS may already carry the events.
             tokio::select! {
                 result = maintain(&deployment, nats.streams.clone(), &set_ready) => result,
+                never = self.cutover().resume_rollbacks(&nats.streams), if deployment.is_on_amqp() => Ok(never),
                 result = async { control(self, nats.clone(), source(&deployment).await?).await } => result,
             }
         };

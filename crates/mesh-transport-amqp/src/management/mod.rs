@@ -309,6 +309,12 @@ impl BrokerAccounts for ManagementApi {
         Ok(stopped.map(|node| text(&node["name"])).collect())
     }
 
+    async fn has_resource_alarm(&self) -> Result<bool, TransportError> {
+        let nodes: Vec<Value> = self.http.get(&["nodes"], None).await?;
+        let mut running = nodes.iter().filter(|node| node["running"] == true);
+        Ok(running.any(|node| node["mem_alarm"] == true || node["disk_free_alarm"] == true))
+    }
+
     async fn processes(&self) -> Result<BTreeMap<Principal, Processes>, TransportError> {
         // The number of publishing connections, by user and cutover mark.
         let mut counts = BTreeMap::<_, usize>::new();

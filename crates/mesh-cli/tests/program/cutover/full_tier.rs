@@ -7,7 +7,7 @@ use std::time::Duration;
 use mesh_simulation::Rng;
 use mesh_tests::amqp::wait;
 use mesh_tests::cutover::REPLICATED;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Child;
@@ -61,6 +61,10 @@ async fn exit_code(command: Child) -> i32 {
     command.wait_with_output().await.unwrap().status.code().unwrap()
 }
 
+fn is_back_on_source(rig: &Rig) -> bool {
+    !FileJournal::has_pending_rollback(&rig.dir.path().join(".mesh/cutover")).unwrap()
+}
+
 /// Checks the totals after faults. Order is not promised for the consumers in `unordered`.
 async fn assert_nothing_lost(rig: &mut Rig, unordered: &[&str]) {
     let logs = rig.stop().await;
@@ -100,25 +104,44 @@ async fn killed_orchestrator_resumes_at_every_step() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn delivery_continues_after_ctrl_c_at_the_start_of_a_rollback() {
+async fn controller_moves_the_traffic_for_a_killed_rollback() {
     let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(setup(4, 20)).await;
     rig.complete(ARM).await;
     rig.complete(SWITCH).await;
 
-    let rollback = rig.command(ROLLBACK).stdout(Stdio::null()).spawn().unwrap();
+    let mut rollback = rig.command(ROLLBACK).stdout(Stdio::null()).spawn().unwrap();
     let journalled = async {
         while !rig.read(".mesh/cutover/journal.json").contains("rolling-back") {
             sleep(Duration::from_millis(1)).await;
         }
     };
     wait(journalled).await;
-    let pid = Pid::from_raw(rollback.id().unwrap().cast_signed()).unwrap();
-    kill_process(pid, Signal::INT).unwrap();
-    assert_eq!(exit_code(rollback).await, 130);
+    rollback.kill().await.unwrap();
 
+    wait_until(|| is_back_on_source(&rig)).await;
     rig.expect_traffic(Backend::RabbitMq).await;
     assert_undisturbed(&mut rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn rollback_refuses_a_source_that_blocks_publishers() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let mut rig = Rig::start(setup(4, 20)).await;
+    rig.complete(ARM).await;
+    rig.complete(SWITCH).await;
+
+    let lower_limit = ["set_vm_memory_high_watermark", "absolute", "1000"];
+    rig.source.nodes[0].control(&lower_limit).await.unwrap();
+    let reported = async {
+        while rig.source.management.get(&["nodes"]).await.unwrap()[0]["mem_alarm"] != true {
+            sleep(Duration::from_millis(200)).await;
+        }
+    };
+    wait(reported).await;
+    assert_contains(&rig.expect(1, ROLLBACK).await, "memory or disk alarm");
+    rig.expect_traffic(Backend::Nats).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,6 +162,8 @@ async fn killed_brokers_lose_nothing() {
     rig.expect(1, "mesh cutover rollback --unordered --timeout 5s").await;
     rig.expect_traffic(Backend::RabbitMq).await;
     rig.start_nats().await;
+    wait_until(|| is_back_on_source(&rig)).await;
+    rig.expect_traffic(Backend::RabbitMq).await;
     rig.complete("mesh cutover rollback --unordered").await;
 
     let switch = start_switch(&rig, "\"fenced\"").await;
