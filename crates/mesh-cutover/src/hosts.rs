@@ -41,9 +41,8 @@ impl Cutover {
 
 /// Adds the way forward to the status of a `finish` that has waited for a node in vain.
 pub(crate) fn advise_on_nodes(mut status: Status) -> Status {
-    let mut conditions = status.waiting_for.iter().filter(|it| it.kind == WaitingKind::Controller);
-    if let Some(user) = conditions.find_map(|it| it.user.as_ref()) {
-        let message = format!("if a node is gone, name its host, as in `finish --abandon {user}`");
+    if status.waiting_for.iter().any(|it| it.kind == WaitingKind::Controller && it.user.is_some()) {
+        let message = "if a node is gone, skip it with `finish --abandon host.<node>`";
         status.warnings.push(Finding::new("lagging-node", message));
     }
     status

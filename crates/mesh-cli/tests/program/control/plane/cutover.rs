@@ -114,7 +114,7 @@ async fn full_tier_rollback_reaches_the_hosts_and_finish_waits_for_a_dead_node()
     plane.project.ok(&["cutover arm"]);
     plane.project.ok(&["cutover switch"]);
     let waiting = plane.project.run(1, &["cutover finish --timeout 1s"]);
-    assert_contains!(waiting, "phase: switched", "--abandon host.n2");
+    assert_contains!(waiting, "phase: switched", "waiting: host.n2", "--abandon host.<node>");
     plane.project.ok(&["cutover finish --abandon host.n2"]);
     plane.expect_next("n1.web", "handled n1");
     assert_eq!(plane.starts("n1.web"), ["1"]);
