@@ -182,7 +182,7 @@ impl Gate {
                 return;
             }
             let is_due = timeout(self.shared.clock(), TICK, changed).await.is_none();
-            if is_due && (!target.has_marker() || target.marker.lock().is_stale) {
+            if is_due && (!target.has_marker() || target.marker.lock().stale_since.is_some()) {
                 return;
             }
         }
@@ -200,6 +200,9 @@ impl Gate {
                 Some(false) => target.backlog(&self.consumer, TICK).await.ok(),
                 None => None,
             };
+            // The outage may have begun before this call.
+            let stale_since = target.marker.lock().stale_since;
+            let outage_start = stale_since.map_or(answered_at, |since| since.min(answered_at));
             let is_done = {
                 let mut state = self.state.lock();
                 if let Some(backlog) = backlog {
@@ -209,7 +212,7 @@ impl Gate {
                 } else {
                     // An outage of a target that was never used must not delay the source.
                     let may_have_events = state.is_returning || target.has_marker();
-                    !may_have_events || clock.monotonic() >= answered_at + MAX_OUTAGE
+                    !may_have_events || clock.monotonic() >= outage_start + MAX_OUTAGE
                 }
             };
             if is_done {

@@ -19,8 +19,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Marker {
     /// `None` until the first check has ended.
     pub(super) exists: Option<bool>,
-    /// Whether the latest check failed, which leaves `exists` as it was.
-    pub(super) is_stale: bool,
+    /// Since when every check has failed, in monotonic time. A failure leaves `exists` as it was.
+    pub(super) stale_since: Option<Duration>,
     /// Checks run concurrently. They are numbered so that a late result cannot replace a newer one.
     started: u64,
     applied: u64,
@@ -46,7 +46,10 @@ impl Shared {
         };
         let mut marker = target.marker.lock();
         let existed = *marker.exists.get_or_insert(false);
-        marker.is_stale = exists.is_none();
+        marker.stale_since = match exists {
+            Some(_) => None,
+            None => marker.stale_since.or(Some(self.clock().monotonic())),
+        };
         if exists.is_some() && number > marker.applied {
             marker.applied = number;
             marker.exists = exists;

@@ -61,6 +61,13 @@ async fn exit_code(command: Child) -> i32 {
     command.wait_with_output().await.unwrap().status.code().unwrap()
 }
 
+async fn switched_rig() -> Rig {
+    let rig = Rig::start(setup(4, 20)).await;
+    rig.complete(ARM).await;
+    rig.complete(SWITCH).await;
+    rig
+}
+
 fn is_back_on_source(rig: &Rig) -> bool {
     !FileJournal::has_pending_rollback(&rig.dir.path().join(".mesh/cutover")).unwrap()
 }
@@ -106,10 +113,7 @@ async fn killed_orchestrator_resumes_at_every_step() {
 #[ignore = "full tier"]
 async fn controller_moves_the_traffic_for_a_killed_rollback() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let mut rig = Rig::start(setup(4, 20)).await;
-    rig.complete(ARM).await;
-    rig.complete(SWITCH).await;
-
+    let mut rig = switched_rig().await;
     let mut rollback = rig.command(ROLLBACK).stdout(Stdio::null()).spawn().unwrap();
     let journalled = async {
         while !rig.read(".mesh/cutover/journal.json").contains("rolling-back") {
@@ -128,10 +132,7 @@ async fn controller_moves_the_traffic_for_a_killed_rollback() {
 #[ignore = "full tier"]
 async fn rollback_refuses_a_source_that_blocks_publishers() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let mut rig = Rig::start(setup(4, 20)).await;
-    rig.complete(ARM).await;
-    rig.complete(SWITCH).await;
-
+    let mut rig = switched_rig().await;
     let lower_limit = ["set_vm_memory_high_watermark", "absolute", "1000"];
     rig.source.nodes[0].control(&lower_limit).await.unwrap();
     let reported = async {
