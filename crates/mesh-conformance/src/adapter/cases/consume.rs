@@ -205,8 +205,12 @@ async fn backlog_includes_every_confirmed_message(context: &Context<'_>) -> Case
 
 async fn consume_without_permission_is_denied(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_durable().await?;
-    let consuming = ModuleGrants { consumes: true, ..ModuleGrants::default() };
-    let grants = Permissions::for_module(&node("n1"), &module_name("crm"), &consuming)?;
+    // The grants depend on the account layout, which only the harness knows.
+    let [in_one_account, in_split_accounts] = [true, false].map(|in_stream_account| {
+        let grants = ModuleGrants { consumes: true, in_stream_account, ..ModuleGrants::default() };
+        Permissions::for_module(&node("n1"), &module_name("crm"), &grants)
+    });
+    let grants = in_one_account?.merge(in_split_accounts?);
     let crm = fixture.connect(module("n1", "crm"), Some(grants)).await?;
     let result = fixture.try_read_events(&crm, "mail").await?;
     ensure_error(result, ErrorKind::Denied, "consuming from another module's consumer")?;
