@@ -1,6 +1,8 @@
 //! Attacks through the pull and info requests of an event consumer. The reply to a pull is an event,
 //! so the attacker can choose its body as well as its destination.
 
+use std::time::Duration;
+
 use mesh_core::topology::{PullSubjects, StreamName};
 use mesh_sdk::{Broker, ToolCall};
 use mesh_testkit::fixtures::consumer;
@@ -181,7 +183,8 @@ async fn forge_pin_id(mode: Mode) -> AttackResult {
 /// The server drops queued API requests beyond a limit, whoever sent them.
 async fn flood_consumer_info(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
-    let mut client = fixture.raw("evil.n1").await?;
+    // A busy cluster reads the flood slowly. The victim keeps its usual timeouts.
+    let mut client = fixture.raw("evil.n1").await?.with_timeout(Duration::from_secs(60));
     let inbox = ack_inbox(&fixture, "evil.n1", 1);
     let requests = format!("PUB {} {inbox} 0\r\n\r\n", info_subject(&fixture)?).repeat(50_000);
     let (flood, victim) = tokio::join!(client.send(requests), start_victim(&fixture));

@@ -93,8 +93,9 @@ async fn hold_delivery_after_revocation(mode: Mode) -> AttackResult {
     second.subscribe(DELIVER_SUBJECT, Some("builder")).await?;
     let redelivery = second.next().await?;
     let ack_subject = redelivery.reply.ok_or("the delivery has no ack subject")?;
+    // The ack wait can expire before the revocation too, so this need not be the second attempt.
     match redelivery.body.as_slice() {
-        b"work" if ack_subject.starts_with("$JS.ACK.BUILDS.builder.2.") => Ok(Outcome::Recovered),
+        b"work" if !ack_subject.starts_with("$JS.ACK.BUILDS.builder.1.") => Ok(Outcome::Recovered),
         _ => Err(format!("unexpected delivery: {ack_subject}").into()),
     }
 }
