@@ -21,6 +21,7 @@ use tokio::process::Command;
 use tokio::sync::OnceCell;
 
 use crate::clients::sdk::{Connector, Ring, pair};
+use crate::clients::service::Services;
 use crate::clients::{amqp, nats};
 use crate::load::{Client, Sample, Workload};
 use crate::project::Project;
@@ -31,18 +32,18 @@ const SAMPLE_DURATION: Duration = Duration::from_secs(2);
 
 /// The rows of the table. The first client of each group is the reference for its ratios.
 const GROUPS: [(Backend, Workload, &[Variant]); 8] = {
-    use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite};
-    const EVENTS: &[Variant] = &[HandWritten, RustStream, SdkMemory, SdkSqlite];
-    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite];
+    use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite, Service};
+    const EVENTS: &[Variant] = &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service];
+    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service];
     [
-        (Backend::MeshUp, Workload::Events, &[SdkSqlite]),
-        (Backend::MeshUp, Workload::Calls, &[SdkSqlite]),
+        (Backend::MeshUp, Workload::Events, &[SdkSqlite, Service]),
+        (Backend::MeshUp, Workload::Calls, &[SdkSqlite, Service]),
         (Backend::Nats { fsync: true }, Workload::Events, EVENTS),
         (Backend::Nats { fsync: false }, Workload::Events, EVENTS),
         (Backend::Nats { fsync: true }, Workload::Calls, CALLS),
         (Backend::RabbitMq, Workload::Events, EVENTS),
         (Backend::RabbitMq, Workload::Calls, CALLS),
-        (Backend::Memory, Workload::Events, &[SdkMemory, SdkSqlite]),
+        (Backend::Memory, Workload::Events, &[SdkMemory, SdkSqlite, Service]),
     ]
 };
 
@@ -64,6 +65,7 @@ enum Variant {
     RustStream,
     SdkMemory,
     SdkSqlite,
+    Service,
 }
 
 fn group_name(backend: Backend, workload: Workload) -> String {
@@ -81,7 +83,8 @@ fn client_name(variant: Variant, workload: Workload) -> &'static str {
     match variant {
         Variant::HandWritten => "hand-written",
         Variant::RustStream => "RustStream",
-        _ if workload == Workload::Calls => "SDK",
+        Variant::Service => "SDK as a Service (default)",
+        _ if workload == Workload::Calls => "SDK (default)",
         Variant::SdkMemory => "SDK, memory store",
         Variant::SdkSqlite => "SDK, SQLite store (default)",
     }
@@ -265,8 +268,11 @@ pub(crate) async fn sample(job: Job) -> Result {
             } else {
                 Connector::Credentials(&job.dir)
             };
-            let stores = (variant == Variant::SdkSqlite).then_some(job.dir.as_path());
-            Arc::new(Ring::start(&connector, stores, 2).await?.with_one_sender())
+            let stores = (variant != Variant::SdkMemory).then_some(job.dir.as_path());
+            match variant {
+                Variant::Service => Arc::new(Services::start(&connector, stores).await?),
+                _ => Arc::new(Ring::start(&connector, stores, 2).await?.with_one_sender()),
+            }
         }
     };
     let sample = job.workload.measure(&client, job.broker, SAMPLE_DURATION).await?;

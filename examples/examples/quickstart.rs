@@ -1,51 +1,71 @@
-//! Publishes an event, handles it, and calls a tool on an in-memory mesh.
+//! Two services on a stock broker: `shop` places an order, and `stock` reserves it.
 //!
-//! Run it with `cargo run -p mesh-examples --example quickstart`.
+//! Start `nats-server -js` or RabbitMQ, and run
+//! `MESH_URL=nats://localhost:4222 cargo run -p mesh-examples --example quickstart`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use std::future::ready;
+use std::sync::atomic::{AtomicU32, Ordering};
 
-use mesh_sdk::core::manifest::{Mesh, ModuleManifest};
-use mesh_sdk::core::tool::ToolFailure;
-use mesh_sdk::memory::InMemoryMesh;
-use mesh_sdk::{Broker, ReceivedEvent};
-use serde_json::json;
+use mesh_service::{Context, Event, Result, Service, Tool};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 
-const MAIL: &str = "
-name = 'mail'
-version = '1.0.0'
-emits = ['sent']
-calls = ['audit.count']";
+#[derive(Serialize, Deserialize)]
+struct OrderPlaced {
+    id: u64,
+}
 
-const AUDIT: &str = "
-name = 'audit'
-version = '1.0.0'
-consumes = ['mail.*']
-tools = [{ name = 'count', description = 'Returns the number of emails sent.' }]";
+impl Event for OrderPlaced {
+    const NAME: &str = "shop.order.placed";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Reserved {
+    order: u64,
+}
+
+impl Event for Reserved {
+    const NAME: &str = "stock.reserved";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Count {}
+
+impl Tool for Count {
+    const NAME: &str = "stock.count";
+    type Output = u32;
+}
+
+async fn reserve(context: Context<AtomicU32>, order: OrderPlaced) -> Result {
+    context.state().fetch_add(1, Ordering::Relaxed);
+    context.publish(&Reserved { order: order.id }).await?;
+    Ok(())
+}
+
+async fn count(context: Context<AtomicU32>, _: Count) -> Result<u32> {
+    Ok(context.state().load(Ordering::Relaxed))
+}
+
+async fn confirm(context: Context<mpsc::Sender<u64>>, reserved: Reserved) -> Result {
+    Ok(context.state().send(reserved.order).await?)
+}
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let node = "n1".parse()?;
-    let modules = [ModuleManifest::parse("mail", MAIL)?, ModuleManifest::parse("audit", AUDIT)?];
-    let mesh = InMemoryMesh::start(Mesh::on_one_node(&node, modules.clone())?).await?;
-    let mail =
-        Broker::builder(mesh.module(&node, &modules[0].name)?).manifest(&modules[0]).build()?;
-    let audit =
-        Broker::builder(mesh.module(&node, &modules[1].name)?).manifest(&modules[1]).build()?;
+async fn main() -> Result {
+    mesh_service::init_logging();
 
-    let (count_tx, mut count_rx) = tokio::sync::watch::channel(0);
-    let count = count_rx.clone();
-    audit.handle("count", move |_| ready(Ok::<_, ToolFailure>(*count.borrow()))).await?;
-    let on_sent = move |event: ReceivedEvent| {
-        println!("audit received {}", event.event.data().as_str());
-        count_tx.send_modify(|total| *total += 1);
-        ready(Ok(()))
-    };
-    audit.subscribe("mail.sent", on_sent).await?;
+    // Each service is usually a program of its own, which ends with `.run().await`.
+    let stock = Service::new("stock").on(reserve).serve(count).emits::<Reserved>();
+    let stock = stock.with_state(AtomicU32::new(0)).start().await?;
+    let (sender, mut confirmed) = mpsc::channel(1);
+    let shop = Service::new("shop").on(confirm).emits::<OrderPlaced>().calls::<Count>();
+    let shop = shop.with_state(sender).start().await?;
 
-    mail.publish("sent", &json!({"to": "bob"})).await?;
-    count_rx.wait_for(|total| *total > 0).await?;
-    let total: u32 = mail.request(("audit", "count"), &()).await?;
-    println!("audit.count returned {total}");
+    shop.client().publish(&OrderPlaced { id: 7 }).await?;
+    println!("order {} is reserved", confirmed.recv().await.ok_or("the shop has stopped")?);
+    println!("reservations: {}", shop.client().call(&Count {}).await?);
+
+    shop.shutdown().await;
+    stock.shutdown().await;
     Ok(())
 }

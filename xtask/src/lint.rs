@@ -11,10 +11,11 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
         "mesh-core",
         &["tokio", "async-std", "smol", "mio", "rand", "getrandom", "fastrand", "quanta"],
     ),
-    ("mesh-sdk", &["async-nats", "lapin", "rusqlite", "rustls", "mesh-transport-mem", "mesh-bus"]),
+    ("mesh-sdk", &["async-nats", "lapin", "rustls", "mesh-transport-mem", "mesh-bus"]),
     ("mesh-policy", &["tokio", "rand", "mesh-bus"]),
     // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
     ("mesh-bus", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
+    ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem"]),
     ("mesh-cutover", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),
     ("mesh-deploy", &["clap", "anstream", "mesh-simulation"]),

@@ -8,6 +8,7 @@ pub(crate) mod nats;
 #[cfg(feature = "ruststream")]
 pub(crate) mod ruststream;
 pub(crate) mod sdk;
+pub(crate) mod service;
 
 use std::num::NonZeroUsize;
 

@@ -29,6 +29,23 @@ pub(crate) enum Connector<'a> {
     Credentials(&'a Path),
 }
 
+impl Connector<'_> {
+    pub(crate) async fn connect(&self, name: &str, stores: Option<&Path>) -> Result<Connection> {
+        let mut connection = match self {
+            Connector::Memory(mesh) => mesh.module(&"n1".parse()?, &name.parse()?)?,
+            Connector::Credentials(dir) => {
+                mesh_sdk::connect_without_store(dir.join(format!("n1.{name}.json"))).await?
+            }
+        };
+        if let Some(dir) = stores {
+            let (file, clock) = (dir.join(format!("{name}.db")), Arc::clone(connection.clock()));
+            let store = Store::open(file, clock, StoreOptions::default()).await?;
+            connection = connection.with_dedup_store(Arc::new(store));
+        }
+        Ok(connection)
+    }
+}
+
 /// A ring of modules, each with its own connection.
 pub(crate) struct Ring {
     modules: Vec<Broker>,
@@ -45,18 +62,7 @@ impl Ring {
         count: usize,
     ) -> Result<Self> {
         let starts = stream::iter(0..count).map(|index| async move {
-            let name = format!("m{index}");
-            let mut connection = match connector {
-                Connector::Memory(mesh) => mesh.module(&"n1".parse()?, &name.parse()?)?,
-                Connector::Credentials(dir) => {
-                    mesh_sdk::connect_without_store(dir.join(format!("n1.{name}.json"))).await?
-                }
-            };
-            if let Some(dir) = stores {
-                let (file, clock) = (dir.join(name + ".db"), Arc::clone(connection.clock()));
-                let store = Store::open(file, clock, StoreOptions::default()).await?;
-                connection = connection.with_dedup_store(Arc::new(store));
-            }
+            let connection = connector.connect(&format!("m{index}"), stores).await?;
             start_module(connection, index, count).await
         });
         Ok(Self { modules: starts.buffered(16).try_collect().await?, senders: count })

@@ -3,6 +3,7 @@
 pub mod dead_letters;
 pub mod genesis;
 pub mod maintenance;
+pub mod standalone;
 
 #[cfg(all(any(feature = "secrets", feature = "supervisor"), unix))]
 pub mod atomic_write;

@@ -43,6 +43,11 @@ mod unix {
     use crate::view::progress;
 
     impl super::MeshArgs {
+        /// Returns the name of the option if it is on the command line.
+        pub(crate) fn given(&self) -> Option<&'static str> {
+            self.path.as_ref().map(|_| "--mesh")
+        }
+
         /// Opens the project, whose progress is printed.
         pub(crate) fn project(&self, shell: &Shell) -> Result<Project, Failure> {
             let project = Project::open(self.path()?)?;

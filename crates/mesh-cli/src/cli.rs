@@ -8,7 +8,10 @@ use crate::shell::{EXIT_CODES, OutputOptions};
 /// The headings of `mesh --help`, with their commands.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Getting started", &["demo", "init", "check"]),
-    ("Running a mesh", &["up", "apply", "status", "dlq", "credential", "node", "cutover"]),
+    (
+        "Running a mesh",
+        &["up", "apply", "status", "dlq", "consumer", "credential", "node", "cutover"],
+    ),
     ("Using a mesh", &["tool", "event", "mcp", "context"]),
     ("Inspecting files and messages", &["perm", "graph", "explain"]),
     ("Administration", &["operator", "build", "bus", "controller", "federation"]),
@@ -25,6 +28,8 @@ const EXAMPLES: &[&str] = &[
     "apply --dry-run",
     "apply --yes --prune",
     "status --watch",
+    "status --url nats://localhost:4222",
+    "consumer remove stock --pattern shop.order.placed --url nats://localhost:4222",
     "dlq list --since 2h",
     "dlq replay --consumer stock",
     "credential rotate n1.shop",
@@ -37,6 +42,7 @@ const EXAMPLES: &[&str] = &[
     r#"tool call stock.count '{"article":"nut"}'"#,
     "event tail shop.order.placed",
     r#"event publish order.placed '{"id":7}' --credential .mesh/credentials/n1.shop.json"#,
+    r#"event publish shop.order.placed '{"id":7}' --url nats://localhost:4222"#,
     "mcp --context work",
     "context add work --credential person.ada.json.age --identity ada.key",
     "perm can-i shop publish shop.order.placed",

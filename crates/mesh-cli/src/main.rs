@@ -10,6 +10,8 @@ mod log;
 mod runtime;
 mod service;
 mod shell;
+#[cfg(unix)]
+mod standalone;
 mod view;
 
 use std::process::ExitCode;

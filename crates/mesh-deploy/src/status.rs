@@ -52,6 +52,25 @@ pub struct Status {
     pub unenforced: Option<&'static str>,
 }
 
+/// Describes a standalone bus, which has no mesh file, managed server or controller.
+impl From<genesis::Status> for Status {
+    fn from(bus: genesis::Status) -> Self {
+        Self {
+            ok: bus.alarms.is_empty(),
+            server: None,
+            members: Vec::new(),
+            controller: None,
+            bus,
+            leftovers: Vec::new(),
+            unapplied: false,
+            certificate: None,
+            cutover: None,
+            warning: None,
+            unenforced: None,
+        }
+    }
+}
+
 impl Project {
     /// Inspects the broker that carries the events, and the controller. Dead letters from before
     /// `ignore_dead_letters_before` raise no alarm.

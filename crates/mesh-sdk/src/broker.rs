@@ -19,7 +19,7 @@ use tracing::Instrument as _;
 use crate::dedup::MemoryDedupStore;
 use crate::dispatch::Dispatcher;
 use crate::error::BuildError;
-use crate::observe::{Observer, Propagator, describe_metrics, operation_span};
+use crate::observe::{HandlerWrapper, Observer, Propagator, describe_metrics, operation_span};
 use crate::retry::TIMEOUT_MARGIN;
 use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
@@ -109,6 +109,7 @@ pub struct BrokerBuilder {
     handler_timeout: Option<Duration>,
     dedup_store: Option<Arc<dyn DedupStore>>,
     propagator: Option<Arc<dyn Propagator>>,
+    handler_wrapper: Option<HandlerWrapper>,
     manifest_name: Option<ModuleName>,
     emits: Vec<EventName>,
     calls: Vec<ToolRef>,
@@ -140,6 +141,7 @@ impl Broker {
             handler_timeout: None,
             dedup_store: None,
             propagator: None,
+            handler_wrapper: None,
             manifest_name: None,
             emits: Vec::new(),
             calls: Vec::new(),
@@ -334,6 +336,14 @@ impl BrokerBuilder {
         self
     }
 
+    /// Lets `mesh-testkit` see which handlers are running. Not part of the public API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn wrap_handlers(mut self, wrapper: HandlerWrapper) -> Self {
+        self.handler_wrapper = Some(wrapper);
+        self
+    }
+
     /// Seeds the generator of event and span IDs, for reproducible tests. Default: a seed from the
     /// operating system.
     #[must_use]
@@ -403,8 +413,9 @@ impl BrokerBuilder {
             return Err(BuildError::DedupWindowTooShort { window, required });
         }
         describe_metrics();
-        let observer =
+        let mut observer =
             Observer::new(&self.connection, self.emits, self.calls, self.propagator, self.seed);
+        observer.handler_wrapper = self.handler_wrapper;
         let inner = Inner {
             connection: self.connection,
             settings: self.settings,

@@ -2,7 +2,7 @@
 
 #[cfg(all(feature = "nats", feature = "amqp"))]
 mod cutover;
-#[cfg(any(feature = "nats", feature = "amqp"))]
+#[cfg(feature = "store")]
 mod state;
 
 use std::ffi::OsString;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use mesh_core::credential::{BrokerUrl, Credential, Document};
 use mesh_core::identity::Principal;
-use mesh_core::name::{ModuleName, NodeName};
+use mesh_core::name::{InstanceName, ModuleName, NodeName};
 use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
 use mesh_transport_util::{credential_error, read_credential_file};
 
@@ -114,7 +114,7 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// [`Health::cutover`](crate::Health::cutover).
 ///
 /// # State directory
-/// On NATS and RabbitMQ, the connection of a module has a
+/// With the default feature `store`, the connection of a module to NATS or RabbitMQ has a
 /// [deduplication store](Connection::dedup_store) in `<state>/<mesh>/<node>.<module>.db`, which all
 /// processes of the module on this machine share.
 ///
@@ -129,10 +129,17 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// Returns a [`ConnectError`] if the credential is unusable, the connection fails, `MESH_STATE` is
 /// not writable, or the store is corrupt or has another schema version.
 pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError> {
-    #[cfg_attr(not(any(feature = "nats", feature = "amqp")), expect(unused_variables))]
     let (connection, credential) = open(path.as_ref()).await?;
-    #[cfg(any(feature = "nats", feature = "amqp"))]
-    let connection = state::attach_store(connection, &credential, std::env::var_os).await?;
+    with_store(connection, credential.mesh_id()).await
+}
+
+#[cfg_attr(not(feature = "store"), expect(unused_variables))]
+async fn with_store(
+    connection: Connection,
+    mesh: Option<InstanceName>,
+) -> Result<Connection, ConnectError> {
+    #[cfg(feature = "store")]
+    let connection = state::attach_store(connection, mesh, std::env::var_os).await?;
     Ok(connection)
 }
 
@@ -194,7 +201,7 @@ async fn open(path: &Path) -> Result<(Connection, Credential), ConnectError> {
 /// ```
 ///
 /// The connection needs no mesh file, and suits publish/subscribe and federation. A module that
-/// handles durable events uses [`connect`] with its credential instead.
+/// handles durable events uses [`connect`] with its credential instead, or `mesh-service` with a URL.
 ///
 /// # Errors
 /// Returns a [`ConnectError`] if the endpoint is invalid, its transport is not compiled in, or the
@@ -216,6 +223,21 @@ pub async fn connect_endpoint(
         #[cfg(not(feature = "amqp"))]
         Protocol::Amqp { .. } => return Err(AMQP_DISABLED),
     })
+}
+
+/// Like [`connect_endpoint`], but also opens the [deduplication store](connect#state-directory) if
+/// the endpoint's principal is a module.
+///
+/// # Errors
+/// Fails like [`connect`].
+#[cfg(any(feature = "nats", feature = "amqp"))]
+pub async fn connect_endpoint_with_store(
+    endpoint: crate::Endpoint,
+) -> Result<Connection, ConnectError> {
+    // The order in which a cluster's members are listed must not select another store.
+    let server = endpoint.servers.iter().min_by_key(ToString::to_string);
+    let mesh = server.and_then(|server| server.mesh_id(&endpoint.protocol));
+    with_store(connect_endpoint(endpoint).await?, mesh).await
 }
 
 const NATS_DISABLED: ConnectError =

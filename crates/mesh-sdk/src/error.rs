@@ -77,7 +77,11 @@ pub enum BuildError {
 }
 
 fn scope_hint(principal: &Principal) -> &'static str {
-    if can_request(principal) { "; use build_scoped::<RequestOnly>() to call tools" } else { "" }
+    match principal {
+        _ if can_request(principal) => "; use build_scoped::<RequestOnly>() to call tools",
+        Principal::Gateway { .. } => "; to run a module with only a URL, use mesh-service",
+        _ => "",
+    }
 }
 
 /// An error returned by [`Broker::publish`](crate::Broker::publish).

@@ -3,6 +3,7 @@ use std::time::Duration;
 
 use mesh_core::event::Event;
 use mesh_core::name::{EventName, ModuleName};
+use mesh_core::port::Reason;
 use mesh_core::text::error_chain;
 use serde::de::DeserializeOwned;
 
@@ -37,9 +38,11 @@ impl ReceivedEvent {
     /// Deserializes the event data.
     ///
     /// # Errors
-    /// Returns a [rejection](HandlerError::reject), because a retry would see the same data.
+    /// Returns a [rejection](HandlerError::reject), because a retry would see the same data. Its
+    /// reason is `undecodable`, and it names the field.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, HandlerError> {
-        self.event.data().decode().map_err(|error| HandlerError::reject(format!("data: {error}")))
+        crate::decode::decode(self.event.data(), "data")
+            .map_err(|error| HandlerError::reject(Reason::undecodable(error).as_str()))
     }
 }
 

@@ -4,6 +4,7 @@ mod broker;
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 mod connect;
 mod cutover;
+mod decode;
 mod dedup;
 mod dispatch;
 mod error;
@@ -62,7 +63,7 @@ pub use serve::ToolCall;
 pub use subscribe_options::{Handlers, SubscribeOptions};
 #[cfg(any(feature = "nats", feature = "amqp"))]
 pub use {
-    connect::connect_endpoint,
+    connect::{connect_endpoint, connect_endpoint_with_store},
     mesh_transport_util::tls::{Tls, Trust},
     mesh_transport_util::{Auth, CredentialProvider, Endpoint},
 };

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use mesh_core::event::{EventId, TraceContext};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
@@ -29,6 +30,9 @@ use rand::{RngCore as _, SeedableRng as _};
 use tracing::{Instrument as _, Span};
 
 use crate::event::HandlerError;
+
+/// Wraps each run of an event or tool handler. The result must poll the run to completion.
+pub(crate) type HandlerWrapper = Arc<dyn Fn(BoxFuture<'_, ()>) -> BoxFuture<'_, ()> + Send + Sync>;
 
 const SENT: &str = "messaging.client.sent.messages";
 const OPERATION_DURATION: &str = "messaging.client.operation.duration";
@@ -349,6 +353,7 @@ pub(crate) struct Observer {
     clock: Arc<dyn Clock>,
     rng: Mutex<StdRng>,
     propagator: Option<Arc<dyn Propagator>>,
+    pub(crate) handler_wrapper: Option<HandlerWrapper>,
 }
 
 impl Observer {
@@ -392,7 +397,21 @@ impl Observer {
             clock: Arc::clone(connection.clock()),
             rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
             propagator,
+            handler_wrapper: None,
         }
+    }
+
+    /// Applies the [`HandlerWrapper`], if there is one.
+    pub(crate) fn wrap_handler<T: Send + 'static>(
+        &self,
+        run: BoxFuture<'static, T>,
+    ) -> BoxFuture<'_, T> {
+        let Some(wrapper) = &self.handler_wrapper else { return run };
+        Box::pin(async move {
+            let mut output = None;
+            wrapper(run.map(|result| output = Some(result)).boxed()).await;
+            output.unwrap_or_else(|| unreachable!("the wrapper dropped the handler"))
+        })
     }
 
     /// Counts an event or call that failed validation.

@@ -100,6 +100,13 @@ impl TryFrom<&str> for OutgoingEvent {
     }
 }
 
+impl TryFrom<String> for OutgoingEvent {
+    type Error = NameError;
+    fn try_from(event: String) -> Result<Self, NameError> {
+        event.as_str().try_into()
+    }
+}
+
 /// The broker's confirmation of a published event.
 #[derive(Debug, Clone)]
 #[non_exhaustive]

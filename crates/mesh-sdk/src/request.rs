@@ -23,7 +23,7 @@ use crate::scope::{Has, RequestOnly};
 
 /// The target and options of a tool call.
 ///
-/// [`Broker::request`] also accepts a `(module, tool)` pair such as `("mail", "send")`, which uses
+/// [`Broker::request`] also accepts a name such as `"mail.send"` or `("mail", "send")`, which uses
 /// the default options.
 #[derive(Debug, Clone)]
 pub struct ToolRequest {
@@ -59,6 +59,13 @@ impl TryFrom<(&str, &str)> for ToolRequest {
     type Error = NameError;
     fn try_from((module, tool): (&str, &str)) -> Result<Self, NameError> {
         Ok(Self::new(ModuleName::new(module)?, ToolName::new(tool)?))
+    }
+}
+
+impl TryFrom<&str> for ToolRequest {
+    type Error = NameError;
+    fn try_from(name: &str) -> Result<Self, NameError> {
+        name.split_once('.').unwrap_or(("", name)).try_into()
     }
 }
 

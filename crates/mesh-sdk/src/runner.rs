@@ -320,7 +320,8 @@ impl Runner {
         let context = HandlerContext { cause: Some(cause.clone()), trace: event.trace().clone() };
         let call = async move {
             let limit = self.handler_timeout;
-            timeout(&*self.clock, limit, (handler.callback)(received)).await.unwrap_or_else(|| {
+            let run = self.observer.wrap_handler((handler.callback)(received));
+            timeout(&*self.clock, limit, run).await.unwrap_or_else(|| {
                 self.observer.timed_out_handlers.fetch_add(1, Ordering::Relaxed);
                 handler.labels.increment(observe::TIMED_OUT);
                 Err(HandlerError::retry(format!("the handler timed out after {limit:?}")))

@@ -54,9 +54,8 @@ impl ToolCall {
     /// # Errors
     /// Returns a [`ToolFailure`] with the code [`codes::BAD_REQUEST`].
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, ToolFailure> {
-        self.input
-            .decode()
-            .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}")))
+        crate::decode::decode(&self.input, "input")
+            .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, error))
     }
 }
 
@@ -265,7 +264,7 @@ impl Server {
             span_id = Empty,
         );
         let call = ToolCall { input, caller: call.caller().cloned(), timeout };
-        let call = async move { (self.handler)(call).await };
+        let call = async move { self.observer.wrap_handler((self.handler)(call)).await };
         self.observer.process(span, &self.process_labels, context, call).await
     }
 

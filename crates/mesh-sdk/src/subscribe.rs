@@ -98,6 +98,12 @@ impl<S: Has<Events>> Broker<S> {
         result
     }
 
+    /// Returns the name of the module's event consumer, which its replicas share.
+    #[must_use]
+    pub fn consumer(&self) -> ConsumerName {
+        self.scope::<Events>().consumer()
+    }
+
     async fn register(&self, handlers: &[Arc<Handler>]) -> Result<(), SubscribeError> {
         let consumes = EventPattern::minimal_filters(&self.0.settings.consumes);
         if let Some(handler) =

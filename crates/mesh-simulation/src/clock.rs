@@ -16,6 +16,15 @@ use parking_lot::Mutex;
 /// yield per task.
 const YIELDS: usize = 32;
 
+tokio::task_local! {
+    static TIMER_OWNER: u64;
+}
+
+/// Runs `future`, and marks the timers that it awaits for [`ManualClock::has_timer_of`].
+pub async fn with_timer_owner<F: Future>(owner: u64, future: F) -> F::Output {
+    TIMER_OWNER.scope(owner, future).await
+}
+
 /// A clock that only moves when [`advance`](Self::advance) is called. Clones share their state.
 ///
 /// Timers fire by deadline, then in creation order, and the tasks that they wake run before time
@@ -48,9 +57,15 @@ struct State {
     now: Duration,
     next_id: u64,
     /// Keyed by deadline, then by creation order.
-    timers: BTreeMap<(Duration, u64), Waker>,
+    timers: BTreeMap<(Duration, u64), Timer>,
     /// Tasks blocked in [`ManualClock::wait_for_timers`].
     watchers: Vec<Waker>,
+}
+
+#[derive(Debug)]
+struct Timer {
+    waker: Waker,
+    owner: Option<u64>,
 }
 
 impl ManualClock {
@@ -111,6 +126,12 @@ impl ManualClock {
         state.timers.keys().next().map(|(due, _)| *due)
     }
 
+    /// Returns whether a timer of this [owner](with_timer_owner) is pending.
+    #[must_use]
+    pub fn has_timer_of(&self, owner: u64) -> bool {
+        self.0.lock().timers.values().any(|timer| timer.owner == Some(owner))
+    }
+
     /// Jumps to the earliest deadline without running any task. Returns `false` if no timer is pending.
     pub fn jump(&self) -> bool {
         let Some(due) = self.next_deadline() else {
@@ -127,8 +148,8 @@ impl ManualClock {
         let later = state.timers.split_off(&(now, u64::MAX));
         let woken = std::mem::replace(&mut state.timers, later);
         drop(state);
-        for waker in woken.into_values() {
-            waker.wake();
+        for timer in woken.into_values() {
+            timer.waker.wake();
         }
     }
 }
@@ -181,7 +202,8 @@ impl Future for Sleep<'_> {
         if state.now >= self.key.0 {
             return Poll::Ready(());
         }
-        state.timers.insert(self.key, context.waker().clone());
+        let owner = TIMER_OWNER.try_with(|owner| *owner).ok();
+        state.timers.insert(self.key, Timer { waker: context.waker().clone(), owner });
         for watcher in state.watchers.drain(..) {
             watcher.wake();
         }

@@ -55,7 +55,7 @@ impl Collector {
         if let (TraceKind::Appended(appended), Some(key)) = (&mut event.kind, &event.key) {
             appended.duplicate &= !self.confirmed.insert(event.at, fingerprint(key));
         }
-        let TraceEvent { at, actor, subject, key, kind } = &event;
+        let TraceEvent { at, actor, subject, key, kind, .. } = &event;
         let subject = subject.as_ref().map_or("", |subject| subject.as_str());
         let id = key.as_ref().map_or("", |key| key.id.as_str());
         self.digest.write(format!("{at:?} {actor} {kind} {subject} {id}\n").as_bytes());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::event::{EVENT_ID, EventId};
 use mesh_core::identity::{Instance, Principal};
@@ -61,6 +62,8 @@ pub struct TraceEvent {
     pub subject: Option<Subject>,
     /// The key of the message, if it is a mesh event.
     pub key: Option<EventKey>,
+    /// The payload of the message, if it passed through a connection.
+    pub payload: Option<Bytes>,
     /// The operation.
     pub kind: TraceKind,
 }
@@ -69,7 +72,7 @@ impl TraceEvent {
     /// Creates an entry that does not refer to a message.
     #[must_use]
     pub fn new(at: Duration, actor: &Principal, kind: TraceKind) -> Self {
-        Self { at, actor: actor.clone(), subject: None, key: None, kind }
+        Self { at, actor: actor.clone(), subject: None, key: None, payload: None, kind }
     }
 
     /// Sets the subject and key from a message.

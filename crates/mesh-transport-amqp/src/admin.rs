@@ -14,12 +14,14 @@ use mesh_core::port::{
     StoredMessage, StreamState, TransportError,
 };
 use mesh_core::topology::{
-    AmqpArgument, AmqpExchange, ConsumerRef, DurableQueue, DurableQueueError, StreamName, Topology,
+    AmqpArgument, AmqpExchange, ConsumerRef, ConsumerSpec, DurableQueue, DurableQueueError,
+    StreamName, Topology,
 };
 use mesh_transport_util::deadline;
 
 use crate::client::Handle;
 use crate::error::optional;
+use crate::registry;
 use crate::session::{Session, bind};
 
 /// The timeout of each broker call. Creating a replicated queue can take a while.
@@ -85,8 +87,14 @@ impl Admin {
         }
         for durable in &queues {
             let (name, bindings) = (&durable.queue.name, &durable.queue.bindings);
-            if !create && session.queue_info(ASSERT, deadline(TIMEOUT), name).await?.is_none() {
+            let lookup = || session.queue_info(ASSERT, deadline(TIMEOUT), name);
+            if !create && lookup().await?.is_none() {
                 continue;
+            }
+            let is_recorded =
+                session.endpoint.standalone && durable.consumer.stream == StreamName::Events;
+            if create && is_recorded && lookup().await?.is_none() {
+                registry::add(&session, name, deadline(TIMEOUT)).await?;
             }
             let differences = match session.consuming.is_lavinmq() {
                 true => Vec::from_iter(assert_lavinmq_queue(&session, durable).await?),
@@ -150,7 +158,23 @@ impl Administration for Admin {
     }
 
     async fn list(&self) -> Result<Vec<Resource>, TransportError> {
-        Err(self.unsupported(INSPECT, "AMQP cannot list queues; inspect each by name"))
+        let session = self.session(INSPECT).await?;
+        if !session.endpoint.standalone {
+            return Err(self.unsupported(INSPECT, "AMQP cannot list queues; inspect each by name"));
+        }
+        let mut resources = Vec::new();
+        if exchange_exists(&session, INSPECT, AmqpExchange::Events).await? {
+            resources.push(Resource::Stream(StreamName::Events));
+        }
+        if self.inspect(StreamName::EventsDead).await?.is_some() {
+            resources.push(Resource::Stream(StreamName::EventsDead));
+        }
+        for consumer in registry::list(&session, deadline(TIMEOUT)).await? {
+            if self.inspect_consumer(&consumer).await?.is_some() {
+                resources.push(Resource::Consumer(consumer));
+            }
+        }
+        Ok(resources)
     }
 
     async fn read(
@@ -233,6 +257,23 @@ impl Administration for Admin {
             session.isolated(operation, deadline(TIMEOUT), delete).await.map_err(with_context)?;
         }
         Ok(!queues.is_empty())
+    }
+
+    async fn unbind(&self, spec: &ConsumerSpec) -> Result<(), TransportError> {
+        let operation = Operation::Retire;
+        let invalid = |error| TransportError::new(ErrorKind::Invalid, operation).with_source(error);
+        let queues = spec.to_amqp().map_err(invalid)?;
+        let unbind = |channel: Channel| async move {
+            for queue in &queues {
+                for (exchange, key) in &queue.bindings {
+                    let [queue, exchange, key] =
+                        [&queue.name, exchange.as_str(), key.as_str()].map(Into::into);
+                    channel.queue_unbind(queue, exchange, key, FieldTable::default()).await?;
+                }
+            }
+            Ok(())
+        };
+        self.session(operation).await?.isolated(operation, deadline(TIMEOUT), unbind).await
     }
 }
 

@@ -10,6 +10,7 @@ mod error;
 pub mod management;
 mod options;
 mod publish;
+mod registry;
 mod request;
 mod sender;
 mod session;

@@ -7,7 +7,7 @@ use mesh_core::message::Message;
 use mesh_core::port::{
     AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
 };
-use mesh_core::topology::{AmqpRoute, Inbox, MeshSubject};
+use mesh_core::topology::{AmqpRoute, Inbox, MeshSubject, StreamName};
 use mesh_transport_util::deadline;
 use tokio::time::{Instant, timeout};
 
@@ -111,7 +111,8 @@ async fn append_with_retries(
         if let Some(Ok(id)) = options.id.as_ref().map(|id| ShortString::try_new(id.as_str())) {
             publication.properties = publication.properties.with_message_id(id);
         }
-        if route.mandatory {
+        // A standalone subscriber acknowledges an event once its dead letter is confirmed.
+        if route.mandatory || (session.endpoint.standalone && stream == StreamName::EventsDead) {
             publication = publication.mandatory(correlation_id());
         }
         match session.publish(OPERATION, deadline, &publication).await {

@@ -59,6 +59,9 @@ pub struct Endpoint {
     /// Whether the endpoint comes from a credential or an enrolment token. Its broker then has a
     /// controller, so the connection never declares an AMQP exchange (protocol §7).
     pub scoped: bool,
+    /// Whether the broker is a standalone bus, whose services create their own consumers
+    /// (protocol §2). Default: `false`.
+    pub standalone: bool,
 }
 
 /// An authentication method.
@@ -131,6 +134,7 @@ impl Endpoint {
             legacy: LegacyModules::default(),
             consumer: None,
             scoped: true,
+            standalone: false,
         })
     }
 
@@ -150,6 +154,12 @@ impl Endpoint {
     #[must_use]
     pub fn with_principal(self, principal: Principal) -> Self {
         Self { principal, ..self }
+    }
+
+    /// Sets the identity of a connection to a [standalone](Self::standalone) bus.
+    #[must_use]
+    pub fn into_standalone(self, principal: Principal) -> Self {
+        Self { principal, standalone: true, ..self }
     }
 
     /// Sets the AMQP clients that need not identify themselves.
@@ -241,6 +251,7 @@ impl FromStr for Endpoint {
             principal: Principal::Gateway { name: name.map_err(|e| invalid(e.to_string()))? },
             legacy: LegacyModules::All,
             scoped: false,
+            standalone: false,
         })
     }
 }

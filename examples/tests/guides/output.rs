@@ -1,6 +1,8 @@
 //! Runs each example and compares its output with `expected/<name>.txt`.
 
 use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
@@ -8,13 +10,12 @@ use std::{env, fs};
 use mesh_tests::servers::Port;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
-/// These examples start a private RabbitMQ node.
-const SLOW_EXAMPLES: [&str; 2] = ["on_amqp", "deploy"];
-/// This example takes the URL of a broker.
-const URL_EXAMPLE: &str = "any_broker";
+/// These examples need a broker, and have their own tests.
+const BROKER_EXAMPLES: [&str; 4] = ["any_broker", "deploy", "embed_in_axum", "quickstart"];
 
 fn file_stems(directory: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(Path::new(PACKAGE).join(directory)).unwrap();
@@ -36,8 +37,15 @@ fn binary(name: &str) -> PathBuf {
         .expect("the examples are not built: run `cargo test -p mesh-examples` without `--test`")
 }
 
-fn assert_output(name: &str, args: &[&str]) {
-    let run = Command::new(binary(name)).args(args).stdin(Stdio::null()).output().unwrap();
+fn example(name: &str) -> Command {
+    let mut command = Command::new(binary(name));
+    command.env_remove("MESH_CREDENTIAL").stdin(Stdio::null());
+    command
+}
+
+fn assert_output(example: &mut Command) {
+    let run = example.output().unwrap();
+    let name = Path::new(example.get_program()).file_stem().unwrap().display();
     assert!(run.status.success(), "{name}: {}", String::from_utf8_lossy(&run.stderr));
     let expected = fs::read_to_string(format!("{PACKAGE}/expected/{name}.txt")).unwrap();
     assert_eq!(String::from_utf8_lossy(&run.stdout), expected, "{name}");
@@ -45,33 +53,49 @@ fn assert_output(name: &str, args: &[&str]) {
 
 #[test]
 fn examples_print_the_expected_output() {
-    let examples = file_stems("examples");
-    assert_eq!(examples, file_stems("expected"));
-    for name in examples
-        .iter()
-        .filter(|name| *name != URL_EXAMPLE && !SLOW_EXAMPLES.contains(&name.as_str()))
-    {
-        assert_output(name, &[]);
+    for name in file_stems("examples") {
+        if !BROKER_EXAMPLES.contains(&name.as_str()) {
+            assert_output(&mut example(&name));
+        }
+    }
+}
+
+async fn run_url_examples(url: &str) {
+    let state = tempfile::tempdir().unwrap();
+    let environment = [("MESH_URL", url), ("MESH_STATE", state.path().to_str().unwrap())];
+    assert_output(example("any_broker").arg(url));
+    assert_output(example("quickstart").envs(environment));
+
+    let mut server = tokio::process::Command::from(example("embed_in_axum"));
+    let mut server =
+        server.envs(environment).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let line =
+        BufReader::new(server.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
+    for (request, status) in [("POST /orders/7", " 202 "), ("GET /stock/lamp", " 503 ")] {
+        let mut stream = TcpStream::connect(line.split('/').nth(2).unwrap()).unwrap();
+        write!(stream, "{request} HTTP/1.0\r\n\r\n").unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        assert!(response.contains(status), "{response}");
     }
 }
 
 #[tokio::test]
-async fn url_example_runs_on_an_unconfigured_nats_server() {
-    let nats = NatsServer::launch(NatsConfig::new()).await.unwrap();
-    assert_output(URL_EXAMPLE, &[&nats.url()]);
+async fn url_examples_run_on_an_unconfigured_nats_server() {
+    let nats = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
+    run_url_examples(&nats.url()).await;
 }
 
 #[tokio::test]
-async fn full_tier_url_example_runs_on_an_unconfigured_rabbitmq() {
+async fn full_tier_url_examples_run_on_an_unconfigured_rabbitmq() {
     let port = Port::reserve().unwrap();
     let config = RabbitConfig::new().plain_listener(port.address());
     let server = RabbitServer::launch(config).await.unwrap();
     let host = server.virtual_host().await.unwrap();
     host.account(&Account::new("guest", "guest").all_permissions()).await.unwrap();
-    assert_output(URL_EXAMPLE, &[&format!("amqp://{}/{}", port.address(), host.name())]);
+    run_url_examples(&format!("amqp://{}/{}", port.address(), host.name())).await;
 }
 
 #[test]
-fn full_tier_amqp_examples_print_the_expected_output() {
-    SLOW_EXAMPLES.iter().for_each(|name| assert_output(name, &[]));
+fn full_tier_deploy_example_prints_the_expected_output() {
+    assert_output(&mut example("deploy"));
 }

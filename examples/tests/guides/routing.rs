@@ -1,25 +1,20 @@
 //! The complete property test in `docs/testing-your-mesh.md`.
 
-use mesh_testkit::mesh::TestMesh;
+use mesh_testkit::mesh::{TestMesh, run_case};
+use mesh_testkit::strategies::declared_event;
 use proptest::prelude::*;
 
 /// The mesh file that `mesh init` creates. In your own crate, this is `"mesh.toml"`.
 const MESH_FILE: &str = "../crates/mesh-cli/src/commands/init/mesh.toml";
 
-async fn place_orders(articles: &[String]) -> Result<(), TestCaseError> {
-    let mesh = TestMesh::from_file(MESH_FILE).await?;
-    mesh.broker("stock").subscribe("shop.order.placed", |_| async { Ok(()) }).await?;
-    for article in articles {
-        let order = mesh.broker("shop").publish("order.placed", article).await?;
-        mesh.settle().await.event(&order.id).assert_handled_by(&["stock"]);
-    }
-    Ok(())
-}
-
 proptest! {
     #[test]
-    fn only_stock_handles_orders(articles in prop::collection::vec(".*", 1..4)) {
-        let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-        runtime.block_on(place_orders(&articles))?;
+    fn stock_receives_exactly_the_orders(event in declared_event(TestMesh::from_file(MESH_FILE))) {
+        run_case(async {
+            let history = TestMesh::from_file(MESH_FILE).await?.route(&[&event]).await;
+            let reached_stock = history.single_event(&event).deliveries("stock") > 0;
+            prop_assert_eq!(reached_stock, event.starts_with("shop.order."), "{}", history);
+            Ok(())
+        })?;
     }
 }

@@ -47,14 +47,7 @@ fn adding_a_transport() {
 
 #[test]
 fn embedding() {
-    let sources = [
-        "examples/embed_in_axum.rs",
-        "examples/on_nats.rs",
-        "examples/one_dependency.rs",
-        "examples/tool_with_schema.rs",
-        "examples/two_modules.rs",
-        "tests/guides/embedding.rs",
-    ];
+    let sources = ["examples/embed_in_axum.rs", "tests/guides/embedding.rs"];
     assert_snippets("embedding.md", &sources);
 }
 
@@ -66,7 +59,7 @@ fn testing_your_mesh() {
         "tests/guides/testing.rs",
     ];
     assert_snippets("testing-your-mesh.md", &sources);
-    assert_shows_output("testing-your-mesh.md", "property_test_routing", "order.placed\n");
+    assert_shows_output("testing-your-mesh.md", "property_test_routing", "the others\n");
 }
 
 #[test]

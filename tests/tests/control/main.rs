@@ -8,5 +8,6 @@ mod genesis;
 mod interrupted;
 mod load;
 mod maintenance;
+mod standalone;
 mod status;
 mod supervisor;

@@ -129,10 +129,9 @@ fn schema_errors(schema: &Value, value: &Value, path: &str) -> Vec<String> {
 }
 
 #[test]
-fn readme_quickstart_matches_the_example() {
+fn readme_example_matches_the_compiled_one() {
     let readme = include_str!("../../../README.md");
-    let example = include_str!("../../../examples/examples/quickstart.rs");
-    let start = example.find("\nuse ").unwrap();
-    let code = format!("```rust{}```\n", &example[start..]);
-    assert!(readme.contains(&code), "copy examples/examples/quickstart.rs into README.md");
+    let compiled = include_str!("../../../crates/mesh-service/README.md");
+    let code = compiled.split("```").nth(1).unwrap().strip_prefix("no_run").unwrap();
+    assert!(readme.contains(code), "copy the example of mesh-service into README.md");
 }

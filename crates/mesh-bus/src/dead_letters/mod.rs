@@ -103,7 +103,7 @@ pub enum Refusal {
     #[error(transparent)]
     NoEvent(#[from] ReplayError),
     /// The topology has no such consumer.
-    #[error("consumer {0} is not declared in the mesh files")]
+    #[error("consumer {0} is not declared in this mesh")]
     Undeclared(ConsumerName),
     /// The consumer may not read the event. A module can report a failure for any event.
     #[error("the manifest of {consumer} does not consume {subject}")]

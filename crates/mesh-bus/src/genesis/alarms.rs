@@ -10,6 +10,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpArgument, ConsumerConfig, ConsumerRef, StreamName, Topology};
 use serde::Serialize;
 
+use super::drift::DriftReport;
 use super::floors::{Floors, Log, event_consumers, oldest_unsettled};
 use super::plan::streams_only;
 use super::resources::{ConsumerStatus, DeadLetters, StreamStatus, percent};
@@ -42,6 +43,31 @@ impl Alarm {
         let hint = "unless `rabbitmqctl list_queues name effective_policy_definition` shows one, \
                     rejected events are lost: import the composed policies";
         Self::new(format!("the queue of {consumer} has no dead-letter exchange argument"), hint)
+    }
+
+    pub(crate) fn drift(drift: &DriftReport) -> Self {
+        let DriftReport { object, field, found, expected, .. } = drift;
+        let message = format!("{object}: {field} is {found}, expected {expected}");
+        Self::new(message, drift.hint.clone().unwrap_or_default())
+    }
+
+    /// Replaces a hint that needs a mesh file.
+    pub(crate) fn adapt_to_standalone(&mut self) {
+        let replacements = [
+            (
+                "[bus.events]",
+                "check that the services are running and keeping up, or change the limits with `nats stream edit EVENTS`",
+            ),
+            (
+                "`mesh up`",
+                "start a service, which runs maintenance; if EVENTS_DEAD is over half full, make room with `mesh dlq`",
+            ),
+            ("--prune", "delete unused consumers with `mesh consumer remove`"),
+            ("`mesh apply`", "start a service with this URL in MESH_URL"),
+        ];
+        if let Some((_, hint)) = replacements.iter().find(|(term, _)| self.hint.contains(term)) {
+            self.hint = (*hint).to_owned();
+        }
     }
 
     /// Creates an alarm.

@@ -98,13 +98,7 @@ impl Status {
         alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
         alarms.extend(alarms::dead_letters(&dead_letters));
         alarms.extend(alarms::dead_letter_exchanges(admin, genesis.topology, &mut report).await?);
-        for drift in &report.drift {
-            let message = format!(
-                "{}: {} is {}, expected {}",
-                drift.object, drift.field, drift.found, drift.expected
-            );
-            alarms.push(Alarm::new(message, drift.hint.clone().unwrap_or_default()));
-        }
+        alarms.extend(report.drift.iter().map(Alarm::drift));
         let broker = connection.broker().map(str::to_owned);
         Ok(Self { broker, streams, consumers, replication, dead_letters, genesis: report, alarms })
     }

@@ -23,7 +23,8 @@ pub(super) struct Sweeper {
 impl Sweeper {
     /// Checks each new message once, on a cluster only. Returns `true` if some remain unchecked.
     pub(super) async fn run(&mut self, task: &Maintenance) -> Result<bool, TransportError> {
-        if !task.controller.transport().is_clustered() {
+        let has_control_plane = task.topology().stream(StreamName::Control).is_some();
+        if !has_control_plane || !task.controller.transport().is_clustered() {
             return Ok(false);
         }
         // A malformed message may never be delivered, and then blocks the queue.

@@ -16,6 +16,7 @@ use mesh_core::catalog::{self, CatalogEntry, CatalogPage, CatalogRequest};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::PersonName;
+use mesh_core::port::Connection;
 use mesh_sdk::{Broker, RequestOnly, ToolRequest};
 pub(crate) use select::{ClientArgs, Role};
 use serde_json::value::RawValue;
@@ -37,7 +38,10 @@ pub(crate) struct Client {
 impl Client {
     /// Connects with a person's credential. Errors have the kind [`CallErrorKind::Connection`].
     pub(crate) async fn connect(files: &CredentialFiles) -> Result<Self, CallError> {
-        let connection = files.connect().await?;
+        Self::new(files.connect().await?)
+    }
+
+    pub(crate) fn new(connection: Connection) -> Result<Self, CallError> {
         let Principal::Person { name: person } = connection.principal().clone() else {
             return Err(Role::Person.mismatch(connection.principal()).into());
         };

@@ -60,6 +60,12 @@ pub(crate) struct ClientArgs {
 }
 
 impl ClientArgs {
+    /// Returns the name of an option that is on the command line.
+    pub(crate) fn given(&self) -> Option<&'static str> {
+        let credential = self.credential.as_ref().map(|_| "--credential");
+        credential.or(self.context.as_ref().map(|_| "--context"))
+    }
+
     /// Selects the files, and checks that they hold a usable credential for `role`.
     pub(crate) fn resolve(&self, role: Role) -> Result<CredentialFiles, Failure> {
         let files = self.select(role)?;

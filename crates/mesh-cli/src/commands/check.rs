@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use clap::Args;
+use mesh_core::json::JsonText;
 use mesh_core::manifest::{
     Diagnostic, DiagnosticKind, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile,
-    ModuleManifest, Severity,
+    ModuleManifest, SchemaError, Severity,
 };
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_policy::compose::{ComposeOptions, Composition};
@@ -58,6 +59,11 @@ pub(crate) fn run(args: &Check, shell: &mut Shell) -> Result<Exit, Failure> {
         return Err(failure.with_location(paths.join(", ")));
     }
     let notes = checker.resolve();
+    for file in &checker.files {
+        if let Ok(Parsed::Module(manifest)) = &file.parsed {
+            checker.diagnostics.extend(invalid_schemas(manifest));
+        }
+    }
     checker.unreadable.iter().for_each(|failure| shell.print_error(failure));
     let report = Report::new(&checker, notes, args.deny_warnings);
     shell.print(&report)?;
@@ -66,6 +72,27 @@ pub(crate) fn run(args: &Check, shell: &mut Shell) -> Result<Exit, Failure> {
         true => Exit::Success,
         false => Exit::Failed,
     })
+}
+
+/// Compiles each JSON Schema of a manifest. A reference to another file or a URL is an error.
+fn invalid_schemas(manifest: &ModuleManifest) -> Vec<Diagnostic> {
+    let mut diagnostics = Vec::new();
+    let mut check = |path: String, schema: &JsonText| {
+        if let Err(error) = jsonschema::validator_for(&schema.decode().unwrap_or_default()) {
+            let error = SchemaError::Invalid(format!("{error} (at #{})", error.instance_path()));
+            diagnostics.push(manifest.diagnostic(Severity::Error, &path, error.into()));
+        }
+    };
+    for (event, schema) in &manifest.schemas {
+        check(format!("schemas.{event}"), schema);
+    }
+    for (index, tool) in manifest.tools.iter().enumerate() {
+        check(format!("tools[{index}].input"), &tool.input);
+        if let Some(output) = &tool.output {
+            check(format!("tools[{index}].output"), output);
+        }
+    }
+    diagnostics
 }
 
 struct File {

@@ -7,19 +7,21 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use mesh_bus::dead_letters::{self, Entry, Refusal, ScanError, Selection};
+use mesh_bus::standalone;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::name::{ConsumerName, NameError};
 use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;
 use mesh_core::time::{Timestamp, parse_duration};
+use mesh_core::topology::Topology;
 use mesh_deploy::{MeshFiles, error_chain};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
-use crate::args::MeshArgs;
 use crate::runtime::until_interrupted;
 use crate::shell::style::{ERROR, GOOD, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
+use crate::standalone::{Bus, BusArgs};
 use crate::view::changes::consumer_name;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,7 +63,8 @@ struct SelectArgs {
     /// Only those of this module on one node (n1.stock) or on any node (stock).
     #[arg(long, value_name = "NAME", value_parser = parse_consumer)]
     consumer: Option<ConsumerName>,
-    /// Only those with this reason. RabbitMQ records terminated, max-deliver or aged-out.
+    /// Only those with this reason. With a mesh file, RabbitMQ records only terminated,
+    /// max-deliver or aged-out.
     #[arg(long, value_parser = PossibleValuesParser::new(DeadLetterReason::ALL.map(DeadLetterReason::as_str))
         .try_map(|name| parse_reason(&name)))]
     reason: Option<DeadLetterReason>,
@@ -72,7 +75,7 @@ struct SelectArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<Timestamp>,
     #[command(flatten)]
-    mesh: MeshArgs,
+    bus: BusArgs,
 }
 
 #[derive(Debug, Args)]
@@ -128,7 +131,16 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         let hint = "pass IDs from `mesh dlq list`, a filter such as --consumer, or --all";
         return Err(Failure::new("no dead letters selected", hint));
     }
-    let project = args.mesh.project(shell)?;
+    let project = match args.bus.select(shell)? {
+        Bus::Managed(project) => project,
+        Bus::Standalone(bus) => {
+            return until_interrupted(bus.with_controller(async |controller| {
+                let topology = standalone::topology(controller).await?;
+                execute(command, Consumers::Observed(&topology), controller, &selection, shell)
+                    .await
+            }));
+        }
+    };
     let files = project.files()?;
     selection.consumer =
         selection.consumer.map(|name| named_consumer(&files, &name).unwrap_or(name));
@@ -144,15 +156,23 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
                 controller.system()
             ));
         }
-        let result = execute(command, &files, &controller, &selection, shell).await;
+        let result =
+            execute(command, Consumers::Declared(&files), &controller, &selection, shell).await;
         controller.transport().close(CLOSE_TIMEOUT).await;
         result
     })
 }
 
+/// Where the list of consumers comes from.
+#[derive(Clone, Copy)]
+enum Consumers<'a> {
+    Declared(&'a MeshFiles),
+    Observed(&'a Topology),
+}
+
 async fn execute(
     command: &Command,
-    files: &MeshFiles,
+    consumers: Consumers<'_>,
     controller: &Connection,
     selection: &Selection,
     shell: &mut Shell,
@@ -184,8 +204,11 @@ async fn execute(
                 let summary = printer.record(&entry);
                 printer.print(&Change { outcome, summary, refusal });
             };
-            dead_letters::replay(controller, files.composition().topology(), selection, visit)
-                .await?;
+            let topology = match consumers {
+                Consumers::Declared(files) => files.composition().topology(),
+                Consumers::Observed(topology) => topology,
+            };
+            dead_letters::replay(controller, topology, selection, visit).await?;
         }
         Command::Drop(_) => {
             let visit = |entry| {
@@ -197,6 +220,7 @@ async fn execute(
     }
     // A removed module may still have dead letters, so the name is checked only if it has none.
     if let Some(consumer) = selection.consumer.as_ref().filter(|_| printer.count == 0)
+        && let Consumers::Declared(files) = consumers
         && !files.mesh().modules().any(|module| module.manifest.name.as_str() == consumer.as_str())
     {
         files.user(&consumer.as_str().replace('_', "."))?;
@@ -244,7 +268,9 @@ impl Printer<'_> {
 impl From<ScanError> for Failure {
     fn from(error: ScanError) -> Self {
         let hint = match &error {
-            ScanError::Missing => "run `mesh up` or `mesh apply` first",
+            ScanError::Missing => {
+                "run `mesh up` or `mesh apply` first; with --url, start a service"
+            }
             ScanError::Transport(error) => match error.kind() {
                 ErrorKind::Full => {
                     "a replay needs space: raise the limits under `[bus.events]`, run `mesh apply`, \

@@ -10,6 +10,8 @@ mod check;
 #[cfg(unix)]
 mod conformance;
 #[cfg(unix)]
+mod consumer;
+#[cfg(unix)]
 mod context;
 #[cfg(unix)]
 mod controller;
@@ -57,6 +59,8 @@ pub(crate) enum Command {
     Check(check::Check),
     #[cfg(unix)]
     Conformance(conformance::ConformanceArgs),
+    #[cfg(unix)]
+    Consumer(consumer::ConsumerArgs),
     #[cfg(unix)]
     Context(context::ContextArgs),
     #[cfg(unix)]
@@ -108,6 +112,8 @@ impl Command {
             Self::Check(args) => check::run(args, shell),
             #[cfg(unix)]
             Self::Conformance(args) => conformance::run(args, shell),
+            #[cfg(unix)]
+            Self::Consumer(args) => consumer::run(args, shell),
             #[cfg(unix)]
             Self::Context(args) => context::run(args, shell),
             #[cfg(unix)]

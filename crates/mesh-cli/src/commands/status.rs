@@ -8,17 +8,18 @@ use clap::Args;
 use mesh_bus::cluster::MemberState;
 use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, StreamStatus};
 use mesh_bus::monitor::Varz;
+use mesh_bus::standalone;
 use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
 use mesh_deploy::{Member, Server};
 use serde::Serialize;
 
-use crate::args::MeshArgs;
 use crate::runtime::until_interrupted;
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG, WARNING};
 use crate::shell::table::cell;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
+use crate::standalone::{Bus, BusArgs};
 use crate::view::changes::{consumer_name, write_change};
 use crate::view::nodes::Nodes;
 
@@ -41,21 +42,17 @@ pub(crate) struct StatusArgs {
     #[arg(long, short)]
     watch: bool,
     #[command(flatten)]
-    mesh: MeshArgs,
+    bus: BusArgs,
     /// Do not warn about dead letters from before this RFC 3339 time.
     #[arg(long, value_name = "TIME")]
     ignore_dead_letters_before: Option<Timestamp>,
 }
 
 pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let project = args.mesh.project(shell)?;
+    let bus = args.bus.select(shell)?;
     until_interrupted(async {
         loop {
-            let result = project
-                .status(args.ignore_dead_letters_before)
-                .await
-                .map(Output)
-                .map_err(Failure::from);
+            let result = inspect(&bus, args.ignore_dead_letters_before).await.map(Output);
             if !args.watch {
                 let output = result?;
                 shell.print(&output)?;
@@ -75,6 +72,20 @@ pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure>
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     })
+}
+
+async fn inspect(
+    bus: &Bus,
+    ignore_before: Option<Timestamp>,
+) -> Result<mesh_deploy::Status, Failure> {
+    match bus {
+        Bus::Managed(project) => Ok(project.status(ignore_before).await?),
+        Bus::Standalone(bus) => {
+            let status =
+                bus.with_controller(async |it| standalone::status(it, ignore_before).await);
+            Ok(status.await?.into())
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]

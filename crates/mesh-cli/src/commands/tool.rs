@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use mesh_core::catalog::CatalogEntry;
+use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
+use mesh_core::name::NameError;
 use mesh_core::text::Printable;
 use mesh_core::time::parse_duration;
 use mesh_core::tool::ToolFailure;
@@ -19,6 +21,7 @@ use crate::client::{
 use crate::runtime::until_interrupted;
 use crate::shell::style::STRONG;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, json, table};
+use crate::standalone::{Standalone, UrlArgs};
 
 /// How long `call` waits for the catalogue, which it can work without.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,6 +65,8 @@ struct Call {
     timeout: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,
+    #[command(flatten)]
+    url: UrlArgs,
 }
 
 pub(crate) fn run(args: &ToolArgs, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -78,10 +83,15 @@ pub(crate) fn run(args: &ToolArgs, shell: &mut Shell) -> Result<Exit, Failure> {
                 Ok(input) => input,
                 Err(error) => return Ok(report(error, CallErrorKind::Invalid, shell)),
             };
-            let send = async |client: &Client| call(client, args, &input).await;
-            with_client(&args.client, shell, send, |output, shell| {
+            let print = |output: Box<RawValue>, shell: &mut Shell| {
                 shell.print_raw(format!("{}\n", json::compact(&output)).as_bytes()).map(drop)
-            })
+            };
+            let send = async |client: &Client| call(client, args, &input).await;
+            match args.url.select(args.client.given()) {
+                Ok(Some(bus)) => finish(call_standalone(&bus, args, &input), shell, print),
+                Ok(None) => with_client(&args.client, shell, send, print),
+                Err(error) => Ok(report(error, CallErrorKind::Connection, shell)),
+            }
         }
     }
 }
@@ -107,8 +117,32 @@ fn with_client<T>(
         client.close().await;
         result
     };
+    finish(connect_and_request, shell, print)
+}
+
+/// A standalone bus has no catalogue, and does not check who the caller is.
+async fn call_standalone(
+    bus: &Standalone,
+    args: &Call,
+    input: &RawValue,
+) -> Result<Box<RawValue>, CallError> {
+    let invalid =
+        |error: NameError| Failure::new(error.to_string(), "this is a bug; please report it");
+    let caller = Principal::Person { name: "operator".parse().map_err(invalid)? };
+    let client = Client::new(bus.connect(caller).await?)?;
+    let result = client.call(&args.tool, input, args.timeout.unwrap_or(DEFAULT_TIMEOUT)).await;
+    client.close().await;
+    result
+}
+
+/// Awaits `request`, and prints its result.
+fn finish<T>(
+    request: impl Future<Output = Result<T, CallError>>,
+    shell: &mut Shell,
+    print: impl FnOnce(T, &mut Shell) -> Result<(), Failure>,
+) -> Result<Exit, Failure> {
     until_interrupted(async {
-        match connect_and_request.await {
+        match request.await {
             Ok(output) => print(output, shell).map(|()| Exit::Success),
             Err(CallError { kind, message, hint, failure }) => {
                 shell.print_error(&FailedCall {

@@ -200,3 +200,18 @@ fn full_tier_many_errors_on_one_line_take_linear_time() {
     dir.write("a.toml", format!("name = 'a'\nversion = '1'\nemits = {events:?}"));
     assert!(dir.run("check a.toml").1.ends_with("failed: 20000 errors, 0 warnings in 1 file\n"));
 }
+
+#[test]
+fn schemas_must_be_valid_and_belong_to_an_emitted_event() {
+    let dir = valid_mesh("check-schemas");
+    dir.write("modules/shop.toml", format!("{SHOP}[schemas]\nsold = '{{\"const\": null}}'"));
+    assert_check(&dir, "", 0, &[]);
+    for entry in
+        ["sold = { type = 'text' }", "sold = { '$ref' = '#/x' }", "sold = '{'", "sent = {}"]
+    {
+        dir.write("modules/shop.toml", format!("{SHOP}[schemas]\n{entry}"));
+        assert_check(&dir, "modules/shop.toml", 1, &["modules/shop.toml:6:8 bad-schema"]);
+    }
+    dir.write("modules/stock.toml", STOCK.replace("{ name", "{ input = { required = 1 }, name"));
+    assert_check(&dir, "modules/stock.toml", 1, &["modules/stock.toml:4:20 bad-schema"]);
+}

@@ -40,7 +40,10 @@ const README: &str = include_str!("../../README.md");
 fn program() -> Command {
     let mut program = Command::new(env!("CARGO_BIN_EXE_mesh"));
     program.stdin(Stdio::null());
-    program.env_remove("MESH_CONTEXT").env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
+    program
+        .env_remove("MESH_CONTEXT")
+        .env_remove("MESH_URL")
+        .env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
     for name in ["CI", "MESH_CREDENTIAL", "MESH_LOG", "NO_COLOR", "CLICOLOR", "CLICOLOR_FORCE"] {
         program.env_remove(name);
     }

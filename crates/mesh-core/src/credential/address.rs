@@ -3,7 +3,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use super::Protocol;
 use super::{Host, Server, UrlErrorKind};
+use crate::name::InstanceName;
 
 /// The host and port of a server. The text form is `host:port`, with brackets around an IPv6
 /// address.
@@ -15,6 +17,22 @@ pub struct ServerAddress {
     pub host: Host,
     /// The TCP port.
     pub port: u16,
+}
+
+impl ServerAddress {
+    /// Returns an ID for the mesh on this server, for use where no credential gives one.
+    #[must_use]
+    pub fn mesh_id(&self, protocol: &Protocol) -> Option<InstanceName> {
+        let host = self.host.to_string().to_ascii_lowercase();
+        let vhost = match protocol {
+            Protocol::Amqp { vhost } => vhost.as_str(),
+            Protocol::Nats => "",
+        };
+        // The hash keeps names distinct, although the readable part is sanitised and truncated.
+        let hash = siphasher::sip::SipHasher24::new().hash(format!("{host}/{vhost}").as_bytes());
+        let host = host.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        InstanceName::new(format!("{}-{host:.32}-{hash:016x}", self.port)).ok()
+    }
 }
 
 impl FromStr for ServerAddress {

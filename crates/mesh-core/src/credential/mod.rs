@@ -289,15 +289,11 @@ impl Credential {
         if self.mesh.is_some() {
             return self.mesh.clone();
         }
-        let (host, port) = (server.host().to_string().to_ascii_lowercase(), server.port());
-        let vhost = match &self.url {
-            BrokerUrl::Amqps { vhost, .. } => vhost.as_str(),
-            _ => "",
+        let protocol = match &self.url {
+            BrokerUrl::Amqps { vhost, .. } => Protocol::Amqp { vhost: vhost.clone() },
+            _ => Protocol::Nats,
         };
-        // The hash keeps names distinct, although the readable part is sanitised and truncated.
-        let hash = siphasher::sip::SipHasher24::new().hash(format!("{host}/{vhost}").as_bytes());
-        let host = host.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-        InstanceName::new(format!("{port}-{host:.32}-{hash:016x}")).ok()
+        ServerAddress::from(server).mesh_id(&protocol)
     }
 
     /// Returns the principal.

@@ -386,6 +386,12 @@ pub enum EventIdError {
 }
 
 impl EventId {
+    /// Returns the UUIDv8 for the first 16 bytes of a hash.
+    #[must_use]
+    pub fn from_hash(hash: [u8; 16]) -> Self {
+        Self(uuid::Builder::from_custom_bytes(hash).into_uuid().to_string().into())
+    }
+
     /// Validates `text`.
     ///
     /// # Errors

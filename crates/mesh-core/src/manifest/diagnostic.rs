@@ -590,6 +590,9 @@ impl DiagnosticKind {
                     ToolRefError::Module(error) | ToolRefError::Tool(error) => name_hint(error),
                 },
                 Self::Schema(error) => match error {
+                    SchemaError::Json(_) => "write it like `{ type = \"object\" }`",
+                    SchemaError::NotEmitted => "use a name from `emits`, in quotes if it has dots",
+                    SchemaError::Invalid(_) => "correct the schema",
                     SchemaError::Date => "put it in quotes",
                     SchemaError::NotFinite => "use a finite number or a string",
                     SchemaError::NotAnObject => "set that type, or remove `type`",

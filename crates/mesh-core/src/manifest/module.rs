@@ -1,5 +1,6 @@
 //! Module manifests.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub struct ModuleManifest {
     pub sdk: Option<SdkName>,
     /// The events that the module emits.
     pub emits: Vec<EventName>,
+    /// The JSON Schemas of some or all of those events. They are documentation, and not enforced.
+    pub schemas: BTreeMap<EventName, JsonText>,
     /// The events that the module consumes.
     pub consumes: Vec<EventPattern>,
     /// The tools that the module calls.
@@ -127,7 +130,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         &["name", "version"],
         &[
             "emits", "consumes", "calls", "tools", "provides", "requires", "claims", "delivery",
-            "run", "sdk",
+            "run", "sdk", "schemas",
         ],
     );
     let name = read_module_name(&root.get("name"));
@@ -164,6 +167,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     // The fields that use `?` come last, so that an early return cannot skip the checks of the
     // others.
     Some(ModuleManifest {
+        schemas: read_schemas(&root.get("schemas"), &emits),
         emits,
         calls,
         sdk: root.get("sdk").parse(),
@@ -201,6 +205,17 @@ fn reject_reserved(field: &Field<'_>, tool: &ToolName) {
     if is_reserved_tool(tool.as_str()) {
         field.error(DiagnosticKind::ReservedTool(tool.to_string()));
     }
+}
+
+fn read_schemas(table: &Field<'_>, emits: &[EventName]) -> BTreeMap<EventName, JsonText> {
+    let read = |key: &str| {
+        let field = table.get(key);
+        let event = emits.iter().find(|event| event.as_str() == key);
+        let event = field.check(event.ok_or(SchemaError::NotEmitted))?;
+        Some((event.clone(), read_json(&field, Ok)?))
+    };
+    let keys = table.table().into_iter().flat_map(DeTable::keys);
+    keys.filter_map(|key| read(key.get_ref())).collect()
 }
 
 fn read_tool(table: &Field<'_>) -> Option<Tool> {
@@ -290,7 +305,7 @@ impl fmt::Display for ToolRef {
     }
 }
 
-/// The error for a table that is not valid JSON or not a valid tool schema.
+/// The error for a table that is not valid JSON or not a valid schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SchemaError {
@@ -306,17 +321,28 @@ pub enum SchemaError {
     /// `properties` that is not a table.
     #[error("`properties` must be a table")]
     Properties,
+    /// A string that does not contain a JSON object. Holds the parser's message.
+    #[error("expected a table, or a JSON object in a string: {0}")]
+    Json(String),
+    /// A key of `[schemas]` that is not in `emits`.
+    #[error("the module does not emit this event")]
+    NotEmitted,
+    /// A violation of the JSON Schema specification, which `mesh check` reports.
+    #[error("invalid JSON Schema: {0}")]
+    Invalid(String),
 }
 
 type JsonObject = Map<String, Value>;
 
-/// Converts a table to JSON and applies `adjust`. An absent table is an empty object.
+/// Reads a JSON object from a table or a string, and applies `adjust`. The default is empty.
 fn read_json(
     field: &Field<'_>,
     adjust: fn(JsonObject) -> Result<JsonObject, SchemaError>,
 ) -> Option<JsonText> {
     let object = match field.value {
         None => Ok(Map::new()),
+        Some(DeValue::String(text)) => crate::json::from_slice(text.as_bytes())
+            .map_err(|error| SchemaError::Json(error.to_string())),
         Some(_) => json_object(field.table()?),
     };
     let encode = |object| JsonText::from_value(&object).map_err(|_| SchemaError::NotFinite);

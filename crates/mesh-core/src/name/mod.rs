@@ -270,6 +270,22 @@ impl ToolName {
     }
 }
 
+impl NodeName {
+    /// Returns `standalone`, the node of every module that connects by URL.
+    #[must_use]
+    pub fn standalone() -> Self {
+        Self("standalone".into())
+    }
+}
+
+impl InstanceName {
+    /// Returns `standalone`, the name under which such a module does the controller's work.
+    #[must_use]
+    pub fn standalone() -> Self {
+        Self("standalone".into())
+    }
+}
+
 impl ConsumerName {
     /// Returns the name of a module's event consumer, `<node>_<module>`.
     #[must_use]

@@ -7,7 +7,7 @@ use super::{ErrorKind, Operation, TransportError};
 use crate::message::Message;
 use crate::subject::{Filter, Subject};
 use crate::time::Timestamp;
-use crate::topology::{ConsumerRef, StreamName, Topology};
+use crate::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 
 /// Management of streams and consumers, available only to the controller.
 ///
@@ -55,6 +55,8 @@ pub trait Administration: Send + Sync + fmt::Debug {
     ///
     /// - `list_returns_all_resources`: the list includes resources that are not in any topology.
     ///   \[`Reconcile`, else `Unsupported`, and resources can only be inspected by name]
+    ///
+    /// A standalone AMQP connection lists the event consumers that such connections have created.
     async fn list(&self) -> Result<Vec<Resource>, TransportError>;
 
     /// Reads one stored message without consuming it.
@@ -95,6 +97,12 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// - `retire_removes_consumer`: other consumers are unaffected.
     /// - `retire_returns_false_if_absent`.
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError>;
+
+    /// Removes the filters of `spec` from its consumer, on a broker where
+    /// [`reconcile`](Self::reconcile) cannot. Optional: only a standalone bus on AMQP uses it.
+    async fn unbind(&self, _spec: &ConsumerSpec) -> Result<(), TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Retire))
+    }
 
     /// Pauses or resumes a consumer's deliveries. A paused consumer accumulates messages until it is
     /// resumed, even across restarts. Fails with `NotFound` if the consumer does not exist.

@@ -5,8 +5,8 @@ use std::fs::DirBuilder;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
+use mesh_core::name::InstanceName;
 use mesh_core::port::Connection;
 use mesh_core::store::StoreErrorKind;
 use mesh_store::{OpenError, Store, StoreOptions};
@@ -17,12 +17,10 @@ use super::ConnectError;
 /// environment variable.
 pub(super) async fn attach_store(
     connection: Connection,
-    credential: &Credential,
+    mesh: Option<InstanceName>,
     env: impl Fn(&'static str) -> Option<OsString> + Send,
 ) -> Result<Connection, ConnectError> {
-    let (Principal::Module { node, module }, Some(mesh)) =
-        (connection.principal(), credential.mesh_id())
-    else {
+    let (Principal::Module { node, module }, Some(mesh)) = (connection.principal(), mesh) else {
         return Ok(connection);
     };
     let file = format!("{node}.{module}.db");
@@ -82,6 +80,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::Path;
 
+    use mesh_core::credential::Credential;
     use mesh_testkit::fixtures::{controller, module};
     use mesh_transport_mem::InMemoryExactBroker;
     use mesh_transport_util::SystemClock;
@@ -100,7 +99,7 @@ mod tests {
         let connection = InMemoryExactBroker::new(Arc::new(SystemClock::new())).connect(principal);
         let credential = credential("tls://u:p@h").with_mesh("shop".parse().unwrap());
         let env = |name| env.iter().find(|(set, _)| *set == name).map(|(_, path)| path.into());
-        Ok(attach_store(connection, &credential, env).await?.dedup_store().is_some())
+        Ok(attach_store(connection, credential.mesh_id(), env).await?.dedup_store().is_some())
     }
 
     #[tokio::test]

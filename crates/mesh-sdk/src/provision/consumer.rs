@@ -4,6 +4,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use mesh_core::identity::{Instance, Principal};
+use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::ProvisionName;
 use mesh_core::provision::{GrantedCredential, Handover, MAX_HANDOVER_BYTES, ProvisionKey};
 use serde::de::DeserializeOwned;
@@ -34,8 +35,19 @@ impl Provisions {
     /// Returns an [`OpenProvisionsError`] if the variable is not set or the principal is not a
     /// module.
     pub fn from_env<S: Scope>(broker: &Broker<S>) -> Result<Self, OpenProvisionsError> {
-        let dir = env::var_os(PROVISIONS_ENV_VAR).filter(|dir| !dir.is_empty());
-        Self::from_dir(broker, dir.ok_or(OpenProvisionsError::EnvNotSet)?)
+        Self::from_dir(broker, dir_from_env()?)
+    }
+
+    /// Like [`from_env`](Self::from_env), for a module that has not connected yet.
+    ///
+    /// # Errors
+    /// Fails like `from_env`.
+    pub fn for_module(
+        principal: &Principal,
+        manifest: &ModuleManifest,
+    ) -> Result<Self, OpenProvisionsError> {
+        let requires = manifest.requires.iter().map(|required| required.provision.clone());
+        Self::new(dir_from_env()?, principal, requires.collect())
     }
 
     /// Reads from `dir`. `broker` must have been built with the module's manifest.
@@ -46,12 +58,19 @@ impl Provisions {
         broker: &Broker<S>,
         dir: impl Into<PathBuf>,
     ) -> Result<Self, OpenProvisionsError> {
-        let consumer = match broker.principal().clone() {
+        Self::new(dir.into(), broker.principal(), broker.0.settings.requires.clone())
+    }
+
+    fn new(
+        dir: PathBuf,
+        principal: &Principal,
+        requires: Vec<ProvisionName>,
+    ) -> Result<Self, OpenProvisionsError> {
+        let consumer = match principal.clone() {
             Principal::Module { node, module } => Instance { node, module },
             principal => return Err(OpenProvisionsError::NotAModule { principal }),
         };
-        let requires = broker.0.settings.requires.clone();
-        Ok(Self { dir: dir.into(), consumer, requires })
+        Ok(Self { dir, consumer, requires })
     }
 
     /// Reads and deserializes the current credential for `provision`. Use
@@ -109,6 +128,11 @@ impl Provisions {
         }
         Ok(handover.into_granted())
     }
+}
+
+fn dir_from_env() -> Result<PathBuf, OpenProvisionsError> {
+    let dir = env::var_os(PROVISIONS_ENV_VAR).filter(|dir| !dir.is_empty());
+    dir.map(PathBuf::from).ok_or(OpenProvisionsError::EnvNotSet)
 }
 
 /// Reads at most one byte more than the size limit, so that the caller can detect an oversized

@@ -41,7 +41,7 @@ async fn rejected_event_is_dead_lettered_immediately() {
     let (fixture, audit) = Fixture::with_audit().await;
     audit.subscribe("mail.sent", |event| ready(event.decode::<u64>().map(drop))).await.unwrap();
     fixture.publish("not a number").await;
-    fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "data: invalid type").await;
+    fixture.expect_dead_letter(DeadLetterReason::Undecodable, 1, "data: invalid type").await;
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ const DEDUP_LIMITS: (usize, Duration) = (10_000_000, Duration::from_hours(7 * 24
 /// decorator. Clones share their state.
 ///
 /// The source [imitates RabbitMQ](mesh_transport_mem::InMemoryDurableBrokerBuilder::like_rabbitmq),
-/// and the target imitates NATS. `TestMesh::with_cutover` in `mesh-testkit` has an example.
+/// and the target imitates NATS. Tests of services use it through `TestMesh::with_cutover`.
 #[derive(Debug, Clone)]
 pub struct Rehearsal {
     source: InMemoryMesh,

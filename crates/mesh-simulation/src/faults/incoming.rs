@@ -37,7 +37,10 @@ impl Context {
         if let Some(observer) = &self.observer {
             let event = TraceEvent::new(self.link.clock.monotonic(), &self.link.principal, kind);
             observer.record(match message {
-                Some(message) => event.with_message(message.subject(), message.headers()),
+                Some(message) => TraceEvent {
+                    payload: Some(message.payload().clone()),
+                    ..event.with_message(message.subject(), message.headers())
+                },
                 None => event,
             });
         }

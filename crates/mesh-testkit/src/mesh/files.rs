@@ -13,7 +13,7 @@ use mesh_transport_mem::User;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SetupError {
-    /// The mesh file is invalid.
+    /// The mesh file is invalid, or a service calls a tool that no other service has.
     #[error("{0}")]
     Mesh(Diagnostics),
     /// Some manifests are invalid. In production, their modules would get no broker user.
@@ -28,6 +28,9 @@ pub enum SetupError {
         #[source]
         error: std::io::Error,
     },
+    /// A service is invalid or cannot start.
+    #[error(transparent)]
+    Service(#[from] mesh_service::Error),
     /// The in-memory broker rejected the configuration.
     #[error(transparent)]
     Broker(#[from] TransportError),

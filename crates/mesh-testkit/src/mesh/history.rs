@@ -1,19 +1,28 @@
 //! Queries and assertions on the event log of a [`TestMesh`](super::TestMesh).
 
+use std::any::type_name;
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::event::EventId;
 use mesh_core::identity::Instance;
-use mesh_core::manifest::Mesh;
+use mesh_core::manifest::{AssignedModule, Mesh};
+use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{AckKind, ErrorKind, TransportError};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::MeshSubject;
+use mesh_service::Event;
+use serde::de::DeserializeOwned;
 
+use super::fail;
 use crate::trace::{RequestOutcome, TraceEvent, TraceKind};
 
 /// The history of a mesh up to a call of [`settle`](super::TestMesh::settle). `Display` prints all of it.
+///
+/// # Panics
+/// Every method that takes the name of an event, tool or module panics if no manifest declares the
+/// name and the test never used it. A misspelt name therefore cannot pass for "nothing happened".
 #[derive(Debug, Clone)]
 pub struct History {
     pub(super) entries: Vec<TraceEvent>,
@@ -47,13 +56,31 @@ impl History {
 
     /// Returns the traces of all events with a name such as `shop.order.placed`, in publishing order.
     /// The name `>` selects every event.
+    #[track_caller]
     #[must_use]
     pub fn events(&self, name: &str) -> Vec<EventTrace<'_>> {
+        if name != ">" {
+            self.assert_known("event", name, &declared_events(&self.mesh));
+        }
         let published = self.entries.iter().filter(|entry| {
             matches!(entry.kind, TraceKind::Appended(appended) if !appended.duplicate)
                 && (name == ">" || is_named(entry, name))
         });
         published.filter_map(|entry| Some(self.event(&entry.key.as_ref()?.id))).collect()
+    }
+
+    /// Returns the payloads of the events of type `E`, in publishing order. An event that was
+    /// published again with the same ID, as by a retried handler, appears once.
+    ///
+    /// # Panics
+    /// Panics if a payload is not a valid `E`.
+    #[track_caller]
+    #[must_use]
+    pub fn published<E: Event + DeserializeOwned>(&self) -> Vec<E> {
+        let mut seen = BTreeSet::new();
+        let mut traces = self.events(E::NAME);
+        traces.retain(|trace| seen.insert(trace.id().to_owned()));
+        traces.iter().map(EventTrace::payload).collect()
     }
 
     /// Returns the trace of the only event with this name.
@@ -75,8 +102,10 @@ impl History {
 
     /// Returns one item per reply of a tool such as `mail.count`: `None` for success, or the tool's failure.
     /// Requests without a reply are in [`failures`](Self::failures).
+    #[track_caller]
     #[must_use]
     pub fn replies(&self, tool: &str) -> Vec<Option<&ToolFailure>> {
+        self.assert_known("tool", tool, &declared_tools(&self.mesh));
         let replies =
             self.entries.iter().filter(|entry| is_named(entry, tool)).filter_map(|entry| {
                 match &entry.kind {
@@ -139,6 +168,43 @@ impl History {
         }
         assert!(self.backlogs.is_empty(), "events are pending\n{self}");
     }
+
+    #[track_caller]
+    fn assert_known(&self, kind: &str, name: &str, declared: &BTreeSet<String>) {
+        let is_known =
+            declared.contains(name) || self.entries.iter().any(|entry| is_named(entry, name));
+        assert!(is_known, "unknown {kind} {name}; expected one of: {}", list(declared));
+    }
+}
+
+/// Returns the events that the modules emit, and those that they consume by name from modules
+/// outside the mesh.
+pub(super) fn declared_events(mesh: &Mesh) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for AssignedModule { manifest, .. } in mesh.modules() {
+        names.extend(manifest.emits.iter().map(|event| format!("{}.{event}", manifest.name)));
+        for pattern in &manifest.consumes {
+            if let Some((emitter, _)) = split_event_name(pattern.as_str())
+                && mesh.module(&emitter).is_none()
+            {
+                names.insert(pattern.as_str().to_owned());
+            }
+        }
+    }
+    names
+}
+
+/// Splits `<module>.<event>`. Returns `None` for a pattern or an invalid name.
+pub(super) fn split_event_name(name: &str) -> Option<(ModuleName, EventName)> {
+    let (module, event) = name.split_once('.')?;
+    Some((module.parse().ok()?, event.parse().ok()?))
+}
+
+fn declared_tools(mesh: &Mesh) -> BTreeSet<String> {
+    let names = mesh.modules().flat_map(|AssignedModule { manifest, .. }| {
+        manifest.tools.iter().map(|tool| format!("{}.{}", manifest.name, tool.name))
+    });
+    names.collect()
 }
 
 impl Display for History {
@@ -192,6 +258,18 @@ impl<'a> EventTrace<'a> {
         self.id.as_str()
     }
 
+    /// Decodes the event's payload.
+    ///
+    /// # Panics
+    /// Panics if the payload is not a valid `T`.
+    #[must_use]
+    pub fn payload<T: DeserializeOwned>(&self) -> T {
+        let payload = self.entries().find_map(|entry| entry.payload.as_deref());
+        serde_json::from_slice(payload.unwrap_or_default()).unwrap_or_else(|error| {
+            fail(&format!("cannot decode the payload as {}: {error}\n{self}", type_name::<T>()))
+        })
+    }
+
     /// Returns the entries, oldest first.
     pub fn entries(&self) -> impl Iterator<Item = &'a TraceEvent> + '_ {
         self.entries.iter().copied()
@@ -224,8 +302,15 @@ impl<'a> EventTrace<'a> {
     }
 
     /// Returns the number of deliveries to `module`, including those that ran no handler.
+    ///
+    /// # Panics
+    /// Panics if the mesh has no such module.
+    #[track_caller]
     #[must_use]
     pub fn deliveries(&self, module: &str) -> usize {
+        let mesh = &self.history.mesh;
+        let is_known = mesh.instances().any(|instance| is_module(&instance, module));
+        assert!(is_known, "unknown module {module}; expected one of: {}", list(mesh.instances()));
         let receivers = self.actors(|kind| matches!(kind, TraceKind::Delivered { .. }));
         receivers.filter(|instance| is_module(instance, module)).count()
     }

@@ -1,54 +1,35 @@
 //! An in-memory mesh for testing application modules.
 //!
-//! [`TestMesh`] is built from your mesh file and manifests, so it enforces the same permissions as
-//! production. A test registers handlers, publishes events, calls [`settle`](TestMesh::settle) and
+//! [`TestMesh`] is built from your services or your mesh file, and enforces the same permissions as
+//! production. A test starts services, publishes events, calls [`settle`](TestMesh::settle) and
 //! then makes assertions on the returned [`History`].
 //!
 //! Time is virtual, so retries with backoff complete immediately. Tests are deterministic on
 //! tokio's current-thread runtime, which is the default of `#[tokio::test]`.
 //!
 //! ```
-//! use mesh_core::dead_letter::DeadLetterReason;
-//! use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeError};
-//! use mesh_testkit::mesh::{Source, TestMesh};
+//! use mesh_service::{Context, Event, Service};
+//! use mesh_testkit::mesh::TestMesh;
 //!
-//! // Production code calls this with a broker that is connected to NATS or RabbitMQ.
-//! async fn serve(mail: &Broker) -> Result<(), SubscribeError> {
-//!     let handler = |order: ReceivedEvent| async move {
-//!         let to: String = order.decode()?;
-//!         if to.is_empty() {
-//!             return Err(HandlerError::retry("no address yet"));
-//!         }
-//!         Ok(())
-//!     };
-//!     mail.subscribe("shop.order.placed", handler).await
+//! #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+//! struct OrderPlaced(u32);
+//!
+//! impl Event for OrderPlaced {
+//!     const NAME: &str = "shop.order.placed";
+//! }
+//!
+//! async fn send_receipt(_: Context, _: OrderPlaced) -> mesh_service::Result {
+//!     Ok(())
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let mesh = "
-//!     nodes = [{ name = 'n1' }]
-//!     assignments = [
-//!         { module = 'shop', manifest = 'shop.toml', nodes = ['n1'] },
-//!         { module = 'mail', manifest = 'mail.toml', nodes = ['n1'] },
-//!     ]";
-//! let shop = "name = 'shop'\nversion = '1'\nemits = ['order.placed']";
-//! let mail = "name = 'mail'\nversion = '1'\nconsumes = ['shop.order.*']";
-//! let mesh = TestMesh::from_sources(
-//!     Source { file: "mesh.toml", text: mesh },
-//!     &[Source { file: "shop.toml", text: shop }, Source { file: "mail.toml", text: mail }],
-//! )
-//! .await?;
-//! serve(&mesh.broker("mail")).await?;
-//!
-//! let shop = mesh.broker("shop");
-//! let bob = shop.publish("order.placed", "bob").await?;
-//! let empty = shop.publish("order.placed", "").await?;
+//! let mesh = TestMesh::run([Service::new("mail").on(send_receipt)]).await?;
+//! let order = mesh.publish(&OrderPlaced(7)).await?;
 //! let history = mesh.settle().await;
 //!
-//! history.event(&bob.id).assert_handled_by(&["mail"]);
-//! history.event(&empty.id).assert_dead_lettered("mail", DeadLetterReason::MaxAttempts);
-//! assert_eq!(history.event(&empty.id).deliveries("mail"), 10);
+//! history.event(&order.id).assert_handled_by(&["mail"]);
+//! assert_eq!(history.published::<OrderPlaced>(), [OrderPlaced(7)]);
 //! # Ok(())
 //! # }
 //! ```
@@ -71,17 +52,35 @@
 //! the next timer. It returns when no running module has pending events, active handlers or open
 //! requests.
 //!
-//! Handlers must use the mesh's clock for delays. `settle` cannot wait for sockets, threads or
-//! tokio's timers, so replace external services with fakes. A handler that never returns times out on
-//! every attempt, and its event is dead-lettered.
+//! The clock stands still while a handler waits for a socket, a thread or one of tokio's timers, up to
+//! the [I/O timeout](TestMesh::with_io_timeout). Concurrent handlers complete such I/O in any order.
+//! `settle` does not wait for a task that outlives the handler that spawned it.
 
+mod cutover;
 mod files;
 mod history;
+pub(crate) mod property;
+mod running;
+mod services;
 mod test_mesh;
 
+pub use cutover::{CutoverStep, RehearsalError};
 pub use files::{SetupError, in_memory_user};
 pub use history::{EventTrace, History};
+pub use mesh_core::dead_letter::DeadLetterReason;
 pub use mesh_cutover::Phase;
 pub use mesh_policy::compose::Source;
 pub use mesh_simulation::cutover::Rehearsal;
+pub use property::run_case;
 pub use test_mesh::TestMesh;
+
+/// Unwraps the result of a step that fails only if the test itself is wrong.
+fn or_fail<T>(operation: &str, result: Result<T, impl std::fmt::Display>) -> T {
+    result.unwrap_or_else(|error| fail(&format!("cannot {operation}: {error}")))
+}
+
+#[track_caller]
+#[expect(clippy::panic, reason = "test assertion")]
+fn fail(message: &str) -> ! {
+    panic!("{message}")
+}

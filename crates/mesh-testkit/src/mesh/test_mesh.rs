@@ -4,22 +4,26 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join_all, select};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::AssignedModule;
 use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, Position, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_policy::compose::{Composition, Source};
-use mesh_sdk::Broker;
+use mesh_sdk::{Broker, BrokerBuilder};
+use mesh_service::Handle;
 use mesh_simulation::cutover::Rehearsal;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
 use parking_lot::Mutex;
 
+use super::fail;
 use super::files::{self, SetupError};
 use super::history::{Backlog, History};
+use super::running::RunningHandlers;
 use crate::clock::{ManualClock, run_ready_tasks};
 use crate::faults::{Faults, Plan};
 use crate::fixtures::{module_name, node};
@@ -29,7 +33,11 @@ use crate::trace::{EventLog, TraceEvent, TraceKind};
 /// panic.
 const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// An in-memory mesh with a manual clock and the users and permissions that its files define.
+const DEFAULT_IO_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often, in real time, the mesh checks whether its handlers have completed their I/O.
+const IO_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// An in-memory mesh with a manual clock and the users and permissions of production.
 ///
 /// See the [module documentation](super) for an example.
 #[derive(Debug)]
@@ -37,12 +45,18 @@ pub struct TestMesh {
     clock: ManualClock,
     mesh: InMemoryMesh,
     composition: Composition,
-    log: EventLog,
+    pub(super) log: EventLog,
     faults: Faults,
-    brokers: Mutex<BTreeMap<Instance, Broker>>,
+    pub(super) brokers: Mutex<BTreeMap<Instance, Broker>>,
+    /// Keeps the services running.
+    pub(super) services: Mutex<BTreeMap<Instance, Handle>>,
+    /// Each broker needs its own seed, or two would generate the same event IDs.
+    next_seed: AtomicU64,
+    handlers: Arc<RunningHandlers>,
+    io_timeout: Duration,
     /// For each broker, the sequence number of the last dead letter in the log.
     dead_letters: Mutex<[u64; 2]>,
-    rehearsal: Option<Rehearsal>,
+    pub(super) rehearsal: Option<Rehearsal>,
 }
 
 impl TestMesh {
@@ -84,49 +98,50 @@ impl TestMesh {
             log: EventLog::default(),
             faults: Faults::new(Plan::default()),
             brokers: Mutex::default(),
+            services: Mutex::default(),
+            next_seed: AtomicU64::new(0),
+            handlers: Arc::default(),
+            io_timeout: DEFAULT_IO_TIMEOUT,
             dead_letters: Mutex::default(),
             rehearsal: None,
         })
     }
 
-    /// Runs the mesh on the two brokers of a [`Rehearsal`], so that a test can perform a cutover
-    /// under its own handlers. [`mesh`](Self::mesh) then returns the source broker.
-    ///
-    /// Call this before the first call to [`broker`](Self::broker).
-    ///
-    /// ```
-    /// use mesh_testkit::mesh::{Phase, Source, TestMesh};
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let file = "nodes = [{ name = 'n1' }]
-    ///     assignments = [{ module = 'shop', manifest = 'shop.toml', nodes = ['n1'] }]";
-    /// let shop = "name = 'shop'\nversion = '1'\nemits = ['sold']\nconsumes = ['shop.sold']";
-    /// let manifests = [Source { file: "shop.toml", text: shop }];
-    /// let mesh = TestMesh::from_sources(Source { file: "mesh.toml", text: file }, &manifests);
-    /// let (mesh, rehearsal) = mesh.await?.with_cutover().await?;
-    /// let (shop, cutover) = (mesh.broker("shop"), rehearsal.cutover());
-    /// shop.subscribe("shop.sold", |_| async { Ok(()) }).await?;
-    ///
-    /// mesh.run_until(cutover.arm()).await?;
-    /// let status = mesh.run_until(cutover.switch(&Default::default())).await?;
-    /// assert_eq!(status.phase, Phase::Switched);
-    /// let sold = mesh.run_until(shop.publish("sold", &())).await?;
-    /// mesh.settle().await.event(&sold.id).assert_handled_by(&["shop"]);
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// Runs the mesh on two brokers, so that a test can perform a [`cutover`](Self::cutover) under
+    /// its own handlers. [`mesh`](Self::mesh) then returns the source broker.
     ///
     /// # Errors
     /// Returns [`SetupError::Broker`] if an in-memory broker rejects the configuration.
-    pub async fn with_cutover(self) -> Result<(Self, Rehearsal), SetupError> {
+    ///
+    /// # Panics
+    /// Panics if a module has already started.
+    pub async fn with_cutover(self) -> Result<Self, SetupError> {
+        self.assert_not_started("with_cutover");
         let clock = Arc::new(self.clock.clone());
         let rehearsal = Rehearsal::start(self.composition.mesh().clone(), clock).await?;
         for mesh in [rehearsal.source(), rehearsal.target()] {
             mesh.reload(self.composition.users().iter().filter_map(files::in_memory_user))?;
         }
         let mesh = rehearsal.source().clone();
-        Ok((Self { mesh, rehearsal: Some(rehearsal.clone()), ..self }, rehearsal))
+        Ok(Self { mesh, rehearsal: Some(rehearsal), ..self })
+    }
+
+    pub(super) fn assert_not_started(&self, method: &str) {
+        assert!(
+            self.brokers.lock().is_empty(),
+            "`{method}` cannot affect modules that have started; \
+             call it after `from_services` or `from_file`, and before `start` or `broker`"
+        );
+    }
+
+    /// Sets how long, in real time, a handler that waits for I/O may run before the test panics.
+    /// Default: 10 s.
+    ///
+    /// With zero, the mesh does not wait for I/O, so a handler that hangs reaches its timeout in
+    /// virtual time. Use that to test timeouts.
+    #[must_use]
+    pub fn with_io_timeout(self, io_timeout: Duration) -> Self {
+        Self { io_timeout, ..self }
     }
 
     /// Returns the mesh, followed by the target of its cutover if it has one.
@@ -136,8 +151,6 @@ impl TestMesh {
 
     /// Injects the faults of `plan` into the mesh's connections. The event log records each
     /// operation as the module sees it.
-    ///
-    /// Call this before the first call to [`broker`](Self::broker).
     ///
     /// ```
     /// use mesh_testkit::faults::Plan;
@@ -173,8 +186,12 @@ impl TestMesh {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Panics
+    /// Panics if a module has already started.
     #[must_use]
     pub fn with_faults(mut self, plan: Plan) -> Self {
+        self.assert_not_started("with_faults");
         self.faults = Faults::new(plan);
         self
     }
@@ -249,16 +266,30 @@ impl TestMesh {
             Ok(connection) => connection,
             Err(error) => fail(&format!("cannot connect as {instance}: {error}")),
         };
-        let seed = brokers.len() as u64;
-        let builder = Broker::builder(connection).manifest(&assigned.manifest).seed(seed);
+        let configure = self.instrument(instance.clone());
+        let builder = configure(Broker::builder(connection).manifest(&assigned.manifest));
         match builder.build() {
             Ok(broker) => brokers.entry(instance).or_insert(broker).clone(),
             Err(error) => fail(&format!("cannot build the broker of {instance}: {error}")),
         }
     }
 
+    /// Returns a function that seeds a broker's IDs and tracks its handlers.
+    pub(super) fn instrument(
+        &self,
+        instance: Instance,
+    ) -> impl FnOnce(BrokerBuilder) -> BrokerBuilder + use<> {
+        let seed = self.next_seed.fetch_add(1, Ordering::Relaxed);
+        let handlers = Arc::clone(&self.handlers);
+        move |builder| {
+            builder.seed(seed).wrap_handlers(Arc::new(move |run| {
+                Box::pin(Arc::clone(&handlers).track(instance.clone(), run))
+            }))
+        }
+    }
+
     #[track_caller]
-    fn assigned(&self, module: &str) -> &AssignedModule {
+    pub(super) fn assigned(&self, module: &str) -> &AssignedModule {
         match self.composition.mesh().module(&module_name(module)) {
             Some(assigned) => assigned,
             None => {
@@ -272,7 +303,8 @@ impl TestMesh {
     /// Connects as `principal` with its production permissions, and records its operations in the
     /// event log.
     ///
-    /// Use this to act as a person, or to build a module's broker with custom options.
+    /// Use this to act as a person, or to build a module's broker with custom options. The mesh
+    /// does not wait for real I/O in the handlers of such a broker.
     ///
     /// # Errors
     /// Returns `Denied` if the files define no user for the principal.
@@ -288,37 +320,35 @@ impl TestMesh {
     ///
     /// # Panics
     /// Panics if work is pending but no timer is set, or if the mesh is still busy after a day of
-    /// virtual time. The message lists the pending work.
+    /// virtual time. The message lists the pending work. Also panics if a handler exceeds the
+    /// [I/O timeout](Self::with_io_timeout).
     pub async fn settle(&self) -> History {
         let deadline = self.clock.monotonic().saturating_add(MAX_VIRTUAL_TIME);
         loop {
             self.run_until_idle().await;
-            let mut backlogs = Vec::new();
-            for mesh in self.meshes() {
-                backlogs.extend(Self::backlogs(mesh).await);
-            }
+            let backlogs = self.all_backlogs().await;
             let requests = self.log.read(open_requests);
             let is_idle = requests == 0 && !backlogs.iter().any(|backlog| backlog.is_running);
-            if let Some(due) = self.clock.next_deadline().filter(|due| !is_idle && *due <= deadline)
-            {
-                self.clock.advance(due - self.clock.monotonic()).await;
+            if !is_idle && self.fire_next_timer(deadline) {
                 continue;
             }
-            for (index, mesh) in self.meshes().enumerate() {
-                self.log_dead_letters(index, mesh).await;
-            }
-            let mut entries = self.log.read(<[_]>::to_vec);
-            // Drop the `Appending` entries: each is followed by an entry with the result of the
-            // append, which is all that the history needs.
-            entries.retain(|entry| !matches!(entry.kind, TraceKind::Appending));
-            let history = History { entries, backlogs, mesh: self.composition.mesh().clone() };
-            assert!(
-                is_idle,
-                "the mesh does not settle ({requests} open requests); \
-                 is a handler waiting for something other than the mesh's clock?\n{history}"
-            );
+            let history = self.history().await;
+            assert!(is_idle, "the mesh does not settle ({requests} open requests)\n{history}");
             return history;
         }
+    }
+
+    /// Returns the history so far, without waiting for the mesh to become idle.
+    pub async fn history(&self) -> History {
+        for (index, mesh) in self.meshes().enumerate() {
+            self.log_dead_letters(index, mesh).await;
+        }
+        let backlogs = self.all_backlogs().await;
+        let mut entries = self.log.read(<[_]>::to_vec);
+        // Drop the `Appending` entries: each is followed by an entry with the result of the append,
+        // which is all that the history needs.
+        entries.retain(|entry| !matches!(entry.kind, TraceKind::Appending));
+        History { entries, backlogs, mesh: self.composition.mesh().clone() }
     }
 
     /// Awaits `future` while advancing time.
@@ -329,7 +359,7 @@ impl TestMesh {
     ///
     /// # Panics
     /// Panics if the future is pending but no timer is set, or if it is still pending after a day
-    /// of virtual time.
+    /// of virtual time. Also panics if a handler exceeds the [I/O timeout](Self::with_io_timeout).
     pub async fn run_until<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let deadline = self.clock.monotonic().saturating_add(MAX_VIRTUAL_TIME);
@@ -339,25 +369,37 @@ impl TestMesh {
             {
                 return output;
             }
-            let Some(due) = self.clock.next_deadline().filter(|due| *due <= deadline) else {
-                fail("the future cannot complete: no timer is due on the mesh's clock")
-            };
-            let advancing = pin!(self.clock.advance(due - self.clock.monotonic()));
-            if let Either::Left((output, _)) = select(future.as_mut(), advancing).await {
-                return output;
+            if !self.fire_next_timer(deadline) {
+                fail("the future cannot complete: no timer is due on the mesh's clock");
             }
         }
     }
 
-    /// Runs tasks, without advancing time, until they add no more log entries.
+    /// Advances the clock to the next timer. Returns `false` if none is due by `deadline`.
+    fn fire_next_timer(&self, deadline: Duration) -> bool {
+        self.clock.next_deadline().is_some_and(|due| due <= deadline) && self.clock.jump()
+    }
+
+    /// Runs tasks, and waits for the I/O of handlers, until only advancing time can make progress.
     async fn run_until_idle(&self) {
+        let start = Instant::now();
+        let progress = || (self.log.read(<[_]>::len), self.handlers.progress());
         loop {
-            let before = self.log.read(<[_]>::len);
+            let before = progress();
             run_ready_tasks().await;
-            if self.log.read(<[_]>::len) == before {
+            if progress() != before {
+                continue;
+            }
+            let limit = self.io_timeout;
+            if limit.is_zero() || self.handlers.may_advance(&self.clock, start.elapsed(), limit) {
                 return;
             }
+            tokio::time::sleep(IO_POLL_INTERVAL).await;
         }
+    }
+
+    async fn all_backlogs(&self) -> Vec<Backlog> {
+        join_all(self.meshes().map(Self::backlogs)).await.concat()
     }
 
     /// Returns the modules that have unsettled events.
@@ -419,10 +461,4 @@ fn open_requests(log: &[TraceEvent]) -> usize {
         TraceKind::RequestCompleted { .. } => open - 1,
         _ => open,
     })
-}
-
-#[track_caller]
-#[expect(clippy::panic, reason = "test assertion")]
-fn fail(message: &str) -> ! {
-    panic!("{message}")
 }

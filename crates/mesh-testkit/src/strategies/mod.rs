@@ -24,6 +24,7 @@ mod toml_text;
 mod topologies;
 mod uris;
 
+pub use crate::mesh::property::declared_event;
 pub use bindings::{binding_pattern, few_bindings};
 pub use credentials::{
     bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint,

@@ -261,3 +261,36 @@ fn acknowledged_events_do_not_fill_the_stream() {
         }
     });
 }
+
+#[tokio::test]
+async fn real_io_takes_no_virtual_time() {
+    let mail = "consumes = ['shop.*']\ndelivery.handler_timeout = '1s'";
+    let mesh = single_node_mesh(&[("shop", "emits = ['sold']"), ("mail", mail)]).await;
+    let handler = |event: ReceivedEvent| async move {
+        let delay = Duration::from_millis(50);
+        tokio::task::spawn_blocking(move || std::thread::sleep(delay)).await.unwrap();
+        tokio::time::sleep(delay).await;
+        if event.attempt == 1 { Err(HandlerError::retry("busy")) } else { Ok(()) }
+    };
+    mesh.broker("mail").subscribe("shop.sold", handler).await.unwrap();
+    let sold = mesh.broker("shop").publish("sold", &()).await.unwrap();
+    mesh.settle().await.event(&sold.id).assert_handled_by(&["mail"]);
+    assert_eq!(mesh.clock().monotonic(), RetryPolicy::default().delay_after(1));
+}
+
+#[tokio::test]
+async fn handler_can_wait_for_a_lock_that_a_sleeping_handler_holds() {
+    let mesh = shop_and_mail().await;
+    let clock = Arc::new(tokio::sync::Mutex::new(mesh.clock().clone()));
+    let handler = move |_| {
+        Arc::clone(&clock).lock_owned().then(|clock| async move {
+            clock.sleep(Duration::from_millis(20)).await;
+            Ok(())
+        })
+    };
+    mesh.broker("mail").subscribe("shop.sold", handler).await.unwrap();
+    for _ in 0..2 {
+        mesh.broker("shop").publish("sold", &()).await.unwrap();
+    }
+    mesh.settle().await.assert_no_failures();
+}

@@ -4,4 +4,5 @@ mod guards;
 mod handlers;
 mod report;
 mod routing;
+mod services;
 mod support;

@@ -6,7 +6,7 @@ use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::port::Clock as _;
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{HandlerError, RequestError};
-use mesh_testkit::mesh::{SetupError, Source, TestMesh};
+use mesh_testkit::mesh::{CutoverStep, SetupError, Source, TestMesh};
 
 use super::support::{run, single_node_mesh};
 
@@ -32,8 +32,11 @@ fn mask_ids(text: &str) -> String {
 fn failed_assertion_prints_event_trace() {
     let history = run(async {
         let mesh = single_node_mesh(&[
-            ("shop", "emits = ['sold']"),
-            ("mail", "consumes = ['shop.*']"),
+            ("shop", "emits = ['sold', 'left']"),
+            (
+                "mail",
+                "consumes = ['shop.*']\ntools = [{ name = 'count', description = 'Counts.' }]",
+            ),
             ("audit", "consumes = ['shop.sold']"),
         ])
         .await;
@@ -112,6 +115,7 @@ fn call_without_reply_times_out_in_virtual_time() {
     run(async {
         let tool = "tools = [{ name = 'count', description = 'Counts messages.' }]";
         let mesh = single_node_mesh(&[("shop", "calls = ['mail.count']"), ("mail", tool)]).await;
+        let mesh = mesh.with_io_timeout(Duration::ZERO);
         let hang = |_| std::future::pending::<Result<u32, ToolFailure>>();
         mesh.broker("mail").handle("count", hang).await.unwrap();
         let before = mesh.clock().monotonic();
@@ -124,20 +128,28 @@ fn call_without_reply_times_out_in_virtual_time() {
 
 #[test]
 fn settle_reports_hung_handler() {
-    let panic = std::panic::catch_unwind(|| {
-        run(async {
-            let mesh = single_node_mesh(&[
-                ("shop", "emits = ['sold']"),
-                ("mail", "consumes = ['shop.*']\ndelivery.handler_timeout = '12h'"),
-            ])
-            .await;
-            let hang = |_| std::future::pending::<Result<(), HandlerError>>();
-            mesh.broker("mail").subscribe("shop.sold", hang).await.unwrap();
-            mesh.broker("shop").publish("sold", &()).await.unwrap();
-            mesh.settle().await;
-        });
-    });
-    let message = *panic.expect_err("settle should panic").downcast::<String>().unwrap();
+    let failure_with = |io_timeout: Duration| {
+        panic_message(|| {
+            run(async {
+                let mesh = single_node_mesh(&[
+                    ("shop", "emits = ['sold']"),
+                    ("mail", "consumes = ['shop.*']\ndelivery.handler_timeout = '12h'"),
+                ])
+                .await;
+                let mesh = mesh.with_io_timeout(io_timeout);
+                let hang = |_| std::future::pending::<Result<(), HandlerError>>();
+                mesh.broker("mail").subscribe("shop.sold", hang).await.unwrap();
+                mesh.broker("shop").publish("sold", &()).await.unwrap();
+                mesh.settle().await;
+            });
+        })
+    };
+    let message = failure_with(Duration::from_millis(20));
+    assert!(
+        message.starts_with("a handler of mail on n1 has not returned after 20ms"),
+        "{message}"
+    );
+    let message = failure_with(Duration::ZERO);
     assert!(message.contains("mail on n1 has 1 pending events\n"), "{message}");
     assert!(message.contains("mail on n1  delivered"), "{message}");
 }
@@ -219,4 +231,29 @@ fn runs_are_deterministic() {
     let first = run_once();
     assert_eq!(first, run_once());
     assert_eq!(first.matches("  acked").count(), 60, "{first}");
+}
+
+#[tokio::test]
+async fn misspelt_names_panic() {
+    let mesh = single_node_mesh(&[("shop", "emits = ['sold']"), ("log", "consumes = ['#']")]).await;
+    mesh.broker("shop").publish("sold", &()).await.unwrap();
+    let history = mesh.settle().await;
+    let failure_of = |check: &dyn Fn()| panic_message(std::panic::AssertUnwindSafe(check));
+    assert_eq!(
+        failure_of(&|| _ = history.events("shop.slod")),
+        "unknown event shop.slod; expected one of: shop.sold"
+    );
+    assert!(failure_of(&|| _ = history.events("shpo.sold")).starts_with("unknown event"));
+    assert!(failure_of(&|| _ = history.replies("shop.count")).starts_with("unknown tool"));
+    let sold = history.single_event("shop.sold");
+    assert!(failure_of(&|| _ = sold.deliveries("lgo")).starts_with("unknown module"));
+}
+
+#[tokio::test]
+async fn rehearsal_fails_if_a_module_is_not_started() {
+    let mesh = single_node_mesh(&[("shop", "emits = ['sold']")]).await;
+    let mesh = mesh.with_cutover().await.unwrap();
+    mesh.cutover(CutoverStep::Arm).await.unwrap();
+    let error = mesh.cutover(CutoverStep::Switch).await.unwrap_err();
+    assert!(error.to_string().contains("shop"), "{error}");
 }

@@ -62,6 +62,10 @@ pub(super) async fn own_queue(
 
 /// Returns the queue of `consumer`, if it is the connected module's and has patterns.
 fn describe(consumer: &Consumer, session: &Session) -> Option<AmqpQueue> {
+    // There, the service declares the queue itself, with a dead-letter exchange.
+    if session.endpoint.standalone {
+        return None;
+    }
     let Principal::Module { node, module } = &consumer.client.principal else { return None };
     let reference = ConsumerRef::new(StreamName::Events, ConsumerName::for_module(node, module));
     if reference != consumer.reference || consumer.patterns.is_empty() {

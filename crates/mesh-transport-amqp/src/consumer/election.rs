@@ -38,7 +38,10 @@ impl Consumer {
             return Ok(());
         }
         // The queue is missing until `mesh apply`. While its node is down, the broker may not answer.
-        let lock = AmqpQueue::for_lock(session.user.as_str()).name;
+        let lock = match session.endpoint.standalone {
+            true => crate::registry::LOCK.to_owned(),
+            false => AmqpQueue::for_lock(session.user.as_str()).name,
+        };
         let lookup = session.queue_info(CONSUME, deadline, &lock);
         if timeout(LOCK_TIMEOUT, lookup).await.unwrap_or(Ok(None))?.is_none() {
             return self.attach(session, queues, deadline).await;

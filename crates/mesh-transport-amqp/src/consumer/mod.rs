@@ -26,9 +26,11 @@ use async_trait::async_trait;
 use channel::{ConsumerChannel, Delayed};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
+use mesh_core::dead_letter::DeadLetter;
+use mesh_core::message::Message;
 use mesh_core::port::{
-    AckKind, Acker, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming,
-    Operation, ReceiveError, RefusalReason, SubscriberState, TransportError,
+    AckKind, Acker, AppendOptions, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind,
+    Incoming, Operation, Reason, ReceiveError, RefusalReason, SubscriberState, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
@@ -38,6 +40,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::client::{Client, Handle, Registration, StreamGuard, register};
+use crate::publish::append;
 use crate::sender::SenderPolicy;
 use crate::session::{IsOpen as _, Session};
 
@@ -296,7 +299,11 @@ impl Consumer {
             ordered: self.config.ordered,
         };
         state.in_flight.insert(id);
-        let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at };
+        let is_standalone =
+            state.channel.as_ref().is_some_and(|current| current.session.endpoint.standalone);
+        let event =
+            (is_standalone && self.reference.stream == StreamName::Events).then(|| message.clone());
+        let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at, event };
         Ok(Some(Delivery::new(message, info, Box::new(acker)).with_sender_verified(verified)))
     }
 
@@ -500,9 +507,34 @@ struct AmqpAcker {
     consumer: Arc<Consumer>,
     id: DeliveryId,
     received_at: Instant,
+    /// The delivered event, if this client may publish its dead letter itself.
+    event: Option<Message>,
 }
 
 impl AmqpAcker {
+    /// Publishes a dead letter, because a rejection cannot carry the reason. If that fails, the
+    /// event is rejected after all.
+    async fn terminate(&self, event: &Message, reason: Reason) -> Result<(), TransportError> {
+        // An event that will be redelivered must not get a dead letter yet.
+        let is_held = self.progress().await.is_ok();
+        let client = &self.consumer.client;
+        let letter = DeadLetter {
+            subject: Some(event.subject().clone()),
+            consumer: self.consumer.reference.clone(),
+            sequence: None,
+            deliveries: None,
+            reason: reason.kind(),
+            error: Some(reason.clone()),
+            time: client.clock.now(),
+        };
+        let letter = letter.to_message(Some(event), client.capabilities.limits());
+        let is_complete = letter.payload().len() == event.payload().len();
+        let is_stored = is_held
+            && is_complete
+            && append(client, &letter, &AppendOptions::default()).await.is_ok();
+        self.apply(&if is_stored { AckKind::Ack } else { AckKind::Terminate(reason) })
+    }
+
     fn apply(&self, kind: &AckKind) -> Result<(), TransportError> {
         let consumer = &self.consumer;
         let state = &mut *consumer.state.lock();
@@ -551,7 +583,15 @@ impl AmqpAcker {
 
 #[async_trait]
 impl Acker for AmqpAcker {
-    async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
+    async fn settle(mut self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
+        if let Some(event) = self.event.take()
+            && let AckKind::Terminate(reason) = kind
+        {
+            // Spawned so that the delivery is settled even if the caller stops waiting.
+            let runtime = self.consumer.client.slot.runtime().clone();
+            let task = runtime.spawn(async move { self.terminate(&event, reason).await });
+            return task.await.unwrap_or_else(|_| Err(runtime_shutdown_error(Operation::Settle)));
+        }
         self.apply(&kind).map_err(|error| error.with_subject(self.consumer.reference.to_string()))
     }
 

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use mesh_bus::standalone;
 use mesh_core::message::Message;
 use mesh_core::port::{
     Administration, Capability, Connection, ErrorKind, Position, ReceiveError, SubscribeOptions,
@@ -12,11 +13,12 @@ use mesh_core::port::{
 use mesh_core::subject::Filter;
 use mesh_core::topology::StreamName;
 use mesh_cutover::Phase;
-use mesh_deploy::{BrokerKind, Project, error_chain};
+use mesh_deploy::{BrokerKind, error_chain};
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
 use crate::shell::Failure;
+use crate::standalone::Bus;
 
 /// How often the end of the stream and the cutover's phase are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,20 +33,26 @@ pub(super) enum Item {
 /// Sends new events and notes to a bounded channel.
 pub(super) struct Feed {
     pub(super) items: Sender<Item>,
-    pub(super) project: Project,
+    pub(super) bus: Bus,
 }
 
 impl Feed {
     /// Follows the broker in use, and also NATS once a cutover has started.
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let first = self.project.connect().await?;
+        let project = match &self.bus {
+            Bus::Managed(project) => project,
+            Bus::Standalone(bus) => {
+                return self.follow(&bus.connect(standalone::controller()).await?).await;
+            }
+        };
+        let first = project.connect().await?;
         let second = async {
             self.wait_for_phase(Phase::is_active).await;
             if is_nats(&first) {
                 self.note("a cutover is in progress; events on RabbitMQ are not shown").await;
                 return Ok(());
             }
-            self.follow(&self.project.connect_to(BrokerKind::Nats).await?).await
+            self.follow(&project.connect_to(BrokerKind::Nats).await?).await
         };
         tokio::try_join!(self.follow(&first), second).map(drop)
     }
@@ -81,7 +89,12 @@ impl Feed {
 
     /// Polls `EVENTS` from its current end. A consumer would prevent the stream's trimming.
     async fn read_stream(&self, admin: &dyn Administration) -> Result<(), Failure> {
-        let missing = || Failure::new("EVENTS does not exist", "run `mesh up` first");
+        let missing = || {
+            Failure::new(
+                "EVENTS does not exist",
+                "run `mesh up` first; with --url, start a service",
+            )
+        };
         let mut seen = last_sequence(admin).await.map_err(failure)?.ok_or_else(missing)?;
         self.note("listening on NATS").await;
         let mut was_failing = false;
@@ -126,7 +139,8 @@ impl Feed {
     }
 
     async fn wait_for_phase(&self, matches: fn(Phase) -> bool) {
-        while !self.project.cutover_phase().is_ok_and(matches) {
+        let Bus::Managed(project) = &self.bus else { return std::future::pending().await };
+        while !project.cutover_phase().is_ok_and(matches) {
             sleep(POLL_INTERVAL).await;
         }
     }

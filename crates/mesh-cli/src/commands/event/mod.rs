@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use feed::{Feed, Item};
+use mesh_bus::standalone;
 use mesh_core::event::{Event, EventId};
 use mesh_core::manifest::EventPattern;
 use mesh_core::message::Message;
 use mesh_core::name::EventName;
-use mesh_core::port::ErrorKind;
+use mesh_core::port::{Connection, ErrorKind};
 use mesh_core::text::Printable;
 use mesh_core::topology::MeshSubject;
 use mesh_deploy::{Project, error_chain};
@@ -21,10 +22,10 @@ use mesh_sdk::{Broker, OutgoingEvent, PublishError};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::args::MeshArgs;
 use crate::client::{ClientArgs, JsonInput, Role};
 use crate::runtime::{self, until_interrupted};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, json};
+use crate::standalone::{Bus, BusArgs, UrlArgs};
 
 /// Publish an event, or watch events as they are published.
 #[derive(Debug, Args)]
@@ -35,7 +36,7 @@ pub(crate) struct EventArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Publish an event with a module's credential, and wait for the broker's confirmation.
+    /// Publish an event as a module, and wait for the broker's confirmation.
     Publish(PublishArgs),
     /// Print new events, one per line. Consumers still receive them.
     Tail(TailArgs),
@@ -43,7 +44,8 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct PublishArgs {
-    /// A name from the module's `emits`, such as order.placed.
+    /// A name from the module's `emits`, such as order.placed. With a URL, start with the module:
+    /// shop.order.placed.
     event: EventName,
     #[command(flatten)]
     data: JsonInput,
@@ -52,6 +54,8 @@ struct PublishArgs {
     id: Option<EventId>,
     #[command(flatten)]
     client: ClientArgs,
+    #[command(flatten)]
+    url: UrlArgs,
 }
 
 #[derive(Debug, Args)]
@@ -63,7 +67,7 @@ struct TailArgs {
     #[arg(long, value_name = "N")]
     count: Option<NonZeroU64>,
     #[command(flatten)]
-    mesh: MeshArgs,
+    bus: BusArgs,
 }
 
 pub(crate) fn run(args: &EventArgs, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -74,11 +78,12 @@ pub(crate) fn run(args: &EventArgs, shell: &mut Shell) -> Result<Exit, Failure> 
 }
 
 fn publish(args: &PublishArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (files, data) = (args.client.resolve(Role::Module)?, args.data.read()?);
-    let event = OutgoingEvent::new(args.event.clone());
-    let event = if let Some(id) = &args.id { event.id(id.clone()) } else { event };
+    let data = args.data.read()?;
     until_interrupted(async {
-        let broker = Broker::builder(files.connect().await?).build();
+        let (connection, name) = connect_as_emitter(args).await?;
+        let event = OutgoingEvent::new(name);
+        let event = if let Some(id) = &args.id { event.id(id.clone()) } else { event };
+        let broker = Broker::builder(connection).build();
         let broker = broker.map_err(|error| Failure::new(error.to_string(), "check the URL"))?;
         let result = broker.publish(event, &data).await;
         broker.close(Duration::from_secs(1)).await;
@@ -87,10 +92,24 @@ fn publish(args: &PublishArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     })
 }
 
+/// Returns the connection of the emitting module, and the event's name within that module.
+async fn connect_as_emitter(args: &PublishArgs) -> Result<(Connection, EventName), Failure> {
+    let Some(bus) = args.url.select(args.client.given())? else {
+        return Ok((args.client.resolve(Role::Module)?.connect().await?, args.event.clone()));
+    };
+    let (module, name) = args.event.as_str().split_once('.').unwrap_or_default();
+    let (Ok(module), Ok(name)) = (module.parse(), name.parse()) else {
+        let message = format!("{} does not start with the name of a module", args.event);
+        return Err(Failure::new(message, "write MODULE.EVENT, such as shop.order.placed"));
+    };
+    Ok((bus.connect(standalone::module(&module)).await?, name))
+}
+
 fn publish_failure(error: &PublishError) -> Failure {
     let kind = if let PublishError::Transport(error) = error { Some(error.kind()) } else { None };
     let hint = match kind {
         Some(ErrorKind::Denied) => "use a name from `emits`, without the module's name",
+        Some(ErrorKind::NotFound) => "run `mesh apply` first; with --url, start a service",
         Some(ErrorKind::Full) => "check `mesh status` for a backlog, or raise `[bus.events]`",
         Some(ErrorKind::TooLarge | ErrorKind::Invalid) | None => "check the data and the ID",
         Some(ErrorKind::NoQuorum) => {
@@ -118,10 +137,12 @@ impl fmt::Display for Published {
 
 /// Installs no signal handler, so Ctrl-C also ends a blocked write. Nothing needs cleaning up.
 fn tail(args: &TailArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let project = args.mesh.project(shell)?;
-    note_unmatched(&args.patterns, &project, shell);
+    let bus = args.bus.select(shell)?;
+    if let Bus::Managed(project) = &bus {
+        note_unmatched(&args.patterns, project, shell);
+    }
     let (items, mut receiver) = tokio::sync::mpsc::channel(64);
-    let feed = Feed { items, project };
+    let feed = Feed { items, bus };
     let runtime = runtime::new()?;
     let task = runtime.spawn(feed.run());
     let mut printed = 0;

@@ -13,6 +13,7 @@ mod plane;
 mod python;
 mod rabbitmq;
 mod running_server;
+mod standalone;
 mod supervisor;
 mod up;
 

@@ -9,25 +9,33 @@ use std::env;
 
 use super::*;
 
-type Main = fn() -> Result<(), Box<dyn std::error::Error>>;
+type Main = fn() -> mesh_service::Result;
+
+#[expect(unreachable_pub, reason = "it is a library in the guide")]
+mod library {
+    include!("lib.rs");
+}
 
 mod shop {
+    use super::library as first_mesh;
     include!("shop.rs");
     pub(super) const MAIN: super::Main = main;
 }
 
 mod stock {
+    use super::library as first_mesh;
     include!("stock.rs");
     pub(super) const MAIN: super::Main = main;
 }
 
 const GUIDE: &str = include_str!("../../../../../../docs/first-mesh.md");
-const SOURCES: [&str; 2] = [include_str!("stock.rs"), include_str!("shop.rs")];
+const SOURCES: [&str; 3] =
+    [include_str!("lib.rs"), include_str!("stock.rs"), include_str!("shop.rs")];
 /// Makes the test binary run one of the guide's programs instead of the guide.
 const MODULE_VARIABLE: &str = "FIRST_MESH_MODULE";
 
 /// A process that is stopped when dropped.
-pub(super) struct Terminal(Child);
+pub(super) struct Terminal(pub(super) Child);
 
 impl Drop for Terminal {
     fn drop(&mut self) {

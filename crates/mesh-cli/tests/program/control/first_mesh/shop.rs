@@ -1,24 +1,18 @@
-use std::time::Duration;
-
-use mesh_sdk::core::manifest::ModuleManifest;
-use mesh_sdk::{Broker, connect, credential_path};
+use first_mesh::{Count, OrderPlaced};
+use mesh_service::{Result, Service};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let text = std::fs::read_to_string("modules/shop.toml")?;
-    let manifest = ModuleManifest::parse("shop.toml", &text)?;
-    let connection = connect(credential_path()?).await?;
-    let broker = Broker::builder(connection).manifest(&manifest).build()?;
-
+async fn main() -> Result {
+    mesh_service::init_logging();
+    let shop = Service::new("shop").emits::<OrderPlaced>().calls::<Count>().start().await?;
     for article in ["lamp", "sofa"] {
-        broker.publish("order.placed", &article).await?;
+        shop.client().publish(&OrderPlaced { article: article.into() }).await?;
         println!("ordered a {article}");
     }
-    match broker.request::<_, _, usize>(("stock", "count"), &()).await {
+    match shop.client().call(&Count {}).await {
         Ok(count) => println!("stock has {count} articles"),
         Err(error) => println!("cannot count: {error}"),
     }
-
-    broker.close(Duration::from_secs(5)).await;
+    shop.shutdown().await;
     Ok(())
 }

@@ -1,0 +1,441 @@
+//! A bus without a mesh file or a controller, which services reach by URL (protocol §2).
+//!
+//! Each service does the controller's work for itself, through a [`Registration`]. Services only
+//! add to the broker, so any number of them, of any versions, can do this at once. An operator
+//! removes things with [`remove_consumer`] and [`remove_pattern`].
+//!
+//! Every function takes a standalone connection whose principal is [`controller`].
+
+use std::time::Duration;
+
+use futures_util::future::join;
+use mesh_core::identity::Principal;
+use mesh_core::manifest::{EventPattern, ModuleManifest};
+use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
+use mesh_core::port::{
+    AckFloor, Capability, Connection, Drift, DriftMode, Resource, TransportError,
+};
+use mesh_core::subject::{Filter, SubjectError, normalise};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{
+    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, StreamName, Topology,
+};
+
+use crate::genesis::floors::Log;
+use crate::genesis::{Alarm, Genesis, GenesisError, Status};
+use crate::maintenance::Maintenance;
+
+/// How often a service checks that its streams and its consumer still exist.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CLUSTER_REPLICAS: u8 = 3;
+/// The settings of a consumer that follow the service's code.
+const DELIVERY_FIELDS: [&str; 3] = ["ordered", "ack_wait", "max_ack_pending"];
+
+/// An error of a standalone bus.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// A stream or exchange has one of mesh's names, but serves another purpose.
+    #[error(
+        "{} belongs to another application: `{}` is {}, expected {}; use another NATS account or \
+         virtual host",
+        .0.object, .0.field, .0.found, .0.expected
+    )]
+    Foreign(Box<Drift>),
+    /// The broker did not apply a change to the consumer.
+    #[error("the broker kept `{}` of {} at {}, expected {}", .0.field, .0.object, .0.found, .0.expected)]
+    NotUpdated(Box<Drift>),
+    /// The module has no consumer.
+    #[error("{0} has no consumer on this broker")]
+    NoConsumer(ModuleName),
+    /// The consumer does not have the pattern. Holds the patterns that it has.
+    #[error("the consumer has no such pattern; it has: {}", .0.join(", "))]
+    NoPattern(Vec<String>),
+    /// A running service would create the consumer again.
+    #[error("{0} is still running")]
+    InUse(ModuleName),
+    /// The consumer has this many unhandled events.
+    #[error("{0} unhandled events would be discarded")]
+    Backlog(u64),
+    /// NATS stores no pattern beside a wildcard that covers it, so both would be removed.
+    #[error("removing {0} also removes any narrower patterns that the service still handles")]
+    Wildcard(EventPattern),
+    /// A pattern is too long for a subject.
+    #[error(transparent)]
+    Subject(#[from] SubjectError),
+    /// A request to the broker failed.
+    #[error(transparent)]
+    Transport(#[from] TransportError),
+}
+
+impl From<GenesisError> for Error {
+    fn from(error: GenesisError) -> Self {
+        Self::Transport(error.source)
+    }
+}
+
+/// Whether a removal may discard events that a service might want.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Discard {
+    /// Fail instead.
+    Refuse,
+    /// Discard them.
+    Allow,
+}
+
+/// Returns the principal that administers the bus.
+#[must_use]
+pub fn controller() -> Principal {
+    Principal::Controller { name: InstanceName::standalone() }
+}
+
+/// Returns the principal of a module. All replicas have the same one, and so share a consumer.
+#[must_use]
+pub fn module(name: &ModuleName) -> Principal {
+    Principal::Module { node: NodeName::standalone(), module: name.clone() }
+}
+
+/// The streams and the consumer of one service.
+#[derive(Debug)]
+pub struct Registration {
+    controller: Connection,
+    consumer: Option<ConsumerSpec>,
+    /// On NATS, the creation time of EVENTS and the consumer's ack floor when they were last seen.
+    position: Option<(Timestamp, u64)>,
+}
+
+impl Registration {
+    /// Creates the streams and the module's consumer if they are missing. An existing consumer gains
+    /// the manifest's patterns and takes its delivery settings. Nothing else is changed.
+    ///
+    /// # Errors
+    /// Fails if the broker refuses, or if another application owns a stream of the same name.
+    pub async fn create(controller: &Connection, manifest: &ModuleManifest) -> Result<Self, Error> {
+        let spec = ConsumerSpec {
+            config: manifest.delivery.consumer_config(),
+            ..consumer_spec(&manifest.name, &manifest.consumes)?
+        };
+        let consumer = (!manifest.consumes.is_empty()).then(|| spec.clone());
+        let mut registration = Self { controller: controller.clone(), consumer, position: None };
+        for Drift { object, field, expected, found, .. } in
+            registration.assert(&DELIVERY_FIELDS).await?
+        {
+            tracing::warn!(
+                object,
+                field,
+                found,
+                expected,
+                "keeping a setting that is not the default"
+            );
+        }
+        if let Some(floor) = find_floor(controller, &spec.reference).await? {
+            warn_about_unhandled(manifest, &spec.filters, &floor.filters);
+        }
+        Ok(registration)
+    }
+
+    /// Runs [`Maintenance`] if the broker needs it, and restores resources that disappear, as they
+    /// do when a broker restarts without its storage. Runs until the future is dropped.
+    pub async fn maintain(mut self) {
+        let maintenance = Maintenance::new(self.controller.clone(), streams(&self.controller));
+        let maintain = async {
+            if let Ok(maintenance) = maintenance {
+                maintenance.run().await;
+            }
+        };
+        join(maintain, self.keep_asserting()).await;
+    }
+
+    async fn keep_asserting(&mut self) {
+        let mut has_failed = false;
+        loop {
+            self.controller.clock().sleep(CHECK_INTERVAL).await;
+            // An interrupted attempt can leave a queue without its bindings.
+            if !has_failed && !is_nats(&self.controller) && self.has_queues().await.unwrap_or(true)
+            {
+                continue;
+            }
+            // The settings are left alone, or two versions of a service would keep changing them.
+            let result = self.assert(&[]).await;
+            if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
+                tracing::warn!(%error, "cannot check the streams and the consumer; retrying");
+            }
+            has_failed = result.is_err();
+        }
+    }
+
+    /// On AMQP, this is much cheaper than declaring everything again.
+    async fn has_queues(&self) -> Result<bool, TransportError> {
+        let admin = self.controller.administration()?;
+        let has_consumer = match &self.consumer {
+            Some(spec) => admin.inspect_consumer(&spec.reference).await?.is_some(),
+            None => true,
+        };
+        Ok(has_consumer && admin.inspect(StreamName::EventsDead).await?.is_some())
+    }
+
+    /// Creates what is missing, updates the consumer's `fields`, and returns the drift that it keeps.
+    async fn assert(&mut self, fields: &[&str]) -> Result<Vec<Drift>, Error> {
+        let controller = &self.controller;
+        let admin = controller.administration()?;
+        check_ownership(controller).await?;
+        // Dead letters have a place before any consumer exists.
+        let drift = admin.assert(&streams(controller), DriftMode::Report).await?;
+        let Some(mut spec) = self.consumer.clone() else { return Ok(drift) };
+        if !is_nats(controller) {
+            // Declaring a queue only ever adds bindings.
+            let topology = streams(controller).with_consumer(spec);
+            return Ok(admin.assert(&topology, DriftMode::Report).await?);
+        }
+
+        let events = Log::inspect(&**admin, StreamName::Events).await?;
+        spec.deliver_from = DeliverFrom::After(match self.position {
+            None => events.last,
+            Some((created, floor)) if created == events.created => floor,
+            // Everything in a recreated stream was published while this service was running.
+            Some(_) => 0,
+        });
+        let add = |existing: &[Filter]| [existing, &spec.filters].concat();
+        if let Some(floor) = update_consumer(controller, &spec, fields, add).await? {
+            self.position = Some((events.created, floor.sequence));
+        }
+        Ok(drift)
+    }
+}
+
+/// Creates a NATS consumer, or updates its filters and `fields`. `change` maps the existing filters
+/// to the new ones.
+async fn update_consumer(
+    controller: &Connection,
+    spec: &ConsumerSpec,
+    fields: &[&str],
+    change: impl Fn(&[Filter]) -> Vec<Filter> + Send,
+) -> Result<Option<AckFloor>, Error> {
+    let admin = controller.administration()?;
+    let name = spec.reference.to_string();
+    let filters_of = |floor: &Option<AckFloor>| floor.as_ref().map(|floor| floor.filters.clone());
+    let mut floor = find_floor(controller, &spec.reference).await?;
+    loop {
+        let existing = filters_of(&floor);
+        let filters = normalise(change(existing.as_deref().unwrap_or_default()));
+        let topology = streams(controller).with_consumer(ConsumerSpec { filters, ..spec.clone() });
+        let mut drift = admin.assert(&topology, DriftMode::Report).await?;
+        drift.retain(|it| {
+            it.object == name && (it.field == "filters" || fields.contains(&it.field))
+        });
+        if drift.is_empty() && existing.is_some() {
+            return Ok(floor);
+        }
+        // The server has no compare-and-set. If another replica has changed the filters since they
+        // were read, this update would undo that change.
+        floor = find_floor(controller, &spec.reference).await?;
+        if filters_of(&floor) == existing {
+            let after = admin.reconcile(&topology, &drift).await?;
+            let is_kept = |it: &Drift| !it.reconciled && drift.iter().any(|old| old.is_same(it));
+            if let Some(kept) = after.into_iter().find(is_kept) {
+                return Err(Error::NotUpdated(kept.into()));
+            }
+            floor = find_floor(controller, &spec.reference).await?;
+        }
+    }
+}
+
+/// Logs the command that removes each pattern that only another version of the service handles.
+fn warn_about_unhandled(manifest: &ModuleManifest, handled: &[Filter], existing: &[Filter]) {
+    for filter in existing.iter().filter(|filter| !handled.contains(filter)) {
+        let Some(pattern) = pattern_of(filter) else { continue };
+        let covered = handled.iter().filter(|other| filter.contains(other)).filter_map(pattern_of);
+        let keep: String = covered.map(|pattern| format!(" --keep '{pattern}'")).collect();
+        tracing::warn!(
+            "the consumer also receives {pattern}, and events without a handler become dead \
+             letters; once no replica needs it, run `mesh consumer remove {} --pattern \
+             '{pattern}'{keep} --url URL`",
+            manifest.name
+        );
+    }
+}
+
+/// Returns the streams and the event consumers that are on the broker.
+///
+/// AMQP cannot list bindings, so each consumer there is described as consuming every event.
+///
+/// # Errors
+/// Fails if a request fails, or if another application owns a stream.
+pub async fn topology(controller: &Connection) -> Result<Topology, Error> {
+    check_ownership(controller).await?;
+    let admin = controller.administration()?;
+    let resources = admin.list().await?;
+    let mut floors = Vec::new();
+    if is_nats(controller) && resources.contains(&Resource::Stream(StreamName::Events)) {
+        floors = admin.ack_floors(StreamName::Events).await?;
+    }
+    let mut consumers = Vec::new();
+    for resource in &resources {
+        let Resource::Consumer(consumer @ ConsumerRef { stream: StreamName::Events, .. }) =
+            resource
+        else {
+            continue;
+        };
+        let filters = match floors.iter().find(|floor| floor.consumer == *resource) {
+            Some(floor) => floor.filters.clone(),
+            None => Topology::event_filters(&consumer.consumer, &[Filter::new("*.>")?])?,
+        };
+        consumers.push(default_spec(consumer.clone(), filters));
+    }
+
+    // The port reports a consumer's settings only as differences from the expected ones.
+    let with_defaults = streams(controller).with_consumers(consumers.clone());
+    for drift in admin.reconcile(&with_defaults, &[]).await? {
+        let spec = consumers.iter_mut().find(|spec| spec.reference.to_string() == drift.object);
+        match (spec, drift.field, drift.found.parse()) {
+            (Some(spec), "ordered", _) => spec.config.ordered = true,
+            (Some(spec), "max_ack_pending", Ok(limit)) => spec.config.max_ack_pending = limit,
+            _ => {}
+        }
+    }
+    Ok(streams(controller).with_consumers(consumers))
+}
+
+/// Inspects the bus. Dead letters from before `ignore_dead_letters_before` raise no alarm.
+///
+/// # Errors
+/// Fails like [`topology`].
+pub async fn status(
+    controller: &Connection,
+    ignore_dead_letters_before: Option<Timestamp>,
+) -> Result<Status, Error> {
+    let topology = topology(controller).await?;
+    let genesis = Genesis::new(&topology);
+    let mut status = Status::inspect(&genesis, controller, ignore_dead_letters_before).await?;
+
+    // The settings and the other streams are the concern of the broker's operator.
+    let drift: Vec<_> = status.genesis.drift.drain(..).map(|it| Alarm::drift(&it)).collect();
+    status.alarms.retain(|alarm| !drift.contains(alarm));
+    status.genesis.unmanaged.clear();
+    status.genesis.unsupported.clear();
+    status.alarms.iter_mut().for_each(Alarm::adapt_to_standalone);
+    Ok(status)
+}
+
+/// Deletes the consumer of a module that has been retired. Its dead letters remain.
+///
+/// # Errors
+/// [`Error::NoConsumer`], [`Error::InUse`], or [`Error::Backlog`] unless `discard` allows it.
+pub async fn remove_consumer(
+    controller: &Connection,
+    module: &ModuleName,
+    discard: Discard,
+) -> Result<(), Error> {
+    let admin = controller.administration()?;
+    let consumer = consumer_of(module);
+    let state = admin.inspect_consumer(&consumer).await?;
+    let state = state.ok_or_else(|| Error::NoConsumer(module.clone()))?;
+    if state.has_subscriber == Some(true) {
+        return Err(Error::InUse(module.clone()));
+    }
+    if state.backlog() > 0 && discard == Discard::Refuse {
+        return Err(Error::Backlog(state.backlog()));
+    }
+    admin.retire(&consumer).await?;
+    Ok(())
+}
+
+/// Replaces a pattern of a module's consumer with the patterns in `keep`, if there are any.
+///
+/// NATS also skips the stored events that no longer match. AMQP still delivers those, and cannot
+/// tell whether the consumer had the pattern.
+///
+/// # Errors
+/// [`Error::NoConsumer`] or [`Error::NoPattern`]. On NATS, [`Error::Wildcard`] for a wildcard
+/// without `keep`, unless `discard` allows it.
+pub async fn remove_pattern(
+    controller: &Connection,
+    module: &ModuleName,
+    pattern: &EventPattern,
+    keep: &[EventPattern],
+    discard: Discard,
+) -> Result<(), Error> {
+    let admin = controller.administration()?;
+    let kept = consumer_spec(module, keep)?;
+    let mut removed = consumer_spec(module, std::slice::from_ref(pattern))?;
+    removed.filters.retain(|filter| !kept.filters.contains(filter));
+    if admin.inspect_consumer(&kept.reference).await?.is_none() {
+        return Err(Error::NoConsumer(module.clone()));
+    }
+    let Some(floor) = find_floor(controller, &kept.reference).await? else {
+        admin.assert(&streams(controller).with_consumer(kept), DriftMode::Report).await?;
+        return Ok(admin.unbind(&removed).await?);
+    };
+
+    if !removed.filters.iter().any(|filter| floor.filters.contains(filter)) {
+        let patterns = floor.filters.iter().filter_map(pattern_of);
+        return Err(Error::NoPattern(patterns.map(String::from).collect()));
+    }
+    let is_wildcard = removed.filters.iter().any(|filter| filter.as_subject().is_none());
+    if is_wildcard && keep.is_empty() && discard == Discard::Refuse {
+        return Err(Error::Wildcard(pattern.clone()));
+    }
+    let replace = |existing: &[Filter]| {
+        let others = existing.iter().filter(|filter| !removed.filters.contains(filter));
+        others.chain(&kept.filters).cloned().collect()
+    };
+    update_consumer(controller, &kept, &[], replace).await.map(drop)
+}
+
+/// Fails if one of the streams is another application's, because maintenance would trim it.
+async fn check_ownership(controller: &Connection) -> Result<(), Error> {
+    let drift = controller.administration()?.reconcile(&streams(controller), &[]).await?;
+    let is_foreign = |drift: &Drift| ["subjects", "retention", "type"].contains(&drift.field);
+    drift.into_iter().find(is_foreign).map_or(Ok(()), |drift| Err(Error::Foreign(drift.into())))
+}
+
+/// Returns the streams for events. The others belong to the control plane.
+fn streams(controller: &Connection) -> Topology {
+    let control_plane = [StreamName::Control, StreamName::Nodes, StreamName::Builds];
+    let topology = control_plane.into_iter().fold(Topology::new(), Topology::without_stream);
+    if !is_nats(controller) {
+        topology.without_stream(StreamName::Advisories)
+    } else if controller.transport().is_clustered() {
+        topology.with_replicas(CLUSTER_REPLICAS)
+    } else {
+        topology
+    }
+}
+
+fn is_nats(controller: &Connection) -> bool {
+    controller.transport().capabilities().has(Capability::Sequences)
+}
+
+fn consumer_of(module: &ModuleName) -> ConsumerRef {
+    ConsumerRef::new(StreamName::Events, ConsumerName::for_module(&NodeName::standalone(), module))
+}
+
+fn consumer_spec(module: &ModuleName, patterns: &[EventPattern]) -> Result<ConsumerSpec, Error> {
+    let reference = consumer_of(module);
+    let filters = EventPattern::minimal_filters(patterns);
+    let filters = Topology::event_filters(&reference.consumer, &filters)?;
+    Ok(default_spec(reference, filters))
+}
+
+fn default_spec(reference: ConsumerRef, filters: Vec<Filter>) -> ConsumerSpec {
+    let config = ConsumerConfig::for_stream(StreamName::Events);
+    ConsumerSpec { reference, filters, config, deliver_from: DeliverFrom::New, legacy: false }
+}
+
+/// Returns the pattern of a filter, or `None` for the filter that receives replays.
+fn pattern_of(filter: &Filter) -> Option<&str> {
+    filter.as_str().strip_prefix("mesh.events.")
+}
+
+/// Returns a consumer's filters and position, or `None` if it is missing or the broker is AMQP.
+async fn find_floor(
+    controller: &Connection,
+    consumer: &ConsumerRef,
+) -> Result<Option<AckFloor>, TransportError> {
+    if !is_nats(controller) {
+        return Ok(None);
+    }
+    let floors = controller.administration()?.ack_floors(StreamName::Events).await?;
+    let resource = Resource::Consumer(consumer.clone());
+    Ok(floors.into_iter().find(|floor| floor.consumer == resource))
+}

@@ -1,0 +1,104 @@
+//! `--url`, which selects a standalone bus instead of a mesh file or a credential.
+
+use std::env;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_bus::standalone::{self, Error};
+use mesh_core::identity::Principal;
+use mesh_core::port::Connection;
+use mesh_deploy::{Project, error_chain, find_mesh_file};
+use mesh_sdk::Endpoint;
+
+use crate::args::MeshArgs;
+use crate::shell::{Failure, Shell};
+
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+pub(crate) struct UrlArgs {
+    /// The broker of services that run with MESH_URL, such as nats://localhost:4222. Default:
+    /// MESH_URL, unless there is a mesh file, MESH_CREDENTIAL or MESH_CONTEXT.
+    // A string, because clap would echo an invalid value with its password.
+    #[arg(long)]
+    url: Option<String>,
+}
+
+impl UrlArgs {
+    /// Returns the standalone bus, if one is selected. `other` names an option on the command line
+    /// that selects a managed mesh.
+    pub(crate) fn select(&self, other: Option<&str>) -> Result<Option<Standalone>, Failure> {
+        let has_credential =
+            ["MESH_CREDENTIAL", "MESH_CONTEXT"].iter().any(|name| env::var_os(name).is_some());
+        let url = match (&self.url, other) {
+            (Some(_), Some(other)) => {
+                return Err(Failure::new(format!("--url conflicts with {other}"), "pass only one"));
+            }
+            (Some(url), None) => Some(url.clone()),
+            _ if other.is_some() || has_credential || find_mesh_file(None).is_ok() => None,
+            _ => env::var("MESH_URL").ok().filter(|url| !url.is_empty()),
+        };
+        let hint = "use a URL such as nats://localhost:4222 or amqp://guest:guest@localhost";
+        let endpoint = url.as_deref().map(str::parse::<Endpoint>).transpose();
+        Ok(endpoint.map_err(|error| Failure::new(error_chain(&error), hint))?.map(Standalone))
+    }
+}
+
+// The options of a command that works on either kind of bus.
+#[derive(Debug, Args)]
+pub(crate) struct BusArgs {
+    #[command(flatten)]
+    mesh: MeshArgs,
+    #[command(flatten)]
+    url: UrlArgs,
+}
+
+pub(crate) enum Bus {
+    Managed(Project),
+    Standalone(Box<Standalone>),
+}
+
+impl BusArgs {
+    pub(crate) fn select(&self, shell: &Shell) -> Result<Bus, Failure> {
+        match self.url.select(self.mesh.given())? {
+            Some(bus) => Ok(Bus::Standalone(bus.into())),
+            None => self.mesh.project(shell).map(Bus::Managed),
+        }
+    }
+}
+
+pub(crate) struct Standalone(Endpoint);
+
+impl Standalone {
+    pub(crate) async fn connect(&self, principal: Principal) -> Result<Connection, Failure> {
+        let connection =
+            mesh_sdk::connect_endpoint(self.0.clone().into_standalone(principal)).await;
+        let hint = "check the URL and its login, and that the broker is running";
+        connection.map_err(|error| Failure::new(error_chain(&error), hint))
+    }
+
+    /// Runs `operation` on a new controller's connection, and closes that.
+    pub(crate) async fn with_controller<T, E: Into<Failure>>(
+        &self,
+        operation: impl AsyncFnOnce(&Connection) -> Result<T, E>,
+    ) -> Result<T, Failure> {
+        let controller = self.connect(standalone::controller()).await?;
+        let result = operation(&controller).await.map_err(Into::into);
+        controller.transport().close(CLOSE_TIMEOUT).await;
+        result
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let hint = match error {
+            Error::NoConsumer(_) => "`mesh status` lists the consumers",
+            Error::NoPattern(_) | Error::Subject(_) => "check the pattern",
+            Error::InUse(_) => "stop all of its replicas first",
+            Error::Backlog(_) => "let the service handle them, or pass --force",
+            Error::Wildcard(_) => "pass each of those to --keep, or pass --force if there are none",
+            _ => "check the URL and the broker's log",
+        };
+        Self::new(error_chain(&error), hint)
+    }
+}

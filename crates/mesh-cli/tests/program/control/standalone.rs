@@ -1,0 +1,228 @@
+//! Service processes and the CLI on a stock broker, with only a URL.
+
+use std::env;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::path::Path;
+
+use mesh_service::{Context, Event, Failure, Service, Tool};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::rabbit::{self, Account};
+use serde::Deserialize;
+
+use super::first_mesh::Terminal;
+use super::*;
+
+/// Makes the test binary run the service, with its endpoints on this address.
+const HTTP_VARIABLE: &str = "STANDALONE_HTTP";
+
+#[derive(Deserialize)]
+struct Placed {
+    id: u64,
+}
+
+impl Event for Placed {
+    const NAME: &str = "shop.placed";
+}
+
+#[derive(Deserialize)]
+struct Ping;
+
+impl Tool for Ping {
+    const NAME: &str = "stock.ping";
+    type Output = &'static str;
+}
+
+/// Fails while the file `reject` exists, and waits while `hold` does.
+async fn reserve(_: Context, Placed { id }: Placed) -> mesh_service::Result {
+    if Path::new("reject").exists() {
+        return Err(Failure::reject("closed for stocktaking").into());
+    }
+    fs::write(format!("started-{id}"), "")?;
+    while Path::new("hold").exists() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    Ok(writeln!(File::options().append(true).open("handled")?, "{id}")?)
+}
+
+async fn ping(_: Context, _: Ping) -> mesh_service::Result<&'static str> {
+    Ok("pong")
+}
+
+struct Bus {
+    project: Project,
+    url: String,
+}
+
+impl Bus {
+    fn new(url: String) -> Self {
+        let project = Project::empty();
+        project.write("handled", "");
+        Self { project, url }
+    }
+
+    /// Returns the command of a replica, which has its own store and the log `log-<index>`.
+    fn replica(&self, index: usize) -> Command {
+        let (_, module) = module_path!().split_once("::").unwrap();
+        let test = format!("{module}::credential_never_falls_back_to_the_url");
+        let mut command = Command::new(env::current_exe().unwrap());
+        command.args(["--nocapture", "--exact", &test]).current_dir(&self.project.dir).env_clear();
+        command.env("MESH_URL", &self.url).env("MESH_STATE", format!("state-{index}"));
+        command.env(HTTP_VARIABLE, self.project.ports[index].address().to_string());
+        command.env("SSL_CERT_FILE", "roots.pem").stdout(Stdio::null());
+        command.stderr(File::create(self.project.path(&format!("log-{index}"))).unwrap());
+        command
+    }
+
+    fn start(&self, index: usize) -> Terminal {
+        Terminal(self.replica(index).spawn().unwrap())
+    }
+
+    fn wait_for_http(&self, index: usize, path: &str, expected: &str) {
+        let get = || {
+            let mut stream = TcpStream::connect(self.project.ports[index].address())?;
+            write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;
+            std::io::read_to_string(stream)
+        };
+        wait_until(|| get().is_ok_and(|response| response.contains(expected)));
+    }
+
+    fn command(&self, arguments: &str) -> Command {
+        let mut command = self.project.command(&[arguments, "--url", &self.url]);
+        command.env("SSL_CERT_FILE", "roots.pem");
+        command
+    }
+
+    fn mesh(&self, arguments: &str) -> String {
+        let output = self.command(arguments).output().unwrap();
+        text(&output.stdout) + &text(&output.stderr)
+    }
+
+    fn place(&self, id: u64) {
+        let output = self.mesh(&format!(r#"event publish shop.placed {{"id":{id}}}"#));
+        assert_contains!(output, "published");
+    }
+
+    fn wait_for_handled(&self, expected: &str) {
+        wait_until(|| self.project.read("handled") == expected);
+    }
+
+    /// Follows a service from its first event to its retirement.
+    fn exercise(&self, first: Terminal) {
+        let second = self.start(1);
+        (0..2).for_each(|index| self.wait_for_http(index, "/readyz", "200 OK"));
+        assert_eq!(self.mesh("tool call stock.ping"), "\"pong\"\n");
+        self.replicas_share_events();
+        self.dead_letters_keep_their_reason_and_can_be_replayed();
+        drop(second);
+        self.sigterm_drains(first);
+        self.backlog_survives_until_the_consumer_is_removed();
+    }
+
+    fn replicas_share_events(&self) {
+        let log = File::create(self.project.path("tail")).unwrap();
+        let mut tail = self.command("event tail --count 1");
+        let _tail = Terminal(tail.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+        wait_until(|| self.project.read("tail").contains("listening"));
+        self.place(1);
+        self.wait_for_handled("1\n");
+        wait_until(|| self.project.read("tail").contains(r#"{"id":1}"#));
+        assert_contains!(self.mesh("status"), "standalone.stock", "\nhealthy");
+    }
+
+    fn dead_letters_keep_their_reason_and_can_be_replayed(&self) {
+        self.project.write("reject", "");
+        self.place(2);
+        self.mesh(r#"event publish shop.placed {"id":"x"}"#);
+        wait_until(|| self.mesh("status").contains("2 new dead letters"));
+        assert_contains!(self.mesh("dlq list"), "stocktaking", "undecodable", "data.id: invalid");
+        fs::remove_file(self.project.path("reject")).unwrap();
+        assert_contains!(self.mesh("dlq drop --reason undecodable"), "dropped");
+        assert_contains!(self.mesh("dlq replay --consumer stock"), "replayed");
+        self.wait_for_handled("1\n2\n");
+    }
+
+    fn sigterm_drains(&self, mut replica: Terminal) {
+        assert_contains!(self.mesh("consumer remove stock"), "still running");
+        self.project.write("hold", "");
+        self.place(3);
+        wait_until(|| self.project.path("started-3").exists());
+        self.wait_for_http(0, "/metrics", "messaging_client_consumed_messages");
+        signal(replica.0.id(), Signal::TERM);
+        self.wait_for_http(0, "/readyz", "not ready");
+        fs::remove_file(self.project.path("hold")).unwrap();
+        assert!(replica.0.wait().unwrap().success());
+        assert_eq!(self.project.read("handled"), "1\n2\n3\n");
+    }
+
+    fn backlog_survives_until_the_consumer_is_removed(&self) {
+        self.place(4);
+        wait_until(|| self.mesh("status").contains("1 pending messages and no subscriber"));
+        assert_contains!(self.mesh("consumer remove stock"), "1 unhandled events");
+        let replica = self.start(0);
+        self.wait_for_handled("1\n2\n3\n4\n");
+        drop(replica);
+
+        assert_contains!(self.mesh("consumer remove stock --pattern shop.placed"), "removed shop");
+        // This would be a backlog, which prevents the removal.
+        self.place(5);
+        wait_until(|| self.mesh("consumer remove stock").contains("removed the consumer"));
+        assert!(!self.mesh("status").contains("stock"));
+    }
+}
+
+#[tokio::test]
+async fn credential_never_falls_back_to_the_url() {
+    if let Ok(address) = env::var(HTTP_VARIABLE) {
+        return Service::new("stock")
+            .on(reserve)
+            .serve(ping)
+            .endpoints(address)
+            .run()
+            .await
+            .unwrap();
+    }
+    let bus = Bus::new("invalid://user:s3cr3t@host".to_owned());
+    for (credential, error) in
+        [(Some("gone.json"), "gone.json"), (Some(""), "MESH_CREDENTIAL"), (None, "MESH_URL is")]
+    {
+        let credential = credential.map(|path| ("MESH_CREDENTIAL", path));
+        assert!(!bus.replica(0).envs(credential).status().unwrap().success());
+        let output = bus.project.read("log-0") + &bus.mesh("status");
+        assert!(output.contains(error) && !output.contains("s3cr3t"), "{output}");
+    }
+    let printed = bus.replica(0).env("MESH_PRINT_MANIFEST", "1").stdout(Stdio::piped()).output();
+    assert_contains!(text(&printed.unwrap().stdout), r#"consumes = ["shop.placed"]"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn service_waits_for_a_stock_nats_server_and_runs_on_it() {
+    let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
+    server.stop().await.unwrap();
+    let bus = Bus::new(server.url());
+    let replica = bus.start(0);
+    wait_until(|| bus.project.read("log-0").contains("waiting for the broker"));
+    bus.wait_for_http(0, "/readyz", "not ready");
+    server.start().await.unwrap();
+    bus.exercise(replica);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
+    let server = rabbit::shared().await.unwrap();
+    let host = server.virtual_host().await.unwrap();
+    host.account(&Account::new("standalone", "secret").all_permissions()).await.unwrap();
+    let bus = Bus::new(host.url_for("standalone", "secret"));
+    bus.project.write("roots.pem", server.certificate().cert_pem());
+    let replica = bus.start(0);
+    bus.wait_for_http(0, "/readyz", "200 OK");
+
+    let queue = ["queues", host.name(), "standalone.stock.events"];
+    host.management().delete(&queue).await.unwrap();
+    wait_until(|| bus.mesh("status").contains("standalone.stock"));
+    let restored = host.management().get(&queue).await.unwrap();
+    assert_eq!(restored["arguments"]["x-dead-letter-exchange"], "mesh.events.dead");
+    bus.exercise(replica);
+}

@@ -1,0 +1,95 @@
+use std::any::type_name;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use mesh_core::manifest::ModuleManifest;
+use mesh_core::name::EventName;
+use mesh_sdk::{Broker, OutgoingEvent, Published, RequestError, ToolRequest};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::error::Error;
+use crate::message::{Event, Tool};
+
+/// Publishes events and calls tools from outside a handler. Clones share one connection.
+///
+/// It refuses what the service has not declared, even on a broker without permissions, so that the
+/// manifest is always complete.
+#[derive(Debug, Clone)]
+pub struct Client(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    broker: Broker,
+    /// The declared events by [`Event::NAME`].
+    emits: HashMap<String, EventName>,
+    calls: HashSet<String>,
+}
+
+impl Client {
+    pub(crate) fn new(broker: Broker, manifest: &ModuleManifest) -> Self {
+        let with_name = |event: &EventName| (format!("{}.{event}", manifest.name), event.clone());
+        let emits = manifest.emits.iter().map(with_name).collect();
+        let calls = manifest.calls.iter().map(ToString::to_string).collect();
+        Self(Arc::new(Inner { broker, emits, calls }))
+    }
+
+    /// Publishes an event with a new ID, and waits until the broker has stored it.
+    ///
+    /// ```
+    #[doc = include_str!("example_types.txt")]
+    /// # async fn run(client: Client) -> Result {
+    /// client.publish(&OrderPlaced { id: 7 }).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Undeclared`] without [`Service::emits`](crate::Service::emits), or
+    /// [`Error::Publish`].
+    pub async fn publish<E: Event + Serialize>(&self, event: &E) -> Result<Published, Error> {
+        Ok(self.broker().publish(self.outgoing::<E>()?, event).await?)
+    }
+
+    /// Calls a tool, and waits for its reply for up to [`Tool::TIMEOUT`]. It is never retried.
+    ///
+    /// ```
+    #[doc = include_str!("example_types.txt")]
+    /// # async fn run(client: Client) -> Result {
+    /// let lamps = client.call(&Count { article: "lamp".into() }).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Undeclared`] without [`Service::calls`](crate::Service::calls), or [`Error::Call`].
+    pub async fn call<T>(&self, input: &T) -> Result<T::Output, Error>
+    where
+        T: Tool<Output: DeserializeOwned> + Serialize,
+    {
+        if !self.0.calls.contains(T::NAME) {
+            let type_name = type_name::<T>();
+            return Err(Error::Undeclared { name: T::NAME, method: "calls", type_name });
+        }
+        let request = ToolRequest::try_from(T::NAME).map_err(RequestError::from)?;
+        Ok(self.broker().request(request.timeout(T::TIMEOUT), input).await?)
+    }
+
+    /// Returns the untyped client, which reports health and publishes with explicit IDs or headers.
+    ///
+    /// ```
+    /// # fn run(client: mesh_service::Client) {
+    /// let is_ready = client.broker().health().is_healthy();
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn broker(&self) -> &Broker {
+        &self.0.broker
+    }
+
+    pub(crate) fn outgoing<E: Event>(&self) -> Result<OutgoingEvent, Error> {
+        let Some(name) = self.0.emits.get(E::NAME) else {
+            let type_name = type_name::<E>();
+            return Err(Error::Undeclared { name: E::NAME, method: "emits", type_name });
+        };
+        Ok(OutgoingEvent::new(name.clone()))
+    }
+}

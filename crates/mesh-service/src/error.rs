@@ -1,0 +1,185 @@
+//! The errors of a service, and those that its handlers return.
+
+use std::time::Duration;
+use std::{fmt, io, iter};
+
+use mesh_core::manifest::Diagnostics;
+use mesh_core::port::TransportError;
+use mesh_core::text::error_chain;
+use mesh_core::tool::{ToolFailure, codes};
+use mesh_sdk::provision::{OpenProvisionsError, ProvideError};
+use mesh_sdk::{BuildError, HandleError, HandlerError, PublishError, RequestError, SubscribeError};
+use tower::BoxError;
+
+/// The result of a handler or of `main`, in which `?` accepts any error.
+///
+/// A handler may also return `anyhow::Result`, or its own error type.
+pub type Result<T = (), E = BoxError> = std::result::Result<T, E>;
+
+/// An error from starting a service, publishing an event or calling a tool.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// Neither `MESH_CREDENTIAL` nor `MESH_URL` is set.
+    #[error(
+        "no broker is configured; set MESH_URL to a URL such as nats://localhost:4222, or \
+         MESH_CREDENTIAL to the path of a credential file"
+    )]
+    NoBroker,
+    /// `MESH_URL` cannot be parsed.
+    #[error("MESH_URL is invalid: {0}")]
+    Url(#[source] TransportError),
+    /// A name or a setting is invalid, or an event or a tool has two handlers.
+    #[error("the service is invalid: {}", describe(.0))]
+    Invalid(Diagnostics),
+    /// The service emits an event or serves a tool under another module's name.
+    #[error("{module} cannot emit or serve {name}: the name must start with `{module}.`")]
+    ForeignName {
+        /// The name of the service.
+        module: String,
+        /// The name of the event or the tool.
+        name: &'static str,
+    },
+    /// The service has not declared the event that it publishes or the tool that it calls.
+    #[error("{name} is not declared; add `.{method}::<{type_name}>()` to the service")]
+    Undeclared {
+        /// The name of the event or the tool.
+        name: &'static str,
+        /// `emits` or `calls`.
+        method: &'static str,
+        /// The Rust type of the event or the tool.
+        type_name: &'static str,
+    },
+    /// The credential is unusable, or the broker refuses the connection.
+    #[cfg(any(feature = "nats", feature = "amqp"))]
+    #[error(transparent)]
+    Connect(#[from] mesh_sdk::ConnectError),
+    /// The streams or the consumer cannot be created on the broker in `MESH_URL`.
+    #[error(transparent)]
+    Standalone(#[from] mesh_bus::standalone::Error),
+    /// The connection does not suit the service, for example because it is another module's.
+    #[error(transparent)]
+    Build(#[from] BuildError),
+    /// The event handlers cannot be registered.
+    #[error(transparent)]
+    Subscribe(#[from] SubscribeError),
+    /// A tool cannot be served.
+    #[error(transparent)]
+    Serve(#[from] HandleError),
+    /// The provider cannot be served.
+    #[error(transparent)]
+    Provide(#[from] ProvideError),
+    /// The granted credentials cannot be located.
+    #[error(transparent)]
+    Provisions(#[from] OpenProvisionsError),
+    /// The broker did not confirm the event.
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    /// The call failed.
+    #[error(transparent)]
+    Call(#[from] RequestError),
+    /// A request to the operating system failed.
+    #[error("cannot {operation}: {source}")]
+    Io {
+        /// What was attempted.
+        operation: String,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+/// Prints the message, because Rust uses `Debug` for an error that `main` returns.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&error_chain(self))
+    }
+}
+
+impl Error {
+    pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        |source| Self::Io { operation: operation.into(), source }
+    }
+}
+
+/// Omits the positions, which refer to a generated manifest.
+fn describe(diagnostics: &Diagnostics) -> String {
+    let lines = diagnostics.iter().map(|it| format!("{}: {}", it.field, it.kind));
+    lines.collect::<Vec<_>>().join("; ")
+}
+
+/// An error with which a handler chooses what happens next.
+///
+/// Any other error retries an event with backoff, or fails a call with the code
+/// `MESH.HANDLER_FAILED` and the error's message. A `Failure` keeps its effect inside an
+/// `anyhow::Error`, and as the source of another error.
+///
+/// ```
+/// use mesh_service::{Failure, Result};
+///
+/// fn check(quantity: u32) -> Result {
+///     if quantity == 0 {
+///         return Err(Failure::reject("the order is empty").into());
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Failure(#[source] Outcome);
+
+/// The source of a [`Failure`]. Transparent wrappers hide the type of an error, but not its source.
+#[derive(Debug, thiserror::Error)]
+enum Outcome {
+    #[error("{0}")]
+    Reject(String),
+    #[error("{0}")]
+    RetryAfter(String, Duration),
+    #[error("{0}")]
+    Reply(ToolFailure),
+}
+
+impl Failure {
+    /// Dead-letters the event without retrying it.
+    #[must_use]
+    pub fn reject(message: impl Into<String>) -> Self {
+        Self(Outcome::Reject(message.into()))
+    }
+
+    /// Retries the event after `delay`, which is capped at 15 minutes. This uses an attempt.
+    #[must_use]
+    pub fn retry_after(message: impl Into<String>, delay: Duration) -> Self {
+        Self(Outcome::RetryAfter(message.into(), delay))
+    }
+
+    /// Fails a tool call with a machine-readable code, such as `UNKNOWN_ARTICLE`.
+    #[must_use]
+    pub fn with_code(code: &str, message: impl Into<String>) -> Self {
+        ToolFailure::new(code, message).into()
+    }
+}
+
+impl From<ToolFailure> for Failure {
+    fn from(failure: ToolFailure) -> Self {
+        Self(Outcome::Reply(failure))
+    }
+}
+
+fn find_outcome<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Outcome> {
+    iter::successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
+}
+
+pub(crate) fn to_handler_error(error: &BoxError) -> HandlerError {
+    let message = error_chain(&**error);
+    match find_outcome(&**error) {
+        Some(Outcome::Reject(_)) => HandlerError::reject(message),
+        Some(Outcome::RetryAfter(_, delay)) => HandlerError::retry_after(message, *delay),
+        Some(Outcome::Reply(_)) | None => HandlerError::retry(message),
+    }
+}
+
+pub(crate) fn to_tool_failure(error: &BoxError) -> ToolFailure {
+    match (find_outcome(&**error), error.downcast_ref()) {
+        (Some(Outcome::Reply(failure)), _) | (_, Some(failure)) => failure.clone(),
+        _ => ToolFailure::new(codes::FAILED, error_chain(&**error)),
+    }
+}

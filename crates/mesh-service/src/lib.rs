@@ -1,0 +1,29 @@
+#![doc = include_str!("../README.md")]
+// The test kit enables no transport, and so uses only part of the start-up code.
+#![cfg_attr(not(any(feature = "nats", feature = "amqp")), allow(dead_code))]
+
+mod client;
+mod context;
+#[cfg(feature = "http")]
+mod endpoints;
+mod error;
+mod manifest;
+mod message;
+#[cfg(any(feature = "nats", feature = "amqp"))]
+mod process;
+mod service;
+mod start;
+
+pub use client::Client;
+pub use context::{Context, Request};
+#[cfg(feature = "http")]
+pub use endpoints::Endpoints;
+pub use error::{Error, Failure, Result};
+/// Re-export of `mesh-sdk`, the untyped client beneath a service.
+pub use mesh_sdk as sdk;
+pub use mesh_sdk::RetryPolicy;
+pub use message::{Event, Tool};
+#[cfg(any(feature = "nats", feature = "amqp"))]
+pub use process::{init_logging, shutdown_signal};
+pub use service::{Handler, Response, Route, Service};
+pub use start::Handle;

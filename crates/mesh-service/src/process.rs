@@ -1,0 +1,180 @@
+//! Runs a service in a process: environment variables, logging and signals.
+
+use std::env;
+use std::io::{self, Write as _};
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+
+use mesh_bus::standalone::{self, Registration};
+use mesh_core::credential::Credential;
+use mesh_core::manifest::ModuleManifest;
+use mesh_core::port::Connection;
+use mesh_sdk::provision::Provisions;
+use mesh_sdk::{Broker, ConnectError, Endpoint, credential_path};
+use mesh_transport_util::{credential_error, read_credential_file};
+use tokio::task::JoinSet;
+use tracing_subscriber::EnvFilter;
+
+use crate::error::Error;
+use crate::service::Service;
+use crate::start::{Handle, IfUnavailable::Wait};
+
+impl Service {
+    /// [Starts](Self::start) the service, and shuts it down on SIGTERM or Ctrl-C.
+    ///
+    /// It logs to standard error unless the application has installed a `tracing` subscriber. See the
+    /// [crate's documentation](crate) for an example.
+    ///
+    /// # Errors
+    /// Fails like `start`. A running service reconnects by itself, and never fails.
+    pub async fn run(self) -> Result<(), Error> {
+        init_logging();
+        let mut signal = pin!(shutdown_signal()?);
+        let handle = tokio::select! {
+            started = self.start() => started?,
+            () = &mut signal => return Ok(()),
+        };
+        signal.await;
+        tracing::info!("shutting down");
+        handle.shutdown().await;
+        Ok(())
+    }
+
+    /// Connects as the [environment](crate#environment) says, and registers all handlers. It waits
+    /// for an unreachable broker without a timeout, and logs each attempt through `tracing`.
+    ///
+    /// Use this in an application that has its own lifecycle. With `MESH_PRINT_MANIFEST=1`, it
+    /// prints the [manifest](Self::manifest_toml) and exits the process instead.
+    ///
+    /// ```no_run
+    #[doc = include_str!("example_types.txt")]
+    /// # async fn run() -> Result {
+    /// let shop = Service::new("shop").emits::<OrderPlaced>().start().await?;
+    /// shop.client().publish(&OrderPlaced { id: 7 }).await?;
+    /// shop.shutdown().await;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if waiting cannot help: the service, the URL or the credential is invalid, or the broker
+    /// refuses the login or a handler.
+    pub async fn start(self) -> Result<Handle, Error> {
+        let manifest = self.manifest()?;
+        if env::var_os("MESH_PRINT_MANIFEST").is_some_and(|value| value == "1") {
+            let printed = io::stdout().write_all(self.manifest_toml()?.as_bytes());
+            printed.map_err(Error::io("print the manifest"))?;
+            std::process::exit(0);
+        }
+        let mut tasks = JoinSet::new();
+        let started = Arc::new(OnceLock::<Broker>::new());
+        #[cfg(feature = "http")]
+        if let Some(address) = &self.options.http {
+            let started = Arc::clone(&started);
+            let is_ready = move || started.get().is_some_and(|broker| broker.health().is_healthy());
+            tasks.spawn(crate::Endpoints::bind(address).await?.serve(is_ready));
+        }
+
+        // Even an empty variable counts: a deployment that lost its credential must not use the URL.
+        let connection = if env::var_os("MESH_CREDENTIAL").is_some() {
+            let path = credential_path()?;
+            Wait.run(|| mesh_sdk::connect(&path)).await?
+        } else {
+            connect_by_url(&manifest, &mut tasks).await?
+        };
+
+        let mut handle = self.register(connection, Wait).await?;
+        handle.tasks = tasks;
+        started.get_or_init(|| handle.client().broker().clone());
+        tracing::info!(module = %manifest.name, "ready");
+        Ok(handle)
+    }
+}
+
+impl<S: Send + Sync + 'static> Service<S> {
+    /// Returns the credentials of the resources that the service [requires](Self::requires). It
+    /// needs no connection, so the state can be built from them.
+    ///
+    /// ```no_run
+    /// # fn run(mail: mesh_service::Service) -> mesh_service::Result {
+    /// # #[derive(serde::Deserialize)] struct Login {}
+    /// let login: Login = mail.provisions()?.read("database")?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails without a valid `MESH_CREDENTIAL` and `MESH_PROVISIONS`, which the node's host sets.
+    pub fn provisions(&self) -> Result<Provisions, Error> {
+        let credential = read_credential_file(&credential_path()?)
+            .and_then(|bytes| Credential::parse(bytes).map_err(credential_error))
+            .map_err(ConnectError::from)?;
+        Ok(Provisions::for_module(credential.principal(), &self.manifest()?)?)
+    }
+}
+
+/// Creates what the module needs on the broker in `MESH_URL`, starts maintenance, and connects.
+async fn connect_by_url(
+    manifest: &ModuleManifest,
+    tasks: &mut JoinSet<()>,
+) -> Result<Connection, Error> {
+    let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
+    let endpoint: Endpoint = url.parse().map_err(Error::Url)?;
+
+    let controller = endpoint.clone().into_standalone(standalone::controller());
+    let controller = Wait.run(|| mesh_sdk::connect_endpoint(controller.clone())).await?;
+    let registration = Wait.run(|| Registration::create(&controller, manifest)).await?;
+    tasks.spawn(registration.maintain());
+
+    let module = endpoint.into_standalone(standalone::module(&manifest.name));
+    Wait.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
+}
+
+/// Logs to standard error, unless a `tracing` subscriber is installed. [`Service::run`] calls this.
+///
+/// `RUST_LOG` sets the filter. The default shows warnings, start-up and shutdown.
+///
+/// ```
+/// mesh_service::init_logging();
+/// ```
+pub fn init_logging() {
+    let filter = EnvFilter::try_from_default_env();
+    let filter = filter.unwrap_or_else(|_| EnvFilter::new("warn,mesh_service=info"));
+    let subscriber = tracing_subscriber::fmt()
+        // Reporting a failed write would panic if stderr is a closed pipe.
+        .log_internal_errors(false)
+        .with_env_filter(filter)
+        .with_writer(io::stderr)
+        .with_ansi(false);
+    drop(subscriber.try_init());
+}
+
+/// Starts to listen for SIGTERM and Ctrl-C, and returns a future that completes on either.
+///
+/// ```no_run
+/// # async fn run(stock: mesh_service::Handle) -> mesh_service::Result {
+/// mesh_service::shutdown_signal()?.await;
+/// stock.shutdown().await;
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+/// [`Error::Io`] if a signal handler cannot be installed.
+pub fn shutdown_signal() -> Result<impl Future<Output = ()> + Send, Error> {
+    #[cfg(unix)]
+    let (interrupt, terminate) = {
+        use tokio::signal::unix::{SignalKind, signal};
+        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
+    };
+    #[cfg(windows)]
+    let (interrupt, terminate) = {
+        use tokio::signal::windows::{ctrl_c, ctrl_shutdown};
+        (ctrl_c(), ctrl_shutdown())
+    };
+    let mut interrupt = interrupt.map_err(Error::io("listen for Ctrl-C"))?;
+    let mut terminate = terminate.map_err(Error::io("listen for SIGTERM"))?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    })
+}

@@ -1,0 +1,191 @@
+//! Registers a service's handlers on a connection, and stops them again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::port::{Connection, ErrorKind};
+use mesh_core::subject::Filter;
+use mesh_core::text::{Printable, error_chain};
+use mesh_core::time::Backoff;
+use mesh_sdk::{Broker, HandleError, Handlers, ShutdownReport, SubscribeError, SubscribeOptions};
+use tokio::task::JoinSet;
+use tower::{ServiceExt as _, service_fn};
+
+use crate::client::Client;
+use crate::context::{Context, Message, Request, Run};
+use crate::error::{Error, to_handler_error, to_tool_failure};
+use crate::service::{Entry, Kind, Route, Service};
+
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+const BACKOFF: Backoff = Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
+
+/// A running service. Dropping the handle starts a shutdown without waiting for it.
+#[derive(Debug)]
+#[must_use = "dropping the handle stops the service"]
+pub struct Handle {
+    client: Client,
+    shutdown_timeout: Duration,
+    /// Maintenance and the HTTP endpoints, which outlive the handlers.
+    pub(crate) tasks: JoinSet<()>,
+}
+
+impl Handle {
+    /// Returns the client, which the rest of the application can clone.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Stops receiving, waits for running handlers until the
+    /// [shutdown timeout](Service::shutdown_timeout), and disconnects. See
+    /// [`start`](Service::start) for an example.
+    pub async fn shutdown(mut self) -> ShutdownReport {
+        let report = self.client.broker().close(self.shutdown_timeout).await;
+        if report.lost > 0 || report.timed_out {
+            tracing::warn!(?report, "the broker did not confirm everything before the shutdown");
+        }
+        self.tasks.shutdown().await;
+        report
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        // The handlers hold the broker, so it would never be dropped. Closing it twice is harmless.
+        let broker = self.client.broker().clone();
+        let timeout = self.shutdown_timeout;
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move { broker.close(timeout).await });
+        }
+    }
+}
+
+/// What a step of the start-up does if the broker is not ready for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfUnavailable {
+    Wait,
+    Fail,
+}
+
+impl IfUnavailable {
+    pub(crate) async fn run<T, E, F>(self, step: impl Fn() -> F + Send) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, E>> + Send,
+        E: Into<Error>,
+    {
+        let mut attempt = 0;
+        loop {
+            let pending = step();
+            let error = match pending.await.map_err(Into::into) {
+                Err(error) if self == Self::Wait && is_temporary(&error) => error_chain(&error),
+                result => return result,
+            };
+            tracing::warn!(error = %Printable(&error), "waiting for the broker");
+            tokio::time::sleep(BACKOFF.max_delay(attempt)).await;
+            attempt = attempt.saturating_add(1);
+        }
+    }
+}
+
+fn is_temporary(error: &Error) -> bool {
+    match error {
+        #[cfg(any(feature = "nats", feature = "amqp"))]
+        Error::Connect(mesh_sdk::ConnectError::Transport(error)) => error.is_retryable(),
+        Error::Standalone(mesh_bus::standalone::Error::Transport(error))
+        | Error::Serve(HandleError::Transport(error)) => error.is_retryable(),
+        // A new bus accepts connections before it has created the consumers.
+        Error::Subscribe(SubscribeError::Transport(error)) => {
+            error.is_retryable() || error.kind() == ErrorKind::NotFound
+        }
+        _ => false,
+    }
+}
+
+impl Service {
+    /// Starts the service on an open connection, such as an in-memory one or one with its own
+    /// transport options. It reads no environment variables and serves no HTTP endpoints.
+    ///
+    /// ```no_run
+    /// # async fn run(stock: mesh_service::Service) -> mesh_service::Result {
+    /// let connection = mesh_service::sdk::connect("/etc/mesh/stock.json").await?;
+    /// let stock = stock.start_on(connection).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails if the service is invalid, or a handler cannot be registered at the first attempt.
+    pub async fn start_on(self, connection: Connection) -> Result<Handle, Error> {
+        self.register(connection, IfUnavailable::Fail).await
+    }
+
+    pub(crate) async fn register(
+        mut self,
+        connection: Connection,
+        if_unavailable: IfUnavailable,
+    ) -> Result<Handle, Error> {
+        let manifest = self.manifest()?;
+        let mut builder = Broker::builder(connection).manifest(&manifest);
+        for configure in self.options.configure.drain(..) {
+            builder = configure(builder);
+        }
+        // From here on, an error or a cancellation closes the broker by dropping the handle.
+        let handle = Handle {
+            client: Client::new(builder.build()?, &manifest),
+            shutdown_timeout: self.options.shutdown_timeout.unwrap_or(SHUTDOWN_TIMEOUT),
+            tasks: JoinSet::new(),
+        };
+        let client = handle.client();
+
+        for tool in self.handlers.iter().filter(|entry| matches!(entry.kind, Kind::Tool)) {
+            if_unavailable.run(|| self.serve_tool(tool, client)).await?;
+        }
+        if let Some(serve) = self.options.provider.take() {
+            serve(client.broker().clone()).await?;
+        }
+        // Events come last, because subscribing starts their delivery.
+        if_unavailable.run(|| self.subscribe(client)).await?;
+        Ok(handle)
+    }
+
+    async fn serve_tool(&self, entry: &Entry<()>, client: &Client) -> Result<(), Error> {
+        let name = entry.name;
+        let route = self.route(entry, client);
+        let handler = move |call| {
+            let output = route.clone().oneshot(Request { name, message: Message::Call(call) });
+            async move { output.await.map_err(|error| to_tool_failure(&error)) }
+        };
+        Ok(client.broker().handle(self.declared.local_name(name)?, handler).await?)
+    }
+
+    async fn subscribe(&self, client: &Client) -> Result<(), SubscribeError> {
+        let mut handlers = Handlers::new();
+        for entry in &self.handlers {
+            let Kind::Event { ordering_key } = &entry.kind else { continue };
+            let name = entry.name;
+            let mut options = SubscribeOptions::new(Filter::new(name)?);
+            if let Some(key) = ordering_key.clone() {
+                options = options.ordered_by(move |event| key(event));
+            }
+            let route = self.route(entry, client);
+            let consumer = client.broker().consumer();
+            handlers = handlers.on(options, move |event| {
+                let message = Message::Event(Box::new(event), consumer.clone());
+                let result = route.clone().oneshot(Request { name, message });
+                async move { result.await.map(drop).map_err(|error| to_handler_error(&error)) }
+            });
+        }
+        client.broker().subscribe_all(handlers).await
+    }
+
+    /// Returns a handler inside its middleware.
+    fn route(&self, entry: &Entry<()>, client: &Client) -> Route {
+        let callback = Arc::clone(&entry.callback);
+        let client = client.clone();
+        let state = Arc::new(());
+        // The run begins inside the middleware, so a layer that retries derives the same IDs again.
+        let handler = service_fn(move |request| {
+            callback(Context { state: Arc::clone(&state), run: Run::new(client.clone(), request) })
+        });
+        self.options.layers.iter().fold(Route::new(handler), |route, layer| layer(route))
+    }
+}

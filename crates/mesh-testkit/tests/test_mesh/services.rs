@@ -1,0 +1,58 @@
+//! Typed services in a `TestMesh`.
+
+use std::time::Duration;
+
+use mesh_service::{Context, Event, Service, Tool};
+use mesh_testkit::mesh::{CutoverStep, TestMesh};
+use serde::{Deserialize, Serialize};
+
+use super::support::single_node_mesh;
+
+#[derive(Deserialize)]
+struct AnyOrder(u32);
+
+impl Event for AnyOrder {
+    const NAME: &str = "shop.order.*";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Double(u32);
+
+impl Tool for Double {
+    const NAME: &str = "maths.double";
+    type Output = u32;
+}
+
+fn maths() -> Service {
+    Service::new("maths").serve(|_: Context, Double(number)| async move {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        mesh_service::Result::<u32>::Ok(number * 2)
+    })
+}
+
+#[tokio::test]
+async fn handler_of_a_pattern_calls_a_tool_that_does_real_io() {
+    let handler = |context: Context, AnyOrder(number)| async move {
+        assert_eq!(context.call(&Double(number)).await?, 4);
+        mesh_service::Result::<()>::Ok(())
+    };
+    let stock = Service::new("stock").on(handler).calls::<Double>();
+    let mesh = TestMesh::run([stock, maths()]).await.unwrap();
+    mesh.publish_named("shop.order.placed", &2).await.unwrap();
+    let history = mesh.settle().await;
+    history.assert_no_failures();
+    history.assert_calls_succeeded("maths.double");
+}
+
+#[tokio::test]
+async fn service_in_a_mesh_from_files_answers_throughout_a_cutover() {
+    use CutoverStep::{Arm, Finish, Rollback, Switch};
+
+    let manifest = "tools = [{ name = 'double', description = 'Doubles a number.' }]";
+    let mesh = single_node_mesh(&[("maths", manifest)]).await.with_cutover().await.unwrap();
+    mesh.start(maths()).await.unwrap();
+    for step in [Arm, Switch, Rollback, Arm, Switch, Finish] {
+        mesh.cutover(step).await.unwrap();
+        assert_eq!(mesh.call(&Double(2)).await.unwrap(), 4, "after {step:?}");
+    }
+}

@@ -1,0 +1,115 @@
+//! What services and operators may change on a standalone NATS bus.
+
+use mesh_bus::standalone::{self, Discard, Error, Registration};
+use mesh_core::manifest::ModuleManifest;
+use mesh_core::message::Message;
+use mesh_core::port::{AppendOptions, Connection, DriftMode};
+use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
+use mesh_sdk::Endpoint;
+use mesh_testkit::fixtures::consumer;
+use mesh_tests::amqp::wait;
+use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+
+struct Bus {
+    controller: Connection,
+    _server: NatsServer,
+}
+
+fn stock() -> ConsumerRef {
+    consumer(StreamName::Events, "standalone_stock")
+}
+
+impl Bus {
+    async fn start() -> Self {
+        let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
+        let endpoint: Endpoint = server.url().parse().unwrap();
+        let endpoint = endpoint.into_standalone(standalone::controller());
+        Self { controller: mesh_sdk::connect_endpoint(endpoint).await.unwrap(), _server: server }
+    }
+
+    async fn register(&self, lines: &str) -> Result<Registration, Error> {
+        let manifest = format!("name = 'stock'\nversion = '1'\n{lines}");
+        Registration::create(&self.controller, &ModuleManifest::parse("", &manifest).unwrap()).await
+    }
+
+    async fn publish(&self, events: &[&str]) {
+        for event in events {
+            let message = Message::new(format!("mesh.events.{event}").parse().unwrap(), "1");
+            let streams = self.controller.streams().unwrap();
+            streams.append(message, AppendOptions::default()).await.unwrap();
+        }
+    }
+
+    async fn backlog(&self) -> Option<u64> {
+        let admin = self.controller.administration().unwrap();
+        admin.inspect_consumer(&stock()).await.unwrap().map(|state| state.backlog())
+    }
+
+    async fn spec(&self) -> ConsumerSpec {
+        standalone::topology(&self.controller).await.unwrap().consumer(&stock()).unwrap().clone()
+    }
+}
+
+#[tokio::test]
+async fn versions_add_patterns_and_the_latest_sets_the_delivery() {
+    let bus = Bus::start().await;
+    tokio::try_join!(bus.register("consumes = ['shop.a']"), bus.register("consumes = ['shop.b']"))
+        .unwrap();
+    bus.publish(&["shop.a", "shop.b"]).await;
+    let latest = "consumes = ['shop.c']\ndelivery = { ordered = true, max_in_flight = 9 }";
+    bus.register(latest).await.unwrap();
+    bus.publish(&["shop.a", "shop.c", "shop.d"]).await;
+    assert_eq!(bus.backlog().await, Some(4));
+    let config = bus.spec().await.config;
+    assert!(config.ordered && config.max_ack_pending == 9, "{config:?}");
+}
+
+#[tokio::test]
+async fn existing_stream_is_kept_and_a_foreign_one_is_refused() {
+    let bus = Bus::start().await;
+    let admin = bus.controller.administration().unwrap();
+    let tuned = Topology::new().with_events_max_bytes(1 << 24);
+    admin.assert(&tuned, DriftMode::Report).await.unwrap();
+    bus.register("consumes = ['shop.a']").await.unwrap();
+    assert_eq!(admin.assert(&tuned, DriftMode::Report).await.unwrap(), []);
+    assert_eq!(standalone::status(&bus.controller, None).await.unwrap().alarms, []);
+
+    let mut foreign = tuned.stream(StreamName::Events).unwrap().clone();
+    foreign.subjects = vec!["orders.>".parse().unwrap()];
+    admin.assert(&tuned.with_stream(foreign), DriftMode::Reconcile).await.unwrap();
+    assert!(matches!(bus.register("").await, Err(Error::Foreign(_))));
+}
+
+#[tokio::test]
+async fn deleted_consumer_is_restored_at_its_position() {
+    let bus = Bus::start().await;
+    bus.register("").await.unwrap();
+    bus.publish(&["shop.before"]).await;
+    let registration = bus.register("consumes = ['shop.>']").await.unwrap();
+    bus.controller.administration().unwrap().retire(&stock()).await.unwrap();
+    bus.publish(&["shop.meanwhile"]).await;
+    tokio::spawn(registration.maintain());
+    wait(async {
+        while bus.backlog().await.is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    assert_eq!(bus.backlog().await, Some(1));
+}
+
+#[tokio::test]
+async fn narrowing_a_wildcard_keeps_the_wanted_backlog() {
+    let bus = Bus::start().await;
+    bus.register("consumes = ['shop.>']").await.unwrap();
+    bus.publish(&["shop.a", "shop.b"]).await;
+    let module = "stock".parse().unwrap();
+    let [wide, narrow] = ["shop.>", "shop.a"].map(|pattern| pattern.parse().unwrap());
+    let remove = |pattern, keep| {
+        standalone::remove_pattern(&bus.controller, &module, pattern, keep, Discard::Refuse)
+    };
+    assert!(matches!(remove(&narrow, &[]).await, Err(Error::NoPattern(_))));
+    assert!(matches!(remove(&wide, &[]).await, Err(Error::Wildcard(_))));
+    remove(&wide, std::slice::from_ref(&narrow)).await.unwrap();
+    assert_eq!(bus.backlog().await, Some(1));
+}
