@@ -13,7 +13,8 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, ModuleManifest};
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
 use mesh_core::port::{
-    AckFloor, Capability, Connection, Drift, DriftMode, Resource, TransportError,
+    AckFloor, Capability, Connection, Drift, DriftMode, ErrorKind, Resource, TransportError,
+    timeout,
 };
 use mesh_core::subject::{Filter, SubjectError, normalise};
 use mesh_core::time::Timestamp;
@@ -28,8 +29,12 @@ use crate::maintenance::Maintenance;
 /// How often a service checks that its streams and its consumer still exist.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CLUSTER_REPLICAS: u8 = 3;
-/// The settings of a consumer that follow the service's code.
-const DELIVERY_FIELDS: [&str; 3] = ["ordered", "ack_wait", "max_ack_pending"];
+/// How often an update is tried. On a cluster, a concurrent one can overwrite it.
+const MAX_UPDATES: u32 = 10;
+/// The time between two observations of a consumer's subscribers.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
+/// The settings of a consumer that follow from `ordered`.
+const ORDERING_FIELDS: [&str; 2] = ["ordered", "ack_wait"];
 
 /// An error of a standalone bus.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +47,9 @@ pub enum Error {
         .0.object, .0.field, .0.found, .0.expected
     )]
     Foreign(Box<Drift>),
+    /// The server's or the account's storage limit is too low for the streams.
+    #[error("{0}; the streams reserve 1.2 GiB per replica, so raise JetStream's storage limit")]
+    Storage(#[source] TransportError),
     /// The broker did not apply a change to the consumer.
     #[error("the broker kept `{}` of {} at {}, expected {}", .0.field, .0.object, .0.found, .0.expected)]
     NotUpdated(Box<Drift>),
@@ -55,7 +63,7 @@ pub enum Error {
     #[error("{0} is still running")]
     InUse(ModuleName),
     /// The consumer has this many unhandled events.
-    #[error("{0} unhandled events would be discarded")]
+    #[error("the consumer's backlog of {0} would be discarded")]
     Backlog(u64),
     /// NATS stores no pattern beside a wildcard that covers it, so both would be removed.
     #[error("removing {0} also removes any narrower patterns that the service still handles")]
@@ -106,20 +114,24 @@ pub struct Registration {
 
 impl Registration {
     /// Creates the streams and the module's consumer if they are missing. An existing consumer gains
-    /// the manifest's patterns and takes its delivery settings. Nothing else is changed.
+    /// the manifest's patterns and takes its delivery settings, but stays ordered while it is in use.
     ///
     /// # Errors
     /// Fails if the broker refuses, or if another application owns a stream of the same name.
     pub async fn create(controller: &Connection, manifest: &ModuleManifest) -> Result<Self, Error> {
+        check_ownership(controller).await?;
         let spec = ConsumerSpec {
             config: manifest.delivery.consumer_config(),
             ..consumer_spec(&manifest.name, &manifest.consumes)?
         };
         let consumer = (!manifest.consumes.is_empty()).then(|| spec.clone());
         let mut registration = Self { controller: controller.clone(), consumer, position: None };
-        for Drift { object, field, expected, found, .. } in
-            registration.assert(&DELIVERY_FIELDS).await?
-        {
+        // Ordering is never taken away while a replica that may depend on it is running.
+        let mut fields = vec!["max_ack_pending"];
+        if spec.config.ordered || !is_in_ordered_use(controller, &spec).await? {
+            fields.extend(ORDERING_FIELDS);
+        }
+        for Drift { object, field, expected, found, .. } in registration.assert(&fields).await? {
             tracing::warn!(
                 object,
                 field,
@@ -147,16 +159,18 @@ impl Registration {
     }
 
     async fn keep_asserting(&mut self) {
+        // Other settings are left alone, or two versions of a service would keep changing them.
+        let is_ordered = self.consumer.as_ref().is_some_and(|spec| spec.config.ordered);
+        let fields: &[&str] = if is_ordered { &ORDERING_FIELDS } else { &[] };
         let mut has_failed = false;
-        loop {
-            self.controller.clock().sleep(CHECK_INTERVAL).await;
-            // An interrupted attempt can leave a queue without its bindings.
-            if !has_failed && !is_nats(&self.controller) && self.has_queues().await.unwrap_or(true)
-            {
-                continue;
-            }
-            // The settings are left alone, or two versions of a service would keep changing them.
-            let result = self.assert(&[]).await;
+        let mut states = self.controller.transport().states();
+        let _current = states.next().await;
+        // A reconnect ends the wait, because the broker may have lost its storage.
+        while !matches!(
+            timeout(&**self.controller.clock(), CHECK_INTERVAL, states.next()).await,
+            Some(None)
+        ) {
+            let result = self.assert(fields).await;
             if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
                 tracing::warn!(%error, "cannot check the streams and the consumer; retrying");
             }
@@ -164,30 +178,22 @@ impl Registration {
         }
     }
 
-    /// On AMQP, this is much cheaper than declaring everything again.
-    async fn has_queues(&self) -> Result<bool, TransportError> {
-        let admin = self.controller.administration()?;
-        let has_consumer = match &self.consumer {
-            Some(spec) => admin.inspect_consumer(&spec.reference).await?.is_some(),
-            None => true,
-        };
-        Ok(has_consumer && admin.inspect(StreamName::EventsDead).await?.is_some())
-    }
-
     /// Creates what is missing, updates the consumer's `fields`, and returns the drift that it keeps.
     async fn assert(&mut self, fields: &[&str]) -> Result<Vec<Drift>, Error> {
         let controller = &self.controller;
         let admin = controller.administration()?;
-        check_ownership(controller).await?;
-        // Dead letters have a place before any consumer exists.
-        let drift = admin.assert(&streams(controller), DriftMode::Report).await?;
-        let Some(mut spec) = self.consumer.clone() else { return Ok(drift) };
         if !is_nats(controller) {
             // Declaring a queue only ever adds bindings.
-            let topology = streams(controller).with_consumer(spec);
+            let topology = streams(controller).with_consumers(self.consumer.clone());
             return Ok(admin.assert(&topology, DriftMode::Report).await?);
         }
 
+        let drift = admin.assert(&streams(controller), DriftMode::Report).await;
+        let drift = drift.map_err(|error| match error.kind() {
+            ErrorKind::Full => Error::Storage(error),
+            _ => error.into(),
+        })?;
+        let Some(mut spec) = self.consumer.clone() else { return Ok(drift) };
         let events = Log::inspect(&**admin, StreamName::Events).await?;
         spec.deliver_from = DeliverFrom::After(match self.position {
             None => events.last,
@@ -215,6 +221,7 @@ async fn update_consumer(
     let name = spec.reference.to_string();
     let filters_of = |floor: &Option<AckFloor>| floor.as_ref().map(|floor| floor.filters.clone());
     let mut floor = find_floor(controller, &spec.reference).await?;
+    let mut updates = 0;
     loop {
         let existing = filters_of(&floor);
         let filters = normalise(change(existing.as_deref().unwrap_or_default()));
@@ -230,14 +237,36 @@ async fn update_consumer(
         // were read, this update would undo that change.
         floor = find_floor(controller, &spec.reference).await?;
         if filters_of(&floor) == existing {
-            let after = admin.reconcile(&topology, &drift).await?;
-            let is_kept = |it: &Drift| !it.reconciled && drift.iter().any(|old| old.is_same(it));
-            if let Some(kept) = after.into_iter().find(is_kept) {
+            updates += 1;
+            if updates > MAX_UPDATES
+                && let Some(kept) = drift.pop()
+            {
                 return Err(Error::NotUpdated(kept.into()));
             }
+            admin.reconcile(&topology, &drift).await?;
             floor = find_floor(controller, &spec.reference).await?;
         }
     }
+}
+
+/// Returns whether the NATS consumer of the unordered `spec` is ordered and has a subscriber.
+async fn is_in_ordered_use(controller: &Connection, spec: &ConsumerSpec) -> Result<bool, Error> {
+    let topology = streams(controller).with_consumer(spec.clone());
+    let drift = controller.administration()?.reconcile(&topology, &[]).await?;
+    let is_ordered = drift.iter().any(|drift| drift.field == "ordered");
+    Ok(is_ordered && has_subscriber(controller, &spec.reference).await?)
+}
+
+/// Looks several times, because NATS does not see an idle subscriber between two pulls.
+async fn has_subscriber(controller: &Connection, consumer: &ConsumerRef) -> Result<bool, Error> {
+    for _ in 0..4 {
+        let state = controller.administration()?.inspect_consumer(consumer).await?;
+        if state.is_some_and(|state| state.has_subscriber == Some(true)) {
+            return Ok(true);
+        }
+        controller.clock().sleep(SAMPLE_INTERVAL).await;
+    }
+    Ok(false)
 }
 
 /// Logs the command that removes each pattern that only another version of the service handles.
@@ -330,7 +359,7 @@ pub async fn remove_consumer(
     let consumer = consumer_of(module);
     let state = admin.inspect_consumer(&consumer).await?;
     let state = state.ok_or_else(|| Error::NoConsumer(module.clone()))?;
-    if state.has_subscriber == Some(true) {
+    if has_subscriber(controller, &consumer).await? {
         return Err(Error::InUse(module.clone()));
     }
     if state.backlog() > 0 && discard == Discard::Refuse {

@@ -27,21 +27,34 @@ pub(crate) struct UrlArgs {
 impl UrlArgs {
     /// Returns the standalone bus, if one is selected. `other` names an option on the command line
     /// that selects a managed mesh.
-    pub(crate) fn select(&self, other: Option<&str>) -> Result<Option<Standalone>, Failure> {
-        let has_credential =
-            ["MESH_CREDENTIAL", "MESH_CONTEXT"].iter().any(|name| env::var_os(name).is_some());
+    pub(crate) fn select(
+        &self,
+        other: Option<&str>,
+        shell: &mut Shell,
+    ) -> Result<Option<Standalone>, Failure> {
         let url = match (&self.url, other) {
             (Some(_), Some(other)) => {
                 return Err(Failure::new(format!("--url conflicts with {other}"), "pass only one"));
             }
             (Some(url), None) => Some(url.clone()),
-            _ if other.is_some() || has_credential || find_mesh_file(None).is_ok() => None,
-            _ => env::var("MESH_URL").ok().filter(|url| !url.is_empty()),
+            (None, Some(_)) => None,
+            (None, None) => url_from_env(shell),
         };
         let hint = "use a URL such as nats://localhost:4222 or amqp://guest:guest@localhost";
         let endpoint = url.as_deref().map(str::parse::<Endpoint>).transpose();
         Ok(endpoint.map_err(|error| Failure::new(error_chain(&error), hint))?.map(Standalone))
     }
+}
+
+/// Returns `MESH_URL`, unless something else in the environment selects a managed mesh.
+fn url_from_env(shell: &mut Shell) -> Option<String> {
+    let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty())?;
+    let variable =
+        ["MESH_CREDENTIAL", "MESH_CONTEXT"].into_iter().find(|name| env::var_os(name).is_some());
+    let file = || Some(find_mesh_file(None).ok()?.display().to_string());
+    let Some(other) = variable.map(String::from).or_else(file) else { return Some(url) };
+    shell.print_note(&format!("ignoring MESH_URL because of {other}; pass --url to use it"));
+    None
 }
 
 // The options of a command that works on either kind of bus.
@@ -59,8 +72,8 @@ pub(crate) enum Bus {
 }
 
 impl BusArgs {
-    pub(crate) fn select(&self, shell: &Shell) -> Result<Bus, Failure> {
-        match self.url.select(self.mesh.given())? {
+    pub(crate) fn select(&self, shell: &mut Shell) -> Result<Bus, Failure> {
+        match self.url.select(self.mesh.given(), shell)? {
             Some(bus) => Ok(Bus::Standalone(bus.into())),
             None => self.mesh.project(shell).map(Bus::Managed),
         }
@@ -94,7 +107,7 @@ impl From<Error> for Failure {
         let hint = match error {
             Error::NoConsumer(_) => "`mesh status` lists the consumers",
             Error::NoPattern(_) | Error::Subject(_) => "check the pattern",
-            Error::InUse(_) => "stop all of its replicas first",
+            Error::InUse(_) => "stop all of its replicas; NATS can take 15 s to notice",
             Error::Backlog(_) => "let the service handle them, or pass --force",
             Error::Wildcard(_) => "pass each of those to --keep, or pass --force if there are none",
             _ => "check the URL and the broker's log",

@@ -171,6 +171,8 @@ impl<S: Scope> Broker<S> {
     /// running, and closes the connection. Events whose handler has not started are requeued
     /// immediately. Neither they nor the aborted ones use an attempt.
     ///
+    /// Calls that have arrived are still answered. One that is in transit at that instant times out.
+    ///
     /// Closing completes even if this future is dropped. A handler that closes its own broker is
     /// aborted at the timeout. Later calls on any clone return an empty report.
     pub async fn close(&self, timeout: Duration) -> ShutdownReport {

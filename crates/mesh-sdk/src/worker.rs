@@ -8,9 +8,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use mesh_core::port::{Clock, ErrorKind, Incoming, Operation, ReceiveError, TransportError};
+use mesh_core::port::{
+    Clock, ErrorKind, Incoming, Operation, ReceiveError, ServeOptions, TransportError,
+};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::coop::unconstrained;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::broker::ShutdownReport;
@@ -78,10 +82,17 @@ impl Worker {
         };
         let task = tokio::spawn(async move {
             let mut tasks = JoinSet::new();
+            let mut incoming = Some(incoming);
             tokio::select! {
                 biased;
                 _ = stop.changed() => {}
-                () = reader.run(incoming, handle, &mut tasks) => {}
+                () = reader.run(&mut incoming, &handle, &mut tasks) => {}
+            }
+            // The broker redelivers events, but not calls.
+            let is_closing_tool =
+                reader.source.operation == Operation::Serve && stop.borrow().is_some();
+            if let Some(calls) = incoming.filter(|_| is_closing_tool) {
+                reader.spawn_buffered(calls, handle, &mut tasks);
             }
             reader.status.end(TransportError::new(ErrorKind::Closed, reader.source.operation));
             // The subscription has been dropped, so requeued messages go to other readers.
@@ -119,30 +130,28 @@ struct Reader<T> {
     stopping: Arc<Semaphore>,
 }
 
-impl<T: Send> Reader<T> {
-    /// Reads until the subscription is lost permanently.
+impl<T: Send + 'static> Reader<T> {
+    /// Reads until the subscription is lost permanently. `current` holds it while it is open.
     async fn run<W: Future<Output = Outcome> + Send + 'static>(
         &self,
-        mut incoming: Incoming<T>,
+        current: &mut Option<Incoming<T>>,
         handle: impl Fn(T, Slot) -> W + Send + Sync,
         tasks: &mut JoinSet<Outcome>,
     ) {
         let clock = &self.source.clock;
         let mut attempt = 0;
-        loop {
+        while let Some(incoming) = current {
             let start = clock.monotonic();
             let error = self.receive(incoming, &handle, tasks).await;
+            *current = None;
             if clock.monotonic().saturating_sub(start) >= RECOVERY_BACKOFF.max {
                 attempt = 0;
             }
             let mut reopen = pin!(self.reopen(error, &mut attempt));
-            incoming = loop {
+            *current = loop {
                 tokio::select! {
                     biased;
-                    reopened = &mut reopen => match reopened {
-                        Some(incoming) => break incoming,
-                        None => return,
-                    },
+                    reopened = &mut reopen => break reopened,
                     Some(_) = tasks.join_next() => {}
                 }
             };
@@ -152,7 +161,7 @@ impl<T: Send> Reader<T> {
     /// Spawns a task per message, and returns the error that ends the stream.
     async fn receive<W: Future<Output = Outcome> + Send + 'static>(
         &self,
-        mut incoming: Incoming<T>,
+        incoming: &mut Incoming<T>,
         handle: &(impl Fn(T, Slot) -> W + Sync),
         tasks: &mut JoinSet<Outcome>,
     ) -> TransportError {
@@ -166,7 +175,7 @@ impl<T: Send> Reader<T> {
                     let stopping = Arc::clone(&self.stopping);
                     slot = permit.ok().map(|_permit| Slot { _permit, stopping });
                 }
-                next = self.source.next(&mut incoming), if slot.is_some() => match next {
+                next = self.source.next(incoming), if slot.is_some() => match next {
                     Some(Ok(message)) => {
                         if let Some(slot) = slot.take() {
                             tasks.spawn(handle(message, slot));
@@ -183,6 +192,27 @@ impl<T: Send> Reader<T> {
                     None => return TransportError::new(ErrorKind::Closed, self.source.operation),
                 },
             }
+        }
+    }
+
+    /// Spawns a task for each message that has already arrived, and unsubscribes.
+    fn spawn_buffered<W: Future<Output = Outcome> + Send + 'static>(
+        &self,
+        mut incoming: Incoming<T>,
+        handle: impl Fn(T, Slot) -> W + Send + Sync + 'static,
+        tasks: &mut JoinSet<Outcome>,
+    ) {
+        let handle = Arc::new(handle);
+        let buffered = std::iter::from_fn(|| unconstrained(incoming.next()).now_or_never()?);
+        // The limit ends the loop even if messages keep arriving.
+        for message in buffered.take(ServeOptions::default().buffer.get()).flatten() {
+            let permit = Arc::clone(&self.slots).acquire_owned();
+            let stopping = Arc::clone(&self.stopping);
+            let handle = Arc::clone(&handle);
+            tasks.spawn(async move {
+                let Ok(_permit) = permit.await else { return Outcome::Released };
+                handle(message, Slot { _permit, stopping }).await
+            });
         }
     }
 

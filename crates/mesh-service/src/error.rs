@@ -5,7 +5,7 @@ use std::{fmt, io, iter};
 
 use mesh_core::manifest::Diagnostics;
 use mesh_core::port::TransportError;
-use mesh_core::text::error_chain;
+use mesh_core::text::{Printable, error_chain};
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::provision::{OpenProvisionsError, ProvideError};
 use mesh_sdk::{BuildError, HandleError, HandlerError, PublishError, RequestError, SubscribeError};
@@ -28,7 +28,7 @@ pub enum Error {
     NoBroker,
     /// `MESH_URL` cannot be parsed.
     #[error("MESH_URL is invalid: {0}")]
-    Url(#[source] TransportError),
+    Url(TransportError),
     /// A name or a setting is invalid, or an event or a tool has two handlers.
     #[error("the service is invalid: {}", describe(.0))]
     Invalid(Diagnostics),
@@ -64,7 +64,7 @@ pub enum Error {
     #[error(transparent)]
     Subscribe(#[from] SubscribeError),
     /// A tool cannot be served.
-    #[error(transparent)]
+    #[error("{0}; check that the tool is in the applied manifest")]
     Serve(#[from] HandleError),
     /// The provider cannot be served.
     #[error(transparent)]
@@ -151,7 +151,8 @@ impl Failure {
         Self(Outcome::RetryAfter(message.into(), delay))
     }
 
-    /// Fails a tool call with a machine-readable code, such as `UNKNOWN_ARTICLE`.
+    /// Fails a tool call with a machine-readable code, such as `UNKNOWN_ARTICLE`. In an event
+    /// handler, it is an ordinary error.
     #[must_use]
     pub fn with_code(code: &str, message: impl Into<String>) -> Self {
         ToolFailure::new(code, message).into()
@@ -177,9 +178,13 @@ pub(crate) fn to_handler_error(error: &BoxError) -> HandlerError {
     }
 }
 
-pub(crate) fn to_tool_failure(error: &BoxError) -> ToolFailure {
+pub(crate) fn to_tool_failure(tool: &str, error: &BoxError) -> ToolFailure {
     match (find_outcome(&**error), error.downcast_ref()) {
         (Some(Outcome::Reply(failure)), _) | (_, Some(failure)) => failure.clone(),
-        _ => ToolFailure::new(codes::FAILED, error_chain(&**error)),
+        _ => {
+            let message = error_chain(&**error);
+            tracing::warn!(tool, error = %Printable(&message), "handler failed");
+            ToolFailure::new(codes::FAILED, message)
+        }
     }
 }

@@ -85,7 +85,7 @@ impl Service {
         let mut handle = self.register(connection, Wait).await?;
         handle.tasks = tasks;
         started.get_or_init(|| handle.client().broker().clone());
-        tracing::info!(module = %manifest.name, "ready");
+        tracing::info!(module = %manifest.name, "started");
         Ok(handle)
     }
 }

@@ -30,7 +30,12 @@ pub type Response = Option<Box<RawValue>>;
 pub type Route = BoxCloneSyncService<Request, Response, BoxError>;
 
 /// An async function that takes a [`Context`] and a payload `I`, and returns `Result<O, E>` for any
-/// error type `E`.
+/// error type `E`. A closure must state its types, and should use the state instead of captures:
+///
+/// ```
+#[doc = include_str!("example_types.txt")]
+/// let audit = Service::new("audit").on(async |_: Context, _: OrderPlaced| -> Result { Ok(()) });
+/// ```
 #[diagnostic::on_unimplemented(
     message = "this is not a handler",
     note = "a handler looks like `async fn(Context<State>, Payload) -> Result<Output>`"
@@ -240,7 +245,8 @@ impl<S: Send + Sync + 'static> Service<S> {
     }
 
     /// Wraps each handler in tower middleware, including handlers that are added later. The last
-    /// layer is the outermost. Its errors have the same effect as a handler's.
+    /// layer is the outermost. Its errors have the same effect as a handler's. The wrapped service
+    /// must be `Clone`, so combine a rate limit with `buffer` in a `tower::ServiceBuilder`.
     ///
     /// ```
     /// # use mesh_service::Service;

@@ -152,7 +152,7 @@ impl Service {
         let route = self.route(entry, client);
         let handler = move |call| {
             let output = route.clone().oneshot(Request { name, message: Message::Call(call) });
-            async move { output.await.map_err(|error| to_tool_failure(&error)) }
+            async move { output.await.map_err(|error| to_tool_failure(name, &error)) }
         };
         Ok(client.broker().handle(self.declared.local_name(name)?, handler).await?)
     }

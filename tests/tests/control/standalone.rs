@@ -65,6 +65,24 @@ async fn versions_add_patterns_and_the_latest_sets_the_delivery() {
 }
 
 #[tokio::test]
+async fn unordered_version_keeps_the_ordering_of_a_running_one() {
+    let bus = Bus::start().await;
+    let ordered = "consumes = ['shop.a']\ndelivery.ordered = true";
+    bus.register(ordered).await.unwrap();
+    bus.register("consumes = ['shop.a']").await.unwrap();
+    assert!(!bus.spec().await.config.ordered);
+
+    bus.register(ordered).await.unwrap();
+    bus.publish(&["shop.a"]).await;
+    let streams = bus.controller.streams().unwrap();
+    let mut events = streams.consume(stock(), Default::default()).await.unwrap();
+    let _event = wait(events.next()).await;
+    tokio::spawn(async move { while events.next().await.is_some() {} });
+    bus.register("consumes = ['shop.a']").await.unwrap();
+    assert!(bus.spec().await.config.ordered);
+}
+
+#[tokio::test]
 async fn existing_stream_is_kept_and_a_foreign_one_is_refused() {
     let bus = Bus::start().await;
     let admin = bus.controller.administration().unwrap();

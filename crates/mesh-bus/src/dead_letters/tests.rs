@@ -109,7 +109,7 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
     let expected = [
         "replayed",
         "the manifest of n1_stock does not consume mesh.events.vault.opened",
-        "consumer n1_gone is not declared in the mesh files",
+        "consumer n1_gone is not declared in this mesh",
         "consumer n1_absent is missing on the broker or has no filter for replays",
         "consumer n1_stale is missing on the broker or has no filter for replays",
         "the dead letter does not contain the original event",

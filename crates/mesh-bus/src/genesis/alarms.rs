@@ -60,10 +60,10 @@ impl Alarm {
             ),
             (
                 "`mesh up`",
-                "start a service, which runs maintenance; if EVENTS_DEAD is over half full, make room with `mesh dlq`",
+                "at least one service must be running; if EVENTS_DEAD is over half full, make room with `mesh dlq`",
             ),
             ("--prune", "delete unused consumers with `mesh consumer remove`"),
-            ("`mesh apply`", "start a service with this URL in MESH_URL"),
+            ("`mesh apply`", "start a service with this URL in MESH_URL, and check its log"),
         ];
         if let Some((_, hint)) = replacements.iter().find(|(term, _)| self.hint.contains(term)) {
             self.hint = (*hint).to_owned();

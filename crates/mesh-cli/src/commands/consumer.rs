@@ -52,7 +52,7 @@ fn parse_module(text: &str) -> Result<ModuleName, NameError> {
 pub(crate) fn run(args: &ConsumerArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let Command::Remove(Remove { module, pattern, keep, force, url }) = &args.command;
     let hint = "pass --url; with a mesh file, edit the manifests and run `mesh apply --prune`";
-    let bus = url.select(None)?.ok_or_else(|| Failure::new("no broker selected", hint))?;
+    let bus = url.select(None, shell)?.ok_or_else(|| Failure::new("no broker selected", hint))?;
     let discard = if *force { Discard::Allow } else { Discard::Refuse };
     until_interrupted(bus.with_controller(async |controller| {
         match pattern {

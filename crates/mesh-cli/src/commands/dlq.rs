@@ -273,8 +273,8 @@ impl From<ScanError> for Failure {
             }
             ScanError::Transport(error) => match error.kind() {
                 ErrorKind::Full => {
-                    "a replay needs space: raise the limits under `[bus.events]`, run `mesh apply`, \
-                     then run this command again"
+                    "a replay needs space: raise the limits under `[bus.events]`, run `mesh apply` \
+                     (with --url: `nats stream edit EVENTS`), then run this command again"
                 }
                 _ => "check `mesh status`, then run the command again",
             },

@@ -87,7 +87,7 @@ pub(crate) fn run(args: &ToolArgs, shell: &mut Shell) -> Result<Exit, Failure> {
                 shell.print_raw(format!("{}\n", json::compact(&output)).as_bytes()).map(drop)
             };
             let send = async |client: &Client| call(client, args, &input).await;
-            match args.url.select(args.client.given()) {
+            match args.url.select(args.client.given(), shell) {
                 Ok(Some(bus)) => finish(call_standalone(&bus, args, &input), shell, print),
                 Ok(None) => with_client(&args.client, shell, send, print),
                 Err(error) => Ok(report(error, CallErrorKind::Connection, shell)),

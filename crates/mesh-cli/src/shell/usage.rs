@@ -26,11 +26,14 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
     shell.finish(result)
 }
 
-/// Reports an argument that is a URL with a login. No option accepts one, and the password would
-/// otherwise appear in error messages, logs or file names.
+/// The commands whose `--url` accepts a login, and never prints it.
+const URL_COMMANDS: [&str; 5] = ["consumer", "dlq", "event", "status", "tool"];
+
+/// Reports any other argument that is a URL with a login. The password would otherwise appear in
+/// error messages, logs or file names.
 pub(crate) fn reject_logins() -> Option<ExitCode> {
-    let mut arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
-    let url = arguments.find(|argument| {
+    let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+    let url = without_broker_url(arguments.collect()).into_iter().find(|argument| {
         // The prefix is the scheme, possibly after `--option=`. MXURI errors omit the login.
         argument.split_once("://").is_some_and(|(prefix, rest)| {
             let is_scheme = prefix.chars().all(|c| c.is_alphanumeric() || "+-.=".contains(c));
@@ -41,6 +44,22 @@ pub(crate) fn reject_logins() -> Option<ExitCode> {
     let failure = Failure::new("expected a path, or a URL without a user or password", hint);
     let shell = Shell::new(output_options(std::env::args_os()));
     Some(shell.finish(Err(failure.with_location(url))))
+}
+
+/// Removes the value of `--url` if the command is one of [`URL_COMMANDS`].
+fn without_broker_url(mut arguments: Vec<String>) -> Vec<String> {
+    let is_global =
+        |word: &str| word.starts_with('-') || ColorChoice::from_str(word, false).is_ok();
+    let command = arguments.iter().skip(1).find(|word| !is_global(word));
+    if !command.is_some_and(|command| URL_COMMANDS.contains(&command.as_str())) {
+        return arguments;
+    }
+    let mut pairs = arguments.windows(2).take_while(|pair| pair[0] != "--");
+    if let Some(index) = pairs.position(|pair| pair[0] == "--url" || pair[1].starts_with("--url="))
+    {
+        arguments.remove(index + 1);
+    }
+    arguments
 }
 
 /// Extracts `--json` and `--color` from arguments that clap may have rejected.

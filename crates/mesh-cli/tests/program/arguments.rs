@@ -62,7 +62,8 @@ fn url_in_place_of_a_path_never_prints_its_password() {
         ("perm who x --mesh URL", 2),
         ("bus export URL", 2),
         ("check URL", 2),
-        ("status --url URL", 2),
+        ("check --url URL", 2),
+        ("dlq show -- --url URL", 2),
         ("URL", 2),
         // These read the URL from `MESH_CREDENTIAL`.
         ("tool list", 2),
@@ -78,6 +79,17 @@ fn url_in_place_of_a_path_never_prints_its_password() {
             assert_eq!(run.status.code(), Some(code), "{command}: {output}");
             assert_eq!(output.contains("[redacted]@"), code == 2, "{command}: {output}");
             assert!(!output.contains("hunter2"), "{command}: {output}");
+        }
+    }
+}
+
+#[test]
+fn broker_url_never_prints_its_password() {
+    let dir = mesh_dir("arguments-broker-url");
+    for command in ["status --url URL", "tool list --url=URL", "dlq --url URL"] {
+        for url in ["amqp://ann:hunter2@127.0.0.1:1", "tls://hunter2@a,tls://ann:p@/hunter2@b"] {
+            let (code, _, stderr) = dir.run(&command.replace("URL", url));
+            assert!(code == 2 && !stderr.contains("hunter2"), "{command}: {stderr}");
         }
     }
 }

@@ -179,6 +179,23 @@ async fn queueing_time_is_deducted_and_an_expired_call_is_not_run() {
 }
 
 #[tokio::test]
+async fn close_answers_the_calls_that_wait_for_a_handler() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let gate = Gate::default();
+    let (mail, calls) = serve_gated(mail_builder(&fixture.broker), &gate).await;
+    let _requests = [1, 2, 3].map(|input| spawn_request(&audit, "send", input, 60 * SECOND));
+    fixture.run_until_idle().await;
+    let close = spawn_close(&mail, 30 * SECOND);
+    fixture.run_until_idle().await;
+    assert_eq!(calls.read().len(), 1, "the concurrency limit still applies");
+    for _ in 0..3 {
+        gate.open();
+        fixture.run_until_idle().await;
+    }
+    assert_shutdown(close.await.unwrap(), 3, 0);
+}
+
+#[tokio::test]
 async fn timeout_is_unchanged_without_an_arrival_time_and_absent_without_a_header() {
     let (fixture, gate) = (Fixture::new().await, Gate::default());
     let (_mail, calls) = serve_gated(fixture.fake("mail").builder(), &gate).await;

@@ -1,7 +1,7 @@
 //! Runs typed services, and publishes and calls on behalf of the test.
 
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::Mesh;
+use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::ModuleName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::Connection;
@@ -42,11 +42,18 @@ impl TestMesh {
         services: &[Service],
     ) -> impl Future<Output = Result<Self, SetupError>> + use<> {
         let manifests: Result<Vec<_>, _> = services.iter().map(Service::manifest).collect();
-        async move {
-            let mesh = Mesh::on_one_node(&node(NODE), manifests?).map_err(SetupError::Mesh)?;
-            let composition = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default());
-            Self::from_composition(or_fail("compose the mesh", composition)).await
-        }
+        async move { Self::from_manifests(manifests?).await }
+    }
+
+    /// Like [`from_services`](Self::from_services), for services whose state the test does not
+    /// need: pass each one's [`manifest`](Service::manifest).
+    ///
+    /// # Errors
+    /// Fails if a module calls a tool that none of them serves.
+    pub async fn from_manifests(manifests: Vec<ModuleManifest>) -> Result<Self, SetupError> {
+        let mesh = Mesh::on_one_node(&node(NODE), manifests).map_err(SetupError::Mesh)?;
+        let composition = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default());
+        Self::from_composition(or_fail("compose the mesh", composition)).await
     }
 
     /// Starts `service` with the permissions that the mesh gives its module, and returns its client.

@@ -80,7 +80,7 @@ pub(crate) fn run(args: &EventArgs, shell: &mut Shell) -> Result<Exit, Failure> 
 fn publish(args: &PublishArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let data = args.data.read()?;
     until_interrupted(async {
-        let (connection, name) = connect_as_emitter(args).await?;
+        let (connection, name) = connect_as_emitter(args, shell).await?;
         let event = OutgoingEvent::new(name);
         let event = if let Some(id) = &args.id { event.id(id.clone()) } else { event };
         let broker = Broker::builder(connection).build();
@@ -93,8 +93,11 @@ fn publish(args: &PublishArgs, shell: &mut Shell) -> Result<Exit, Failure> {
 }
 
 /// Returns the connection of the emitting module, and the event's name within that module.
-async fn connect_as_emitter(args: &PublishArgs) -> Result<(Connection, EventName), Failure> {
-    let Some(bus) = args.url.select(args.client.given())? else {
+async fn connect_as_emitter(
+    args: &PublishArgs,
+    shell: &mut Shell,
+) -> Result<(Connection, EventName), Failure> {
+    let Some(bus) = args.url.select(args.client.given(), shell)? else {
         return Ok((args.client.resolve(Role::Module)?.connect().await?, args.event.clone()));
     };
     let (module, name) = args.event.as_str().split_once('.').unwrap_or_default();

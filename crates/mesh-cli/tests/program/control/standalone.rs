@@ -158,7 +158,7 @@ impl Bus {
     fn backlog_survives_until_the_consumer_is_removed(&self) {
         self.place(4);
         wait_until(|| self.mesh("status").contains("1 pending messages and no subscriber"));
-        assert_contains!(self.mesh("consumer remove stock"), "1 unhandled events");
+        assert_contains!(self.mesh("consumer remove stock"), "backlog of 1");
         let replica = self.start(0);
         self.wait_for_handled("1\n2\n3\n4\n");
         drop(replica);

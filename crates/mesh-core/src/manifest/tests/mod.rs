@@ -260,7 +260,7 @@ calls = ['mail']
 description = ['x']
 timeout = 5
 repeatable = 'yes'
-input = 'x'
+input = 1
 [[tools]]
 name = 'B C'
 descripton = ''
