@@ -2,11 +2,12 @@
 //! before the source delivers again.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mesh_bus::genesis::oldest_unsettled;
 use mesh_core::cutover::QueueAccess;
 use mesh_core::port::{Resource, Restrictions};
-use mesh_core::topology::StreamName;
+use mesh_core::topology::{ConsumerRef, StreamName};
 
 use crate::observation::{Observation, STOP};
 use crate::status::Survey;
@@ -14,6 +15,11 @@ use crate::{
     ACCOUNTS, Command, Cutover, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker,
     storage,
 };
+
+/// How long ordered modules wait for the target to count its last events, and how often that is
+/// checked.
+const MAX_COUNT_DELAY: Duration = Duration::from_secs(5);
+const COUNT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What one run of `rollback` has done so far.
 #[derive(Default)]
@@ -224,6 +230,9 @@ impl Cutover {
             Events::Closed => self.close_events().await?,
         }
         self.delete_marker().await?;
+        if events == Events::Closed {
+            self.wait_until_counted(survey).await?;
+        }
         let returns = all(survey.users.iter().map(|seen| async move {
             let may_return = events == Events::Closed && seen.restrictions.is_some();
             if may_return && !seen.may_read() {
@@ -246,18 +255,58 @@ impl Cutover {
         self.save(record).await
     }
 
+    /// Waits until no module that is denied its queue has an uncounted event on the target.
+    ///
+    /// An ordered module returns to its queue once its consumer reports no backlog, and cannot read
+    /// the stream to check that. NATS confirms an event before its consumers count it.
+    async fn wait_until_counted(&self, survey: &Survey<'_>) -> Result<()> {
+        let admin = self.target_admin()?;
+        let denied = survey.users.iter().filter(|seen| !seen.may_read());
+        let ordered = denied.map(|seen| seen.user).filter(|user| user.is_ordered);
+        let consumers: Vec<_> = ordered.filter_map(|user| user.consumer.as_ref()).collect();
+        let deadline = self.ports.clock.monotonic() + MAX_COUNT_DELAY;
+        while self.ports.clock.monotonic() < deadline {
+            let states = all(consumers.iter().map(|consumer| admin.inspect_consumer(consumer)));
+            let mut drained = Vec::new();
+            for (consumer, state) in consumers.iter().zip(states.await.map_err(broker(TARGET))?) {
+                if state.is_some_and(|state| state.backlog() == 0) {
+                    drained.push(*consumer);
+                }
+            }
+            if !self.has_unsettled(&drained).await? {
+                return Ok(());
+            }
+            self.ports.clock.sleep(COUNT_INTERVAL).await;
+        }
+        let message = format!(
+            "the target has not counted its last events within {MAX_COUNT_DELAY:?}; later events \
+             may overtake them"
+        );
+        self.report("waiting", None, &message);
+        Ok(())
+    }
+
     /// Returns whether EVENTS has an event for a consumer that reports no backlog. On a cluster, a
     /// consumer's leader counts the events in its own replica, which can lag.
     async fn has_uncounted(&self, survey: &Survey<'_>) -> Result<bool> {
         if !self.target()?.transport().is_clustered() {
             return Ok(false);
         }
+        let drained = survey.users.iter().filter(|seen| seen.backlog(Phase::RollingBack) == 0);
+        let drained: Vec<_> = drained.filter_map(|seen| seen.user.consumer.as_ref()).collect();
+        self.has_unsettled(&drained).await
+    }
+
+    /// Reads EVENTS itself, and returns whether it has an unsettled event for one of `consumers`.
+    async fn has_unsettled(&self, consumers: &[&ConsumerRef]) -> Result<bool> {
+        if consumers.is_empty() {
+            return Ok(false);
+        }
         let admin = self.target_admin()?;
         let floors = admin.ack_floors(StreamName::Events).await.map_err(broker(TARGET))?;
-        let drained = survey.users.iter().filter(|seen| seen.backlog(Phase::RollingBack) == 0);
-        let drained: Vec<_> =
-            drained.filter_map(|seen| seen.user.consumer.clone().map(Resource::Consumer)).collect();
-        let floors = floors.iter().filter(|floor| drained.contains(&floor.consumer));
+        let floors = floors.iter().filter(
+            |floor| matches!(&floor.consumer, Resource::Consumer(it) if consumers.contains(&it)),
+        );
         let events = all(floors.map(|floor| oldest_unsettled(admin, floor))).await;
         Ok(events.map_err(broker(TARGET))?.iter().any(Option::is_some))
     }

@@ -1,5 +1,7 @@
 //! What services and operators may change on a standalone NATS bus.
 
+use std::time::Duration;
+
 use mesh_bus::standalone::{self, Discard, Error, Registration};
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::message::Message;
@@ -45,6 +47,17 @@ impl Bus {
         admin.inspect_consumer(&stock()).await.unwrap().map(|state| state.backlog())
     }
 
+    /// The server counts an event shortly after it has confirmed it.
+    async fn assert_backlog(&self, expected: u64) {
+        wait(async {
+            while self.backlog().await < Some(expected) {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await;
+        assert_eq!(self.backlog().await, Some(expected));
+    }
+
     async fn spec(&self) -> ConsumerSpec {
         standalone::topology(&self.controller).await.unwrap().consumer(&stock()).unwrap().clone()
     }
@@ -59,7 +72,7 @@ async fn versions_add_patterns_and_the_latest_sets_the_delivery() {
     let latest = "consumes = ['shop.c']\ndelivery = { ordered = true, max_in_flight = 9 }";
     bus.register(latest).await.unwrap();
     bus.publish(&["shop.a", "shop.c", "shop.d"]).await;
-    assert_eq!(bus.backlog().await, Some(4));
+    bus.assert_backlog(4).await;
     let config = bus.spec().await.config;
     assert!(config.ordered && config.max_ack_pending == 9, "{config:?}");
 }
@@ -107,13 +120,7 @@ async fn deleted_consumer_is_restored_at_its_position() {
     bus.controller.administration().unwrap().retire(&stock()).await.unwrap();
     bus.publish(&["shop.meanwhile"]).await;
     tokio::spawn(registration.maintain());
-    wait(async {
-        while bus.backlog().await.is_none() {
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        }
-    })
-    .await;
-    assert_eq!(bus.backlog().await, Some(1));
+    bus.assert_backlog(1).await;
 }
 
 #[tokio::test]
@@ -129,5 +136,5 @@ async fn narrowing_a_wildcard_keeps_the_wanted_backlog() {
     assert!(matches!(remove(&narrow, &[]).await, Err(Error::NoPattern(_))));
     assert!(matches!(remove(&wide, &[]).await, Err(Error::Wildcard(_))));
     remove(&wide, std::slice::from_ref(&narrow)).await.unwrap();
-    assert_eq!(bus.backlog().await, Some(1));
+    bus.assert_backlog(1).await;
 }

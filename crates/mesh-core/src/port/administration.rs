@@ -84,6 +84,9 @@ pub trait Administration: Send + Sync + fmt::Debug {
 
     /// Returns the state of a consumer, or `None` if it does not exist.
     ///
+    /// With `Sequences`, the count may include a message only shortly after its append was
+    /// confirmed. [`read`](Self::read) has no such delay.
+    ///
     /// - `inspect_counts_consumer_backlog`: the backlog is the sum of pending and unsettled
     ///   messages, or only the pending ones if the broker does not report unsettled deliveries.
     /// - `inspect_reports_active_subscriber`: if the broker provides this information.

@@ -188,7 +188,9 @@ pub trait Streams: Send + Sync + fmt::Debug {
     /// `Unsupported`. A decorator must forward this method.
     ///
     /// - `backlog_includes_every_confirmed_message`: a subscriber has not caught up before its
-    ///   stream has yielded each message whose append was confirmed. \[if supported]
+    ///   stream has yielded each message whose append was confirmed. With `Sequences`, this holds
+    ///   from the moment at which [`inspect_consumer`](super::Administration::inspect_consumer)
+    ///   counts the message. \[if supported]
     async fn backlog(
         &self,
         _consumer: &ConsumerRef,

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
 mod availability;
+mod late_count;
 mod shortcuts;
 
 use std::collections::BTreeSet;

@@ -230,6 +230,7 @@ async fn retire_removes_consumer(context: &Context<'_>) -> CaseResult {
     fixture.append_all(&["1"]).await?;
     ensure!(fixture.retire("mail").await?, "the consumer did not exist");
     ensure_eq!(fixture.pending_count("mail").await?, None, "pending count of the retired consumer");
+    fixture.wait_until_counted("crm", 1).await?;
     ensure_eq!(fixture.pending_count("crm").await?, Some(1), "pending count of the other consumer");
     let (_crm, mut deliveries) = fixture.reader("crm").await?;
     fixture.expect_all(&mut deliveries, &["1"]).await
@@ -313,6 +314,8 @@ async fn inspect_counts_consumer_backlog(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     ensure_eq!(fixture.pending_count("log").await?, None, "pending count of an unknown consumer");
     fixture.append_all(&["1", "2", "3"]).await?;
+    fixture.wait_until_counted("mail", 3).await?;
+    fixture.wait_until_counted("crm", 3).await?;
     ensure_eq!(fixture.pending_count("mail").await?, Some(3), "pending");
     let (mail, mut deliveries) = fixture.reader_with("mail", with_prefetch(2)).await?;
     let first = fixture.expect(&mut deliveries, "1").await?;

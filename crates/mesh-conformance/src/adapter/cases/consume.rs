@@ -182,7 +182,12 @@ async fn consume_ordered_has_one_active_subscriber(context: &Context<'_>) -> Cas
 }
 
 async fn backlog_includes_every_confirmed_message(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_durable_with(topology(context.time_unit() * 100)).await?;
+    let topology = topology(context.time_unit() * 100);
+    let fixture = if context.has_capability(Capability::Sequences) {
+        context.start_admin_with(topology).await?
+    } else {
+        context.start_durable_with(topology).await?
+    };
     let (reader, mut deliveries) = fixture.reader("mail").await?;
     let streams = reader.streams()?;
     let consumer = event_consumer("mail");
@@ -193,6 +198,7 @@ async fn backlog_includes_every_confirmed_message(context: &Context<'_>) -> Case
     // Each round lets a delivery race with the broker's count.
     for _ in 0..20 {
         fixture.append_all(&["1"]).await?;
+        fixture.wait_until_counted("mail", 1).await?;
         ensure!(!backlog().await?.caught_up, "caught up before receiving a confirmed message");
         let delivery = fixture.expect(&mut deliveries, "1").await?;
         let found = backlog().await?;

@@ -255,6 +255,21 @@ impl Fixture {
         Ok(self.consumer_state(module).await?.map(|state| state.backlog()))
     }
 
+    /// Waits until the consumer of `module` counts at least `count` unsettled messages. A broker with
+    /// sequence numbers may confirm a message before its consumers count it.
+    pub(super) async fn wait_until_counted(&self, module: &str, count: u64) -> CaseResult {
+        if !self.capabilities.contains(&Capability::Sequences) {
+            return Ok(());
+        }
+        let counting = async {
+            while self.pending_count(module).await?.is_some_and(|found| found < count) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+            Ok(())
+        };
+        self.with_timeout("the consumer's count", counting).await?
+    }
+
     /// Returns the pending count of a consumer. `in_flight` is used if the broker does not count
     /// deliveries in flight.
     pub(super) async fn pending_count_with_in_flight(
@@ -278,7 +293,8 @@ impl Fixture {
         let (mail, mut deliveries) = self.reader("mail").await?;
         self.expect_all(&mut deliveries, &["1"]).await?;
         self.close(&mail).await?;
-        self.append_all(&["2"]).await
+        self.append_all(&["2"]).await?;
+        self.wait_until_counted("mail", 1).await
     }
 
     /// Checks that the state from [`seed_acked_and_pending`](Self::seed_acked_and_pending) has

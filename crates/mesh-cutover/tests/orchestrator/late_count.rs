@@ -1,0 +1,85 @@
+//! NATS confirms an event before its consumers count it.
+
+use mesh_core::port::{
+    AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage,
+    StreamState,
+};
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+
+use super::*;
+
+type Result<T> = std::result::Result<T, TransportError>;
+
+/// A target whose consumers count no undelivered event until the monotonic time `until`.
+#[derive(Debug)]
+struct LateCount {
+    inner: Arc<dyn Administration>,
+    clock: ManualClock,
+    until: Duration,
+}
+
+#[async_trait::async_trait]
+impl Administration for LateCount {
+    async fn inspect_consumer(&self, consumer: &ConsumerRef) -> Result<Option<ConsumerState>> {
+        let state = self.inner.inspect_consumer(consumer).await?;
+        let is_late = self.clock.monotonic() < self.until;
+        Ok(state.map(|state| if is_late { ConsumerState { pending: 0, ..state } } else { state }))
+    }
+
+    async fn assert(&self, topology: &Topology, mode: DriftMode) -> Result<Vec<Drift>> {
+        self.inner.assert(topology, mode).await
+    }
+
+    async fn reconcile(&self, topology: &Topology, selected: &[Drift]) -> Result<Vec<Drift>> {
+        self.inner.reconcile(topology, selected).await
+    }
+
+    async fn list(&self) -> Result<Vec<Resource>> {
+        self.inner.list().await
+    }
+
+    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<StoredMessage>> {
+        self.inner.read(stream, position).await
+    }
+
+    async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>> {
+        self.inner.inspect(stream).await
+    }
+
+    async fn retire(&self, consumer: &ConsumerRef) -> Result<bool> {
+        self.inner.retire(consumer).await
+    }
+
+    async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>> {
+        self.inner.ack_floors(stream).await
+    }
+}
+
+#[test]
+fn rollback_holds_an_ordered_module_back_until_its_last_event_is_counted() {
+    scenario(async |context, _| {
+        let mail = context.mail().await;
+        context.switch().await;
+        mail.close(Duration::ZERO).await;
+        context.publish(1).await;
+
+        let target = context.rehearsal.target().controller().clone();
+        let admin = LateCount {
+            inner: Arc::clone(target.administration().unwrap()),
+            clock: context.clock.clone(),
+            until: context.clock.monotonic() + SECOND * 2,
+        };
+        let cutover = context.with_target(Ok(target.with_administration(Arc::new(admin))));
+        let restart_mail = async {
+            context.clock.sleep(SECOND).await;
+            let restrictions = context.rehearsal.source().restrictions(&user("n1.mail")).await;
+            assert!(restrictions.unwrap().unwrap().deny_consume);
+            // Publishers do not wait for the count.
+            context.publish(2).await;
+            context.mail().await
+        };
+        let (status, _mail) = tokio::join!(cutover.rollback(false), restart_mail);
+        assert_complete(status, Phase::Idle);
+        context.assert_mailed(&[1, 2]).await;
+    });
+}
