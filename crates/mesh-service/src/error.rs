@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fmt, io, iter};
 
 use mesh_core::manifest::Diagnostics;
-use mesh_core::port::TransportError;
+use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::text::{Printable, error_chain};
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::provision::{OpenProvisionsError, ProvideError};
@@ -61,10 +61,10 @@ pub enum Error {
     #[error(transparent)]
     Build(#[from] BuildError),
     /// The event handlers cannot be registered.
-    #[error(transparent)]
+    #[error("{0}{hint}", hint = subscribe_hint(.0))]
     Subscribe(#[from] SubscribeError),
     /// A tool cannot be served.
-    #[error("{0}; check that the tool is in the applied manifest")]
+    #[error("{0}{hint}", hint = serve_hint(.0))]
     Serve(#[from] HandleError),
     /// The provider cannot be served.
     #[error(transparent)]
@@ -73,10 +73,10 @@ pub enum Error {
     #[error(transparent)]
     Provisions(#[from] OpenProvisionsError),
     /// The broker did not confirm the event.
-    #[error(transparent)]
+    #[error("{0}{hint}", hint = publish_hint(.0))]
     Publish(#[from] PublishError),
     /// The call failed.
-    #[error(transparent)]
+    #[error("{0}{hint}", hint = call_hint(.0))]
     Call(#[from] RequestError),
     /// A request to the operating system failed.
     #[error("cannot {operation}: {source}")]
@@ -99,6 +99,30 @@ impl Error {
     pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         |source| Self::Io { operation: operation.into(), source }
     }
+}
+
+/// The remedy for a denial. The code declares whatever it uses, so the applied manifest is older.
+const OUTDATED_MANIFEST: &str =
+    "; update the module's manifest with MESH_PRINT_MANIFEST=1, and run `mesh apply`";
+
+fn hint_if_denied(error: &TransportError) -> &'static str {
+    if error.kind() == ErrorKind::Denied { OUTDATED_MANIFEST } else { "" }
+}
+
+fn subscribe_hint(error: &SubscribeError) -> &'static str {
+    if let SubscribeError::Transport(error) = error { hint_if_denied(error) } else { "" }
+}
+
+fn serve_hint(error: &HandleError) -> &'static str {
+    if let HandleError::Transport(error) = error { hint_if_denied(error) } else { "" }
+}
+
+fn publish_hint(error: &PublishError) -> &'static str {
+    if let PublishError::Transport(error) = error { hint_if_denied(error) } else { "" }
+}
+
+fn call_hint(error: &RequestError) -> &'static str {
+    if let RequestError::Denied(error) = error { hint_if_denied(error) } else { "" }
 }
 
 /// Omits the positions, which refer to a generated manifest.

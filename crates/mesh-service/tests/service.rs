@@ -176,6 +176,23 @@ async fn client_refuses_what_the_code_does_not_declare() -> Result {
     Ok(())
 }
 
+#[tokio::test]
+async fn code_that_is_ahead_of_the_applied_manifest_gets_the_remedy() -> Result {
+    let stock = || Service::new("stock");
+    let parser = || Service::new("parser");
+    let mesh = TestMesh::from_services(&[stock(), parser()]).await?;
+    let serve = mesh.start(stock().serve(parse)).await.unwrap_err().to_string();
+    let client = mesh.start(stock().emits::<Reserved>()).await?;
+    let publish = client.publish(&Reserved::default()).await.unwrap_err().to_string();
+    let subscribe = mesh.start(parser().on(fail)).await.unwrap_err().to_string();
+    let client = mesh.start(parser().calls::<Parse>()).await?;
+    let call = client.call(&Parse { text: None }).await.unwrap_err().to_string();
+    for error in [serve, publish, subscribe, call] {
+        assert!(error.ends_with("and run `mesh apply`"), "{error}");
+    }
+    Ok(())
+}
+
 #[test]
 fn invalid_services_are_explained() {
     for (service, expected) in [

@@ -224,10 +224,13 @@ impl fmt::Display for TraceKind {
                 error.as_ref().map_or(Ok(()), |error| write!(f, " (failed: {error})"))
             }
             Self::Released => f.write_str("dropped without an ack"),
-            Self::DeadLettered(letter) => {
-                write!(f, "dead letter, {}", letter.reason)?;
-                letter.error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
-            }
+            Self::DeadLettered(letter) => match &letter.error {
+                Some(error) if error.as_str().starts_with(&format!("{}:", letter.reason)) => {
+                    write!(f, "dead letter, {error}")
+                }
+                Some(error) => write!(f, "dead letter, {}: {error}", letter.reason),
+                None => write!(f, "dead letter, {}", letter.reason),
+            },
             Self::RequestSent { id } => write!(f, "sent request {id}"),
             Self::RequestReceived { id: Some(id) } => write!(f, "received request {id}"),
             Self::RequestReceived { id: None } => f.write_str("received a request"),

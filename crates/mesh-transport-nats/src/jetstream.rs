@@ -169,7 +169,7 @@ mod api {
                 Err(error.with_detail("JetStream is temporarily unavailable"))
             }
             Err(_) => Err(error(ErrorKind::Unsupported, operation, subject)
-                .with_detail("JetStream is not enabled on this server")),
+                .with_detail("JetStream is not enabled on this server; start it with `-js`")),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Code for `docs/testing-your-mesh.md` that is not part of an example.
 
+use std::future::pending;
 use std::time::Duration;
 
 use mesh_conformance::adapter::memory::DurableHarness;
@@ -121,4 +122,15 @@ proptest! {
             checked.map_err(|difference| TestCaseError::fail(difference.to_string()))
         })?;
     }
+}
+
+#[tokio::test]
+async fn hanging_handler_times_out() {
+    let hang = async |_: Context, _: OrderPlaced| -> mesh_service::Result { pending().await };
+    let mesh = TestMesh::run([Service::new("stock").on(hang)]).await.unwrap();
+    let mesh = mesh.with_io_timeout(Duration::ZERO);
+    let order = mesh.publish(&OrderPlaced { article: "tea".into() }).await.unwrap();
+    let history = mesh.settle().await;
+    history.event(&order.id).assert_dead_lettered("stock", DeadLetterReason::MaxAttempts);
+    assert!(history.to_string().contains("dead letter, max-attempts: the handler timed out"));
 }

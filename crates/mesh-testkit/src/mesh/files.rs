@@ -1,21 +1,32 @@
 //! Loads and composes the mesh file and manifests of a test mesh.
 
+use std::fmt;
 use std::path::Path;
 
-use mesh_core::manifest::{Diagnostic, Diagnostics, MeshFile};
+use mesh_core::manifest::{Diagnostic, Diagnostics, MeshFile, ToolRef};
 use mesh_core::port::TransportError;
+use mesh_core::text::error_chain;
 use mesh_core::topology::Account;
 use mesh_policy::compose::{self, ComposeOptions, Composition, RejectedManifest, Source};
 use mesh_transport_mem::User;
 
 /// An error from creating a [`TestMesh`](super::TestMesh). Validation errors include the file, line
 /// and column.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum SetupError {
-    /// The mesh file is invalid, or a service calls a tool that no other service has.
+    /// The mesh file is invalid, or the services contradict each other.
     #[error("{0}")]
     Mesh(Diagnostics),
+    /// A service calls a tool that none of the services has.
+    #[error("no service serves the tool {0}; add its service to the test, or a fake named `{module}`", module = .0.module)]
+    MissingTool(ToolRef),
+    /// The test runs on several threads, where the mesh cannot tell that no task is ready.
+    #[error(
+        "TestMesh needs tokio's current-thread runtime; use `#[tokio::test]` without a flavor, or \
+         `#[tokio::main(flavor = \"current_thread\")]`"
+    )]
+    MultiThreadRuntime,
     /// Some manifests are invalid. In production, their modules would get no broker user.
     #[error("{}", join_lines(.0))]
     Manifests(Vec<Diagnostic>),
@@ -34,6 +45,13 @@ pub enum SetupError {
     /// The in-memory broker rejected the configuration.
     #[error(transparent)]
     Broker(#[from] TransportError),
+}
+
+/// Prints the message, because `unwrap` and a test that returns an error use `Debug`.
+impl fmt::Debug for SetupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&error_chain(self))
+    }
 }
 
 fn join_lines(diagnostics: &[Diagnostic]) -> String {

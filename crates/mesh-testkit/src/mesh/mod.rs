@@ -4,8 +4,8 @@
 //! production. A test starts services, publishes events, calls [`settle`](TestMesh::settle) and
 //! then makes assertions on the returned [`History`].
 //!
-//! Time is virtual, so retries with backoff complete immediately. Tests are deterministic on
-//! tokio's current-thread runtime, which is the default of `#[tokio::test]`.
+//! Time is virtual, so retries with backoff complete immediately. That needs tokio's
+//! current-thread runtime, which is the default of `#[tokio::test]`.
 //!
 //! ```
 //! use mesh_service::{Context, Event, Service};

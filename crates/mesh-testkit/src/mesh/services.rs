@@ -1,7 +1,7 @@
 //! Runs typed services, and publishes and calls on behalf of the test.
 
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::manifest::{DiagnosticKind, Diagnostics, Mesh, ModuleManifest};
 use mesh_core::name::ModuleName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::Connection;
@@ -51,7 +51,7 @@ impl TestMesh {
     /// # Errors
     /// Fails if a module calls a tool that none of them serves.
     pub async fn from_manifests(manifests: Vec<ModuleManifest>) -> Result<Self, SetupError> {
-        let mesh = Mesh::on_one_node(&node(NODE), manifests).map_err(SetupError::Mesh)?;
+        let mesh = Mesh::on_one_node(&node(NODE), manifests).map_err(explain)?;
         let composition = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default());
         Self::from_composition(or_fail("compose the mesh", composition)).await
     }
@@ -164,4 +164,13 @@ impl TestMesh {
         let connection = mesh.broker().connect(principal, Permissions::allow_all());
         self.faults().wrap_logged(or_fail("connect", connection), &self.log)
     }
+}
+
+/// The usual diagnostic for an unknown tool points into a manifest file, which a service lacks.
+fn explain(diagnostics: Diagnostics) -> SetupError {
+    let missing = diagnostics.iter().find_map(|diagnostic| match &diagnostic.kind {
+        DiagnosticKind::UnknownTool { tool, .. } => Some(tool.clone()),
+        _ => None,
+    });
+    missing.map_or(SetupError::Mesh(diagnostics), SetupError::MissingTool)
 }

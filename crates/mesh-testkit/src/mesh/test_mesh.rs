@@ -19,6 +19,7 @@ use mesh_service::Handle;
 use mesh_simulation::cutover::Rehearsal;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};
 use parking_lot::Mutex;
+use tokio::runtime::{self, RuntimeFlavor};
 
 use super::fail;
 use super::files::{self, SetupError};
@@ -84,8 +85,13 @@ impl TestMesh {
     /// out.
     ///
     /// # Errors
-    /// Returns [`SetupError::Broker`] if the in-memory broker rejects the configuration.
+    /// Returns [`SetupError::Broker`] if the in-memory broker rejects the configuration. Like every
+    /// constructor, it returns [`SetupError::MultiThreadRuntime`] on such a runtime.
     pub async fn from_composition(composition: Composition) -> Result<Self, SetupError> {
+        let flavor = runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
+        if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) {
+            return Err(SetupError::MultiThreadRuntime);
+        }
         let clock = ManualClock::new();
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1);
         let broker = broker.discard_settled().build();

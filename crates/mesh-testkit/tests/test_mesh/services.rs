@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_service::{Context, Event, Service, Tool};
-use mesh_testkit::mesh::{CutoverStep, TestMesh};
+use mesh_testkit::mesh::{CutoverStep, SetupError, TestMesh};
 use serde::{Deserialize, Serialize};
 
 use super::support::single_node_mesh;
@@ -55,4 +55,15 @@ async fn service_in_a_mesh_from_files_answers_throughout_a_cutover() {
         mesh.cutover(step).await.unwrap();
         assert_eq!(mesh.call(&Double(2)).await.unwrap(), 4, "after {step:?}");
     }
+}
+
+#[tokio::test]
+async fn missing_fake_is_named_when_the_error_is_unwrapped() {
+    let error = TestMesh::run([Service::new("stock").calls::<Double>()]).await.unwrap_err();
+    assert!(format!("{error:?}").ends_with("a fake named `maths`"), "{error:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn multi_thread_runtime_is_refused() {
+    assert!(matches!(TestMesh::run([maths()]).await, Err(SetupError::MultiThreadRuntime)));
 }
