@@ -4,19 +4,25 @@
 //! add to the broker, so any number of them, of any versions, can do this at once. An operator
 //! removes things with [`remove_consumer`] and [`remove_pattern`].
 //!
+//! Nothing is taken away while a replica depends on it. Each replica announces what it needs by
+//! subscribing to one subject per need, so the broker knows whether any such replica is connected.
+//!
 //! Every function takes a standalone connection whose principal is [`controller`].
 
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{join3, ready};
+use futures_util::stream::select_all;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, ModuleManifest};
+use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
 use mesh_core::port::{
-    AckFloor, Capability, Connection, Drift, DriftMode, ErrorKind, Resource, TransportError,
-    timeout,
+    AckFloor, Capability, Connection, Drift, DriftMode, ErrorKind, PublishOptions, Resource,
+    SubscribeOptions, Subscription, TransportError, timeout,
 };
-use mesh_core::subject::{Filter, SubjectError, normalise};
+use mesh_core::subject::{Filter, Subject, SubjectError, normalise};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{
     ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, StreamName, Topology,
@@ -31,8 +37,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CLUSTER_REPLICAS: u8 = 3;
 /// How often an update is tried. On a cluster, a concurrent one can overwrite it.
 const MAX_UPDATES: u32 = 10;
-/// The time between two observations of a consumer's subscribers.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(150);
 /// The settings of a consumer that follow from `ordered`.
 const ORDERING_FIELDS: [&str; 2] = ["ordered", "ack_wait"];
 
@@ -62,6 +66,14 @@ pub enum Error {
     /// A running service would create the consumer again.
     #[error("{0} is still running")]
     InUse(ModuleName),
+    /// A running replica handles the pattern, and would add it again after missing some events.
+    #[error("a running replica of {0} still handles {1}")]
+    PatternInUse(ModuleName, EventPattern),
+    /// No replica is running to show that the pattern is unused, and the consumer has a backlog.
+    #[error(
+        "{0} is stopped, and any events of this pattern in its backlog of {1} would be discarded"
+    )]
+    PatternBacklog(ModuleName, u64),
     /// The consumer has this many unhandled events.
     #[error("the consumer's backlog of {0} would be discarded")]
     Backlog(u64),
@@ -103,10 +115,66 @@ pub fn module(name: &ModuleName) -> Principal {
     Principal::Module { node: NodeName::standalone(), module: name.clone() }
 }
 
+/// Something that a running replica depends on.
+#[derive(Clone, Copy)]
+enum Need<'a> {
+    Consumer,
+    Ordering,
+    Pattern(&'a Filter),
+}
+
+impl Need<'_> {
+    fn subject(self, module: &ModuleName) -> Result<Subject, SubjectError> {
+        let need = match self {
+            Self::Consumer => "consumer".to_owned(),
+            Self::Ordering => "ordering".to_owned(),
+            Self::Pattern(filter) => filter.as_str().replace('*', "_one").replace('>', "_rest"),
+        };
+        Subject::new(format!("mesh.needs.{module}.{need}"))
+    }
+
+    /// Returns whether a connected replica of `module` has announced this need.
+    async fn is_announced(
+        self,
+        controller: &Connection,
+        module: &ModuleName,
+    ) -> Result<bool, Error> {
+        let probe = Message::new(self.subject(module)?, "");
+        let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
+        match controller.transport().publish(probe, options).await {
+            Ok(()) => Ok(true),
+            Err(error) if error.kind() == ErrorKind::NoResponders => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Announces the needs of a replica until the subscriptions are dropped.
+async fn announce_needs(
+    controller: &Connection,
+    manifest: &ModuleManifest,
+) -> Result<Vec<Subscription>, Error> {
+    let filters = manifest.consumes.iter().flat_map(EventPattern::filters);
+    let mut needs: Vec<_> = filters.map(Need::Pattern).collect();
+    if !needs.is_empty() {
+        needs.push(Need::Consumer);
+        needs.extend(manifest.delivery.ordered.then_some(Need::Ordering));
+    }
+    let mut subscriptions = Vec::new();
+    for need in needs {
+        let filter = need.subject(&manifest.name)?.into();
+        let options = SubscribeOptions::default();
+        subscriptions.push(controller.transport().subscribe(filter, options).await?);
+    }
+    Ok(subscriptions)
+}
+
 /// The streams and the consumer of one service.
 #[derive(Debug)]
 pub struct Registration {
     controller: Connection,
+    module: ModuleName,
+    needs: Vec<Subscription>,
     consumer: Option<ConsumerSpec>,
     /// On NATS, the creation time of EVENTS and the consumer's ack floor when they were last seen.
     position: Option<(Timestamp, u64)>,
@@ -114,7 +182,8 @@ pub struct Registration {
 
 impl Registration {
     /// Creates the streams and the module's consumer if they are missing. An existing consumer gains
-    /// the manifest's patterns and takes its delivery settings, but stays ordered while it is in use.
+    /// the manifest's patterns and takes its delivery settings, but stays ordered while an ordered
+    /// replica is running.
     ///
     /// # Errors
     /// Fails if the broker refuses, or if another application owns a stream of the same name.
@@ -125,12 +194,14 @@ impl Registration {
             ..consumer_spec(&manifest.name, &manifest.consumes)?
         };
         let consumer = (!manifest.consumes.is_empty()).then(|| spec.clone());
-        let mut registration = Self { controller: controller.clone(), consumer, position: None };
-        // Ordering is never taken away while a replica that may depend on it is running.
-        let mut fields = vec!["max_ack_pending"];
-        if spec.config.ordered || !is_in_ordered_use(controller, &spec).await? {
-            fields.extend(ORDERING_FIELDS);
-        }
+        let mut registration = Self {
+            controller: controller.clone(),
+            module: manifest.name.clone(),
+            needs: announce_needs(controller, manifest).await?,
+            consumer,
+            position: None,
+        };
+        let fields = [&["max_ack_pending"], registration.ordering_fields().await?].concat();
         for Drift { object, field, expected, found, .. } in registration.assert(&fields).await? {
             tracing::warn!(
                 object,
@@ -155,13 +226,21 @@ impl Registration {
                 maintenance.run().await;
             }
         };
-        join(maintain, self.keep_asserting()).await;
+        let discard_probes = select_all(std::mem::take(&mut self.needs)).for_each(|_| ready(()));
+        join3(maintain, discard_probes, self.keep_asserting()).await;
+    }
+
+    /// Returns the ordering settings, unless they must stay as they are for an ordered replica.
+    async fn ordering_fields(&self) -> Result<&'static [&'static str], Error> {
+        let may_update = match self.consumer.as_ref().filter(|_| is_nats(&self.controller)) {
+            Some(spec) if spec.config.ordered => true,
+            Some(_) => !Need::Ordering.is_announced(&self.controller, &self.module).await?,
+            None => false,
+        };
+        Ok(if may_update { &ORDERING_FIELDS } else { &[] })
     }
 
     async fn keep_asserting(&mut self) {
-        // Other settings are left alone, or two versions of a service would keep changing them.
-        let is_ordered = self.consumer.as_ref().is_some_and(|spec| spec.config.ordered);
-        let fields: &[&str] = if is_ordered { &ORDERING_FIELDS } else { &[] };
         let mut has_failed = false;
         let mut states = self.controller.transport().states();
         let _current = states.next().await;
@@ -170,7 +249,11 @@ impl Registration {
             timeout(&**self.controller.clock(), CHECK_INTERVAL, states.next()).await,
             Some(None)
         ) {
-            let result = self.assert(fields).await;
+            // Other settings are left alone, or two versions of a service would keep changing them.
+            let result = match self.ordering_fields().await {
+                Ok(fields) => self.assert(fields).await,
+                Err(error) => Err(error),
+            };
             if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
                 tracing::warn!(%error, "cannot check the streams and the consumer; retrying");
             }
@@ -249,26 +332,6 @@ async fn update_consumer(
     }
 }
 
-/// Returns whether the NATS consumer of the unordered `spec` is ordered and has a subscriber.
-async fn is_in_ordered_use(controller: &Connection, spec: &ConsumerSpec) -> Result<bool, Error> {
-    let topology = streams(controller).with_consumer(spec.clone());
-    let drift = controller.administration()?.reconcile(&topology, &[]).await?;
-    let is_ordered = drift.iter().any(|drift| drift.field == "ordered");
-    Ok(is_ordered && has_subscriber(controller, &spec.reference).await?)
-}
-
-/// Looks several times, because NATS does not see an idle subscriber between two pulls.
-async fn has_subscriber(controller: &Connection, consumer: &ConsumerRef) -> Result<bool, Error> {
-    for _ in 0..4 {
-        let state = controller.administration()?.inspect_consumer(consumer).await?;
-        if state.is_some_and(|state| state.has_subscriber == Some(true)) {
-            return Ok(true);
-        }
-        controller.clock().sleep(SAMPLE_INTERVAL).await;
-    }
-    Ok(false)
-}
-
 /// Logs the command that removes each pattern that only another version of the service handles.
 fn warn_about_unhandled(manifest: &ModuleManifest, handled: &[Filter], existing: &[Filter]) {
     for filter in existing.iter().filter(|filter| !handled.contains(filter)) {
@@ -343,7 +406,25 @@ pub async fn status(
     status.genesis.unmanaged.clear();
     status.genesis.unsupported.clear();
     status.alarms.iter_mut().for_each(Alarm::adapt_to_standalone);
+    if !is_nats(controller) {
+        status.alarms.extend(check_publishing(controller).await?);
+    }
     Ok(status)
+}
+
+/// Without its management API, RabbitMQ reveals a resource alarm only to a client that publishes.
+async fn check_publishing(controller: &Connection) -> Result<Option<Alarm>, Error> {
+    let probe = Message::new(Subject::new("mesh.needs")?, "");
+    let publish = || controller.transport().publish(probe.clone(), PublishOptions::confirmed());
+    // The broker may accept one message before it blocks the connection.
+    match publish().and_then(|()| publish()).await {
+        Ok(()) => Ok(None),
+        Err(error) if error.kind() == ErrorKind::TimedOut => Ok(Some(Alarm::new(
+            format!("the broker accepts no events: {error}"),
+            "check the broker for a memory or disk alarm",
+        ))),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Deletes the consumer of a module that has been retired. Its dead letters remain.
@@ -359,7 +440,13 @@ pub async fn remove_consumer(
     let consumer = consumer_of(module);
     let state = admin.inspect_consumer(&consumer).await?;
     let state = state.ok_or_else(|| Error::NoConsumer(module.clone()))?;
-    if has_subscriber(controller, &consumer).await? {
+    // A full RabbitMQ would block the probe, just when a backlog has to be removed.
+    let is_running = if is_nats(controller) {
+        Need::Consumer.is_announced(controller, module).await?
+    } else {
+        state.has_subscriber == Some(true)
+    };
+    if is_running {
         return Err(Error::InUse(module.clone()));
     }
     if state.backlog() > 0 && discard == Discard::Refuse {
@@ -375,8 +462,8 @@ pub async fn remove_consumer(
 /// tell whether the consumer had the pattern.
 ///
 /// # Errors
-/// [`Error::NoConsumer`] or [`Error::NoPattern`]. On NATS, [`Error::Wildcard`] for a wildcard
-/// without `keep`, unless `discard` allows it.
+/// [`Error::NoConsumer`], [`Error::NoPattern`] or [`Error::PatternInUse`]. On NATS, unless `discard`
+/// allows it, also [`Error::Wildcard`] for a wildcard without `keep`, and [`Error::PatternBacklog`].
 pub async fn remove_pattern(
     controller: &Connection,
     module: &ModuleName,
@@ -388,8 +475,12 @@ pub async fn remove_pattern(
     let kept = consumer_spec(module, keep)?;
     let mut removed = consumer_spec(module, std::slice::from_ref(pattern))?;
     removed.filters.retain(|filter| !kept.filters.contains(filter));
-    if admin.inspect_consumer(&kept.reference).await?.is_none() {
-        return Err(Error::NoConsumer(module.clone()));
+    let state = admin.inspect_consumer(&kept.reference).await?;
+    let backlog = state.ok_or_else(|| Error::NoConsumer(module.clone()))?.backlog();
+    for filter in pattern.filters() {
+        if Need::Pattern(filter).is_announced(controller, module).await? {
+            return Err(Error::PatternInUse(module.clone(), pattern.clone()));
+        }
     }
     let Some(floor) = find_floor(controller, &kept.reference).await? else {
         admin.assert(&streams(controller).with_consumer(kept), DriftMode::Report).await?;
@@ -403,6 +494,10 @@ pub async fn remove_pattern(
     let is_wildcard = removed.filters.iter().any(|filter| filter.as_subject().is_none());
     if is_wildcard && keep.is_empty() && discard == Discard::Refuse {
         return Err(Error::Wildcard(pattern.clone()));
+    }
+    let may_lose_events = backlog > 0 && discard == Discard::Refuse;
+    if may_lose_events && !Need::Consumer.is_announced(controller, module).await? {
+        return Err(Error::PatternBacklog(module.clone(), backlog));
     }
     let replace = |existing: &[Filter]| {
         let others = existing.iter().filter(|filter| !removed.filters.contains(filter));

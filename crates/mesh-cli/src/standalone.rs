@@ -13,7 +13,8 @@ use mesh_sdk::Endpoint;
 use crate::args::MeshArgs;
 use crate::shell::{Failure, Shell};
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Closing takes this long if RabbitMQ has blocked the connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct UrlArgs {
@@ -107,7 +108,9 @@ impl From<Error> for Failure {
         let hint = match error {
             Error::NoConsumer(_) => "`mesh status` lists the consumers",
             Error::NoPattern(_) | Error::Subject(_) => "check the pattern",
-            Error::InUse(_) => "stop all of its replicas; NATS can take 15 s to notice",
+            Error::InUse(_) => "stop all of its replicas",
+            Error::PatternInUse(..) => "finish deploying the version without that handler",
+            Error::PatternBacklog(..) => "start the service first, or pass --force",
             Error::Backlog(_) => "let the service handle them, or pass --force",
             Error::Wildcard(_) => "pass each of those to --keep, or pass --force if there are none",
             _ => "check the URL and the broker's log",

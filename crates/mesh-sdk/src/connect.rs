@@ -22,7 +22,7 @@ const CREDENTIAL_ENV_VAR: &str = "MESH_CREDENTIAL";
 #[non_exhaustive]
 pub enum ConnectError {
     /// `MESH_CREDENTIAL` is unset or empty.
-    #[error("MESH_CREDENTIAL is not set; set it to the path of the credential file")]
+    #[error("MESH_CREDENTIAL is not set or is empty; set it to the path of the credential file")]
     CredentialNotSet,
     /// The file contains only a broker URL (a bootstrap URL). It names no principal and can only be
     /// used for enrolment (protocol §5).

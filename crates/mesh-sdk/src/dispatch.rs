@@ -36,7 +36,7 @@ use mesh_core::manifest::{EventPattern, PatternError};
 use mesh_core::message::names;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckKind, Capability, Clock, Delivery, ErrorKind, Operation, Reason, timeout,
+    AckKind, Capability, Clock, Delivery, ErrorKind, Operation, Reason, Streams, timeout,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::text::Printable;
@@ -50,7 +50,7 @@ use crate::observe::{self, Gauge, Labels};
 use crate::pool::{HandlerPool, Permit};
 use crate::registry::{DecodedEvent, Match, OrderKey, PendingEvent, Registry};
 use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
-use crate::runner::{Handler, HandlerState, Runner, Task};
+use crate::runner::{Backoff, Handler, HandlerState, Runner, Task};
 use crate::worker::{Outcome, Release, Slot};
 
 /// How long after the first subscription events wait for further handlers (protocol §3).
@@ -78,6 +78,9 @@ pub(crate) struct Dispatcher {
     /// The monotonic time at which [`STARTUP`] ends.
     startup_end: Duration,
     missing_handler: Arc<Handler>,
+    streams: Arc<dyn Streams>,
+    /// The number of unsettled events at which the broker stops delivering.
+    window: usize,
 
     pub(crate) labels: Labels,
     destinations: Vec<(Filter, DestinationLabels)>,
@@ -89,7 +92,12 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(crate) fn new(consumer: ConsumerName, broker: &Inner) -> Result<Self, PatternError> {
+    pub(crate) fn new(
+        consumer: ConsumerName,
+        broker: &Inner,
+        streams: Arc<dyn Streams>,
+        window: usize,
+    ) -> Result<Self, PatternError> {
         let clock = broker.connection.clock();
         let capabilities = broker.connection.transport().capabilities();
         let labels = broker.observer.labels.consumer(&consumer);
@@ -108,6 +116,8 @@ impl Dispatcher {
             registry: Arc::new(Registry::new(&broker.settings.consumes)),
             startup_end: clock.monotonic().saturating_add(STARTUP),
             missing_handler: Arc::new(Handler::missing(&labels)?),
+            streams,
+            window,
             destinations: consumes
                 .iter()
                 .map(|filter| (filter.clone(), destination(filter.as_str())))
@@ -295,6 +305,10 @@ impl Dispatcher {
         if remaining.is_zero() || queued.has_all_handlers() {
             return Ok(());
         }
+        // An event of another version's manifest cannot get a handler in this process.
+        if !self.destinations.iter().any(|(pattern, _)| pattern.matches(&queued.decoded.name)) {
+            return Ok(());
+        }
         let _awaiting_handler = self.awaiting_handler.enter();
         let registered = self.registry.wait_until(|| queued.has_all_handlers());
         task.wait(timeout(&*self.clock, remaining, registered)).await.map(drop)
@@ -314,7 +328,9 @@ impl Dispatcher {
         let mut failure = None;
         for Match { handler, ticket } in matches {
             let state = match ticket {
-                None => self.runner.run(handler, event, *replay, task).await?,
+                None => {
+                    self.runner.run(handler, event, *replay, self.backoff(handler), task).await?
+                }
                 Some(Ok(ticket)) => {
                     self.run_in_order(handler, decoded, ticket, labels, task).await?
                 }
@@ -339,6 +355,19 @@ impl Dispatcher {
         })
     }
 
+    /// Keeps events without a handler from filling the window, as they would after a handler has been
+    /// deleted. Without backoff, they soon reach a replica that has the handler, or the dead letters.
+    fn backoff(&self, handler: &Arc<Handler>) -> Backoff {
+        if !Arc::ptr_eq(handler, &self.missing_handler) {
+            return Backoff::Wait;
+        }
+        let is_half_full = self.runner.waiting_retries() >= self.window / 2;
+        // On NATS, the retries of other replicas are in the same window.
+        let consumer = self.current.lock().clone();
+        let is_full = self.streams.subscriber_state(&consumer).is_some_and(|state| state.full);
+        if is_half_full || is_full { Backoff::Skip } else { Backoff::Wait }
+    }
+
     /// Runs `handler` once all earlier events with the same key are done. Retries happen locally,
     /// because after a nak the broker would deliver later events with that key first.
     async fn run_in_order(
@@ -354,7 +383,8 @@ impl Dispatcher {
             task.wait(ticket.wait()).await?;
         }
         loop {
-            let state = self.runner.run(handler, &decoded.event, decoded.replay, task).await?;
+            let DecodedEvent { event, replay, .. } = decoded;
+            let state = self.runner.run(handler, event, *replay, Backoff::Wait, task).await?;
             let HandlerState::Retry { delay, .. } = state else { return Ok(state) };
             labels.increment(observe::RETRIES);
             self.runner.wait_for_retry(delay, task).await?;

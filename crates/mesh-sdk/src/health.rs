@@ -83,6 +83,10 @@ pub struct Health {
     /// Whether failing events keep new ones from being delivered: retries are waiting, and the
     /// unsettled events have reached `max_in_flight`, or 64 MiB in this process.
     pub blocked: bool,
+    /// Whether the broker did not store the latest event that a handler published, for example
+    /// because the stream is full or RabbitMQ has a resource alarm. The flag is cleared by the next
+    /// success, or after two minutes.
+    pub handlers_cannot_publish: bool,
     /// Whether the module is ordered and another process is the active one. A standby is healthy.
     pub standby: bool,
     /// The number of events waiting for an earlier event with the same
@@ -110,7 +114,8 @@ impl Health {
     }
 
     /// Returns whether the broker is connected and not draining, every subscription and tool is
-    /// active, no event is held for the store or the dead letters, and the broker is neither
+    /// active, no event is held for the store or the dead letters, handlers
+    /// [can publish](Self::handlers_cannot_publish), and the broker is neither
     /// [blocked](Self::blocked) nor [refusing all events](Self::refusing_all_events).
     ///
     /// Being [`stalled`](Self::stalled) does not count, because it is normal for slow handlers.
@@ -122,6 +127,7 @@ impl Health {
             && !self.draining
             && held == 0
             && !self.blocked
+            && !self.handlers_cannot_publish
             && !self.refusing_all_events
             && states.all(SubscriptionState::is_active)
     }
@@ -148,6 +154,7 @@ impl<S: Scope> Broker<S> {
             events_awaiting_handler: 0,
             events_awaiting_retry: 0,
             blocked: false,
+            handlers_cannot_publish: inner.observer.handlers_cannot_publish(),
             standby: false,
             ordering_blocked_events: 0,
             interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),

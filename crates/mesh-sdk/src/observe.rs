@@ -15,7 +15,7 @@ use mesh_core::event::{EventId, TraceContext};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::EventName;
-use mesh_core::port::{Clock, Connection, Operation};
+use mesh_core::port::{Clock, Connection, ErrorKind, Operation};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::tool::{ToolFailure, codes};
@@ -29,6 +29,7 @@ use rand::rngs::StdRng;
 use rand::{RngCore as _, SeedableRng as _};
 use tracing::{Instrument as _, Span};
 
+use crate::error::PublishError;
 use crate::event::HandlerError;
 
 /// Wraps each run of an event or tool handler. The result must poll the run to completion.
@@ -59,6 +60,8 @@ const REFUSED: &str = "mesh.messages.refused";
 
 /// How long refused events can make a broker unhealthy.
 const REFUSAL_ALERT: Duration = Duration::from_secs(60);
+/// How long a handler's failed publish counts as unhealthy: the default backoff's longest delay.
+const PUBLISH_ALERT: Duration = Duration::from_secs(120);
 
 /// Incremented to discard all cached metric handles.
 static RECORDER_GENERATION: AtomicU64 = AtomicU64::new(0);
@@ -343,6 +346,8 @@ pub(crate) struct Observer {
     pub(crate) refused_messages: AtomicU64,
     /// The monotonic time until which refused events count as unhealthy, once any event has arrived.
     refusal_alert_end: Mutex<Option<Duration>>,
+    /// The same for the latest event that a handler published, if the broker did not store it.
+    publish_alert_end: Mutex<Option<Duration>>,
     pub(crate) interrupted_events: AtomicU64,
     pub(crate) timed_out_handlers: AtomicU64,
     /// The metric labels of each subject that the manifest names. All other subjects share
@@ -392,6 +397,7 @@ impl Observer {
             failed_replies: AtomicU64::new(0),
             refused_messages: AtomicU64::new(0),
             refusal_alert_end: Mutex::new(None),
+            publish_alert_end: Mutex::new(None),
             interrupted_events: AtomicU64::new(0),
             timed_out_handlers: AtomicU64::new(0),
             clock: Arc::clone(connection.clock()),
@@ -430,6 +436,26 @@ impl Observer {
 
     pub(crate) fn is_refusing_all_events(&self) -> bool {
         self.refusal_alert_end.lock().is_some_and(|end| self.clock.monotonic() < end)
+    }
+
+    /// Records the result of appending an event that a handler published.
+    pub(crate) fn record_handler_publish(&self, error: Option<&PublishError>) {
+        use ErrorKind::{Denied, Full, NoQuorum, TimedOut};
+        let mut alert_end = self.publish_alert_end.lock();
+        match error {
+            None => *alert_end = None,
+            Some(PublishError::Transport(error))
+                if matches!(error.kind(), Denied | Full | NoQuorum | TimedOut) =>
+            {
+                *alert_end = Some(self.clock.monotonic().saturating_add(PUBLISH_ALERT));
+            }
+            // Other errors concern only that event, or show in the connection's state.
+            Some(_) => {}
+        }
+    }
+
+    pub(crate) fn handlers_cannot_publish(&self) -> bool {
+        self.publish_alert_end.lock().is_some_and(|end| self.clock.monotonic() < end)
     }
 
     /// Generates a UUIDv7.

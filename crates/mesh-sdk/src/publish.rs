@@ -174,6 +174,9 @@ impl<S: Has<Events>> Broker<S> {
         let message = Message::new(subject, body).with_headers(headers(&event)?);
         let message = with_trace_headers(message, &observer.outgoing_trace(outgoing.trace, &span))?;
         let appended = self.append(message, &event, &random_id).instrument(span).await;
+        if event.causation().is_some() {
+            observer.record_handler_publish(appended.as_ref().err());
+        }
         timer.finish(appended.as_ref().err().map(PublishError::kind));
         Ok(Published { id, sequence: appended?.sequence })
     }

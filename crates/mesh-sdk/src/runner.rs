@@ -92,6 +92,13 @@ pub(crate) enum HandlerState {
     Failed(Reason),
 }
 
+/// Whether the retry after a failure is delayed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Backoff {
+    Wait,
+    Skip,
+}
+
 /// A delivery that is being processed.
 pub(crate) struct Task<'a> {
     pub(crate) delivery: &'a Delivery,
@@ -163,6 +170,7 @@ impl Runner {
         handler: &Handler,
         event: &ReceivedEvent,
         replay: Option<u64>,
+        backoff: Backoff,
         task: &mut Task<'_>,
     ) -> Result<HandlerState, Release> {
         let key = DedupKey {
@@ -207,7 +215,10 @@ impl Runner {
             self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
             return Ok(HandlerState::Processed);
         };
-        let delay = self.retry_delay(&error, attempt);
+        let delay = match backoff {
+            Backoff::Wait => self.retry_delay(&error, attempt),
+            Backoff::Skip => Duration::ZERO,
+        };
         tracing::warn!(consumer = %self.consumer, handler = %handler.name, event = %Printable(run.key.event.as_str()),
             attempt, error = %Printable(&error.to_string()), "handler failed");
         let retry_at = error.is_retry().then(|| self.clock.now().saturating_add(delay));

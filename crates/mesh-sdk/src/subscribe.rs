@@ -152,7 +152,10 @@ impl<S: Has<Events>> Broker<S> {
             ..ConsumeOptions::default()
         };
         let is_first = AtomicBool::new(true);
-        let dispatcher = Arc::new(Dispatcher::new(name.clone(), &self.0)?);
+        let consumer_limit = self.0.settings.delivery.consumer_config().max_ack_pending;
+        let window = options.prefetch.get().min(consumer_limit);
+        let dispatcher =
+            Arc::new(Dispatcher::new(name.clone(), &self.0, Arc::clone(&events.streams), window)?);
         let shared = Arc::clone(&dispatcher);
         let source = Source {
             name: name.to_string(),

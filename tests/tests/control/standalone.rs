@@ -34,6 +34,11 @@ impl Bus {
         Registration::create(&self.controller, &ModuleManifest::parse("", &manifest).unwrap()).await
     }
 
+    async fn stop(&self, replica: Registration) {
+        drop(replica);
+        self.controller.transport().flush(Duration::from_secs(30)).await.unwrap();
+    }
+
     async fn publish(&self, events: &[&str]) {
         for event in events {
             let message = Message::new(format!("mesh.events.{event}").parse().unwrap(), "1");
@@ -78,21 +83,20 @@ async fn versions_add_patterns_and_the_latest_sets_the_delivery() {
 }
 
 #[tokio::test]
-async fn unordered_version_keeps_the_ordering_of_a_running_one() {
+async fn ordering_ends_when_the_last_ordered_replica_stops() {
     let bus = Bus::start().await;
-    let ordered = "consumes = ['shop.a']\ndelivery.ordered = true";
-    bus.register(ordered).await.unwrap();
-    bus.register("consumes = ['shop.a']").await.unwrap();
-    assert!(!bus.spec().await.config.ordered);
-
-    bus.register(ordered).await.unwrap();
-    bus.publish(&["shop.a"]).await;
-    let streams = bus.controller.streams().unwrap();
-    let mut events = streams.consume(stock(), Default::default()).await.unwrap();
-    let _event = wait(events.next()).await;
-    tokio::spawn(async move { while events.next().await.is_some() {} });
-    bus.register("consumes = ['shop.a']").await.unwrap();
+    let ordered = bus.register("consumes = ['shop.a']\ndelivery.ordered = true").await.unwrap();
+    let unordered = bus.register("consumes = ['shop.a']").await.unwrap();
     assert!(bus.spec().await.config.ordered);
+
+    bus.stop(ordered).await;
+    tokio::spawn(unordered.maintain());
+    wait(async {
+        while bus.spec().await.config.ordered {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -126,15 +130,21 @@ async fn deleted_consumer_is_restored_at_its_position() {
 #[tokio::test]
 async fn narrowing_a_wildcard_keeps_the_wanted_backlog() {
     let bus = Bus::start().await;
-    bus.register("consumes = ['shop.>']").await.unwrap();
+    let old = bus.register("consumes = ['shop.>']").await.unwrap();
     bus.publish(&["shop.a", "shop.b"]).await;
+    bus.assert_backlog(2).await;
     let module = "stock".parse().unwrap();
     let [wide, narrow] = ["shop.>", "shop.a"].map(|pattern| pattern.parse().unwrap());
     let remove = |pattern, keep| {
         standalone::remove_pattern(&bus.controller, &module, pattern, keep, Discard::Refuse)
     };
+    let keep = std::slice::from_ref(&narrow);
     assert!(matches!(remove(&narrow, &[]).await, Err(Error::NoPattern(_))));
+    assert!(matches!(remove(&wide, keep).await, Err(Error::PatternInUse(..))));
+    bus.stop(old).await;
+    assert!(matches!(remove(&wide, keep).await, Err(Error::PatternBacklog(_, 2))));
+    let _new = bus.register("consumes = ['shop.a']").await.unwrap();
     assert!(matches!(remove(&wide, &[]).await, Err(Error::Wildcard(_))));
-    remove(&wide, std::slice::from_ref(&narrow)).await.unwrap();
+    remove(&wide, keep).await.unwrap();
     bus.assert_backlog(1).await;
 }

@@ -37,7 +37,7 @@ struct Remove {
     /// A narrower pattern that replaces the removed wildcard. May be repeated.
     #[arg(long, value_name = "PATTERN", requires = "pattern")]
     keep: Vec<EventPattern>,
-    /// Remove a consumer that has a backlog, or a wildcard without --keep.
+    /// Discard the backlog of a stopped service, or remove a wildcard without --keep.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -139,6 +139,14 @@ impl fmt::Display for Output {
         if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
             writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
         }
+        for consumer in status.consumers.iter().filter(|it| is_progress_unknown(it)) {
+            let name = consumer_name(&consumer.consumer);
+            writeln!(
+                f,
+                "{FAINT}not checked{FAINT:#}: whether {name} is working through its backlog; AMQP \
+                 does not report that, so check the module's own health"
+            )?;
+        }
         if mesh.unapplied {
             writeln!(f, "{HINT}note{HINT:#}: the mesh files have changed; run `mesh apply`")?;
         }
@@ -153,6 +161,12 @@ impl fmt::Display for Output {
             alarms => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {}", count(alarms, "warning")),
         }
     }
+}
+
+fn is_progress_unknown(status: &ConsumerStatus) -> bool {
+    let is_read =
+        status.consumer.stream == StreamName::Events && status.has_subscriber == Some(true);
+    is_read && status.pending > Some(0) && status.in_flight.is_none()
 }
 
 fn consumer_row(status: &ConsumerStatus) -> [String; 5] {

@@ -86,6 +86,24 @@ async fn full_stream_is_retried_until_the_timeout() {
 }
 
 #[tokio::test]
+async fn module_is_unhealthy_while_its_handlers_cannot_publish() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+    let client = audit.clone();
+    let forward = move |_| {
+        let client = client.clone();
+        async move { Ok(client.publish("seen", &()).await.map(drop)?) }
+    };
+    audit.subscribe("mail.sent", forward).await.unwrap();
+    fake.faults.lock().append_errors = vec![ErrorKind::Full; 1000].into();
+    fixture.publish(()).await;
+    fixture.advance(15 * SECOND).await;
+    assert!(!audit.health().is_healthy());
+    fake.faults.lock().append_errors.clear();
+    fixture.advance(15 * SECOND).await;
+    assert!(audit.health().is_healthy());
+}
+
+#[tokio::test]
 async fn permanent_disconnect_is_not_retried() {
     let Fixture { clock, broker, mail, .. } = Fixture::new().await;
     broker.disconnect(mail.principal());

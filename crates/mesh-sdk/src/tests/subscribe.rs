@@ -1,6 +1,6 @@
 //! Subscribing, invalid events, and events without a handler.
 
-use mesh_core::manifest::EventPattern;
+use mesh_core::manifest::{EventPattern, ModuleManifest};
 
 use super::log::Log;
 use super::*;
@@ -171,6 +171,28 @@ async fn event_of_a_newer_manifest_waits_like_a_retry() {
     fixture.publish(()).await;
     fixture.advance(367 * SECOND).await;
     fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, "no handler for mail.sent").await;
+}
+
+#[tokio::test]
+async fn events_of_a_deleted_handler_do_not_fill_the_window() {
+    for ordered in [false, true] {
+        let fixture = Fixture::new().await;
+        fixture.configure(|spec| spec.config.max_ack_pending = 8).await;
+        fixture.configure(|spec| spec.config.ordered = ordered).await;
+        let manifest = format!(
+            "name = 'audit'\nversion = '2'\nconsumes = ['mail.sent']\n\
+             delivery = {{ max_in_flight = 8, ordered = {ordered} }}"
+        );
+        let manifest = ModuleManifest::parse("audit.toml", &manifest).unwrap();
+        let audit = fixture.audit().manifest(&manifest).build().unwrap();
+        let runs = listen(&audit, "mail.sent", attempt, ok).await;
+        publish_unhandled(&fixture, 20).await;
+        fixture.publish(()).await;
+        fixture.advance(MILLISECOND).await;
+        // Half of the window still waits for a version that has the handler.
+        assert_eq!((runs.count("#1"), fixture.backlog().await.0), (1, 4), "ordered: {ordered}");
+        assert!(audit.health().is_healthy());
+    }
 }
 
 #[tokio::test]

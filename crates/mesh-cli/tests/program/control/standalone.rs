@@ -7,7 +7,7 @@ use std::path::Path;
 
 use mesh_service::{Context, Event, Failure, Service, Tool};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
-use mesh_tests::servers::rabbit::{self, Account};
+use mesh_tests::servers::rabbit::{self, Account, RabbitConfig, RabbitServer};
 use serde::Deserialize;
 
 use super::first_mesh::Terminal;
@@ -144,6 +144,7 @@ impl Bus {
 
     fn sigterm_drains(&self, mut replica: Terminal) {
         assert_contains!(self.mesh("consumer remove stock"), "still running");
+        assert_contains!(self.mesh("consumer remove stock --pattern shop.placed"), "still handles");
         self.project.write("hold", "");
         self.place(3);
         wait_until(|| self.project.path("started-3").exists());
@@ -163,7 +164,9 @@ impl Bus {
         self.wait_for_handled("1\n2\n3\n4\n");
         drop(replica);
 
-        assert_contains!(self.mesh("consumer remove stock --pattern shop.placed"), "removed shop");
+        // The broker may not have noticed the kill, or received the last acknowledgement.
+        let remove_pattern = "consumer remove stock --pattern shop.placed --force";
+        wait_until(|| self.mesh(remove_pattern).contains("removed shop"));
         // This would be a backlog, which prevents the removal.
         self.place(5);
         wait_until(|| self.mesh("consumer remove stock").contains("removed the consumer"));
@@ -225,4 +228,21 @@ async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
     let restored = host.management().get(&queue).await.unwrap();
     assert_eq!(restored["arguments"]["x-dead-letter-exchange"], "mesh.events.dead");
     bus.exercise(replica);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_resource_alarm_is_reported_and_a_consumer_can_still_be_removed() {
+    let server = RabbitServer::launch(RabbitConfig::new()).await.unwrap();
+    let host = server.virtual_host().await.unwrap();
+    host.account(&Account::new("standalone", "secret").all_permissions()).await.unwrap();
+    let bus = Bus::new(host.url_for("standalone", "secret"));
+    bus.project.write("roots.pem", server.certificate().cert_pem());
+    let replica = bus.start(0);
+    bus.wait_for_http(0, "/readyz", "200 OK");
+    drop(replica);
+
+    server.control(&["set_vm_memory_high_watermark", "absolute", "1000"]).await.unwrap();
+    wait_until(|| bus.mesh("status").contains("the broker accepts no events"));
+    assert_contains!(bus.mesh("consumer remove stock"), "removed the consumer");
 }
