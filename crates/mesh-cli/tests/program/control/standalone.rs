@@ -7,7 +7,7 @@ use std::path::Path;
 
 use mesh_service::{Context, Event, Failure, Service, Tool};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
-use mesh_tests::servers::rabbit::{self, Account, RabbitConfig, RabbitServer};
+use mesh_tests::servers::rabbit::{self, Account, RabbitConfig, RabbitServer, VirtualHost};
 use serde::Deserialize;
 
 use super::first_mesh::Terminal;
@@ -59,6 +59,13 @@ impl Bus {
         let project = Project::empty();
         project.write("handled", "");
         Self { project, url }
+    }
+
+    async fn on_rabbitmq(server: &RabbitServer, host: &VirtualHost) -> Self {
+        host.account(&Account::new("standalone", "secret").all_permissions()).await.unwrap();
+        let bus = Self::new(host.url_for("standalone", "secret"));
+        bus.project.write("roots.pem", server.certificate().cert_pem());
+        bus
     }
 
     /// Returns the command of a replica, which has its own store and the log `log-<index>`.
@@ -216,9 +223,7 @@ async fn service_waits_for_a_stock_nats_server_and_runs_on_it() {
 async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
     let server = rabbit::shared().await.unwrap();
     let host = server.virtual_host().await.unwrap();
-    host.account(&Account::new("standalone", "secret").all_permissions()).await.unwrap();
-    let bus = Bus::new(host.url_for("standalone", "secret"));
-    bus.project.write("roots.pem", server.certificate().cert_pem());
+    let bus = Bus::on_rabbitmq(server, &host).await;
     let replica = bus.start(0);
     bus.wait_for_http(0, "/readyz", "200 OK");
 
@@ -232,17 +237,19 @@ async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn full_tier_resource_alarm_is_reported_and_a_consumer_can_still_be_removed() {
+async fn full_tier_backlog_on_rabbitmq_is_reported_and_can_be_removed_during_an_alarm() {
     let server = RabbitServer::launch(RabbitConfig::new()).await.unwrap();
     let host = server.virtual_host().await.unwrap();
-    host.account(&Account::new("standalone", "secret").all_permissions()).await.unwrap();
-    let bus = Bus::new(host.url_for("standalone", "secret"));
-    bus.project.write("roots.pem", server.certificate().cert_pem());
+    let bus = Bus::on_rabbitmq(&server, &host).await;
     let replica = bus.start(0);
     bus.wait_for_http(0, "/readyz", "200 OK");
+    // A replica prefetches 80 events, so the last one stays in the queue.
+    bus.project.write("hold", "");
+    (0..=80).for_each(|id| bus.place(id));
+    assert_contains!(bus.mesh("status"), "not checked: whether standalone.stock is working");
     drop(replica);
 
     server.control(&["set_vm_memory_high_watermark", "absolute", "1000"]).await.unwrap();
     wait_until(|| bus.mesh("status").contains("the broker accepts no events"));
-    assert_contains!(bus.mesh("consumer remove stock"), "removed the consumer");
+    assert_contains!(bus.mesh("consumer remove stock --force"), "removed the consumer");
 }
