@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_bus::genesis::{Genesis, Mode};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::SyncInterval;
+use mesh_core::manifest::{BrokerKind, Sdk, SyncInterval};
 use mesh_core::port::QueueInfo;
 use mesh_core::topology::{AmqpExchange, ConsumerSpec, StreamName, Topology, is_lavinmq};
 
@@ -99,6 +99,7 @@ impl Cutover {
 
     async fn assess_user(&self, seen: &Observation<'_>, record: &Record, found: &mut Assessment) {
         let phase = record.phase;
+        self.assess_sdk(seen, found);
         let (user, name, Assessment { blockers, warnings, .. }) =
             (seen.user, &seen.user.name, found);
         if let Principal::Module { module, .. } = &user.principal {
@@ -136,6 +137,34 @@ impl Cutover {
             let list = if user.is_module() || seen.on_source() { blockers } else { warnings };
             list.add("missing-credential", name, reason);
         }
+    }
+
+    /// Checks that a module's SDK has passed on NATS. Neither `--restart-only` nor `--without` lifts
+    /// the blocker, because the module has only NATS to connect to after `finish`.
+    fn assess_sdk(&self, seen: &Observation<'_>, found: &mut Assessment) {
+        let Some(entry) = self.sdk_entry(&seen.user.principal) else { return };
+        if entry.brokers.contains(&BrokerKind::Nats) {
+            return;
+        }
+        let name = &seen.user.name;
+        let sdk = &entry.name;
+        let next_step = "pass `mesh conformance run` on NATS, add \"nats\" to `brokers` in the SDK's \
+            `sdks` entry, and run `mesh apply`";
+        if entry.brokers.is_empty() {
+            let text = format!("its SDK {sdk} is not known to have passed on NATS; {next_step}");
+            found.warnings.add("sdk-brokers-unknown", name, text);
+        } else {
+            let text = format!("its SDK {sdk} has not passed on NATS; {next_step}");
+            found.blockers.add("sdk-not-passed", name, text);
+        }
+    }
+
+    /// Returns the `sdks` entry of a module's SDK. There is none if the manifest names no SDK, or a
+    /// built-in one, which has passed on both brokers.
+    fn sdk_entry(&self, principal: &Principal) -> Option<&Sdk> {
+        let Principal::Module { module, .. } = principal else { return None };
+        let sdk = self.mesh.module(module)?.manifest.sdk.as_ref()?;
+        self.mesh.file().sdk_entry(sdk)
     }
 
     fn assess_queue(

@@ -11,25 +11,15 @@ use std::time::Duration;
 use mesh_bus::dir::BusDir;
 use mesh_bus::secrets::{Overwrite, prepare_dir, write_private};
 use mesh_core::credential::Secret;
+pub use mesh_core::manifest::BrokerKind;
 use mesh_core::port::Clock as _;
 use mesh_core::time::Timestamp;
 use mesh_cutover::{FileJournal, Phase};
 use mesh_transport_util::SystemClock;
-use serde::Serialize;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::Event;
 use crate::files::{MeshFiles, Sources, find_mesh_file};
-
-/// The protocol of a broker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum BrokerKind {
-    /// RabbitMQ.
-    Amqp,
-    /// A NATS server or cluster, whether the mesh runs it or has adopted it.
-    Nats,
-}
 
 /// A mesh file and the state directory beside it. Clones are cheap, and other processes may use the
 /// same directory concurrently.

@@ -3,8 +3,8 @@
 
 use std::path::PathBuf;
 
+pub use mesh_core::manifest::BrokerKind;
 use mesh_core::name::NodeName;
-use serde::{Deserialize, Serialize};
 
 /// The manifest of the driver's module.
 pub(crate) const SAMPLE_MANIFEST: &str = include_str!("../../fixtures/mesh/sample.toml");
@@ -18,16 +18,6 @@ pub fn files(node: &NodeName) -> [(&'static str, String); 3] {
         ("sample.toml", SAMPLE_MANIFEST.to_owned()),
         ("peer.toml", include_str!("../../fixtures/mesh/peer.toml").to_owned()),
     ]
-}
-
-/// The protocol of a broker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum BrokerKind {
-    /// nats-server.
-    Nats,
-    /// RabbitMQ.
-    Amqp,
 }
 
 /// A broker that has the users, streams and queues of the test mesh. No controller or maintenance

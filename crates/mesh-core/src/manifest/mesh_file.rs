@@ -25,7 +25,7 @@ pub struct MeshFile {
     pub assignments: Vec<Assignment>,
     /// The people who may call tools.
     pub people: Vec<Person>,
-    /// The SDKs that manifests may name, besides [`BUILT_IN_SDK`](super::BUILT_IN_SDK).
+    /// The SDKs that manifests may name, besides the [built-in ones](Sdk::built_in_capabilities).
     pub sdks: Vec<Sdk>,
     /// The federation realms hosted on the mesh's server.
     pub realms: Vec<Realm>,

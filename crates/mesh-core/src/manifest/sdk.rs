@@ -14,6 +14,16 @@ use crate::name::SdkName;
 /// The name of the Rust SDK, which has passed every capability and needs no entry in `sdks`.
 pub const BUILT_IN_SDK: &str = "mesh-sdk";
 
+/// The SDKs that need no entry in `sdks`, and the capabilities that they have passed on both brokers.
+const BUILT_IN_SDKS: [(&str, &[SdkCapability]); 3] = {
+    use SdkCapability::{Connection, Events, Tools};
+    [
+        (BUILT_IN_SDK, &SdkCapability::ALL),
+        ("mesh-python", &[Connection, Events, Tools]),
+        ("mesh-typescript", &[Connection, Events, Tools]),
+    ]
+};
+
 /// An entry of the mesh file's `sdks`, as `mesh conformance run` prints it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -22,6 +32,38 @@ pub struct Sdk {
     pub name: SdkName,
     /// The capabilities that the SDK has passed.
     pub passed: Vec<SdkCapability>,
+    /// The brokers on which the SDK has passed all of `passed`. Empty if the entry does not say.
+    pub brokers: Vec<BrokerKind>,
+}
+
+impl Sdk {
+    /// Returns the capabilities of a built-in SDK, or `None` for any other SDK.
+    #[must_use]
+    pub fn built_in_capabilities(name: &SdkName) -> Option<&'static [SdkCapability]> {
+        let found = BUILT_IN_SDKS.into_iter().find(|(built_in, _)| *built_in == name.as_str());
+        found.map(|(_, passed)| passed)
+    }
+}
+
+/// The protocol of a broker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum BrokerKind {
+    /// RabbitMQ.
+    Amqp,
+    /// A NATS server or cluster, whether the mesh runs it or has adopted it.
+    Nats,
+}
+
+impl BrokerKind {
+    /// Returns the name that the mesh file uses.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Amqp => "amqp",
+            Self::Nats => "nats",
+        }
+    }
 }
 
 /// A part of the protocol that an SDK implements, and that `mesh conformance run` tests.
@@ -61,13 +103,19 @@ impl fmt::Display for SdkCapability {
 }
 
 impl MeshFile {
+    /// Returns the entry for `sdk` in `sdks`. A built-in SDK usually has none.
+    #[must_use]
+    pub fn sdk_entry(&self, sdk: &SdkName) -> Option<&Sdk> {
+        self.sdks.iter().find(|entry| entry.name == *sdk)
+    }
+
     /// Returns the capabilities that `sdk` has passed, or `None` if the SDK is unknown. An entry in
-    /// `sdks` takes precedence over [`BUILT_IN_SDK`].
+    /// `sdks` takes precedence over a built-in SDK.
     #[must_use]
     pub fn passed_capabilities(&self, sdk: &SdkName) -> Option<&[SdkCapability]> {
-        match self.sdks.iter().find(|entry| entry.name == *sdk) {
+        match self.sdk_entry(sdk) {
             Some(entry) => Some(&entry.passed),
-            None => (sdk.as_str() == BUILT_IN_SDK).then_some(&SdkCapability::ALL),
+            None => Sdk::built_in_capabilities(sdk),
         }
     }
 }
@@ -110,8 +158,10 @@ pub(super) fn check_sdk(
 ) -> Vec<Diagnostic> {
     let Some(sdk) = &manifest.sdk else { return Vec::new() };
     let Some(passed) = file.passed_capabilities(sdk) else {
-        let known = file.sdks.iter().map(|entry| &entry.name);
-        let suggestion = suggest.then(|| similar_name(sdk.as_str(), known)).flatten().cloned();
+        let known = file.sdks.iter().map(|entry| entry.name.as_str());
+        let known = known.chain(BUILT_IN_SDKS.map(|(name, _)| name));
+        let suggestion = suggest.then(|| similar_name(sdk.as_str(), known)).flatten();
+        let suggestion = suggestion.and_then(|name| name.parse().ok());
         let kind = DiagnosticKind::UnknownSdk { sdk: sdk.clone(), suggestion };
         return vec![error(manifest, "sdk", kind)];
     };
@@ -125,12 +175,14 @@ pub(super) fn check_sdk(
 }
 
 pub(super) fn read_sdks(array: &Field<'_>) -> Vec<Sdk> {
-    let tables = array.tables(&["name", "passed"], &[]);
+    let tables = array.tables(&["name", "passed"], &["brokers"]);
     expect_unique(strings_at_key(&tables, "name"));
     let choices = SdkCapability::ALL.map(|capability| (capability.as_str(), capability));
+    let broker_choices = [BrokerKind::Nats, BrokerKind::Amqp].map(|kind| (kind.as_str(), kind));
     let sdks = tables.iter().filter_map(|table| {
         let passed = table.get("passed").list(|field| read_choice(field, choices));
-        Some(Sdk { name: table.get("name").parse()?, passed })
+        let brokers = table.get("brokers").list(|field| read_choice(field, broker_choices));
+        Some(Sdk { name: table.get("name").parse()?, passed, brokers })
     });
     sdks.collect()
 }

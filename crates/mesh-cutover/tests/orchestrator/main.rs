@@ -447,6 +447,34 @@ fn plan_names_blockers_and_arm_refuses_them() {
 }
 
 #[test]
+fn plan_blocks_a_module_whose_sdk_has_not_passed_on_nats() {
+    scenario(async |context, _| {
+        let with_sdk = |sdk: &str, brokers: &str| {
+            let entry = format!("sdks = [{{ name = 'own', passed = ['connection'], {brokers} }}]");
+            let assignment = "{ module = 'mail', manifest = 'mail', nodes = ['n1'] }";
+            let file =
+                format!("nodes = [{{ name = 'n1' }}]\nassignments = [{assignment}]\n{entry}");
+            let file = MeshFile::parse("mesh.toml", &file).unwrap();
+            let manifest = format!("name = 'mail'\nversion = '1'\nsdk = '{sdk}'");
+            let manifest = ModuleManifest::parse("mail", &manifest).unwrap();
+            Cutover::new(Mesh::resolve(&file, &[manifest]).unwrap(), context.rehearsal.ports())
+        };
+        for (sdk, brokers, is_blocked, is_warned) in [
+            ("own", "brokers = ['amqp']", true, false),
+            ("own", "brokers = ['nats', 'amqp']", false, false),
+            ("own", "", false, true),
+            ("mesh-python", "", false, false),
+        ] {
+            let plan = with_sdk(sdk, brokers).plan().await.unwrap();
+            assert_eq!(codes(&plan.blockers).contains(&"sdk-not-passed"), is_blocked);
+            assert_eq!(codes(&plan.warnings).contains(&"sdk-brokers-unknown"), is_warned);
+        }
+        let cutover = with_sdk("own", "brokers = ['amqp']").with_restart_only(&only("n1.mail"));
+        assert_fails(cutover.arm().await, "n1.mail: its SDK own has not passed on NATS");
+    });
+}
+
+#[test]
 fn retire_notices_a_connection_between_two_readings() {
     scenario(async |context, _| {
         let (broker, clock) = (context.rehearsal.target(), &context.clock);

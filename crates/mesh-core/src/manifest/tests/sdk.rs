@@ -36,6 +36,16 @@ fn missing_capability_is_reported_at_the_field_that_uses_it() {
 }
 
 #[test]
+fn python_and_typescript_sdks_are_built_in_without_provisioning() {
+    for sdk in ["mesh-python", "mesh-typescript"] {
+        let fields = format!("sdk = '{sdk}'\nemits = ['sent']\ncalls = ['a.t']");
+        assert_eq!(check(&fields, ""), []);
+        let errors = check(&format!("{fields}\nrequires = [{{ provision = 'db' }}]"), "");
+        assert_eq!(Vec::from_iter(errors.iter().map(|it| it.field.as_str())), ["requires"]);
+    }
+}
+
+#[test]
 fn unknown_sdk_gets_suggestion() {
     assert_eq!(
         messages(&check("sdk = 'mesh-pi'", "")),
