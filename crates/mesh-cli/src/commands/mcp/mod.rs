@@ -1,6 +1,7 @@
 //! `mesh mcp`, which serves a person's tools over the Model Context Protocol.
 
 mod convert;
+mod progress;
 mod server;
 mod tools;
 

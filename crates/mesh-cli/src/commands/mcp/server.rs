@@ -10,6 +10,7 @@ use rmcp::service::{RequestContext, SubscriptionContext};
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 
 use super::convert;
+use super::progress::with_progress;
 use super::tools::MeshTools;
 
 pub(super) struct Server {
@@ -48,7 +49,10 @@ impl ServerHandler for Server {
     ) -> Result<CallToolResponse, ErrorData> {
         let input = serde_json::value::to_raw_value(&request.arguments.unwrap_or_default())
             .map_err(|error| ErrorData::invalid_params(error.to_string(), None))?;
-        let reply = context.ct.run_until_cancelled(self.tools.call(&request.name, &input)).await;
+        let call = self.tools.call(&request.name, &input);
+        let notify = |progress| context.peer.notify_progress(progress);
+        let call = with_progress(call, context.meta.get_progress_token(), notify);
+        let reply = context.ct.run_until_cancelled(call).await;
         Ok(convert::call_result(reply.ok_or_else(cancelled)?).into())
     }
 

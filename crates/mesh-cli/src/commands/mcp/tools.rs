@@ -132,7 +132,8 @@ impl MeshTools {
             Some((end, Err(error))) if *end > start => return Err(error.clone()),
             _ => *attempt = None,
         }
-        let result = Client::connect(&self.files).await;
+        // Boxed, because copies of this large future would overflow the stack of a debug build.
+        let result = Box::pin(Client::connect(&self.files)).await;
         *attempt = Some((Instant::now(), result.clone()));
         result
     }
