@@ -1,4 +1,4 @@
-//! `mesh conformance run` on NATS, with conforming, wrong and broken drivers.
+//! `mesh conformance run` with conforming, wrong and broken drivers.
 #![allow(clippy::panic, reason = "test helpers")]
 
 use std::process::Command;
@@ -7,10 +7,13 @@ use std::{fs, thread};
 
 use mesh_tests::servers::install::find_python;
 use mesh_tests::servers::nats::find_program;
+use mesh_tests::servers::rabbit;
 
 use super::{TestDir, program, text};
 
-pub(crate) const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/python");
+const DRIVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/driver.py");
+const AMQP_DRIVER: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/amqp_driver.py");
 const WRONG_DRIVERS: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/wrong_drivers.py");
 const MESH: &str = env!("CARGO_BIN_EXE_mesh");
@@ -19,13 +22,13 @@ const MESH: &str = env!("CARGO_BIN_EXE_mesh");
 fn suite(options: &[&str], driver: &[&str]) -> Command {
     let mut command = program();
     command.args(["conformance", "run"]).args(options).arg("--").args(driver);
-    command.env("MESH_NATS_SERVER", find_program().unwrap()).env("PYTHONPATH", EXAMPLE);
+    command.env("MESH_NATS_SERVER", find_program().unwrap());
     command
 }
 
-fn python_suite(arguments: &[&str]) -> Command {
+fn python_suite(options: &[&str], arguments: &[&str]) -> Command {
     let python = find_python().unwrap();
-    suite(&[], &[&[python.to_str().unwrap(), "-B"], arguments].concat())
+    suite(options, &[&[python.to_str().unwrap(), "-B"], arguments].concat())
 }
 
 /// Runs a command, checks its exit code, and returns stdout followed by stderr.
@@ -66,7 +69,7 @@ fn rust_sdk_passes_every_capability() {
 #[test]
 #[ignore = "requires a broker"]
 fn python_sdk_passes_two_capabilities_and_check_refuses_a_tool() {
-    let output = run(0, python_suite(&[&format!("{EXAMPLE}/driver.py")]));
+    let output = run(0, python_suite(&[], &[DRIVER, "connection", "events"]));
     assert_statuses(&output, ["passed", "passed", "not claimed", "not claimed"]);
 
     let dir = TestDir::new("conformance-check");
@@ -86,51 +89,88 @@ fn python_sdk_passes_two_capabilities_and_check_refuses_a_tool() {
 
 #[test]
 #[ignore = "requires a broker"]
-fn careless_sdk_fails_exactly_the_cases_for_its_defects() {
-    let failures = [
-        ("connection/identity-ignores-environment", "actual `other-module`"),
-        ("connection/refuses-wrong-fingerprint", r#"expected {"type":"error"}"#),
-        ("connection/checks-fingerprint-before-login", "sent its password"),
-        ("connection/refuses-server-without-tls", "sent its password"),
-        ("events/publishes-envelope", "headers.x-node: - expected `conformance-"),
-        ("events/publishes-as-credential", r#"expected {"type":"ok"}"#),
-        ("events/publishes-supplied-id", "headers.x-node: - expected `conformance-"),
-        ("events/handles-duplicate-once", "expected `second` + actual `first`"),
-        ("tools/replies-with-failure", "expected `OUT_OF_STOCK`"),
-        ("tools/refuses-expired-request", "expected `MESH.TIMED_OUT`"),
-        ("tools/refuses-non-json-input", "expected `MESH.BAD_REQUEST`"),
-        ("tools/checks-reply-address", "the reply address is not an inbox"),
-        ("tools/drops-redirected-deliveries", r#"actual `"redirected"`"#),
-        ("tools/calls-tool", "headers.content-type: - expected"),
-        ("tools/reports-tool-failure", "reply: - expected `_INBOX.sample."),
-        ("tools/distinguishes-call-failures", "expected `no-responders`"),
-    ];
-    let output = run(1, python_suite(&[WRONG_DRIVERS, "Careless"]));
-    let failed: Vec<_> = output.lines().filter_map(|line| line.strip_prefix("FAILED ")).collect();
-    assert_eq!(failed, failures.map(|(case, _)| case), "{output}");
-    for (case, detail) in failures {
-        assert_failed(&output, case, detail);
-    }
+fn python_sdk_passes_the_other_capabilities() {
+    let output = run(0, python_suite(&[], &[DRIVER, "connection", "tools", "provisioning"]));
+    assert_statuses(&output, ["passed", "not claimed", "passed", "passed"]);
 }
 
-/// A class in `wrong_drivers.py`, a case that must fail, and a part of that case's failure. These
-/// defects show only after a timeout, or in the same case as one of `Careless`.
-const WRONG_VARIANTS: [(&str, &str, &str); 3] = [
-    ("RefusesUnknownHeader", "events/accepts-unknown-header", r#"waiting for the line {"#),
-    ("DeadLettersDuplicates", "events/handles-duplicate-once", "json.sequence: - expected"),
-    ("AcknowledgesFirst", "events/acknowledges-after-handler", "the broker has 0"),
-];
+#[test]
+#[ignore = "requires a broker"]
+fn run_of_selected_cases_passes_no_capability() {
+    let cases = ["--case", "connection/hides-password", "--case", "serves-tool"];
+    let output = run(0, python_suite(&cases, &[DRIVER, "connection", "tools"]));
+    assert_statuses(&output, ["incomplete (1", "not claimed", "incomplete (1", "not claimed"]);
+    assert!(!output.contains("sdks = "), "{output}");
+
+    let output = run(2, python_suite(&cases, &[DRIVER, "connection"]));
+    assert!(output.contains("there is no case `serves-tool`"), "{output}");
+}
+
+/// A fault in `wrong_drivers.py`, the case that it must fail, and a part of that failure.
+#[derive(serde::Deserialize)]
+struct Fault {
+    name: String,
+    broker: String,
+    case: String,
+    detail: String,
+}
+
+/// Returns the faults for a broker: those that fail at once, and those that show after a timeout.
+fn faults(broker: &str) -> (Vec<Fault>, Vec<Fault>) {
+    let mut list = Command::new(find_python().unwrap());
+    list.args(["-B", WRONG_DRIVERS, "--list"]);
+    let faults: Vec<Fault> = serde_json::from_str(&run(0, list)).unwrap();
+    let faults = faults.into_iter().filter(|fault| fault.broker == broker);
+    faults.partition(|fault| !fault.detail.contains("timed out"))
+}
+
+/// Asserts that each fault fails its case, with up to `threads` runs at a time.
+fn assert_caught(faults: &[Fault], options: &[&str], threads: usize) {
+    thread::scope(|scope| {
+        for faults in faults.chunks(faults.len().div_ceil(threads)) {
+            scope.spawn(move || {
+                for Fault { name, case, detail, .. } in faults {
+                    let options = [options, &["--case", case]].concat();
+                    let output = run(1, python_suite(&options, &[WRONG_DRIVERS, name]));
+                    assert_failed(&output, case, detail);
+                }
+            });
+        }
+    });
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn each_fault_fails_its_case() {
+    let (immediate, _) = faults("nats");
+    assert_caught(&immediate, &[], 2);
+}
 
 #[test]
 #[ignore = "full tier"]
-fn full_tier_each_wrong_variant_fails_its_case() {
-    // The runs mostly wait for timeouts, so they can overlap.
-    thread::scope(|scope| {
-        for (class, case, detail) in WRONG_VARIANTS {
-            let command = python_suite(&[WRONG_DRIVERS, class]);
-            scope.spawn(move || assert_failed(&run(1, command), case, detail));
-        }
-    });
+fn full_tier_each_slow_fault_fails_its_case() {
+    let (_, slow) = faults("nats");
+    // These runs mostly wait, so more of them can overlap.
+    assert_caught(&slow, &[], 6);
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn full_tier_each_amqp_fault_fails_its_case() {
+    let server = rabbit::shared().await.unwrap();
+    let dir = TestDir::new("conformance-faults");
+    dir.write("api.json", serde_json::json!({ "url": server.management().url() }).to_string());
+    let url = format!("--amqp=amqps://{}", server.address());
+    let pin = format!("--fingerprint={}", server.fingerprint());
+    let api = format!("--management={}", dir.0.join("api.json").display());
+    let mut options = vec![url.as_str(), &pin, &api];
+
+    let faults = <[_; 2]>::from(faults("amqp")).into_iter().flatten().collect::<Vec<_>>();
+    assert_caught(&faults, &options, 2);
+
+    // Without a fault, the same driver passes these cases.
+    options.extend(faults.iter().flat_map(|fault| ["--case", &fault.case]));
+    run(0, python_suite(&options, &[AMQP_DRIVER]));
 }
 
 #[test]

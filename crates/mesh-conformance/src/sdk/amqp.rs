@@ -12,7 +12,8 @@ use futures_util::{StreamExt as _, stream};
 use lapin::message::Delivery;
 use lapin::options::{
     BasicAckOptions, BasicConsumeOptions, BasicPublishOptions, BasicQosOptions,
-    ConfirmSelectOptions, QueueBindOptions, QueueDeclareOptions, QueuePurgeOptions,
+    ConfirmSelectOptions, QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
+    QueuePurgeOptions,
 };
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::uri::{AMQPUri, AMQPUserInfo};
@@ -26,13 +27,15 @@ use mesh_transport_util::{connect_tcp, read_credential_file};
 use tokio::net::TcpListener;
 
 use crate::sdk::test_mesh::Environment;
-use crate::sdk::wire::{Message, POLL_INTERVAL, Sender, Source, Wire, WireError};
+use crate::sdk::wire::{Message, Mode, POLL_INTERVAL, Sender, Source, Wire, WireError};
 
 /// The number of unobserved messages that the runner buffers per queue.
 const PREFETCH: u16 = 16;
 /// The queues of the driver's tools.
 const TOOL_QUEUES: [&str; 3] =
     ["serve.sample.echo", "serve.sample.provision_grant", "serve.sample.provision_withdraw"];
+/// A queue without room. RabbitMQ refuses every message that it routes there.
+const FULL_QUEUE: &str = "conformance.full";
 
 /// A [`Wire`] to a RabbitMQ virtual host that has the test mesh's users and queues.
 ///
@@ -107,6 +110,7 @@ impl Wire for AmqpWire {
         self.consumers.clear();
         self.channel = self.controller.connection.create_channel().await?;
         self.channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
+        self.set_mode(Mode::Normal).await?;
         for queue in TOOL_QUEUES {
             self.purge(queue).await?;
         }
@@ -116,6 +120,31 @@ impl Wire for AmqpWire {
             let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
             let consumer = self.channel.basic_consume(queue.into(), "".into(), options, arguments);
             self.consumers.push((source, consumer.await?));
+        }
+        Ok(())
+    }
+
+    async fn set_mode(&mut self, mode: Mode) -> Result<(), WireError> {
+        self.channel.queue_delete(FULL_QUEUE.into(), QueueDeleteOptions::default()).await?;
+        if mode == Mode::RefusesEvents {
+            let mut limits = FieldTable::default();
+            limits.insert("x-max-length".into(), AMQPValue::LongInt(0));
+            limits.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+            let channel = &self.channel;
+            channel
+                .queue_declare(FULL_QUEUE.into(), QueueDeclareOptions::exclusive(), limits)
+                .await?;
+            let options = QueueBindOptions::default();
+            let none = FieldTable::default();
+            channel
+                .queue_bind(
+                    FULL_QUEUE.into(),
+                    "mesh.events".into(),
+                    "sample.#".into(),
+                    options,
+                    none,
+                )
+                .await?;
         }
         Ok(())
     }
@@ -205,17 +234,27 @@ async fn open_tunnel(server: &Server, pins: &Fingerprints) -> Result<SocketAddr,
     Ok(address)
 }
 
-/// Returns the exchange, the routing key and the properties of a message from `user`.
+/// Returns the exchange, the routing key and the properties of a message from `user`. An empty
+/// `user_id` omits that property.
 fn encode(
     message: &Message,
     user: &str,
 ) -> Result<(ShortString, ShortString, BasicProperties), WireError> {
     let mut headers = FieldTable::default();
     for (name, value) in &message.headers {
-        headers.insert(ShortString::try_new(name)?, AMQPValue::LongString(value.as_str().into()));
+        let text = AMQPValue::LongString(value.as_str().into());
+        // RabbitMQ expects an array in these headers.
+        let value = match name.as_str() {
+            "CC" | "BCC" => AMQPValue::FieldArray(vec![text].into()),
+            "x-death" => AMQPValue::FieldArray(Vec::new().into()),
+            _ => text,
+        };
+        headers.insert(ShortString::try_new(name)?, value);
     }
-    let mut properties =
-        BasicProperties::default().with_headers(headers).with_user_id(ShortString::try_new(user)?);
+    let mut properties = BasicProperties::default().with_headers(headers);
+    if !message.properties.contains_key("user_id") {
+        properties = properties.with_user_id(ShortString::try_new(user)?);
+    }
     let (mut exchange, mut key) = Default::default();
     for (name, value) in &message.properties {
         let value = ShortString::try_new(value)?;
@@ -226,6 +265,7 @@ fn encode(
             "correlation_id" => properties = properties.with_correlation_id(value),
             "delivery_mode" => properties = properties.with_delivery_mode(value.as_str().parse()?),
             "reply_to" => properties = properties.with_reply_to(value),
+            "user_id" if value.as_str().is_empty() => {}
             _ => return Err(format!("cannot inject the AMQP property {name}").into()),
         }
     }

@@ -14,14 +14,14 @@ const MAX_SHOWN: usize = 600;
 const FORMATS: [(&str, &str); 4] = [
     ("<uuidv7>", "a new version 7 UUID, in lowercase with hyphens"),
     ("<time>", "RFC 3339 with milliseconds and Z, such as 2026-01-02T03:04:05.678Z"),
-    ("<random>", "one subject token with 128 random bits, such as 32 hexadecimal digits"),
+    ("<random>", "one subject token with 128 new random bits, such as 32 hexadecimal digits"),
     ("<text>", "any text"),
 ];
 
 /// Compares the values of one case.
 #[derive(Default)]
 pub(crate) struct Comparer {
-    /// Each UUID so far, with the path of its field.
+    /// Each UUID and the start of each random token so far, with the path of its field.
     used_ids: BTreeSet<String>,
 }
 
@@ -62,8 +62,12 @@ impl Comparer {
                     && self.used_ids.insert(format!("{path} {text}"))
             }
             "<time>" => text.parse::<Timestamp>().is_ok_and(|time| time.to_string() == text),
-            // 128 bits need at least 20 printable characters.
-            "<random>" => text.len() >= 20 && !text.contains(['.', '*', '>']),
+            "<random>" => {
+                // 128 bits need at least 20 printable characters.
+                let is_token = text.len() >= 20 && !text.contains(['.', '*', '>']);
+                // Tokens that are made from a counter or a clock start alike.
+                is_token && self.used_ids.insert(format!("{path} {text:.8}"))
+            }
             _ => true,
         }
     }
@@ -111,8 +115,9 @@ mod tests {
             ("<uuidv7>", json!("019b7c9e-1c2a-7d3e-8f40-123456789abc"), true),
             ("<uuidv7>", json!("019b7c9e-1c2a-7d3e-8f40-123456789abc"), false), // repeated
             ("a.<random>", json!("a.0123456789abcdef0123456789abcdef"), true),
+            ("a.<random>", json!("a.0123456789abcdef0123456789abcdf0"), false), // a counter
             ("a.<random>", json!("b.0123456789abcdef0123456789abcdef"), false),
-            ("a.<random>", json!("a.0123456789abcdef0123456789abcdef.1"), false),
+            ("a.<random>", json!("a.fedcba9876543210fedcba9876543210.1"), false),
             ("<number>", json!("1"), false),
             ("<text>", json!(null), false),
         ] {

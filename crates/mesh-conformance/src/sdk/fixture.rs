@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::sdk::impostor::Impostor;
 use crate::sdk::test_mesh::BrokerKind;
+use crate::sdk::wire::Mode;
 
 /// The values of placeholders such as `<node>`, by name.
 pub(crate) type Variables = BTreeMap<String, Value>;
@@ -26,6 +27,8 @@ pub(crate) struct Fixture {
 pub(crate) struct Case {
     pub(crate) name: String,
     pub(crate) rule: String,
+    /// The only broker to which the rule applies.
+    pub(crate) broker: Option<BrokerKind>,
     /// Additional environment variables.
     pub(crate) env: BTreeMap<String, String>,
     /// Changes to the credential's fields.
@@ -53,6 +56,7 @@ pub(crate) enum Step {
     Redirect(Value),
     Observe(Value),
     Backlog(u64),
+    Mode(Mode),
     Stop,
     Kill,
 }
@@ -71,12 +75,10 @@ impl Fixture {
     pub(crate) fn message(&self, step: &Value, broker: BrokerKind) -> Value {
         let form = if broker == BrokerKind::Nats { "nats" } else { "amqp" };
         let base = step["like"].as_str().and_then(|name| self.messages.get(name));
-        let mut message = Value::Null;
-        for layer in base.into_iter().chain([step]) {
-            merge(&mut message, layer);
-            if let Some(fields) = layer.get(form) {
-                merge(&mut message, fields);
-            }
+        let mut message = base.map_or(Value::Null, |base| self.message(base, broker));
+        merge(&mut message, step);
+        if let Some(fields) = step.get(form) {
+            merge(&mut message, fields);
         }
         if let Some(fields) = message.as_object_mut() {
             fields.retain(|name, _| !["like", "nats", "amqp"].contains(&name.as_str()));
@@ -86,7 +88,7 @@ impl Fixture {
 }
 
 /// Overwrites the fields of `target` that `changes` has, at any depth.
-fn merge(target: &mut Value, changes: &Value) {
+pub(crate) fn merge(target: &mut Value, changes: &Value) {
     match (target, changes) {
         (Value::Object(target), Value::Object(changes)) => {
             for (name, change) in changes {

@@ -30,6 +30,8 @@ const TLS_HANDSHAKE: u8 = 0x16;
 pub(crate) enum Impostor {
     WrongCertificate,
     NoTls,
+    /// No TLS, and a URL whose scheme does not ask for it.
+    PlainUrl,
 }
 
 impl Impostor {
@@ -48,7 +50,12 @@ impl Impostor {
             .with_single_cert(vec![identity.cert.der().clone()], key)?;
         let tls = (self == Self::WrongCertificate).then(|| TlsAcceptor::from(Arc::new(config)));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let scheme = if broker == BrokerKind::Nats { "tls" } else { "amqps" };
+        let scheme = match (broker, self) {
+            (BrokerKind::Nats, Self::PlainUrl) => "nats",
+            (BrokerKind::Nats, _) => "tls",
+            (BrokerKind::Amqp, Self::PlainUrl) => "amqp",
+            (BrokerKind::Amqp, _) => "amqps",
+        };
         let url = format!("{scheme}://{user}:{PASSWORD}@{}", listener.local_addr()?);
         let serve = async move {
             let clients = stream::poll_fn(|context| listener.poll_accept(context).map(Result::ok));

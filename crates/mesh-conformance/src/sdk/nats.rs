@@ -1,5 +1,6 @@
 //! The [`Wire`] for nats-server.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,13 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::credential::Credential;
 use mesh_core::name::NodeName;
 use mesh_transport_util::tls::{Tls, Trust};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
+use crate::sdk::fixture::merge;
 use crate::sdk::test_mesh::Environment;
-use crate::sdk::wire::{Message, POLL_INTERVAL, Sender, Source, Wire, WireError};
+use crate::sdk::wire::{Message, Mode, POLL_INTERVAL, Sender, Source, Wire, WireError};
 
 /// Replaces the library's timeouts of 5 to 10 s, so that only the runner's limit ends a slow step.
 const LIBRARY_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -23,6 +28,7 @@ const LIBRARY_TIMEOUT: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub struct NatsWire {
     node: NodeName,
+    monitor: SocketAddr,
     peer: Client,
     controller: jetstream::Context,
     controller_edge: Client,
@@ -31,6 +37,15 @@ pub struct NatsWire {
     requests: Subscriber,
     replies: Select<Subscriber, Subscriber>,
     last_injected: Option<u64>,
+    /// The resource that the current [`Mode`] has changed, and its original configuration.
+    changed: Option<(Resource, Value)>,
+}
+
+/// A stream, by name, or the consumer of `sample`.
+#[derive(Debug, Clone, Copy)]
+enum Resource {
+    Stream(&'static str),
+    Consumer,
 }
 
 impl NatsWire {
@@ -53,17 +68,65 @@ impl NatsWire {
                 controller_edge.subscribe(format!("_INBOX.controller.{node}.sample.>")).await?,
             ),
             node,
+            monitor: environment.monitor.ok_or("the environment has no monitoring address")?,
             controller: jetstream,
             peer,
             controller_edge,
             last_injected: None,
+            changed: None,
         })
+    }
+
+    /// Returns a subject at which the driver receives events. Only the server knows its random part.
+    async fn delivery_address(&self) -> Result<String, WireError> {
+        let mut socket = TcpStream::connect(self.monitor).await?;
+        socket.write_all(b"GET /subsz?subs=true&limit=100000 HTTP/1.0\r\n\r\n").await?;
+        let mut response = String::new();
+        socket.read_to_string(&mut response).await?;
+        let (_, body) = response.split_once("\r\n\r\n").ok_or("invalid monitoring response")?;
+        let body: Value = serde_json::from_str(body)?;
+        let subscriptions = body["subscriptions_list"].as_array().into_iter().flatten();
+        let prefix = format!("mesh.deliver.EVENTS.{}_sample.", self.node);
+        let filter = subscriptions
+            .filter_map(|subscription| subscription["subject"].as_str())
+            .find(|subject| subject.starts_with(&prefix))
+            .ok_or("the driver has not subscribed to its deliveries")?;
+        Ok(filter.replace(['*', '>'], "1"))
+    }
+
+    async fn read_config(&self, resource: Resource) -> Result<Value, WireError> {
+        let subject = match resource {
+            Resource::Stream(name) => format!("STREAM.INFO.{name}"),
+            Resource::Consumer => format!("CONSUMER.INFO.EVENTS.{}_sample", self.node),
+        };
+        Ok(self.call_api(subject, json!({})).await?["config"].take())
+    }
+
+    async fn write_config(&self, resource: Resource, config: Value) -> Result<(), WireError> {
+        let (subject, request) = match resource {
+            Resource::Stream(name) => (format!("STREAM.UPDATE.{name}"), config),
+            Resource::Consumer => (
+                format!("CONSUMER.CREATE.EVENTS.{}_sample", self.node),
+                json!({ "stream_name": "EVENTS", "config": config }),
+            ),
+        };
+        self.call_api(subject, request).await.map(drop)
+    }
+
+    /// Calls the JetStream API with plain JSON, which keeps the settings that async-nats lacks.
+    async fn call_api(&self, subject: String, request: Value) -> Result<Value, WireError> {
+        let reply: Value = self.controller.request(subject.clone(), &request).await?;
+        match reply.get("error") {
+            Some(error) => Err(format!("{subject} failed: {error}").into()),
+            None => Ok(reply),
+        }
     }
 }
 
 #[async_trait]
 impl Wire for NatsWire {
     async fn reset(&mut self) -> Result<(), WireError> {
+        self.set_mode(Mode::Normal).await?;
         self.events.purge().await?;
         // This stream does not allow purging.
         while take_stored(&self.advisories, ">").await?.is_some() {}
@@ -79,14 +142,46 @@ impl Wire for NatsWire {
         Ok(())
     }
 
+    async fn set_mode(&mut self, mode: Mode) -> Result<(), WireError> {
+        const SECOND: u64 = 1_000_000_000;
+        if let Some((resource, original)) = self.changed.take() {
+            self.write_config(resource, original).await?;
+        }
+        let (resource, changes) = match mode {
+            Mode::Normal => return Ok(()),
+            Mode::RefusesEvents => (Resource::Stream("EVENTS"), json!({ "max_msg_size": 1 })),
+            Mode::RefusesRecords => (Resource::Stream("ADVISORIES"), json!({ "max_msg_size": 1 })),
+            Mode::OmitsConfirmations => (Resource::Stream("EVENTS"), json!({ "no_ack": true })),
+            Mode::ShortAckWait => {
+                (Resource::Consumer, json!({ "ack_wait": 3 * SECOND, "max_deliver": 1 }))
+            }
+            Mode::Ordered => (
+                Resource::Consumer,
+                json!({
+                    "ack_wait": 5 * SECOND,
+                    "priority_groups": ["ordered"],
+                    "priority_policy": "pinned_client",
+                    "priority_timeout": 3 * SECOND,
+                }),
+            ),
+        };
+        let mut config = self.read_config(resource).await?;
+        self.changed = Some((resource, config.clone()));
+        merge(&mut config, &changes);
+        self.write_config(resource, config).await
+    }
+
     async fn inject(&mut self, sender: Sender, mut message: Message) -> Result<(), WireError> {
         let client = if sender == Sender::Peer { &self.peer } else { &self.controller_edge };
         let subject = message.properties.remove("subject").ok_or("the message has no subject")?;
         let mut headers = HeaderMap::new();
         message.headers.into_iter().for_each(|(name, value)| headers.insert(name, value));
         let body = message.body.into();
-        if subject.starts_with("mesh.events.") {
-            let jetstream = context(client.clone());
+        if subject.starts_with("mesh.events.") || subject.starts_with("mesh.replay.") {
+            let jetstream = match sender {
+                Sender::Peer => context(client.clone()),
+                Sender::Controller => self.controller.clone(),
+            };
             let confirmation = jetstream.publish_with_headers(subject, headers, body).await?;
             self.last_injected = Some(confirmation.await?.sequence);
         } else if let Some(reply) = message.properties.remove("reply") {
@@ -98,6 +193,10 @@ impl Wire for NatsWire {
     }
 
     async fn redirect(&mut self, address: &str) -> Result<(), WireError> {
+        let address = match address {
+            "<deliveries>" => self.delivery_address().await?,
+            other => other.to_owned(),
+        };
         let consumer = format!("{}_peer", self.node);
         let subject = format!("mesh.replay.{consumer}.sample.order.placed");
         self.controller.publish(subject, "\"redirected\"".into()).await?.await?;
@@ -106,7 +205,7 @@ impl Wire for NatsWire {
             self.events.consumer_info(&consumer).await.map(|info| info.delivered.consumer_sequence)
         };
         let before = delivered().await?;
-        self.peer.publish_with_reply(pull, address.to_owned(), "1".into()).await?;
+        self.peer.publish_with_reply(pull, address, "1".into()).await?;
         while delivered().await? == before {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -15,9 +15,9 @@ pub(crate) const MANIFEST_ENV_VAR: &str = "MESH_MANIFEST";
 pub(crate) enum Command {
     Connect,
     Publish { event: String, body: String, id: Option<String> },
-    Subscribe { pattern: String, outcome: HandlerOutcome },
+    Subscribe { pattern: String, outcome: HandlerOutcome, key: Option<String> },
     SubscribeAll { patterns: Vec<String> },
-    Serve { tool: String, failure: Option<Failure> },
+    Serve { tool: String, failure: Option<Failure>, crash: Option<bool> },
     Call { module: String, tool: String, body: String, timeout_ms: u64 },
     Provide,
     ReadGrant { provision: String },
@@ -31,6 +31,7 @@ pub(crate) enum HandlerOutcome {
     Fail,
     Reject,
     Hang,
+    Publish,
 }
 
 #[derive(Deserialize)]

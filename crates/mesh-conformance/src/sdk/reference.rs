@@ -17,8 +17,8 @@ use mesh_sdk::core::provision::ProvisionKey;
 use mesh_sdk::core::tool::ToolFailure;
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};
 use mesh_sdk::{
-    Broker, HandlerError, Handlers, OutgoingEvent, ReceivedEvent, RequestError, ToolCall,
-    ToolRequest,
+    Broker, HandlerError, Handlers, OutgoingEvent, ReceivedEvent, RequestError, SubscribeOptions,
+    ToolCall, ToolRequest,
 };
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -72,22 +72,33 @@ async fn execute(broker: &mut Option<Broker>, line: &str) -> Result<Reply, Comma
             // `RawValue` keeps the bytes. Parsing the body would reformat its numbers.
             connected?.publish(event, &RawValue::from_string(body)?).await?;
         }
-        Command::Subscribe { pattern, outcome } => {
-            let filter = pattern.clone();
-            let handler = move |event| handle_event(pattern.clone(), event, outcome);
-            connected?.subscribe(filter, handler).await?;
+        Command::Subscribe { pattern, outcome, key } => {
+            let mut options = SubscribeOptions::try_from(pattern.as_str())?;
+            if let Some(key) = key {
+                options = options.ordered_by_pointer(key.parse()?);
+            }
+            let broker = connected?.clone();
+            let handler =
+                move |event| handle_event(broker.clone(), pattern.clone(), event, outcome);
+            connected?.subscribe(options, handler).await?;
         }
         Command::SubscribeAll { patterns } => {
+            let broker = connected?;
             let handlers = patterns.into_iter().fold(Handlers::new(), |handlers, pattern| {
+                let broker = broker.clone();
                 handlers.on(pattern.clone(), move |event| {
-                    handle_event(pattern.clone(), event, HandlerOutcome::Succeed)
+                    handle_event(broker.clone(), pattern.clone(), event, HandlerOutcome::Succeed)
                 })
             });
             connected?.subscribe_all(handlers).await?;
         }
-        Command::Serve { tool, failure } => {
+        Command::Serve { tool, failure, crash } => {
             let name = tool.clone();
-            let handler = move |call| future::ready(handle_call(&tool, &call, failure.as_ref()));
+            let handler = move |call| {
+                let result = handle_call(&tool, &call, failure.as_ref());
+                assert!(crash != Some(true), "the case asked the handler to crash");
+                future::ready(result)
+            };
             connected?.handle(name.as_str(), handler).await?;
         }
         Command::Call { module, tool, body, timeout_ms } => {
@@ -124,6 +135,7 @@ fn identity(broker: &Broker) -> Result<Reply, CommandError> {
 }
 
 async fn handle_event(
+    broker: Broker,
     pattern: String,
     received: ReceivedEvent,
     outcome: HandlerOutcome,
@@ -142,6 +154,10 @@ async fn handle_event(
         HandlerOutcome::Fail => Err(HandlerError::retry("the handler failed")),
         HandlerOutcome::Reject => Err(HandlerError::reject("the handler rejected the event")),
         HandlerOutcome::Hang => future::pending().await,
+        HandlerOutcome::Publish => {
+            broker.publish("order.placed", &json!({})).await?;
+            Ok(())
+        }
     }
 }
 

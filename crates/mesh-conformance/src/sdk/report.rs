@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mesh_core::manifest::{BUILT_IN_SDK, SdkCapability};
+use mesh_core::manifest::{BrokerKind, Sdk, SdkCapability};
 use mesh_core::name::SdkName;
 use serde::Serialize;
 
@@ -10,6 +10,7 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 pub struct Report {
     pub(crate) sdk: SdkName,
+    pub(crate) broker: BrokerKind,
     pub(crate) capabilities: Vec<CapabilityReport>,
 }
 
@@ -27,6 +28,8 @@ pub(crate) enum Status {
     Passed,
     Failed,
     NotClaimed,
+    /// No case failed, but the run was limited to selected cases.
+    Incomplete,
 }
 
 #[derive(Debug, Serialize)]
@@ -48,11 +51,16 @@ impl Report {
         if passed.contains(&SdkCapability::Connection) { passed } else { Vec::new() }
     }
 
-    /// Returns `true` if `connection` and every other claimed capability passed.
+    /// Returns `true` if `connection` and every other claimed capability passed, or if every selected
+    /// case did.
     #[must_use]
     pub fn is_success(&self) -> bool {
         let has_failure = self.capabilities.iter().any(|report| report.status == Status::Failed);
-        !has_failure && !self.passed().is_empty()
+        !has_failure && (self.is_incomplete() || !self.passed().is_empty())
+    }
+
+    fn is_incomplete(&self) -> bool {
+        self.capabilities.iter().any(|report| report.status == Status::Incomplete)
     }
 }
 
@@ -69,23 +77,52 @@ impl fmt::Display for Report {
                 writeln!(f, "  {}\n", failure.replace('\n', "\n  "))?;
             }
         }
+        let broker = self.broker.as_str();
+        writeln!(f, "{:<14}{broker}", "broker")?;
         for CapabilityReport { capability, status, cases } in &self.capabilities {
             let failed = cases.iter().filter(|case| case.failure.is_some()).count();
             write!(f, "{capability:<14}")?;
             match (status, cases.len()) {
                 (Status::NotClaimed, _) => writeln!(f, "not claimed")?,
                 (Status::Passed, total) => writeln!(f, "passed ({total} cases)")?,
+                (Status::Incomplete, total) => writeln!(f, "incomplete ({total} cases selected)")?,
                 (Status::Failed, 0) => writeln!(f, "failed (not run without a connection)")?,
                 (Status::Failed, total) => writeln!(f, "failed ({failed} of {total} cases)")?,
             }
         }
         let passed: Vec<_> = self.passed().into_iter().map(SdkCapability::as_str).collect();
-        if passed.is_empty() {
+        if self.is_incomplete() {
+            writeln!(f, "\nNo capability counts in a run of selected cases.")?;
+        } else if passed.is_empty() {
             writeln!(f, "\nNo capability counts until `connection` passes.")?;
-        } else if self.sdk.as_str() != BUILT_IN_SDK {
-            let entry = format!("{{ name = \"{}\", passed = {passed:?} }}", self.sdk);
-            writeln!(f, "\nFor the top of mesh.toml:\nsdks = [{entry}]")?;
+        } else if Sdk::built_in_capabilities(&self.sdk).is_none() {
+            let sdk = &self.sdk;
+            let entry = format!("name = \"{sdk}\", passed = {passed:?}, brokers = [{broker:?}]");
+            writeln!(f, "\nFor the top of mesh.toml:\nsdks = [{{ {entry} }}]")?;
+            writeln!(
+                f,
+                "\nIf the SDK has also passed on the other broker, keep one entry, with\n\
+                 brokers = [\"nats\", \"amqp\"] and the capabilities that passed in both runs."
+            )?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_names_the_broker_and_is_omitted_for_a_built_in_sdk() {
+        let print = |sdk: &str| {
+            let capability = SdkCapability::Connection;
+            let passed = CapabilityReport { capability, status: Status::Passed, cases: Vec::new() };
+            let sdk = sdk.parse().unwrap();
+            Report { sdk, broker: BrokerKind::Amqp, capabilities: vec![passed] }.to_string()
+        };
+        let entry = r#"sdks = [{ name = "own", passed = ["connection"], brokers = ["amqp"] }]"#;
+        assert!(print("own").contains(entry));
+        assert_eq!(print("mesh-python"), "broker        amqp\nconnection    passed (0 cases)\n");
     }
 }

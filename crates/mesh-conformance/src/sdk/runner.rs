@@ -6,6 +6,7 @@ use std::{fs, future, io};
 
 use futures_util::FutureExt as _;
 use mesh_core::credential::{Credential, Login};
+use mesh_core::event::Event;
 use mesh_core::manifest::SdkCapability;
 use mesh_core::name::SdkName;
 use serde::Deserialize as _;
@@ -26,6 +27,8 @@ use crate::sdk::wire::{Wire, WireError};
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The first case, which only connects. If it fails, the others are skipped.
 const CONNECT_CASE: &str = "connects-with-credential";
+/// Replaces the password in a failure.
+const REDACTED: &str = "[redacted]";
 
 /// An error that prevents a [`Report`].
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +37,9 @@ pub enum RunError {
     /// The driver did not start, or did not print a valid `hello`. The text is escaped.
     #[error("{0}")]
     Driver(String),
+    /// A selected case does not exist, or does not apply to the broker or the claimed capabilities.
+    #[error("there is no case `{0}` for this broker and the driver's capabilities")]
+    UnknownCase(String),
     /// The runner's own files or broker connection failed.
     #[error("cannot prepare a case: {0}")]
     Setup(#[from] WireError),
@@ -42,6 +48,8 @@ pub enum RunError {
 /// Runs the cases of each capability that the driver claims. `command` is the driver's program and
 /// arguments, and `timeout` limits each step. Dropping the future kills the driver.
 ///
+/// If `selected` is not empty, only the cases with these names run, and no capability passes.
+///
 /// # Errors
 /// Returns a [`RunError`] if the cases cannot run. A failed case is part of the [`Report`].
 pub async fn run(
@@ -49,13 +57,13 @@ pub async fn run(
     environment: &Environment,
     wire: &mut dyn Wire,
     timeout: Duration,
+    selected: &[String],
 ) -> Result<Report, RunError> {
     let runner = Runner::new(command, environment, timeout)?;
     let (sdk, claimed) = runner.read_claims().await?;
     let mut can_connect = claimed.contains(&SdkCapability::Connection);
     let mut capabilities = Vec::new();
-    for capability in SdkCapability::ALL {
-        let fixture = Fixture::load(capability).map_err(WireError::from)?;
+    for (capability, fixture) in runner.load_fixtures(&claimed, selected)? {
         let (is_claimed, mut cases) = (claimed.contains(&capability), Vec::new());
         for case in &fixture.cases {
             if !is_claimed || !can_connect {
@@ -75,13 +83,13 @@ pub async fn run(
         let status = match is_claimed {
             false => Status::NotClaimed,
             true if can_connect && cases.iter().all(|case| case.failure.is_none()) => {
-                Status::Passed
+                if selected.is_empty() { Status::Passed } else { Status::Incomplete }
             }
             true => Status::Failed,
         };
         capabilities.push(CapabilityReport { capability, status, cases });
     }
-    Ok(Report { sdk, capabilities })
+    Ok(Report { sdk, broker: environment.broker, capabilities })
 }
 
 struct Runner<'a> {
@@ -109,17 +117,44 @@ impl<'a> Runner<'a> {
         let pins = Credential::parse(&document)?.fingerprints().clone();
         let pin = pins.iter().take(1).flat_map(|pin| pin.as_bytes());
         let pin: Vec<_> = pin.map(|byte| format!("{byte:02X}")).collect();
+        let credential: Value = serde_json::from_slice(&document)?;
         let variables = [
             ("node", environment.node.as_str()),
             ("fingerprint-with-colons", &pin.join(":")),
+            ("url", credential["url"].as_str().unwrap_or_default()),
+            // The quotes make this body one byte too long.
+            ("oversized-body", &format!("\"{}\"", "x".repeat(Event::MAX_DATA_BYTES - 1))),
             ("sample-user", login.user()),
             ("peer-user", read_login(&environment.peer)?.user()),
             ("controller-user", read_login(&environment.controller_edge)?.user()),
         ]
         .map(|(name, value)| (name.to_owned(), value.into()))
         .into();
-        let credential = serde_json::from_slice(&document)?;
         Ok(Self { command, environment, timeout, credential, login, variables })
+    }
+
+    /// Returns the cases of each capability that apply to the broker and are `selected`.
+    fn load_fixtures(
+        &self,
+        claimed: &[SdkCapability],
+        selected: &[String],
+    ) -> Result<Vec<(SdkCapability, Fixture)>, RunError> {
+        let mut unknown = selected.to_vec();
+        let mut fixtures = Vec::new();
+        for capability in SdkCapability::ALL {
+            let mut fixture = Fixture::load(capability).map_err(WireError::from)?;
+            fixture.cases.retain(|case| {
+                let is_for_broker = case.broker.is_none_or(|only| only == self.environment.broker);
+                if !is_for_broker || !claimed.contains(&capability) {
+                    return false;
+                }
+                let names = [case.name.clone(), format!("{capability}/{}", case.name)];
+                unknown.retain(|name| !names.contains(name));
+                selected.is_empty() || selected.iter().any(|name| names.contains(name))
+            });
+            fixtures.push((capability, fixture));
+        }
+        unknown.pop().map_or(Ok(fixtures), |name| Err(RunError::UnknownCase(name)))
     }
 
     /// Starts a driver only to read its `hello`.
@@ -164,12 +199,14 @@ impl<'a> Runner<'a> {
             (None, future::pending().right_future())
         };
         let (_files, mut driver) = self.start(case, url)?;
+        let password = self.login.password().expose();
         let mut interpreter = Interpreter {
             driver: &mut driver,
             wire,
             fixture,
             broker,
             timeout: self.timeout.saturating_add(Duration::from_secs(case.extra_seconds)),
+            password,
             variables: self.variables.clone(),
             comparer: Comparer::default(),
             awaited: String::new(),
@@ -182,8 +219,12 @@ impl<'a> Runner<'a> {
             }
             result = interpreter.run(&case.steps[..supported]) => result,
         };
-        let Err(failure) = result else { return Ok(Ok(())) };
-        Ok(Err(self.explain(driver, failure).await))
+        if let Err(failure) = result {
+            return Ok(Err(self.explain(driver, failure).await));
+        }
+        // This text includes the end of stderr.
+        let leak = driver.explain("the driver logged its password".to_owned()).await;
+        Ok(if leak.contains(password) { Err(leak.replace(password, REDACTED)) } else { Ok(()) })
     }
 
     /// Starts a driver with its own directory. `url` replaces the credential's. The caller must drop
@@ -233,6 +274,6 @@ impl<'a> Runner<'a> {
     }
 
     async fn explain(&self, driver: Driver, failure: String) -> String {
-        driver.explain(failure).await.replace(self.login.password().expose(), "[redacted]")
+        driver.explain(failure).await.replace(self.login.password().expose(), REDACTED)
     }
 }

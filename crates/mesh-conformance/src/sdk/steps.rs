@@ -17,6 +17,7 @@ pub(crate) struct Interpreter<'a> {
     pub(crate) fixture: &'a Fixture,
     pub(crate) broker: BrokerKind,
     pub(crate) timeout: Duration,
+    pub(crate) password: &'a str,
     pub(crate) variables: Variables,
     pub(crate) comparer: Comparer,
     /// What the current step is waiting for.
@@ -63,6 +64,7 @@ impl Interpreter<'_> {
             }
             Step::Observe(message) => self.observe(self.message(message)).await?,
             Step::Backlog(count) => self.await_backlog(*count).await?,
+            Step::Mode(mode) => self.wire.set_mode(*mode).await?,
             Step::Stop => {
                 self.awaited = "the driver to exit at the end of its input".to_owned();
                 self.driver.stop().await?;
@@ -82,7 +84,11 @@ impl Interpreter<'_> {
         while let Some(first) = lines.first() {
             self.awaited = format!("the line {}", show(first));
             let actual = self.driver.receive().await?;
-            let Some(closest) = lines.iter().find(|line| line["type"] == actual["type"]) else {
+            if actual.to_string().contains(self.password) {
+                return Err(format!("the driver printed its password: {actual}"));
+            }
+            let has_type = |line: &&Value| line.get("type").is_none_or(|it| *it == actual["type"]);
+            let Some(closest) = lines.iter().find(has_type) else {
                 let (expected, actual) = (show(first), show(&actual));
                 return Err(format!("wrong line\n  - expected {expected}\n  + actual   {actual}"));
             };
@@ -114,8 +120,11 @@ impl Interpreter<'_> {
             actual["json"] = serde_json::from_str(&message.body).unwrap_or_default();
         }
         self.compare("message", &expected, &actual)?;
-        let properties = message.properties.into_iter();
-        self.variables.extend(properties.map(|(name, value)| (name, value.into())));
+        for (name, value) in message.properties {
+            if let Some(previous) = self.variables.insert(name.clone(), value.into()) {
+                self.variables.insert(format!("previous-{name}"), previous);
+            }
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! The mesh in which the cases run. The driver is the module `sample`, and the runner is the module
 //! `peer` and the controller.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 pub use mesh_core::manifest::BrokerKind;
@@ -28,6 +29,8 @@ pub struct Environment {
     pub broker: BrokerKind,
     /// Whether the broker can deny a single subject or routing key. LavinMQ cannot.
     pub denies_subjects: bool,
+    /// The monitoring address of nats-server, or `None` for RabbitMQ.
+    pub monitor: Option<SocketAddr>,
     /// The node that was passed to [`files`].
     pub node: NodeName,
     /// The credential file of the module `sample`.

@@ -36,7 +36,7 @@ pub struct Message {
 pub enum Sender {
     /// The module `peer`.
     Peer,
-    /// The controller that calls the provisioning tools.
+    /// The controller, which calls the provisioning tools and replays events.
     Controller,
 }
 
@@ -54,16 +54,38 @@ pub enum Source {
     DeadLetters,
 }
 
+/// A change to the broker's configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// The configuration of the test mesh.
+    Normal,
+    /// The broker refuses the events that `sample` publishes.
+    RefusesEvents,
+    /// NATS refuses failure records.
+    RefusesRecords,
+    /// NATS stores events without confirming them.
+    OmitsConfirmations,
+    /// NATS gives up on a delivery after 3 s without progress, and stores an advisory.
+    ShortAckWait,
+    /// The consumer of `sample` is ordered. RabbitMQ needs no change for this.
+    Ordered,
+}
+
 /// Injects and observes messages. The runner applies a timeout to every call.
 #[async_trait]
 pub trait Wire: Send {
-    /// Discards every message of earlier cases. No driver is running.
+    /// Discards the messages and the mode of earlier cases. No driver is running.
     async fn reset(&mut self) -> Result<(), WireError>;
+
+    /// Replaces the previous mode.
+    async fn set_mode(&mut self, mode: Mode) -> Result<(), WireError>;
 
     /// Publishes a message, and waits for its confirmation if it is an event.
     async fn inject(&mut self, sender: Sender, message: Message) -> Result<(), WireError>;
 
     /// Makes the broker deliver an event of `peer`'s consumer to `address`, if a client can do that.
+    /// `<deliveries>` stands for the address at which the driver receives its own events.
     async fn redirect(&mut self, _address: &str) -> Result<(), WireError> {
         Ok(())
     }

@@ -30,9 +30,9 @@ Without --amqp, the broker is a private nats-server: the executable in MESH_NATS
 one in PATH.
 
 Exit codes:
-  0    every claimed capability passed
+  0    every claimed capability passed, or every case selected with --case
   1    a claimed capability failed, or the driver printed no valid `hello`
-  2    the broker could not be set up or cleaned up
+  2    the broker could not be set up or cleaned up, or a selected case does not exist
   130  stopped by Ctrl-C, SIGTERM or SIGHUP";
 
 /// Test an SDK in any language against the protocol.
@@ -61,6 +61,9 @@ struct Run {
     /// How long each step of a case may take. Default: 15s.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
+    /// Run only this case; may be repeated. No capability passes in such a run.
+    #[arg(long = "case", value_name = "NAME")]
+    cases: Vec<String>,
     /// The driver and its arguments.
     #[arg(value_name = "COMMAND", last = true, required = true)]
     driver: Vec<OsString>,
@@ -85,18 +88,18 @@ async fn run_suite(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> {
     let mut signals = Signals::new()?;
     let mesh = TestMesh::new()?;
     let timeout = args.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let mut suite = async |environment: Environment| {
+    let suite = async |environment: Environment| {
         tokio::select! {
             biased;
             _ = signals.next() => None,
-            result = run_cases(&args.driver, &environment, timeout) => Some(result),
+            result = run_cases(args, &environment, timeout) => Some(result),
         }
     };
     let (outcome, is_clean) = match &args.rabbitmq {
         Some(rabbitmq) => {
             rabbitmq::with_virtual_host(rabbitmq, &mesh, timeout, shell, suite).await?
         }
-        None => (nats::with_server(&mesh, suite(mesh.environment(BrokerKind::Nats))).await?, true),
+        None => (nats::with_server(&mesh, suite).await?, true),
     };
     let exit = print_outcome(outcome, shell)?;
     Ok(if is_clean { exit } else { Exit::Error })
@@ -118,6 +121,10 @@ fn print_outcome(
             shell.print_error(&Failure::new(message, hint));
             Ok(Exit::Failed)
         }
+        Some(Err(error @ RunError::UnknownCase(_))) => Err(Failure::new(
+            error.to_string(),
+            "pass --case a name that a run prints after FAILED",
+        )),
         Some(Err(error)) => {
             let hint = "check the broker and, on RabbitMQ, --amqp and --fingerprint";
             Err(Failure::new(error.to_string(), hint))
@@ -126,13 +133,13 @@ fn print_outcome(
 }
 
 async fn run_cases(
-    driver: &[OsString],
+    args: &Run,
     environment: &Environment,
     timeout: Duration,
 ) -> Result<Report, RunError> {
     let connected = tokio::time::timeout(timeout.max(DEFAULT_TIMEOUT), connect(environment)).await;
     let mut wire = connected.map_err(|_| WireError::from("the broker does not respond"))??;
-    mesh_conformance::sdk::run(driver, environment, &mut *wire, timeout).await
+    mesh_conformance::sdk::run(&args.driver, environment, &mut *wire, timeout, &args.cases).await
 }
 
 async fn connect(environment: &Environment) -> Result<Box<dyn Wire>, WireError> {
@@ -192,6 +199,7 @@ impl TestMesh {
         Environment {
             broker,
             denies_subjects: true,
+            monitor: None,
             node: self.node.clone(),
             sample: file(&format!("{}.sample", self.node)),
             peer: file(&format!("{}.peer", self.node)),

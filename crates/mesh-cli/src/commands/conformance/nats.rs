@@ -10,13 +10,13 @@ use mesh_transport_util::SystemClock;
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 
-use super::TestMesh;
+use super::{BrokerKind, Environment, TestMesh};
 use crate::shell::Failure;
 
 /// Starts a server for the test mesh, awaits `suite`, and stops the server.
 pub(super) async fn with_server<T>(
     mesh: &TestMesh,
-    suite: impl Future<Output = T>,
+    suite: impl AsyncFnOnce(Environment) -> T,
 ) -> Result<T, Failure> {
     let mut settings = server::settings(mesh.project.bus_dir(), None)?;
     settings.log = LogSink::new(server::log_line);
@@ -35,9 +35,10 @@ pub(super) async fn with_server<T>(
     let started = Supervisor::start(settings, Arc::new(SystemClock::new()), drop).await;
     let supervisor = started.map_err(mesh_deploy::Error::from)?;
     let (commands, receiver) = mpsc::channel(1);
+    let environment = Environment { monitor: Some(monitor), ..mesh.environment(BrokerKind::Nats) };
     let test = async {
         let result = match mesh.apply().await {
-            Ok(()) => Ok(suite.await),
+            Ok(()) => Ok(suite(environment).await),
             Err(failure) => Err(failure),
         };
         // This fails only if the server has exited already.

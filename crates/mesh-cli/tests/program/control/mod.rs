@@ -10,7 +10,6 @@ mod credential;
 mod first_mesh;
 mod perm;
 mod plane;
-mod python;
 mod rabbitmq;
 mod running_server;
 mod standalone;

@@ -1,4 +1,7 @@
-"""The `connection` and `events` capabilities of docs/protocol.md, on nats-py."""
+"""A client of docs/protocol.md on nats-py, into which wrong_drivers.py inserts faults.
+
+It implements what the conformance suite tests, and is not an SDK for use in modules.
+"""
 
 import asyncio
 import contextlib
@@ -10,22 +13,22 @@ import os
 import re
 import ssl
 import time
+import tomllib
 import uuid
-from collections import OrderedDict, namedtuple
+from collections import defaultdict, namedtuple
 from datetime import datetime, timezone
-from statistics import fmean
 from urllib.parse import unquote, urlsplit
 
 import nats
 
 REQUIRED_HEADERS = ("x-event-id", "x-source", "x-node", "x-time", "content-type")
-EVENT_NAME = re.compile(r"[A-Za-z0-9][\w-]{0,62}(\.[A-Za-z0-9][\w-]{0,62})*", re.ASCII)
+JSON_CONTENT = {"content-type": "application/json"}
+NAME = re.compile(r"[A-Za-z0-9][\w-]{0,62}", re.ASCII)
+EVENT_NAME = re.compile(rf"{NAME.pattern}(\.{NAME.pattern})*", re.ASCII)
 MAX_BODY_BYTES = 921_600
-MAX_STORE_ENTRIES = 100_000
-CONCURRENCY = 16
+PUBLISH_ATTEMPTS = 5
 # In seconds.
-ACK_WAIT, STARTUP, PUBLISH_TIMEOUT, HANDLER_TIMEOUT, MAX_DELAY = 30, 30, 5, 300, 120
-PULL_EXPIRY = 1
+STARTUP, ATTEMPT_TIMEOUT = 30, 1
 
 log = logging.getLogger("mesh")
 causation_id = contextvars.ContextVar("causation_id", default=None)
@@ -38,17 +41,19 @@ class Reject(Exception):
     """Raised by a handler to dead-letter an event without a retry."""
 
 
+class Failure(Exception):
+    """A tool failure."""
+
+    def __init__(self, code, message):
+        super().__init__(message)
+        self.code = code
+
+
+class Denied(Exception):
+    """The broker has denied a subject."""
+
+
 class Client(nats.NATS):
-    """nats-py stops reading after a malformed header block or reply address, which a peer can send."""
-
-    async def _process_headers(self, headers):
-        with contextlib.suppress(IndexError, ValueError):
-            return await super()._process_headers(headers)
-
-    def _build_message(self, *fields):
-        with contextlib.suppress(UnicodeDecodeError):
-            return super()._build_message(*fields)
-
     async def _request_sub_callback(self, message):
         # Another module can redirect its events to this inbox (protocol §4).
         if message.subject.startswith("_INBOX.") and not message.reply.startswith("$JS.ACK."):
@@ -66,28 +71,38 @@ class Progress:
     def reset(self, replay_id):
         self.replay_id, self.attempts, self.dead_reason = replay_id, 0, None
 
+    def is_finished(self):
+        return self.handled or self.dead_reason
+
 
 class Broker:
-    """A module's connection. The arguments come from the manifest, which must not be `ordered`."""
+    """The connection of the module whose manifest is in `MESH_MANIFEST`."""
 
-    def __init__(self, max_attempts=10, initial_delay=1.0, consumes=()):
-        self.max_attempts, self.initial_delay = max_attempts, initial_delay
+    def __init__(self):
+        with open(os.environ["MESH_MANIFEST"], "rb") as file:
+            self.manifest = tomllib.load(file)
+        delivery = self.manifest["delivery"]
+        self.max_attempts = delivery["max_attempts"]
+        self.initial_delay = seconds(delivery["initial_delay"])
+        self.handler_timeout = seconds(delivery.get("handler_timeout", "300000ms"))
+        self.ordered = delivery.get("ordered", False)
+        self.consumes = self.manifest["consumes"]
         self.nats = Client()
-        self.consumes, self.retries_due = consumes, []
-        self.certificate = self.puller = self.startup_end = None
-        self.free_handlers = asyncio.Semaphore(CONCURRENCY)
-        self.handlers, self.store, self.deliveries = {}, OrderedDict(), set()
+        self.certificate = self.puller = self.startup_end = self.pin = None
+        self.key_pointer, self.key_locks = None, defaultdict(asyncio.Lock)
+        self.denials, self.grants = {}, {}
+        self.handlers, self.store, self.deliveries = {}, {}, set()
         self.handlers_changed = asyncio.Condition()
         self.started = self.closing = False
 
-    async def connect(self, path=None):
-        """Connects with a credential file, by default `MESH_CREDENTIAL` (protocol §5)."""
-        with open(path or os.environ["MESH_CREDENTIAL"], encoding="utf-8") as file:
+    async def connect(self):
+        """Connects with the file in `MESH_CREDENTIAL` (protocol §5)."""
+        with open(os.environ["MESH_CREDENTIAL"], encoding="utf-8") as file:
             credential = json.load(file)
         url, pins = urlsplit(credential["url"]), credential["fingerprint"]
         if url.scheme not in ("tls", "nats") or credential.get("kind", "module") != "module":
             raise ValueError("the credential is not for a module on NATS")
-        self.node, self.module = self.identity(credential)
+        self.node, self.module = credential["node"], credential["module"]
         self.consumer = credential.get("consumer", f"{self.node}_{self.module}")
 
         # nats-py calls this just before every login, even if the server did not offer TLS.
@@ -106,13 +121,6 @@ class Broker:
             error_cb=self.on_error,
         )
         self.started = True
-
-    def identity(self, credential):
-        for field, variable in (("node", "MESH_NODE"), ("module", "MESH_MODULE")):
-            if os.environ.get(variable, credential[field]) != credential[field]:
-                log.warning("overriding %s, which differs from the credential", variable)
-                os.environ[variable] = credential[field]
-        return credential["node"], credential["module"]
 
     def tls_context(self):
         """Returns a context that records the server's certificate for `check_pin`."""
@@ -139,15 +147,28 @@ class Broker:
         self.certificate = None
         if not self.started:
             raise error  # Otherwise nats-py would retry the first connection forever.
+        if denial := re.search(r'violation for publish to "(.+)"', str(error)):
+            self.denials[denial[1]].set_result(None)
         log.warning("%r", error)
+
+    async def unless_denied(self, subject, operation):
+        """Awaits an operation that publishes to `subject`. A denied publish has no reply."""
+        denial = self.denials[subject.lower()] = asyncio.Future()
+        task = asyncio.ensure_future(operation)
+        await asyncio.wait([task, denial], return_when=asyncio.FIRST_COMPLETED)
+        if task.cancel():
+            raise Denied(subject)
+        return task.result()
 
     async def publish(self, event, body, event_id=None):
         """Publishes JSON text, and returns once the broker has stored it (protocol §3)."""
-        if not EVENT_NAME.fullmatch(event) or len(event) > 200:
+        if not EVENT_NAME.fullmatch(event):
             raise ValueError(f"invalid event name {event!r}")
+        if event_id and not event_id.isprintable():
+            raise ValueError(f"invalid event ID {event_id!r}")
         if len(body.encode()) > MAX_BODY_BYTES:
             raise ValueError(f"the body exceeds {MAX_BODY_BYTES} bytes")
-        json.loads(body)
+        json.loads(body)  # Raises an error unless the body is JSON.
         await self.append(f"mesh.events.{self.module}.{event}", body, self.headers(event_id))
 
     def headers(self, event_id):
@@ -157,30 +178,33 @@ class Broker:
         return dict(zip(REQUIRED_HEADERS, values)) | cause
 
     async def append(self, subject, body, headers):
-        headers = headers | {"Nats-Msg-Id": f"{self.node}.{self.module}.{uuid7()}"}
-        reply = await self.nats.request(subject, body.encode(), PUBLISH_TIMEOUT, headers=headers)
-        confirmation = json.loads(reply.data)
-        if "error" in confirmation or confirmation.get("duplicate"):
-            raise nats.errors.Error(f"the broker did not store the message: {confirmation}")
+        message_id = f"{self.node}.{self.module}.{uuid7()}"
+        for attempt in range(PUBLISH_ATTEMPTS):
+            headers = headers | {"Nats-Msg-Id": message_id}
+            request = self.nats.request(subject, body.encode(), ATTEMPT_TIMEOUT, headers=headers)
+            with contextlib.suppress(TimeoutError):
+                confirmation = json.loads((await self.unless_denied(subject, request)).data)
+                if "error" in confirmation or (confirmation.get("duplicate") and attempt == 0):
+                    raise nats.errors.Error(f"the broker did not store the message: {confirmation}")
+                return
+        raise nats.errors.TimeoutError
 
-    async def subscribe(self, pattern, handler):
-        """Runs `await handler(event)` for the events that match, such as `shop.order.*`."""
-        await self.subscribe_all({pattern: handler})
-
-    async def subscribe_all(self, handlers):
+    async def subscribe(self, handlers, key_pointer=None):
         """Adds the handlers of several patterns together, so that each receives the backlog."""
         async with self.handlers_changed:
             if taken := handlers.keys() & self.handlers.keys():
                 raise ValueError(f"{taken.pop()} already has a handler")
-            if any(covers(new, old) or covers(old, new) for new in handlers for old in self.handlers):
-                log.warning("%s may have missed events; use subscribe_all", ", ".join(handlers))
+            if not all(any(covers(entry, new) for entry in self.consumes) for new in handlers):
+                raise ValueError("the manifest does not cover the pattern")
             self.handlers |= handlers
+            self.key_pointer = key_pointer
             self.handlers_changed.notify_all()
             if self.puller is None:
+                info = await self.nats.request(f"mesh.info.{self.consumer}", timeout=10)
+                self.ack_wait = json.loads(info.data)["config"]["ack_wait"] / 10**9
                 address = f"mesh.deliver.EVENTS.{self.consumer}.{uuid.uuid4().hex}"
                 self.startup_end = asyncio.get_running_loop().time() + STARTUP
                 self.puller = asyncio.create_task(self.pull(await self.nats.subscribe(address)))
-        await self.nats.flush()
 
     async def close(self):
         """Waits for the running handlers, sends their acknowledgements and disconnects."""
@@ -188,43 +212,41 @@ class Broker:
             self.closing = True
             self.handlers_changed.notify_all()
         if self.puller:
-            await self.puller
+            self.puller.cancel()
         await asyncio.gather(*self.deliveries, return_exceptions=True)
-        await (self.nats.drain() if self.nats.is_connected else self.nats.close())
+        await self.flush()
+        await self.nats.close()
+
+    async def flush(self):
+        for _ in range(2):  # nats-py sends the first PING ahead of what it has buffered.
+            await self.nats.flush()
 
     async def pull(self, subscription):
-        """Pulls one event whenever a handler is free (protocol §4)."""
+        """Pulls one event at a time (protocol §4)."""
         subject = f"$JS.API.CONSUMER.MSG.NEXT.EVENTS.{self.consumer}"
-        request = json.dumps({"batch": 1, "expires": PULL_EXPIRY * 10**9}).encode()
-        while await self.free_handlers.acquire() and not self.closing:
-            self.free_handlers.release()
-            try:
-                # A late answer to an earlier pull is read first.
-                if self.nats.is_connected and not subscription.pending_msgs:
-                    await self.nats.publish(subject, request, reply=subscription.subject)
-                message = await subscription.next_msg(2 * PULL_EXPIRY)
-            except nats.errors.TimeoutError:
-                continue
+        while not self.closing:
+            request = {"batch": 1, "expires": 10**9}
+            if self.ordered:
+                request |= {"group": "ordered", "id": self.pin}
+            await self.nats.publish(subject, json.dumps(request).encode(), subscription.subject)
+            message = await subscription.next_msg(None)
             if message.reply.startswith("$JS.ACK."):
+                self.pin = (message.headers or {}).get("Nats-Pin-Id")
                 self.receive(message)
-            elif (message.headers or {}).get("Status") != "408":
-                log.warning("the server refused a pull: %r", message.headers)
-                await asyncio.sleep(PULL_EXPIRY)
-        self.free_handlers.release()
 
     def receive(self, message):
         # Any other delivery is forged (protocol §4).
         if (message.metadata.stream, message.metadata.consumer) == ("EVENTS", self.consumer):
             task = asyncio.create_task(self.deliver(message))
-            reporter = asyncio.create_task(report_progress(message))
+            reporter = asyncio.create_task(report_progress(message, self.ack_wait))
             self.deliveries.add(task)
             task.add_done_callback(self.deliveries.discard)
             task.add_done_callback(lambda _: reporter.cancel())
 
     async def deliver(self, message):
         """Runs the handlers for a delivery, and then settles it."""
-        headers = {name.lower(): value for name, value in (message.headers or {}).items()}
         try:
+            headers = lowercase(message.headers or {})
             event = self.decode(message, headers)
         except (ValueError, LookupError, TypeError, RecursionError) as error:
             return await self.dead_letter(message, f"undecodable: {error!r}")
@@ -233,24 +255,21 @@ class Broker:
             return await message.nak()
         causation_id.set(event.id)
         runs = (handlers or {None: no_handler}).items()
-        async with self.free_handlers:
-            results = [await self.run(*run, event, headers.get("x-replay-id")) for run in runs]
+        replay_id = headers.get("x-replay-id")
+        if self.key_pointer:
+            # The lock is fair, and the retries stay in this process.
+            async with self.key_locks[json.loads(event.body)[self.key_pointer[1:]]]:
+                for run in runs:
+                    while not (await self.run(*run, event, replay_id)).is_finished():
+                        await asyncio.sleep(self.initial_delay)
+        results = [await self.run(*run, event, replay_id) for run in runs]
         failed = [result for result in results if not result.handled]
         if attempts := [result.attempts for result in failed if not result.dead_reason]:
-            await message.nak(self.retry_delay(max(attempts)))
+            await message.nak(self.initial_delay * 2 ** (max(attempts) - 1))
         elif failed:
             await self.dead_letter(message, failed[0].dead_reason)
         else:
             await message.ack()
-
-    def retry_delay(self, attempts):
-        """Returns the backoff, stretched so that many retries cannot starve new events."""
-        backoff = [min(self.initial_delay * 2**n, MAX_DELAY) for n in range(self.max_attempts - 1)]
-        now = time.monotonic()
-        self.retries_due = [due for due in self.retries_due if due > now]
-        delay = max(backoff[attempts - 1], len(self.retries_due) * fmean(backoff) / 256)
-        self.retries_due.append(now + delay)
-        return delay
 
     def decode(self, message, headers):
         subject = re.fullmatch(r"mesh\.(?:events|replay\.[^.]+)\.([^.]+)\.(.+)", message.subject)
@@ -275,7 +294,7 @@ class Broker:
 
         def is_complete():
             entries = (entry for entry in self.consumes if matches(entry, name))
-            return matching() and all(map(self.has_handler, entries))
+            return matching() or not any(entries)
 
         async with self.handlers_changed:
             with contextlib.suppress(TimeoutError):
@@ -283,23 +302,15 @@ class Broker:
                     await self.handlers_changed.wait_for(lambda: is_complete() or self.closing)
         return None if self.closing and not is_complete() else matching()
 
-    def has_handler(self, entry):
-        """Returns whether `entry` is the narrowest entry of `consumes` that covers some handler."""
-        narrower = [other for other in self.consumes if other != entry and covers(entry, other)]
-        own = (pattern for pattern in self.handlers if covers(entry, pattern))
-        return any(not any(covers(other, pattern) for other in narrower) for pattern in own)
-
     async def run(self, pattern, handler, event, replay_id):
         """Runs a handler unless it has finished with the event, and returns its `Progress`."""
         progress = self.store.setdefault((pattern, event.module, event.id), Progress())
-        if len(self.store) > MAX_STORE_ENTRIES:
-            self.store.popitem(last=False)
         async with progress.lock:
             if progress.replay_id != replay_id:
                 progress.reset(replay_id)
-            if not progress.handled and not progress.dead_reason:
+            if not progress.is_finished():
                 try:
-                    await asyncio.wait_for(handler(event), HANDLER_TIMEOUT)
+                    await asyncio.wait_for(handler(event), self.handler_timeout)
                     progress.handled = True
                 except Reject as error:
                     progress.dead_reason = f"rejected: {error}"
@@ -325,17 +336,127 @@ class Broker:
                 log.warning("cannot store a failure record: %r", error)
                 if self.closing:
                     return await message.nak()
-                await asyncio.sleep(1)
+                await asyncio.sleep(0.1)
+
+    async def serve(self, tool, handler, caller="[^.]+"):
+        """Replies to requests with `handler(body)` (protocol §6)."""
+
+        async def respond(request):
+            inbox = rf"_INBOX\.{caller}\.[^.]+\.{self.module}\.[^.]+"
+            if not re.fullmatch(inbox, request.reply):
+                return
+            headers = dict(JSON_CONTENT)
+            try:
+                body = run_tool(handler, request)
+            except Failure as failure:
+                headers["Nats-Service-Error"] = " ".join(str(failure).split())
+                headers["Nats-Service-Error-Code"] = failure.code
+                body = json.dumps({"error": {"code": failure.code, "message": str(failure)}})
+            await self.nats.publish(request.reply, body.encode(), headers=headers)
+
+        await self.nats.subscribe(f"mesh.tools.{self.module}.{tool}", "serve", respond)
+        await self.flush()
+
+    async def call(self, module, tool, body, timeout_ms):
+        """Returns a tool's output (protocol §6)."""
+        if not NAME.fullmatch(module) or not NAME.fullmatch(tool):
+            raise ValueError("invalid module or tool name")
+        subject = f"mesh.tools.{module}.{tool}"
+        address = f"_INBOX.{self.module}.{self.node}.{module}.{os.urandom(16).hex()}"
+        inbox = await self.nats.subscribe(address)
+        headers = JSON_CONTENT | {"x-timeout-ms": str(timeout_ms)}
+
+        async def exchange():
+            await self.nats.publish(subject, body.encode(), address, headers)
+            async with asyncio.timeout(timeout_ms / 1000):
+                while (reply := await inbox.next_msg(None)).reply.startswith("$JS.ACK."):
+                    pass  # Another module has redirected an event to this inbox (protocol §4).
+            return reply
+
+        reply = await self.unless_denied(subject, exchange())
+        await inbox.unsubscribe()
+        if not reply.data and reply.headers.get("Status") == "503":
+            raise nats.errors.NoRespondersError
+        if "Nats-Service-Error-Code" in (reply.headers or {}):
+            error = json.loads(reply.data)["error"]
+            raise Failure(error["code"], error["message"])
+        return reply.data.decode()
+
+    async def provide(self, on_grant, on_withdraw):
+        """Serves the provisioning tools (protocol §6)."""
+        fields = {entry["name"]: set(entry["credential"]) for entry in self.manifest["provides"]}
+
+        def parse(body):
+            request = json.loads(body)
+            provision, consumer = request["provision"], request["consumer"]
+            if provision not in fields:
+                raise Failure("MESH.NOT_PROVIDED", f"this module does not provide {provision}")
+            return request, (provision, consumer["node"], consumer["module"])
+
+        def grant(body):
+            request, key = parse(body)
+            credential = self.grants.get(key) or on_grant(request)
+            if credential.keys() != fields[request["provision"]]:
+                raise Failure("MESH.BAD_CREDENTIAL", "the fields differ from the manifest")
+            self.grants[key] = credential
+            return json.dumps({"credential": credential})
+
+        def withdraw(body):
+            request, key = parse(body)
+            self.grants.pop(key, None)
+            on_withdraw(request)
+            return "{}"
+
+        await self.serve("provision_grant", grant, "controller")
+        await self.serve("provision_withdraw", withdraw, "controller")
+
+    def read_grant(self, provision):
+        with open(f"{os.environ['MESH_PROVISIONS']}/{provision}.json", encoding="utf-8") as file:
+            grant = json.load(file)
+        if grant["provision"] != provision:
+            raise ValueError("the grant is for another provision")
+        if grant["consumer"]["node"] != self.node:
+            raise ValueError("the grant is for another node")
+        if grant["consumer"]["module"] != self.module:
+            raise ValueError("the grant is for another module")
+        return grant["credential"]
+
+
+def run_tool(handler, request):
+    if (request.headers or {}).get("x-timeout-ms") == "0":
+        raise Failure("MESH.TIMED_OUT", "no time is left")
+    try:
+        json.loads(request.data)
+    except ValueError as error:
+        raise Failure("MESH.BAD_REQUEST", "the input is not JSON") from error
+    try:
+        return handler(request.data.decode())
+    except Failure:
+        raise
+    except Exception as error:
+        raise Failure("MESH.HANDLER_PANICKED", "the handler crashed") from error
 
 
 async def no_handler(event):
     raise LookupError(f"no handler matches {event.module}.{event.name}")
 
 
-async def report_progress(message):
+async def report_progress(message, ack_wait):
     while True:
-        await asyncio.sleep(ACK_WAIT / 3)
+        await asyncio.sleep(ack_wait / 3)
         await message.in_progress()
+
+
+def lowercase(headers):
+    result = {}
+    for name, value in headers.items():
+        if result.setdefault(name.lower(), value) != value and name.lower() in REQUIRED_HEADERS:
+            raise ValueError(f"{name} has two values")
+    return result
+
+
+def seconds(duration):
+    return int(duration.removesuffix("ms")) / 1000
 
 
 def matches(pattern, name):
