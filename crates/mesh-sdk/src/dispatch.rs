@@ -46,7 +46,7 @@ use parking_lot::Mutex;
 use crate::broker::Inner;
 use crate::event::ReceivedEvent;
 use crate::keyed::Ticket;
-use crate::observe::{self, Gauge, Labels};
+use crate::observe::{self, Gauge, HandlerContext, Labels};
 use crate::pool::{HandlerPool, Permit};
 use crate::registry::{DecodedEvent, Match, OrderKey, PendingEvent, Registry};
 use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
@@ -415,6 +415,7 @@ fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
             attempt: 1,
             replayed,
             interrupted: false,
+            context: HandlerContext::default(),
         },
         replay: replayed.then(|| replay_id().or(delivery.info().sequence).unwrap_or_default()),
     })

@@ -7,6 +7,8 @@ use mesh_core::port::Reason;
 use mesh_core::text::error_chain;
 use serde::de::DeserializeOwned;
 
+use crate::observe::HandlerContext;
+
 /// An event passed to a handler.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -32,6 +34,8 @@ pub struct ReceivedEvent {
     /// This requires a [deduplication store](crate::BrokerBuilder::dedup_store) that outlives the
     /// process, such as the one that `connect` opens.
     pub interrupted: bool,
+    /// What the messages that this handler sends inherit.
+    pub context: HandlerContext,
 }
 
 impl ReceivedEvent {
@@ -62,6 +66,7 @@ pub struct HandlerError {
 enum Action {
     Retry { delay: Option<Duration> },
     Reject,
+    Cancel,
 }
 
 impl HandlerError {
@@ -88,17 +93,29 @@ impl HandlerError {
         Self { message: message.into(), action: Action::Reject }
     }
 
+    /// Reports that the handler has stopped early, because [`close`](crate::Broker::close) was
+    /// called. The event is requeued without using an attempt, and its next run is marked as
+    /// [interrupted](ReceivedEvent::interrupted). While the broker is open, this is an ordinary retry.
+    #[must_use]
+    pub fn cancelled() -> Self {
+        Self { message: "the handler was cancelled".to_owned(), action: Action::Cancel }
+    }
+
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.action == Action::Cancel
+    }
+
     /// Returns whether the error requests a retry.
     #[must_use]
     pub fn is_retry(&self) -> bool {
-        matches!(self.action, Action::Retry { .. })
+        self.action != Action::Reject
     }
 
     /// Returns the delay passed to [`retry_after`](Self::retry_after).
     pub(crate) fn delay(&self) -> Option<Duration> {
         match self.action {
             Action::Retry { delay } => delay,
-            Action::Reject => None,
+            Action::Reject | Action::Cancel => None,
         }
     }
 }

@@ -12,6 +12,7 @@ mod event;
 mod health;
 mod keyed;
 mod observe;
+mod pointer;
 mod pool;
 pub mod provision;
 mod publish;
@@ -55,7 +56,8 @@ pub use mesh_transport_mem as memory;
 /// Re-export of `mesh-transport-nats`. Requires the `nats` feature.
 #[cfg(feature = "nats")]
 pub use mesh_transport_nats as nats;
-pub use observe::{Propagator, describe_metrics};
+pub use observe::{HandlerContext, Propagator, describe_metrics};
+pub use pointer::{JsonPointer, JsonPointerError};
 pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;
 pub use scope::{Events, Full, Has, RequestOnly, Scope, Tools};

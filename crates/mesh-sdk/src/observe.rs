@@ -292,21 +292,38 @@ pub trait Propagator: Send + Sync {
     fn inject(&self, span: &Span) -> TraceContext;
 }
 
-/// The causation ID and trace context of the message that a handler is processing. Messages sent by
-/// the handler inherit both.
-#[derive(Debug)]
-pub(crate) struct HandlerContext {
-    pub(crate) cause: Option<EventId>,
-    pub(crate) trace: TraceContext,
+/// The causation ID and trace context of the message that a handler is processing.
+///
+/// Messages that are sent from the handler's own task inherit both. On any other task, pass the
+/// context to [`OutgoingEvent::context`](crate::OutgoingEvent::context) or
+/// [`ToolRequest::context`](crate::ToolRequest::context):
+///
+/// ```
+/// use mesh_sdk::{Broker, HandlerError, OutgoingEvent, ReceivedEvent};
+///
+/// async fn reserve(broker: Broker, order: ReceivedEvent) -> Result<(), HandlerError> {
+///     let reserved = OutgoingEvent::try_from("reserved")?.context(order.context);
+///     tokio::spawn(async move { broker.publish(reserved, &7).await }).await??;
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HandlerContext {
+    /// The ID of the handled event or, in a tool handler, of the event that caused the call.
+    pub cause: Option<EventId>,
+    /// The trace of the handled message, with the span ID of the handler.
+    pub trace: TraceContext,
 }
 
 tokio::task_local! {
     static CONTEXT: HandlerContext;
 }
 
-/// Returns the ID of the event that caused the running handler, if there is one.
-pub(crate) fn current_cause() -> Option<EventId> {
-    CONTEXT.try_with(|context| context.cause.clone()).ok().flatten()
+impl HandlerContext {
+    /// Returns the context of the handler on this task. Outside a handler, it is empty.
+    pub(crate) fn current() -> Self {
+        CONTEXT.try_with(Self::clone).unwrap_or_default()
+    }
 }
 
 /// The error type of a handler.
@@ -483,21 +500,22 @@ impl Observer {
     }
 
     /// Returns the trace context for a message sent in `span`. In order of preference, it comes
-    /// from `explicit`, the propagator, or the running handler.
+    /// from `explicit`, the propagator, or the trace that is `inherited` from a handler.
     pub(crate) fn outgoing_trace(
         &self,
         explicit: Option<TraceContext>,
+        inherited: TraceContext,
         span: &Span,
     ) -> TraceContext {
         if let Some(explicit) = explicit {
             return self.child(explicit.sanitised());
         }
-        let current = CONTEXT.try_with(|context| context.trace.clone()).unwrap_or_default();
+        let inherited = inherited.sanitised();
         let mut injected = self.propagate(|propagator| propagator.inject(span)).sanitised();
         if injected.traceparent.is_none() {
-            return self.child(current);
+            return self.child(inherited);
         }
-        injected.baggage = injected.baggage.or(current.baggage);
+        injected.baggage = injected.baggage.or(inherited.baggage);
         injected
     }
 

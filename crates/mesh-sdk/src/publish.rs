@@ -12,7 +12,7 @@ use tracing::Instrument as _;
 
 use crate::broker::Broker;
 use crate::error::PublishError;
-use crate::observe::{current_cause, operation_span};
+use crate::observe::{HandlerContext, operation_span};
 use crate::retry::{PUBLISH_BACKOFF, PUBLISH_TIMEOUT, default_timeout, with_timeout};
 use crate::scope::{Events, Has};
 
@@ -27,6 +27,7 @@ pub struct OutgoingEvent {
     schema: Option<String>,
     causation: Option<EventId>,
     trace: Option<TraceContext>,
+    context: Option<HandlerContext>,
 }
 
 impl OutgoingEvent {
@@ -34,7 +35,7 @@ impl OutgoingEvent {
     #[must_use]
     pub fn new(event: EventName) -> Self {
         let extra = ExtraHeaders::default();
-        Self { event, id: None, extra, schema: None, causation: None, trace: None }
+        Self { event, id: None, extra, schema: None, causation: None, trace: None, context: None }
     }
 
     /// Sets the event ID. Default: a new UUIDv7.
@@ -83,6 +84,14 @@ impl OutgoingEvent {
     #[must_use]
     pub fn trace_context(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
+        self
+    }
+
+    /// Sends the event on behalf of a handler that runs on another task. See [`HandlerContext`] for
+    /// an example.
+    #[must_use]
+    pub fn context(mut self, context: HandlerContext) -> Self {
+        self.context = Some(context);
         self
     }
 }
@@ -153,7 +162,8 @@ impl<S: Has<Events>> Broker<S> {
         let id = outgoing.id.unwrap_or_else(|| random_id.clone());
         let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data)
             .with_extra(outgoing.extra);
-        if let Some(cause) = outgoing.causation.or_else(current_cause) {
+        let context = outgoing.context.unwrap_or_else(HandlerContext::current);
+        if let Some(cause) = outgoing.causation.or(context.cause) {
             event = event.with_causation(cause);
         }
         if let Some(schema) = outgoing.schema {
@@ -172,7 +182,8 @@ impl<S: Has<Events>> Broker<S> {
         );
         let timer = observer.start_send(&subject, &observer.other_events, span.clone());
         let message = Message::new(subject, body).with_headers(headers(&event)?);
-        let message = with_trace_headers(message, &observer.outgoing_trace(outgoing.trace, &span))?;
+        let trace = observer.outgoing_trace(outgoing.trace, context.trace, &span);
+        let message = with_trace_headers(message, &trace)?;
         let appended = self.append(message, &event, &random_id).instrument(span).await;
         if event.causation().is_some() {
             observer.record_handler_publish(appended.as_ref().err());

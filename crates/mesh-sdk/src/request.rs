@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 
 use crate::broker::Broker;
 use crate::error::RequestError;
-use crate::observe::{current_cause, operation_span};
+use crate::observe::{HandlerContext, operation_span};
 use crate::publish::with_trace_headers;
 use crate::retry::with_timeout;
 use crate::scope::{Has, RequestOnly};
@@ -30,13 +30,15 @@ pub struct ToolRequest {
     tool: ToolRef,
     timeout: Duration,
     trace: Option<TraceContext>,
+    context: Option<HandlerContext>,
 }
 
 impl ToolRequest {
     /// Creates a request for `tool` of `module`.
     #[must_use]
     pub fn new(module: ModuleName, tool: ToolName) -> Self {
-        Self { tool: ToolRef { module, tool }, timeout: Duration::from_secs(30), trace: None }
+        let tool = ToolRef { module, tool };
+        Self { tool, timeout: Duration::from_secs(30), trace: None, context: None }
     }
 
     /// Sets how long to wait for the reply. Default: 30 s.
@@ -51,6 +53,14 @@ impl ToolRequest {
     #[must_use]
     pub fn trace_context(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
+        self
+    }
+
+    /// Sends the request on behalf of a handler that runs on another task. See [`HandlerContext`] for
+    /// an example.
+    #[must_use]
+    pub fn context(mut self, context: HandlerContext) -> Self {
+        self.context = Some(context);
         self
     }
 }
@@ -93,7 +103,7 @@ impl<S: Has<RequestOnly>> Broker<S> {
     /// Like [`request`](Self::request), but takes and returns raw JSON.
     pub(crate) async fn request_json(
         &self,
-        ToolRequest { tool, timeout, trace }: ToolRequest,
+        ToolRequest { tool, timeout, trace, context }: ToolRequest,
         input: JsonText,
     ) -> Result<JsonText, RequestError> {
         let subject =
@@ -102,7 +112,8 @@ impl<S: Has<RequestOnly>> Broker<S> {
         let mut message = Message::new(subject.clone(), input.into_bytes())
             .with_header(names::CONTENT_TYPE, HeaderValue::json())
             .with_header(names::TIMEOUT_MS, HeaderValue::from(millis));
-        if let Some(cause) = current_cause() {
+        let context = context.unwrap_or_else(HandlerContext::current);
+        if let Some(cause) = context.cause {
             message =
                 message.with_header(names::CAUSATION_ID, HeaderValue::new(cause.to_string())?);
         }
@@ -117,7 +128,8 @@ impl<S: Has<RequestOnly>> Broker<S> {
             messaging.message.body.size = message.payload().len(),
         );
         let timer = observer.start_send(&subject, &observer.other_tools, span.clone());
-        let message = with_trace_headers(message, &observer.outgoing_trace(trace, &span))?;
+        let trace = observer.outgoing_trace(trace, context.trace, &span);
+        let message = with_trace_headers(message, &trace)?;
         let reply = self.send_request(Responder::Module(tool.module), subject, message, timeout);
         let reply = reply.instrument(span).await;
         timer.finish(reply.as_ref().err().map(RequestError::kind));

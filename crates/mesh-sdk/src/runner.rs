@@ -215,6 +215,10 @@ impl Runner {
             self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
             return Ok(HandlerState::Processed);
         };
+        if error.is_cancelled() && task.slot.is_stopping() {
+            // The run stays unfinished, like one that is aborted at the deadline of `close`.
+            return Err(Release);
+        }
         let delay = match backoff {
             Backoff::Wait => self.retry_delay(&error, attempt),
             Backoff::Skip => Duration::ZERO,
@@ -331,6 +335,7 @@ impl Runner {
         let context = HandlerContext { cause: Some(cause.clone()), trace: event.trace().clone() };
         let call = async move {
             let limit = self.handler_timeout;
+            let received = ReceivedEvent { context: HandlerContext::current(), ..received };
             let run = self.observer.wrap_handler((handler.callback)(received));
             timeout(&*self.clock, limit, run).await.unwrap_or_else(|| {
                 self.observer.timed_out_handlers.fetch_add(1, Ordering::Relaxed);

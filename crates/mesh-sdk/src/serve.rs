@@ -46,6 +46,8 @@ pub struct ToolCall {
     /// The remainder of the caller's timeout, if it sent one. Never zero, because an expired call
     /// does not reach the handler.
     pub timeout: Option<Duration>,
+    /// What the messages that this handler sends inherit.
+    pub context: HandlerContext,
 }
 
 impl ToolCall {
@@ -263,8 +265,11 @@ impl Server {
             trace_id = Empty,
             span_id = Empty,
         );
-        let call = ToolCall { input, caller: call.caller().cloned(), timeout };
-        let call = async move { self.observer.wrap_handler((self.handler)(call)).await };
+        let caller = call.caller().cloned();
+        let call = async move {
+            let call = ToolCall { input, caller, timeout, context: HandlerContext::current() };
+            self.observer.wrap_handler((self.handler)(call)).await
+        };
         self.observer.process(span, &self.process_labels, context, call).await
     }
 

@@ -7,6 +7,7 @@ use mesh_core::subject::{Filter, Subject, SubjectError};
 
 use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
+use crate::pointer::JsonPointer;
 
 pub(crate) type Callback =
     Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
@@ -58,6 +59,19 @@ impl SubscribeOptions {
     {
         self.key_fn = Some(Arc::new(move |event| key(event).to_string()));
         self
+    }
+
+    /// Like [`ordered_by`](Self::ordered_by), with a value in the event's data as the key. `7`, `7.0`
+    /// and `"7"` are the same key. All events that lack the value share one key.
+    ///
+    /// ```
+    /// # use mesh_sdk::SubscribeOptions;
+    /// let by_account = SubscribeOptions::new("ledger.>".parse()?).ordered_by_pointer("/account".parse()?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn ordered_by_pointer(self, pointer: JsonPointer) -> Self {
+        self.ordered_by(move |received| pointer.key(received.event.data()).unwrap_or_default())
     }
 }
 

@@ -364,6 +364,10 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.is_closed()
+    }
+
     /// Awaits `future`, unless the worker stops first.
     pub(crate) async fn unless_stopped<T>(
         &self,

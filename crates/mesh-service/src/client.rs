@@ -65,12 +65,7 @@ impl Client {
     where
         T: Tool<Output: DeserializeOwned> + Serialize,
     {
-        if !self.0.calls.contains(T::NAME) {
-            let type_name = type_name::<T>();
-            return Err(Error::Undeclared { name: T::NAME, method: "calls", type_name });
-        }
-        let request = ToolRequest::try_from(T::NAME).map_err(RequestError::from)?;
-        Ok(self.broker().request(request.timeout(T::TIMEOUT), input).await?)
+        Ok(self.broker().request(self.request::<T>()?, input).await?)
     }
 
     /// Returns the untyped client, which reports health and publishes with explicit IDs or headers.
@@ -83,6 +78,15 @@ impl Client {
     #[must_use]
     pub fn broker(&self) -> &Broker {
         &self.0.broker
+    }
+
+    pub(crate) fn request<T: Tool>(&self) -> Result<ToolRequest, Error> {
+        if !self.0.calls.contains(T::NAME) {
+            let type_name = type_name::<T>();
+            return Err(Error::Undeclared { name: T::NAME, method: "calls", type_name });
+        }
+        let request = ToolRequest::try_from(T::NAME).map_err(RequestError::from)?;
+        Ok(request.timeout(T::TIMEOUT))
     }
 
     pub(crate) fn outgoing<E: Event>(&self) -> Result<OutgoingEvent, Error> {

@@ -1,20 +1,16 @@
-//! What a handler receives besides its payload, and the IDs of the events that it publishes.
+//! What a handler receives besides its payload.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_core::event::EventId;
-use mesh_core::json::JsonText;
 use mesh_core::name::ConsumerName;
-use mesh_sdk::{PublishError, Published, ReceivedEvent, ToolCall};
-use parking_lot::Mutex;
+use mesh_sdk::{HandlerContext, Published, ReceivedEvent, ToolCall};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use sha2::{Digest as _, Sha256};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::event_ids::EventIds;
 use crate::message::{Event, Tool};
 
 /// An event or a tool call on its way to a handler, as [middleware](crate::Service::layer) sees it.
@@ -50,8 +46,8 @@ impl Request {
 pub(crate) struct Run {
     client: Client,
     pub(crate) request: Request,
-    /// The number of publishes so far, by the hash of everything else that determines their ID.
-    published: Mutex<HashMap<[u8; 32], u64>>,
+    /// `None` for a tool call, which is never retried.
+    ids: Option<EventIds>,
 }
 
 /// What distinguishes an event from others of its name that one run publishes.
@@ -62,63 +58,35 @@ enum Identity<'a> {
 
 impl Run {
     pub(crate) fn new(client: Client, request: Request) -> Arc<Self> {
-        Arc::new(Self { client, request, published: Mutex::default() })
+        let ids = match &request.message {
+            Message::Event(cause, consumer) => {
+                Some(EventIds::new(consumer.clone(), request.name, cause))
+            }
+            Message::Call(_) => None,
+        };
+        Arc::new(Self { client, request, ids })
+    }
+
+    /// Returns the cause and the trace, which a [`Context`] keeps when it moves to another task.
+    fn handler_context(&self) -> HandlerContext {
+        match &self.request.message {
+            Message::Event(event, _) => event.context.clone(),
+            Message::Call(call) => call.context.clone(),
+        }
     }
 
     async fn publish<E>(&self, event: &E, identity: Identity<'_>) -> Result<Published, Error>
     where
         E: Event + Serialize,
     {
-        let Message::Event(cause, consumer) = &self.request.message else {
-            return self.client.publish(event).await;
+        let outgoing = self.client.outgoing::<E>()?.context(self.handler_context());
+        let outgoing = match (&self.ids, identity) {
+            (Some(ids), Identity::Payload) => outgoing.id(ids.for_payload(E::NAME, event)?),
+            (Some(ids), Identity::Key(key)) => outgoing.id(ids.for_key(E::NAME, key)),
+            (None, _) => outgoing,
         };
-        let (kind, value) = match identity {
-            Identity::Payload => ("payload", &*sorted_json(event)?),
-            Identity::Key(key) => ("key", key),
-        };
-        let cause_id = cause.event.id();
-        let hash = hash_fields([
-            consumer.as_str(),
-            self.request.name,
-            cause.module.as_str(),
-            cause_id.as_str(),
-            E::NAME,
-            kind,
-            value,
-        ]);
-        let earlier = *self.published.lock().entry(hash).and_modify(|n| *n += 1).or_default();
-        // The cause is explicit, because the context may have been moved to another task.
-        let outgoing = self.client.outgoing::<E>()?.caused_by(cause_id.clone());
-        Ok(self.client.broker().publish(outgoing.id(event_id(hash, earlier)), event).await?)
+        Ok(self.client.broker().publish(outgoing, event).await?)
     }
-}
-
-/// Serializes with sorted keys, because the order of a `HashMap` differs between runs.
-fn sorted_json(payload: &impl Serialize) -> Result<String, PublishError> {
-    match serde_json::to_value(payload) {
-        Ok(mut value) => {
-            value.sort_all_objects();
-            Ok(value.to_string())
-        }
-        // `Value` cannot hold a 128-bit integer.
-        Err(_) => Ok(JsonText::from_value(payload)?.as_str().to_owned()),
-    }
-}
-
-/// The first step of deriving an event ID (protocol §3). A change would duplicate the events of
-/// handlers that are retried across an upgrade.
-fn hash_fields(fields: [&str; 7]) -> [u8; 32] {
-    let mut hash = Sha256::new();
-    for field in fields {
-        hash.update((field.len() as u64).to_be_bytes());
-        hash.update(field);
-    }
-    hash.finalize().into()
-}
-
-fn event_id(hash: [u8; 32], earlier: u64) -> EventId {
-    let digest = Sha256::new().chain_update(hash).chain_update(earlier.to_be_bytes()).finalize();
-    EventId::from_hash(std::array::from_fn(|index| digest[index]))
 }
 
 /// The first argument of a handler. `S` is the [shared state](crate::Service::with_state).
@@ -205,7 +173,8 @@ impl<S: Send + Sync> Context<S> {
     where
         T: Tool<Output: DeserializeOwned> + Serialize,
     {
-        self.run.client.call(input).await
+        let request = self.run.client.request::<T>()?.context(self.run.handler_context());
+        Ok(self.run.client.broker().request(request, input).await?)
     }
 
     /// Returns the service's client. Its events have random IDs, so a retry repeats them.
@@ -224,20 +193,5 @@ impl<S> Clone for Context<S> {
 impl<S> fmt::Debug for Context<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Context").field("handler", &self.run.request.name).finish_non_exhaustive()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn derived_id_matches_the_example_in_the_protocol() {
-        let fields =
-            ["n1_stock", "shop.order.placed", "shop", "e1", "stock.reserved", "key", "lamp"];
-        assert_eq!(
-            event_id(hash_fields(fields), 0).as_str(),
-            "0b8221dd-c026-89a0-bfff-890f8eeeb16c"
-        );
     }
 }

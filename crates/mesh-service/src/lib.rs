@@ -7,6 +7,7 @@ mod context;
 #[cfg(feature = "http")]
 mod endpoints;
 mod error;
+mod event_ids;
 mod manifest;
 mod message;
 #[cfg(any(feature = "nats", feature = "amqp"))]
@@ -27,3 +28,12 @@ pub use message::{Event, Tool};
 pub use process::{init_logging, shutdown_signal};
 pub use service::{Handler, Response, Route, Service};
 pub use start::Handle;
+
+/// What `mesh-runtime` shares with typed services. Not part of the public API.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::event_ids::EventIds;
+    #[cfg(any(feature = "nats", feature = "amqp"))]
+    pub use crate::process::connect;
+    pub use crate::start::IfUnavailable;
+}

@@ -17,7 +17,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::error::Error;
 use crate::service::Service;
-use crate::start::{Handle, IfUnavailable::Wait};
+use crate::start::{Handle, IfUnavailable};
 
 impl Service {
     /// [Starts](Self::start) the service, and shuts it down on SIGTERM or Ctrl-C.
@@ -74,15 +74,8 @@ impl Service {
             tasks.spawn(crate::Endpoints::bind(address).await?.serve(is_ready));
         }
 
-        // Even an empty variable counts: a deployment that lost its credential must not use the URL.
-        let connection = if env::var_os("MESH_CREDENTIAL").is_some() {
-            let path = credential_path()?;
-            Wait.run(|| mesh_sdk::connect(&path)).await?
-        } else {
-            connect_by_url(&manifest, &mut tasks).await?
-        };
-
-        let mut handle = self.register(connection, Wait).await?;
+        let connection = connect(&manifest, IfUnavailable::Wait, &mut tasks).await?;
+        let mut handle = self.register(connection, IfUnavailable::Wait).await?;
         handle.tasks = tasks;
         started.get_or_init(|| handle.client().broker().clone());
         tracing::info!(module = %manifest.name, "started");
@@ -111,21 +104,32 @@ impl<S: Send + Sync + 'static> Service<S> {
     }
 }
 
-/// Creates what the module needs on the broker in `MESH_URL`, starts maintenance, and connects.
-async fn connect_by_url(
+/// Connects with `MESH_CREDENTIAL`, or else creates what the module needs on the broker in
+/// `MESH_URL`, adds its maintenance to `tasks`, and connects there.
+///
+/// # Errors
+/// Fails like [`Service::start`].
+pub async fn connect(
     manifest: &ModuleManifest,
+    if_unavailable: IfUnavailable,
     tasks: &mut JoinSet<()>,
 ) -> Result<Connection, Error> {
+    // Even an empty variable counts: a deployment that lost its credential must not use the URL.
+    if env::var_os("MESH_CREDENTIAL").is_some() {
+        let path = credential_path()?;
+        return if_unavailable.run(|| mesh_sdk::connect(&path)).await;
+    }
+
     let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
     let endpoint: Endpoint = url.parse().map_err(Error::Url)?;
 
     let controller = endpoint.clone().into_standalone(standalone::controller());
-    let controller = Wait.run(|| mesh_sdk::connect_endpoint(controller.clone())).await?;
-    let registration = Wait.run(|| Registration::create(&controller, manifest)).await?;
+    let controller = if_unavailable.run(|| mesh_sdk::connect_endpoint(controller.clone())).await?;
+    let registration = if_unavailable.run(|| Registration::create(&controller, manifest)).await?;
     tasks.spawn(registration.maintain());
 
     let module = endpoint.into_standalone(standalone::module(&manifest.name));
-    Wait.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
+    if_unavailable.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
 }
 
 /// Logs to standard error, unless a `tracing` subscriber is installed. [`Service::run`] calls this.

@@ -61,14 +61,20 @@ impl Drop for Handle {
 }
 
 /// What a step of the start-up does if the broker is not ready for it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum IfUnavailable {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfUnavailable {
+    /// Log the error and try again, without a timeout.
     Wait,
+    /// Return the error.
     Fail,
 }
 
 impl IfUnavailable {
-    pub(crate) async fn run<T, E, F>(self, step: impl Fn() -> F + Send) -> Result<T, Error>
+    /// Runs `step`.
+    ///
+    /// # Errors
+    /// Returns the first error that is not waited for.
+    pub async fn run<T, E, F>(self, step: impl Fn() -> F + Send) -> Result<T, Error>
     where
         F: Future<Output = Result<T, E>> + Send,
         E: Into<Error>,

@@ -52,6 +52,28 @@ async fn close_releases_a_handler_that_misses_the_timeout() {
 }
 
 #[tokio::test]
+async fn cancelled_handler_uses_an_attempt_only_while_the_broker_is_open() {
+    let gate = Gate::default();
+    let wait = gate.handler();
+    let cancelled = move |event| wait(event).map(|_: HandlerResult| Err(HandlerError::cancelled()));
+    let (fixture, audit) = Fixture::with_audit().await;
+    let store = Arc::clone(&audit.0.dedup_store);
+    audit.subscribe("mail.sent", cancelled).await.unwrap();
+    fixture.publish(()).await;
+    fixture.run_until_idle().await;
+    let close = spawn_close(&audit, 60 * SECOND);
+    fixture.run_until_idle().await;
+    gate.open();
+    assert_shutdown(close.await.unwrap(), 0, 1);
+
+    let successor = fixture.audit().dedup_store(store).build().unwrap();
+    let cancelled = |_| ready(Err(HandlerError::cancelled()));
+    let runs = listen(&successor, "mail.sent", attempt, cancelled).await;
+    fixture.advance(SECOND).await;
+    assert_eq!(runs.read(), ["#1", "#2"]);
+}
+
+#[tokio::test]
 async fn close_keeps_its_timeout_after_the_subscription_has_ended() {
     let (fixture, audit) = running(hang).await;
     fixture.broker.disconnect(audit.principal());

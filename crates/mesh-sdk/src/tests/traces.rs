@@ -30,11 +30,14 @@ async fn start(propagator: Option<Arc<dyn Propagator>>) -> Fixture {
     let (audit, mail) = (audit.build().unwrap(), fixture.mail.clone());
     // The handler's clone keeps the broker alive.
     let sender = audit.clone();
-    let handler = move |_| {
+    let handler = move |event: ReceivedEvent| {
         let audit = sender.clone();
         async move {
             audit.publish("seen", &()).await?;
-            Ok(audit.request::<_, _, bool>(("mail", "send"), &()).await.map(drop)?)
+            // On another task, the context has to be explicit.
+            let send = ToolRequest::try_from("mail.send")?.context(event.context);
+            let call = async move { audit.request::<_, _, bool>(send, &()).await.map(drop) };
+            Ok(tokio::spawn(call).await??)
         }
     };
     audit.subscribe("mail.sent", handler).await.unwrap();
