@@ -16,6 +16,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
     ("mesh-bus", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem"]),
+    ("mesh-runtime", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem"]),
     ("mesh-cutover", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),
     ("mesh-deploy", &["clap", "anstream", "mesh-simulation"]),

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Using a mesh", &["tool", "event", "mcp", "context"]),
     ("Inspecting files and messages", &["perm", "graph", "explain"]),
     ("Administration", &["operator", "build", "bus", "controller", "federation"]),
-    ("Other", &["conformance", "completions", "man"]),
+    ("Other", &["runtime", "conformance", "completions", "man"]),
 ];
 
 /// Each example appears in the help of its command and of its subcommand.

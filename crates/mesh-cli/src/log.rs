@@ -37,6 +37,11 @@ pub(crate) fn enable_by_default() {
     install(EnvFilter::new(with_crate_defaults("info")));
 }
 
+/// Logs at `warn` unless `MESH_LOG` has set a filter.
+pub(crate) fn enable_warnings_by_default() {
+    install(EnvFilter::new("warn"));
+}
+
 /// Installs the global subscriber unless there is one.
 fn install(filter: EnvFilter) {
     let subscriber = tracing_subscriber::fmt()

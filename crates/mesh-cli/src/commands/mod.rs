@@ -36,6 +36,7 @@ mod node;
 #[cfg(unix)]
 mod operator;
 mod perm;
+mod runtime;
 #[cfg(unix)]
 mod status;
 #[cfg(unix)]
@@ -85,6 +86,7 @@ pub(crate) enum Command {
     #[cfg(unix)]
     Operator(operator::Operator),
     Perm(perm::Perm),
+    Runtime(runtime::RuntimeArgs),
     #[cfg(unix)]
     Status(status::StatusArgs),
     #[cfg(unix)]
@@ -138,6 +140,7 @@ impl Command {
             #[cfg(unix)]
             Self::Operator(args) => operator::run(args, shell),
             Self::Perm(args) => perm::run(args, shell),
+            Self::Runtime(args) => runtime::run(args),
             #[cfg(unix)]
             Self::Status(args) => status::run(args, shell),
             #[cfg(unix)]

@@ -1,0 +1,209 @@
+//! Runs the module's handlers on behalf of the SDK.
+//!
+//! The SDK cancels a Rust handler by dropping its future. That would not stop a handler in another
+//! process, so a run ends only with the module's response, or with the module:
+//!
+//! ```text
+//!  running ── timeout or close ──▶ cancelling ── grace period ──▶ module failed
+//!     │                                │                               │
+//!  response                         response                      module exits
+//!     ▼                                ▼                               ▼
+//!  its result                  failed or requeued          the runtime exits; interrupted
+//! ```
+//!
+//! Until then the SDK holds the event and its ordering key, so a retry never runs beside the
+//! original. The result of a cancelled run is ignored, because a handler that returns early can look
+//! as if it had succeeded.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::future::join;
+use mesh_core::event::EventId;
+use mesh_core::tool::{ToolFailure, codes};
+use mesh_sdk::{HandlerError, ReceivedEvent, ToolCall};
+use mesh_service::internal::EventIds;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use serde_json::value::RawValue;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::peer::Peer;
+use crate::protocol::{Call, CallResult, Context, Event, EventResult};
+
+/// Why a run has no result.
+enum Stopped {
+    TimedOut,
+    Closing,
+    InvalidResponse(String),
+}
+
+struct Run<'a> {
+    id: u64,
+    method: &'static str,
+    /// The handler's pattern or tool.
+    name: &'a str,
+    timeout: Option<Duration>,
+}
+
+pub(crate) struct RemoteHandlers {
+    peer: Arc<Peer>,
+    event_timeout: Duration,
+    pub(crate) grace: Duration,
+    /// Becomes `true` to cancel all runs. Each run holds a receiver.
+    cancel_all: watch::Sender<bool>,
+    /// The sources of event IDs, by the ID of the run.
+    event_ids: Mutex<HashMap<u64, Arc<EventIds>>>,
+    pub(crate) timeouts: AtomicU64,
+}
+
+impl RemoteHandlers {
+    pub(crate) fn new(peer: Arc<Peer>, event_timeout: Duration, grace: Duration) -> Self {
+        Self {
+            peer,
+            event_timeout,
+            grace,
+            cancel_all: watch::Sender::new(false),
+            event_ids: Mutex::default(),
+            timeouts: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) async fn event(
+        &self,
+        handler: u64,
+        pattern: &str,
+        received: ReceivedEvent,
+        event_ids: EventIds,
+    ) -> Result<(), HandlerError> {
+        let id = self.peer.next_id();
+        let event = &received.event;
+        let params = Event {
+            handler,
+            context: Context::new(id, received.context),
+            body: event.data().as_str(),
+            module: received.module.as_str(),
+            name: received.name.as_str(),
+            id: event.id().as_str(),
+            source: event.source(),
+            node: event.node(),
+            time: event.time().to_string(),
+            causation_id: event.causation().map(EventId::as_str),
+            schema: event.schema(),
+            attempt: received.attempt,
+            replayed: received.replayed,
+            interrupted: received.interrupted,
+            sender_verified: received.sender_verified,
+        };
+        let limit = self.event_timeout;
+        self.event_ids.lock().insert(id, Arc::new(event_ids));
+        let run = Run { id, method: "event", name: pattern, timeout: Some(limit) };
+        let result = self.run(run, &params).await;
+        self.event_ids.lock().remove(&id);
+
+        match result {
+            Ok(result) => to_handler_result(result),
+            Err(Stopped::TimedOut) => {
+                self.timeouts.fetch_add(1, Ordering::Relaxed);
+                Err(HandlerError::retry(format!("the handler timed out after {limit:?}")))
+            }
+            Err(Stopped::Closing) => Err(HandlerError::cancelled()),
+            Err(Stopped::InvalidResponse(error)) => Err(HandlerError::retry(error)),
+        }
+    }
+
+    pub(crate) async fn call(
+        &self,
+        handler: u64,
+        tool: &str,
+        call: ToolCall,
+    ) -> Result<Box<RawValue>, ToolFailure> {
+        let id = self.peer.next_id();
+        let params = Call {
+            handler,
+            context: Context::new(id, call.context),
+            body: call.input.as_str(),
+            caller: call.caller.map(|caller| caller.to_string()),
+            timeout_ms: call.timeout.map(|timeout| timeout.as_millis()),
+        };
+        let failed = |message: String| ToolFailure::new(codes::FAILED, message);
+        match self.run(Run { id, method: "call", name: tool, timeout: None }, &params).await {
+            Ok(CallResult { failure: Some(failure), .. }) => {
+                // `new` replaces the characters that a code cannot have.
+                let mut checked = ToolFailure::new(failure.code, failure.message);
+                checked.details = failure.details;
+                Err(checked)
+            }
+            Ok(CallResult { body, .. }) => RawValue::from_string(body.unwrap_or_default())
+                .map_err(|error| failed(format!("output: {error}"))),
+            Err(Stopped::InvalidResponse(error)) => Err(failed(error)),
+            Err(Stopped::TimedOut | Stopped::Closing) => {
+                Err(failed("the handler was cancelled, because its module is closing".to_owned()))
+            }
+        }
+    }
+
+    /// Returns the source of event IDs of an event handler that is still running.
+    pub(crate) fn event_ids(&self, run: u64) -> Option<Arc<EventIds>> {
+        self.event_ids.lock().get(&run).cloned()
+    }
+
+    /// Cancels the running handlers, waits until they have stopped, and starts no others.
+    pub(crate) async fn cancel_all(&self) {
+        self.cancel_all.send_replace(true);
+        self.cancel_all.closed().await;
+    }
+
+    async fn run<T: DeserializeOwned + Send>(
+        &self,
+        run: Run<'_>,
+        params: &(impl Serialize + Sync),
+    ) -> Result<T, Stopped> {
+        let mut is_closing = self.cancel_all.subscribe();
+        if *is_closing.borrow() {
+            return Err(Stopped::Closing);
+        }
+        let mut response = pin!(self.peer.request(run.id, run.method, params));
+        let expired = async {
+            match run.timeout {
+                Some(timeout) => sleep(timeout).await,
+                None => pending().await,
+            }
+        };
+        let stopped = tokio::select! {
+            biased;
+            result = &mut response => return result.map_err(Stopped::InvalidResponse),
+            () = expired => Stopped::TimedOut,
+            _ = is_closing.changed() => Stopped::Closing,
+        };
+
+        let mut confirmed =
+            pin!(join(response, self.peer.notify("cancel", json!({ "id": run.id }))));
+        if timeout(self.grace, &mut confirmed).await.is_err() {
+            let reason = format!(
+                "the handler for {} is still running {:?} after it was cancelled",
+                run.name, self.grace
+            );
+            drop(join(self.peer.fail(&reason), confirmed).await);
+        }
+        Err(stopped)
+    }
+}
+
+fn to_handler_result(result: EventResult) -> Result<(), HandlerError> {
+    let EventResult { outcome, message, delay_ms } = result;
+    Err(match (outcome.as_str(), delay_ms) {
+        ("succeeded", _) => return Ok(()),
+        ("rejected", _) => HandlerError::reject(message),
+        ("failed", Some(delay)) => HandlerError::retry_after(message, Duration::from_millis(delay)),
+        ("failed", None) => HandlerError::retry(message),
+        _ => HandlerError::retry(format!("invalid response to `event`: outcome {outcome:?}")),
+    })
+}

@@ -1,0 +1,126 @@
+//! Ties the runtime's process to the module's.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::io::{BufReader, stdin, stdout};
+
+use crate::peer::Peer;
+use crate::session::Session;
+
+/// Serves the module on standard input and output, and returns once it has closed the session.
+///
+/// The environment is the same as for `mesh-service`: `MESH_CREDENTIAL` or `MESH_URL`, and
+/// `MESH_STATE`. SIGINT, SIGTERM and SIGHUP are ignored, because the module decides when to stop.
+///
+/// If the module ends without `close`, this exits the process with status 1 instead of returning.
+/// Running any destructor would record the module's unfinished handlers as cancelled, and an event
+/// that crashes the module would never be dead-lettered.
+///
+/// # Errors
+/// Fails if the async runtime or a signal handler cannot be set up.
+pub fn run() -> io::Result<()> {
+    // The module runs the handlers, so more threads would only compete with it.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let result = runtime.block_on(serve());
+    // Dropping the runtime would wait for a pending read from stdin.
+    runtime.shutdown_background();
+    result
+}
+
+async fn serve() -> io::Result<()> {
+    let parent = parent::Parent::watch()?;
+    let (peer, writer) = Peer::new(stdout());
+    let session = Session::new(
+        peer,
+        Box::new(|manifest, if_unavailable, tasks| {
+            Box::pin(mesh_service::internal::connect(manifest, if_unavailable, tasks))
+        }),
+    );
+    // As tasks, these are polled only when they are ready.
+    let reader =
+        tokio::spawn(Arc::clone(&session).serve(BufReader::with_capacity(1 << 16, stdin())));
+    let writer = tokio::spawn(writer);
+    tokio::select! {
+        _ = reader => {}
+        _ = writer => {}
+        () = parent.supervise(&session.peer) => {}
+    }
+    if !session.is_closed() {
+        std::process::exit(1);
+    }
+    Ok(())
+}
+
+#[cfg(unix)]
+mod parent {
+    use std::io;
+    use std::time::Duration;
+
+    use rustix::process::{Pid, Signal, getppid, kill_process};
+    use tokio::signal::unix::{SignalKind, signal};
+    use tokio::time::sleep;
+
+    use crate::peer::Peer;
+
+    const POLL_INTERVAL: Duration = Duration::from_millis(250);
+    /// How long a failed module has to exit by itself.
+    const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+    pub(super) struct Parent(Option<Pid>);
+
+    impl Parent {
+        /// Also ignores the signals that a terminal or a supervisor sends to the whole group.
+        pub(super) fn watch() -> io::Result<Self> {
+            for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+                // Tokio keeps its handler installed after the stream is dropped.
+                drop(signal(kind)?);
+            }
+            Ok(Self(getppid()))
+        }
+
+        /// Returns when the parent has exited, and kills it if it has failed. The input does not
+        /// always end with the parent, because a process that it has forked may keep the pipe open.
+        pub(super) async fn supervise(&self, peer: &Peer) {
+            let kill = async {
+                peer.failed.notified().await;
+                sleep(EXIT_TIMEOUT).await;
+                // The parent could also be a shell or a wrapper script.
+                let module =
+                    peer.process_id.lock().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+                if let Some(module) = module.filter(|module| getppid() == Some(*module))
+                    && let Err(error) = kill_process(module, Signal::KILL)
+                {
+                    tracing::error!(%error, "failed to kill the module");
+                }
+                std::future::pending().await
+            };
+            let exit = async {
+                while getppid() == self.0 {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = kill => {}
+                () = exit => {}
+            }
+        }
+    }
+}
+
+/// Elsewhere, a failed module is only told to exit, and the end of the input shows that it has.
+#[cfg(not(unix))]
+mod parent {
+    pub(super) struct Parent;
+
+    impl Parent {
+        pub(super) fn watch() -> std::io::Result<Self> {
+            drop(tokio::signal::windows::ctrl_c()?);
+            Ok(Self)
+        }
+
+        pub(super) async fn supervise(&self, _: &crate::peer::Peer) {
+            std::future::pending().await
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! The methods that the module calls.
+
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use mesh_core::event::EventId;
+use mesh_core::identity::Principal;
+use mesh_core::json::from_slice;
+use mesh_core::manifest::ModuleManifest;
+use mesh_core::port::{Connection, ErrorKind};
+use mesh_sdk::{Broker, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState, ToolRequest};
+use mesh_service::internal::{EventIds, IfUnavailable};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
+use tokio::io::AsyncBufRead;
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::error::Error;
+use crate::handlers::RemoteHandlers;
+use crate::peer::{Peer, Request};
+use crate::protocol::{self, VERSION};
+
+/// The number of unanswered requests at which the runtime stops reading.
+pub(crate) const MAX_REQUESTS: usize = 1024;
+const DEFAULT_GRACE: Duration = Duration::from_secs(10);
+const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The time after the last handler has stopped, for acknowledgements to reach the broker.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Disables the SDK's handler timeout, which would release an event while its handler is running.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// Opens a connection, and adds any tasks that must run as long as it is open.
+pub(crate) type Connect = dyn for<'a> Fn(
+        &'a ModuleManifest,
+        IfUnavailable,
+        &'a mut JoinSet<()>,
+    ) -> BoxFuture<'a, Result<Connection, mesh_service::Error>>
+    + Send
+    + Sync;
+
+pub(crate) struct Session {
+    pub(crate) peer: Arc<Peer>,
+    connect: Box<Connect>,
+    module: OnceCell<Module>,
+    is_closed: AtomicBool,
+}
+
+/// The state after `initialize`.
+struct Module {
+    broker: Broker,
+    manifest: ModuleManifest,
+    manifest_path: String,
+    if_unavailable: IfUnavailable,
+    handlers: Arc<RemoteHandlers>,
+    _tasks: JoinSet<()>,
+}
+
+impl Session {
+    pub(crate) fn new(peer: Peer, connect: Box<Connect>) -> Arc<Self> {
+        let peer = Arc::new(peer);
+        Arc::new(Self { peer, connect, module: OnceCell::new(), is_closed: AtomicBool::new(false) })
+    }
+
+    /// Answers requests concurrently until the input ends.
+    pub(crate) async fn serve(self: Arc<Self>, mut input: impl AsyncBufRead + Send + Unpin) {
+        let slots = Arc::new(Semaphore::new(MAX_REQUESTS));
+        while let Some(request) = self.peer.receive(&mut input).await {
+            let slot = Arc::clone(&slots).acquire_owned().await;
+            let session = Arc::clone(&self);
+            tokio::spawn(async move {
+                let outcome = session.execute(&request).await;
+                session.peer.respond(&request.id, &outcome).await;
+                drop(slot);
+            });
+        }
+    }
+
+    /// Returns whether `close` has finished, so that no handler is running.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Relaxed)
+    }
+
+    async fn execute(&self, request: &Request) -> Result<Value, Error> {
+        let module = || self.module.get().ok_or_else(|| Error::invalid("send `initialize` first"));
+        match request.method.as_str() {
+            // Boxed, because this future is much larger than those of the frequent methods.
+            "initialize" => Box::pin(self.initialize(request)).await,
+            "publish" => module()?.publish(request.params()?).await,
+            "request" => module()?.request(request.params()?).await,
+            "subscribe" => Box::pin(module()?.subscribe(request.params()?)).await,
+            "handle" => Box::pin(module()?.handle(request.params()?)).await,
+            "health" => Ok(module()?.health()),
+            "close" => {
+                let report = module()?.close(request.params()?).await;
+                self.is_closed.store(true, Ordering::Relaxed);
+                Ok(report)
+            }
+            method => Err(Error::unknown_method(method)),
+        }
+    }
+
+    async fn initialize(&self, request: &Request) -> Result<Value, Error> {
+        let protocol::Version { protocol } = request.params()?;
+        if protocol != VERSION {
+            let older = if protocol < VERSION { "the client" } else { "`mesh`" };
+            let message = format!(
+                "the client uses version {protocol} of the runtime protocol, but `mesh` uses \
+                 version {VERSION}; upgrade {older}"
+            );
+            return Err(Error::new(ErrorKind::Unsupported, message));
+        }
+        if self.module.initialized() {
+            return Err(Error::invalid("the runtime is already initialised"));
+        }
+        let params = request.params()?;
+        let module = self.module.get_or_try_init(|| self.start(params)).await?;
+        let Principal::Module { node, module } = module.broker.principal() else {
+            return Err(Error::invalid("the credential is not a module's"));
+        };
+        Ok(json!({ "protocol": VERSION, "node": node, "module": module }))
+    }
+
+    async fn start(&self, params: protocol::Initialize) -> Result<Module, Error> {
+        *self.peer.process_id.lock() = params.process_id;
+        let path = params.manifest;
+        let text = fs::read_to_string(&path)
+            .map_err(|error| Error::invalid(format!("cannot read the manifest {path}: {error}")))?;
+        let manifest = ModuleManifest::parse(&path, &text).map_err(Error::invalid)?;
+
+        let if_unavailable = match params.wait {
+            Some(false) => IfUnavailable::Fail,
+            Some(true) | None => IfUnavailable::Wait,
+        };
+        let mut tasks = JoinSet::new();
+        let connection = (self.connect)(&manifest, if_unavailable, &mut tasks).await?;
+        let mut builder = Broker::builder(connection)
+            .manifest(&manifest)
+            .handler_timeout(NEVER)
+            .concurrency(params.concurrency.unwrap_or(Broker::DEFAULT_CONCURRENCY));
+        if let Some(timeout) = params.publish_timeout_ms {
+            builder = builder.publish_timeout(millis(timeout));
+        }
+
+        let grace = params.grace_ms.map_or(DEFAULT_GRACE, millis);
+        let peer = Arc::clone(&self.peer);
+        Ok(Module {
+            broker: builder.build().map_err(Error::invalid)?,
+            handlers: Arc::new(RemoteHandlers::new(peer, manifest.delivery.handler_timeout, grace)),
+            manifest,
+            manifest_path: path,
+            if_unavailable,
+            _tasks: tasks,
+        })
+    }
+}
+
+impl Module {
+    async fn publish(&self, params: protocol::Publish) -> Result<Value, Error> {
+        let Some(name) = self.manifest.emits.iter().find(|name| name.as_str() == params.event)
+        else {
+            return Err(self.undeclared("publish", &params.event, "emits"));
+        };
+        let body = parse_body(params.body)?;
+        let context = params.context.unwrap_or_default();
+        let event_ids = context.run.and_then(|run| self.handlers.event_ids(run));
+
+        let mut event = OutgoingEvent::new(name.clone()).context(context.into());
+        if let Some(id) = params.id {
+            event = event.id(EventId::new(id).map_err(Error::invalid)?);
+        } else if let Some(ids) = event_ids {
+            // A body that `Value` cannot hold, such as 1e400, is identified by its text.
+            let payload: Value =
+                from_slice(body.get().as_bytes()).unwrap_or_else(|_| body.get().into());
+            event = event.id(ids.for_payload(&format!("{}.{name}", self.manifest.name), &payload)?);
+        }
+        if let Some(schema) = params.schema {
+            event = event.schema(schema);
+        }
+        let published = self.broker.publish(event, &body).await?;
+        Ok(json!({ "id": published.id.as_str(), "sequence": published.sequence }))
+    }
+
+    async fn request(&self, params: protocol::Request) -> Result<Value, Error> {
+        let Some(tool) = self.manifest.calls.iter().find(|tool| tool.to_string() == params.tool)
+        else {
+            return Err(self.undeclared("call", &params.tool, "calls"));
+        };
+        let mut request = ToolRequest::new(tool.module.clone(), tool.tool.clone())
+            .context(params.context.unwrap_or_default().into());
+        if let Some(timeout) = params.timeout_ms {
+            request = request.timeout(millis(timeout));
+        }
+        let output: Box<RawValue> = self.broker.request(request, &parse_body(params.body)?).await?;
+        Ok(json!({ "body": output.get() }))
+    }
+
+    async fn subscribe(&self, params: protocol::Subscribe) -> Result<Value, Error> {
+        let mut subscriptions = Vec::new();
+        for protocol::Subscription { handler, pattern, ordered_by } in params.subscriptions {
+            let mut options = SubscribeOptions::try_from(pattern.as_str())
+                .map_err(|error| Error::invalid(format!("invalid event pattern: {error}")))?;
+            if let Some(pointer) = ordered_by {
+                options = options.ordered_by_pointer(pointer.parse().map_err(Error::invalid)?);
+            }
+            subscriptions.push((handler, Arc::<str>::from(pattern), options));
+        }
+        let subscribe = || {
+            let mut all = Handlers::new();
+            for (handler, pattern, options) in subscriptions.iter().cloned() {
+                let handlers = Arc::clone(&self.handlers);
+                let consumer = self.broker.consumer();
+                all = all.on(options, move |event| {
+                    let handlers = Arc::clone(&handlers);
+                    let pattern = Arc::clone(&pattern);
+                    let ids = EventIds::new(consumer.clone(), &pattern, &event);
+                    async move { handlers.event(handler, &pattern, event, ids).await }
+                });
+            }
+            self.broker.subscribe_all(all)
+        };
+        self.if_unavailable.run(subscribe).await?;
+        Ok(json!({}))
+    }
+
+    async fn handle(&self, params: protocol::Handle) -> Result<Value, Error> {
+        let Some(tool) = self.manifest.tools.iter().find(|tool| tool.name.as_str() == params.tool)
+        else {
+            return Err(self.undeclared("serve", &params.tool, "tools"));
+        };
+        let handler = params.handler;
+        let serve = || {
+            let handlers = Arc::clone(&self.handlers);
+            let name = tool.name.clone();
+            self.broker.handle(name.clone(), move |call| {
+                let handlers = Arc::clone(&handlers);
+                let name = name.clone();
+                async move { handlers.call(handler, name.as_str(), call).await }
+            })
+        };
+        self.if_unavailable.run(serve).await?;
+        Ok(json!({}))
+    }
+
+    fn health(&self) -> Value {
+        let health = self.broker.health();
+        json!({
+            "healthy": health.is_healthy(),
+            "connected": health.is_connected(),
+            "subscriptions": errors_by_name(&health.subscriptions),
+            "tools": errors_by_name(&health.tools),
+            "draining": health.draining,
+            "blocked": health.blocked,
+            "handlersCannotPublish": health.handlers_cannot_publish,
+            "refusingAllEvents": health.refusing_all_events,
+            "eventsAwaitingStore": health.events_awaiting_store,
+            "eventsAwaitingDeadLetter": health.events_awaiting_dead_letter,
+            "eventsAwaitingRetry": health.events_awaiting_retry,
+            "standby": health.standby,
+            "stalled": health.stalled,
+            "timedOutHandlers": self.handlers.timeouts.load(Ordering::Relaxed),
+        })
+    }
+
+    async fn close(&self, params: protocol::Close) -> Value {
+        let timeout = params.timeout_ms.map_or(DEFAULT_CLOSE_TIMEOUT, millis);
+        // The SDK releases the events of running handlers at its own deadline. By then, they have
+        // stopped or the module has failed.
+        let close = self.broker.close(timeout + self.handlers.grace + FLUSH_TIMEOUT);
+        let cancel = async {
+            sleep(timeout).await;
+            self.handlers.cancel_all().await;
+            sleep(FLUSH_TIMEOUT).await;
+        };
+        let is_flushed = tokio::select! {
+            report = close => report.lost == 0 && !report.timed_out,
+            () = cancel => false,
+        };
+        if !is_flushed {
+            tracing::warn!("the broker did not confirm everything before the shutdown");
+        }
+        // A second `close` returns from the SDK at once, and must still wait for the handlers.
+        self.handlers.cancel_all().await;
+        json!({})
+    }
+
+    /// Refuses what the manifest lacks, even on a broker without permissions, so that the manifest
+    /// is always complete.
+    fn undeclared(&self, action: &str, name: &str, key: &str) -> Error {
+        let path = &self.manifest_path;
+        Error::new(
+            ErrorKind::Denied,
+            format!("cannot {action} {name:?}: add it to `{key}` in {path}"),
+        )
+    }
+}
+
+fn millis(count: u32) -> Duration {
+    Duration::from_millis(count.into())
+}
+
+fn parse_body(body: String) -> Result<Box<RawValue>, Error> {
+    RawValue::from_string(body).map_err(|error| Error::invalid(format!("invalid body: {error}")))
+}
+
+/// Maps each name to the reason why it receives nothing, or to `null`.
+fn errors_by_name<'a>(
+    states: impl IntoIterator<Item = (&'a (impl ToString + 'a), &'a SubscriptionState)>,
+) -> Map<String, Value> {
+    let error = |state: &SubscriptionState| state.error().map(ToString::to_string).into();
+    states.into_iter().map(|(name, state)| (name.to_string(), error(state))).collect()
+}

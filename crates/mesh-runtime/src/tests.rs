@@ -1,0 +1,307 @@
+//! Plays the client against an in-memory broker, on tokio's paused clock.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mesh_core::event::TraceContext;
+use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_sdk::{Broker, OutgoingEvent, RequestError};
+use mesh_transport_mem::InMemoryMesh;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines, duplex};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use crate::peer::{MAX_LINE_BYTES, Peer};
+use crate::session::{MAX_REQUESTS, Session};
+
+const STOCK: &str =
+    "name = 'stock'\nversion = '1'\nconsumes = ['shop.placed']\nemits = ['reserved']
+    calls = ['shop.price']\ntools = [{ name = 'count', description = 'Counts.' }]
+    delivery = { ordered = true, handler_timeout = '60s' }";
+const SHOP: &str = "name = 'shop'\nversion = '1'\nconsumes = ['stock.reserved']\nemits = ['placed']
+    calls = ['stock.count']\ntools = [{ name = 'price', description = 'Prices.' }]";
+const SECOND: Duration = Duration::from_secs(1);
+const PIPE_BYTES: usize = 4096;
+
+/// The client of the module `stock`, and the Rust module `shop`.
+struct Client {
+    input: DuplexStream,
+    output: Lines<BufReader<DuplexStream>>,
+    manifest: NamedTempFile,
+    mesh: Arc<InMemoryMesh>,
+    shop: Broker,
+}
+
+impl Client {
+    async fn new() -> Self {
+        let manifests = [STOCK, SHOP].map(|text| ModuleManifest::parse("module", text).unwrap());
+        let mesh = Mesh::on_one_node(&"n1".parse().unwrap(), manifests).unwrap();
+        Self::on(Arc::new(InMemoryMesh::start(mesh).await.unwrap()))
+    }
+
+    fn on(mesh: Arc<InMemoryMesh>) -> Self {
+        let connect = |name: &str| mesh.module(&"n1".parse().unwrap(), &name.parse().unwrap());
+        let shop = ModuleManifest::parse("shop", SHOP).unwrap();
+        let shop = Broker::builder(connect("shop").unwrap()).manifest(&shop).build().unwrap();
+        let stock = connect("stock").unwrap();
+        let manifest = NamedTempFile::new().unwrap();
+        std::fs::write(&manifest, STOCK).unwrap();
+
+        let (input, runtime_input) = duplex(PIPE_BYTES);
+        let (output, runtime_output) = duplex(PIPE_BYTES);
+        let (peer, writer) = Peer::new(runtime_output);
+        let session = Session::new(
+            peer,
+            Box::new(move |_, _, _| Box::pin(std::future::ready(Ok(stock.clone())))),
+        );
+        tokio::spawn(session.serve(BufReader::new(runtime_input)));
+        tokio::spawn(writer);
+        Self { input, output: BufReader::new(output).lines(), manifest, mesh, shop }
+    }
+
+    /// Initialises the runtime, and subscribes with `/account` as the ordering key.
+    async fn subscribed(mut self) -> Self {
+        self.call("initialize", json!({ "protocol": 1, "manifest": self.manifest.path() })).await;
+        let subscription =
+            json!({ "handler": 1, "pattern": "shop.placed", "orderedBy": "/account" });
+        let response = self.call("subscribe", json!({ "subscriptions": [subscription] })).await;
+        assert_eq!(response["result"], json!({}), "{response}");
+        self
+    }
+
+    async fn write(&mut self, line: impl ToString) {
+        self.input.write_all((line.to_string() + "\n").as_bytes()).await.unwrap();
+    }
+
+    async fn send(&mut self, method: &str, params: Value) {
+        self.write(json!({ "jsonrpc": "2.0", "id": "a", "method": method, "params": params }))
+            .await;
+    }
+
+    async fn call(&mut self, method: &str, params: Value) -> Value {
+        self.send(method, params).await;
+        self.read().await
+    }
+
+    async fn answer(&mut self, request: &Value, result: Value) {
+        self.write(json!({ "jsonrpc": "2.0", "id": request["id"], "result": result })).await;
+    }
+
+    async fn succeed(&mut self, event: &Value) {
+        self.answer(event, json!({ "outcome": "succeeded" })).await;
+    }
+
+    async fn read(&mut self) -> Value {
+        let line = timeout(3600 * SECOND, self.output.next_line()).await;
+        serde_json::from_str(&line.unwrap().unwrap().unwrap()).unwrap()
+    }
+
+    async fn expect(&mut self, method: &str) -> Value {
+        let message = self.read().await;
+        assert_eq!(message["method"], method, "{message}");
+        message
+    }
+
+    /// Expects this attempt of the event with `number`.
+    async fn expect_event(&mut self, number: u32, attempt: u32) -> Value {
+        let event = self.expect("event").await;
+        let body: Value = serde_json::from_str(event["params"]["body"].as_str().unwrap()).unwrap();
+        assert_eq!([&body["number"], &event["params"]["attempt"]], [number, attempt]);
+        event
+    }
+
+    async fn expect_silence(&mut self, duration: Duration) {
+        let line = timeout(duration, self.output.next_line()).await;
+        assert!(line.is_err(), "{line:?}");
+    }
+
+    async fn place(&self, account: &str, number: u32) {
+        self.shop
+            .publish("placed", &json!({ "account": account, "number": number }))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_requests_get_an_error_with_the_remedy() {
+    let mut client = Client::new().await;
+    let initialize = json!({ "protocol": 1, "manifest": client.manifest.path() });
+    let pointer = json!([{ "handler": 1, "pattern": "shop.placed", "orderedBy": "id" }]);
+    for (method, params, kind, message) in [
+        ("health", json!({}), "invalid", "send `initialize` first"),
+        ("initialize", json!({ "protocol": 2, "manifest": [] }), "unsupported", "upgrade `mesh`"),
+        ("initialize", json!({ "protocol": 1, "manifest": "none.toml" }), "invalid", "none.toml"),
+        ("initialize", initialize.clone(), "", ""),
+        ("initialize", initialize, "invalid", "already initialised"),
+        ("purge", json!({}), "unsupported", "unknown method"),
+        ("publish", json!({ "event": "reserved" }), "invalid", "missing field `body`"),
+        ("publish", json!({ "event": "reserved", "body": "{" }), "invalid", "invalid body"),
+        ("publish", json!({ "event": "*", "body": "1" }), "denied", "add it to `emits`"),
+        ("request", json!({ "tool": "a.b", "body": "1" }), "denied", "add it to `calls`"),
+        ("request", json!({ "tool": "shop.price", "body": "1" }), "no_responders", "shop.price"),
+        ("handle", json!({ "handler": 1, "tool": "b" }), "denied", "add it to `tools`"),
+        ("subscribe", json!({ "subscriptions": pointer }), "invalid", "JSON pointer"),
+    ] {
+        let error = &client.call(method, params).await["error"];
+        assert_eq!(error["data"]["kind"].as_str().unwrap_or_default(), kind, "{error}");
+        assert!(error["message"].as_str().unwrap_or_default().contains(message), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timed_out_handler_holds_its_key_until_it_has_stopped() {
+    let mut client = Client::new().await.subscribed().await;
+    client.place("a", 1).await;
+    client.place("a", 2).await;
+    let first = client.expect_event(1, 1).await;
+    let start = Instant::now();
+    assert_eq!(client.expect("cancel").await["params"]["id"], first["id"]);
+    assert_eq!(start.elapsed().as_secs(), 60);
+
+    client.place("b", 3).await;
+    let other_key = client.expect_event(3, 1).await;
+    client.succeed(&other_key).await;
+    client.expect_silence(9 * SECOND).await;
+
+    // A handler that returns because it was cancelled has not handled the event.
+    client.succeed(&first).await;
+    let retry = client.expect_event(1, 2).await;
+    client.succeed(&retry).await;
+    client.expect_event(2, 1).await;
+    assert_eq!(client.call("health", json!({})).await["result"]["timedOutHandlers"], 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_that_ignores_its_cancellation_fails_the_module_and_is_not_retried() {
+    let mut client = Client::new().await.subscribed().await;
+    client.place("a", 1).await;
+    client.expect_event(1, 1).await;
+    client.expect("cancel").await;
+    let exit = client.expect("exit").await.to_string();
+    assert!(exit.contains("shop.placed is still running 10s after it was cancelled"), "{exit}");
+    client.expect_silence(3600 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_cancels_late_handlers_and_uses_no_attempt() {
+    let mut client = Client::new().await.subscribed().await;
+    client.place("a", 1).await;
+    client.place("a", 2).await;
+    let first = client.expect_event(1, 1).await;
+    client.send("close", json!({ "timeoutMs": 1000 })).await;
+    client.expect("cancel").await;
+    let mut successor = Client::on(Arc::clone(&client.mesh)).subscribed().await;
+    successor.expect_silence(9 * SECOND).await;
+
+    // A rejection that counted would dead-letter the event.
+    client.answer(&first, json!({ "outcome": "rejected" })).await;
+    assert_eq!(client.read().await["result"], json!({}));
+    successor.expect_event(1, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn malformed_response_never_acknowledges() {
+    let mut client = Client::new().await.subscribed().await;
+    client.place("a", 1).await;
+    let responses = [
+        r#""result": null"#,
+        r#""result": {}"#,
+        r#""result": ["succeeded", "", null]"#,
+        r#""result": {"outcome": "ok"}"#,
+        r#""result": {"outcome": "failed", "outcome": "succeeded"}"#,
+        r#""result": {"outcome": "succeeded"}, "error": {}"#,
+    ];
+    let mut id = client.expect_event(1, 1).await["id"].take();
+    for (attempt, response) in (2..).zip(responses) {
+        client.write(format!(r#"{{"jsonrpc": "2.0", "id": {id}, {response}}}"#)).await;
+        id = client.expect_event(1, attempt).await["id"].take();
+    }
+
+    client.place("a", 2).await;
+    let success = json!({ "jsonrpc": "2.0", "id": id, "result": { "outcome": "succeeded" } });
+    let success = success.to_string();
+    for line in [
+        success[..success.len() - 1].to_owned(),
+        success.replace("2.0", "1.0"),
+        success.replace(&format!(":{id}"), ":0"),
+        format!("[{success}]"),
+        " ".repeat(MAX_LINE_BYTES) + &success,
+    ] {
+        client.write(line).await;
+        client.expect("exit").await;
+    }
+    // The module dies before it has written the line feed.
+    client.input.write_all(success.as_bytes()).await.unwrap();
+    client.input.shutdown().await.unwrap();
+    client.expect_silence(30 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn publish_with_a_context_continues_the_trace_and_repeats_its_id_on_a_retry() {
+    const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-";
+    let mut client = Client::new().await.subscribed().await;
+    let (sender, mut reserved) = mpsc::channel(4);
+    let forward = move |event| std::future::ready(Ok(sender.try_send(event).unwrap()));
+    client.shop.subscribe("stock.reserved", forward).await.unwrap();
+    let trace = TraceContext::read([("traceparent", &*format!("{TRACE}00f067aa0ba902b7-01"))]);
+    let placed = OutgoingEvent::try_from("placed").unwrap().trace_context(trace);
+    let placed = client.shop.publish(placed, &json!({ "number": 1 })).await.unwrap();
+
+    let mut ids = Vec::new();
+    let mut publish = Value::Null;
+    for (attempt, body) in [(1, r#"{"a":1,"b":2}"#), (2, r#"{"b": 2, "a": 1}"#)] {
+        let event = client.expect_event(1, attempt).await;
+        publish =
+            json!({ "event": "reserved", "body": body, "context": event["params"]["context"] });
+        ids.push(client.call("publish", publish.clone()).await["result"]["id"].take());
+        client.answer(&event, json!({ "outcome": "failed" })).await;
+    }
+    client.expect_event(1, 3).await;
+    let after_the_run = client.call("publish", publish).await["result"]["id"].take();
+    assert!(ids[0] == ids[1] && ids[0] != after_the_run, "{ids:?} {after_the_run}");
+
+    let event = reserved.recv().await.unwrap().event;
+    assert_eq!(event.causation(), Some(&placed.id));
+    assert!(event.trace().traceparent.as_ref().unwrap().starts_with(TRACE));
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_tool_result_is_a_failure() {
+    let mut client = Client::new().await.subscribed().await;
+    client.call("handle", json!({ "handler": 2, "tool": "count" })).await;
+    for (result, code) in [
+        (json!({ "failure": { "code": "NO\r\nSTOCK", "message": "" } }), "NO__STOCK"),
+        (json!({ "body": "{" }), "MESH.HANDLER_FAILED"),
+        (json!({}), "MESH.HANDLER_FAILED"),
+    ] {
+        let shop = client.shop.clone();
+        let reply = tokio::spawn(async move { shop.request::<_, _, u8>("stock.count", &()).await });
+        let call = client.expect("call").await;
+        client.answer(&call, result).await;
+        let reply = reply.await.unwrap();
+        assert!(matches!(&reply, Err(RequestError::Tool(it)) if it.code == code), "{reply:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_directions_have_backpressure() {
+    let mut client = Client::new().await.subscribed().await;
+    for number in 0..100 {
+        client.place(&number.to_string(), number).await;
+    }
+    for _ in 0..Broker::DEFAULT_CONCURRENCY {
+        client.expect("event").await;
+    }
+    client.expect_silence(SECOND).await;
+
+    // A client that reads no responses can fill only the runtime's slots, its queue and the pipes.
+    let mut sent = 0;
+    while timeout(SECOND, client.send("health", json!({}))).await.is_ok() {
+        sent += 1;
+        assert!(sent < 2 * MAX_REQUESTS);
+    }
+    assert!(sent >= MAX_REQUESTS, "{sent}");
+}
