@@ -99,6 +99,6 @@ impl Drop for Project {
     }
 }
 
-fn mesh_binary() -> io::Result<PathBuf> {
+pub(crate) fn mesh_binary() -> io::Result<PathBuf> {
     Ok(env::current_exe()?.with_file_name("mesh"))
 }

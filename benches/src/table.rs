@@ -24,7 +24,7 @@ use crate::clients::sdk::{Connector, Ring, pair};
 use crate::clients::service::Services;
 use crate::clients::{amqp, nats};
 use crate::load::{Client, Sample, Workload};
-use crate::project::Project;
+use crate::project::{Project, manifest, mesh_binary};
 use crate::usage::Process;
 use crate::{Result, plot};
 
@@ -32,12 +32,13 @@ const SAMPLE_DURATION: Duration = Duration::from_secs(2);
 
 /// The rows of the table. The first client of each group is the reference for its ratios.
 const GROUPS: [(Backend, Workload, &[Variant]); 8] = {
-    use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite, Service};
-    const EVENTS: &[Variant] = &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service];
-    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service];
+    use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript};
+    const EVENTS: &[Variant] =
+        &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript];
+    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service, TypeScript];
     [
-        (Backend::MeshUp, Workload::Events, &[SdkSqlite, Service]),
-        (Backend::MeshUp, Workload::Calls, &[SdkSqlite, Service]),
+        (Backend::MeshUp, Workload::Events, &[SdkSqlite, Service, TypeScript]),
+        (Backend::MeshUp, Workload::Calls, &[SdkSqlite, Service, TypeScript]),
         (Backend::Nats { fsync: true }, Workload::Events, EVENTS),
         (Backend::Nats { fsync: false }, Workload::Events, EVENTS),
         (Backend::Nats { fsync: true }, Workload::Calls, CALLS),
@@ -66,6 +67,7 @@ enum Variant {
     SdkMemory,
     SdkSqlite,
     Service,
+    TypeScript,
 }
 
 fn group_name(backend: Backend, workload: Workload) -> String {
@@ -84,6 +86,7 @@ fn client_name(variant: Variant, workload: Workload) -> &'static str {
         Variant::HandWritten => "hand-written",
         Variant::RustStream => "RustStream",
         Variant::Service => "SDK as a Service (default)",
+        Variant::TypeScript => "SDK in TypeScript (default)",
         _ if workload == Workload::Calls => "SDK (default)",
         Variant::SdkMemory => "SDK, memory store",
         Variant::SdkSqlite => "SDK, SQLite store (default)",
@@ -236,9 +239,26 @@ impl Job {
         Ok(fs::write(self.dir.join("server.pem"), certificate.cert_pem())?)
     }
 
+    /// Returns the program that takes the sample.
+    fn command(&self) -> Result<Command> {
+        if self.variant != Variant::TypeScript {
+            let mut command = Command::new(env::current_exe()?);
+            command.arg("sample").arg(serde_json::to_string(self)?);
+            return Ok(command);
+        }
+        for index in 0..2 {
+            fs::write(self.dir.join(format!("m{index}.toml")), manifest(index, 2))?;
+        }
+        let Process(broker) = self.broker.ok_or("the broker's process is unknown")?;
+        let mut command = Command::new(install::find_node()?.join("node"));
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/typescript/sample.mjs"));
+        command.arg(format!("{:?}", self.workload)).arg(&self.dir).arg(broker.to_string());
+        command.env("MESH_BIN", mesh_binary()?);
+        Ok(command)
+    }
+
     async fn spawn(&self) -> Result<Sample> {
-        let mut command = Command::new(env::current_exe()?);
-        command.arg("sample").arg(serde_json::to_string(self)?);
+        let mut command = self.command()?;
         command.env("SSL_CERT_FILE", self.dir.join("server.pem")).env_remove("SSL_CERT_DIR");
         let output = command.stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
         if !output.status.success() {

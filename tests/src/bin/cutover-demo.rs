@@ -85,6 +85,7 @@ async fn run() -> Result<ExitCode> {
     let setup = Setup {
         mesh,
         module_arguments: &[],
+        programs: Vec::new(),
         // Two modules are outside the ring.
         modules: modules - 2,
         rate,

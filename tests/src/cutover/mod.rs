@@ -19,7 +19,7 @@ mod predecessor;
 mod source;
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -61,6 +61,8 @@ pub struct Setup {
     pub mesh: PathBuf,
     /// The arguments that make the current binary call [`run_module`].
     pub module_arguments: &'static [&'static str],
+    /// The processes that use another SDK, each with its interpreter and script.
+    pub programs: Vec<(&'static str, [OsString; 2])>,
     /// The number of modules in the ring, at least four.
     pub modules: usize,
     /// The number of `tick` events per second, from all modules together.
@@ -282,12 +284,19 @@ impl Rig {
     pub fn start_module(&mut self, name: &str) {
         self.processes.remove(name);
         let config = self.configs.iter().find(|config| config.process == name).unwrap();
-        let arguments: Vec<_> = self.setup.module_arguments.iter().map(OsStr::new).collect();
-        let (program, log, dir) = (env::current_exe().unwrap(), self.output(name), self.dir.path());
+        let Setup { programs, module_arguments, mesh, .. } = &self.setup;
+        let (program, arguments) = match programs.iter().find(|(process, _)| *process == name) {
+            Some((_, [interpreter, script])) => (interpreter.into(), vec![script.as_os_str()]),
+            None => {
+                (env::current_exe().unwrap(), module_arguments.iter().map(OsStr::new).collect())
+            }
+        };
+        let log = self.output(name);
+        let dir = self.dir.path();
         let process = ChildProcess::start_with(&program, &arguments, &log, dir, |command| {
             command.current_dir(dir).env(CONFIG_VARIABLE, json!(config).to_string());
             command.env("MESH_CREDENTIAL", format!("credentials/n1.{}.json", config.name));
-            command.env("MESH_STATE", dir.join("state").join(name));
+            command.env("MESH_STATE", dir.join("state").join(name)).env("MESH_BIN", mesh);
         });
         self.processes.insert(name.to_owned(), process.unwrap());
     }

@@ -27,6 +27,8 @@ mod graph;
 mod pipes;
 #[cfg(unix)]
 mod real_traffic;
+#[cfg(unix)]
+mod sdks;
 mod shell;
 mod snapshots;
 

@@ -8,12 +8,23 @@ use mesh_cutover::FileJournal;
 use mesh_tests::amqp::{assert_contains, wait_until};
 use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, SourceKind, run_module};
 
+use crate::sdks::Sdk;
+
 const RUNBOOK: &str = include_str!("../../../../../docs/cutover.md");
 
 fn setup(modules: usize, rate: u32) -> Setup {
     let module_arguments = &["--nocapture", "--exact", "cutover::module"];
     let mesh = env!("CARGO_BIN_EXE_mesh").into();
-    Setup { mesh, module_arguments, modules, rate, restart_only: None, source: SourceKind::Node }
+    let source = SourceKind::Node;
+    Setup {
+        mesh,
+        module_arguments,
+        programs: Vec::new(),
+        modules,
+        rate,
+        restart_only: None,
+        source,
+    }
 }
 
 /// The entry point of the module processes. In a normal test run, it does nothing.
@@ -49,8 +60,18 @@ async fn move_to(rig: &mut Rig, verb: &str, backend: Backend) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn runbook_moves_a_running_mesh() {
-    let mut rig = Rig::start(Setup { source: SourceKind::FromEnvironment, ..setup(4, 60) }).await;
+async fn runbook_moves_a_running_mesh_of_three_languages() {
+    // Each SDK has an ordered module and an unordered one. `shop`, `ledger` and `cron` use Rust.
+    let programs = [
+        ("stock", Sdk::TypeScript),
+        ("stock-2", Sdk::TypeScript),
+        ("audit-2", Sdk::TypeScript),
+        ("audit", Sdk::Python),
+        ("mail", Sdk::Python),
+    ];
+    let programs = programs.map(|(process, sdk)| (process, sdk.program("ring"))).into();
+    let source = SourceKind::FromEnvironment;
+    let mut rig = Rig::start(Setup { source, programs, ..setup(4, 60) }).await;
     let printed = rig.dir.path().join("tail.log");
     let (stdout, dir) = (fs::File::create(&printed).unwrap().into(), rig.dir.path());
     let _tail = crate::event::start_tail(dir, "", stdout).await;

@@ -1,0 +1,150 @@
+"""What the conformance suite does not cover. These tests need a broker in MESH_URL, and `mesh`."""
+
+import asyncio
+import os
+import queue
+import subprocess
+import time
+import unittest
+import uuid
+from pathlib import Path
+
+from mesh_sdk import (
+    Broker,
+    Event,
+    MeshError,
+    Retry,
+    RuntimeExitedError,
+    ToolCall,
+    ToolFailedError,
+    ToolFailure,
+    TooLargeError,
+    connect,
+)
+
+TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736"
+
+
+async def hang(_: object) -> None:
+    await asyncio.Future()
+
+
+class ClientTest(unittest.IsolatedAsyncioTestCase):
+    async def open(self, name: str, manifest: str) -> Broker:
+        Path(f"{name}.toml").write_text(f"name = '{name}'\nversion = '1'\n{manifest}")
+        broker = await connect(f"{name}.toml")
+        self.addAsyncCleanup(broker.close, 0)
+        return broker
+
+    async def start(self, delivery: str = "") -> tuple[Broker, Broker]:
+        """Connects two new modules. The first consumes the events of both, and calls the tool of the second."""
+        name = f"m{uuid.uuid4()}"
+        peer = await self.open(f"{name}-peer", "emits = ['b']\ntools = [{ name = 't', description = 'A tool.' }]")
+        uses = f"emits = ['a']\nconsumes = ['{name}.a', '{peer.module}.b']\ncalls = ['{peer.module}.t']"
+        return await self.open(name, f"{uses}\n[delivery]\n{delivery}"), peer
+
+    async def test_missing_program_is_reported_with_the_way_to_install_it(self) -> None:
+        for program in ["no-such-program", "echo"]:
+            with self.assertRaisesRegex(RuntimeExitedError, "cargo install"):
+                await connect("a.toml", env={"MESH_BIN": program})
+
+    async def test_invalid_payload_fails_only_its_own_operation(self) -> None:
+        async def tool(call: ToolCall) -> str:
+            if call.input == 0:
+                raise ToolFailure("EMPTY", "\ud800", {"left": 0})
+            return "x" * int(call.input)
+
+        async def fail(input: object) -> ToolFailure:
+            with self.assertRaises(ToolFailedError) as raised:
+                await broker.request(f"{peer.module}.t", input)
+            return raised.exception.failure
+
+        broker, peer = await self.start()
+        for data in [float("nan"), {1}, "\ud800"]:
+            with self.assertRaises(MeshError) as raised:
+                await broker.publish("a", data)
+            self.assertEqual(raised.exception.kind, "invalid")
+        for size in [1 << 20, 9 << 20]:
+            with self.assertRaises(TooLargeError):
+                await broker.publish("a", "x" * size)
+        await peer.handle("t", tool)
+        self.assertEqual((await fail(0)).details, {"left": 0})
+        self.assertEqual((await fail(None)).code, "MESH.HANDLER_PANICKED")
+        self.assertEqual((await fail(9 << 20)).code, "MESH.HANDLER_FAILED")
+        self.assertTrue((await broker.health()).healthy)
+
+    async def test_cause_and_trace_pass_through_a_call(self) -> None:
+        broker, peer = await self.start()
+        received = asyncio.Queue[Event]()
+
+        async def tool(_: ToolCall) -> None:
+            await asyncio.create_task(peer.publish("b", None))
+
+        await peer.handle("t", tool)
+        await broker.subscribe(f"{broker.module}.a", lambda _: broker.request(f"{peer.module}.t", None))
+        await broker.subscribe(f"{peer.module}.b", received.put)
+        cause = await broker.publish("a", None, context={"traceparent": f"{TRACE}-00f067aa0ba902b7-01"})
+        event = await asyncio.wait_for(received.get(), 60)
+        self.assertEqual(event.causation_id, cause.id)
+        self.assertIn(TRACE, str(event.context["traceparent"]))
+
+    async def test_timeout_interrupts_the_handlers_own_call_and_retry_sets_the_delay(self) -> None:
+        broker, peer = await self.start("handler_timeout = '1s'\ninitial_delay = '10ms'")
+        starts = asyncio.Queue[float]()
+
+        async def handle(event: Event) -> None:
+            starts.put_nowait(time.monotonic())
+            if event.attempt == 1:
+                await broker.request(f"{peer.module}.t", None, timeout=3600)
+            if event.attempt == 2:
+                raise Retry("later", 0.5)
+
+        await peer.handle("t", hang)
+        await broker.subscribe(f"{broker.module}.a", handle)
+        await broker.publish("a", None)
+        _, second, third = [await asyncio.wait_for(starts.get(), 60) for _ in range(3)]
+        self.assertGreaterEqual(third - second, 0.5)
+
+    async def test_plain_function_is_not_retried_before_its_thread_returns(self) -> None:
+        broker, _ = await self.start("handler_timeout = '100ms'\ninitial_delay = '1ms'")
+        steps = queue.Queue[str]()
+
+        def handle(event: Event) -> None:
+            steps.put(f"start {event.attempt}")
+            if event.attempt == 1:
+                time.sleep(1)
+                steps.put("end")
+
+        await broker.subscribe(f"{broker.module}.a", handle)
+        await broker.publish("a", None)
+        first_steps = [await asyncio.to_thread(steps.get, timeout=60) for _ in range(3)]
+        self.assertEqual(first_steps, ["start 1", "end", "start 2"])
+
+    async def test_more_publishes_than_fit_in_the_window_succeed(self) -> None:
+        broker, _ = await self.start()
+        published = await asyncio.gather(*(broker.publish("a", number) for number in range(1500)))
+        self.assertEqual(len({it.id for it in published}), 1500)
+        await broker.close()
+        with self.assertRaisesRegex(MeshError, "the broker is closed"):
+            await broker.publish("a", 0)
+
+    async def test_runtimes_death_fails_pending_calls_and_cancels_handlers(self) -> None:
+        broker, peer = await self.start()
+        cancelled = asyncio.Event()
+
+        async def tool(call: ToolCall) -> None:
+            subprocess.run(["pkill", "-KILL", "-P", str(os.getpid()), "-f", "mesh runtime"], check=True)
+            try:
+                await hang(call)
+            finally:
+                cancelled.set()
+
+        await peer.handle("t", tool)
+        for operation in [broker.request(f"{peer.module}.t", None), broker.run(), broker.health()]:
+            with self.assertRaisesRegex(RuntimeExitedError, r"has exited \(status -9\)"):
+                await operation
+        await asyncio.wait_for(cancelled.wait(), 60)
+
+
+if __name__ == "__main__":
+    unittest.main()

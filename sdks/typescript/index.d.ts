@@ -1,0 +1,292 @@
+/**
+ * The mesh SDK for Node.js: durable events and request/reply tools, on NATS or RabbitMQ.
+ *
+ * @module
+ */
+
+/**
+ * Starts `mesh runtime`, and connects as the module that `manifest` describes.
+ *
+ * The broker comes from `MESH_CREDENTIAL`, or else from `MESH_URL`. The open connection keeps the
+ * process alive.
+ *
+ * ```ts
+ * const broker = await connect("stock.toml");
+ * ```
+ *
+ * @param manifest The path of the module's manifest.
+ * @throws {MeshError} If `mesh` is missing, the manifest or the credential is invalid, or the broker
+ * refuses the login.
+ */
+export function connect(manifest: string | URL, options?: ConnectOptions): Promise<Broker>;
+
+export interface ConnectOptions {
+  /** Whether `connect`, `subscribe` and `handle` wait for an unreachable broker. Default: `true`. */
+  wait?: boolean;
+  /** The number of concurrent event handlers, and of handlers for each tool. Default: 16. */
+  concurrency?: number;
+  /** How long `publish` keeps retrying. Default: 10 s, or 20 s on a NATS cluster. */
+  publishTimeoutMs?: number;
+  /** How long a cancelled handler may keep running before this process is ended. Default: 10 s. */
+  graceMs?: number;
+  /** Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`. */
+  env?: Record<string, string | undefined>;
+}
+
+/** A module's connection to the mesh. Each method fails with a {@link MeshError}. */
+export interface Broker {
+  /** The node and the module in the credential. */
+  readonly node: string;
+  readonly module: string;
+
+  /**
+   * Resolves after {@link close}, and rejects if the runtime dies. Like any unhandled rejection,
+   * that ends the process by default.
+   */
+  readonly closed: Promise<void>;
+
+  /**
+   * Publishes one of the manifest's `emits`, and waits until the broker has stored it.
+   *
+   * In an event handler, the ID is derived from the handled event and `data`. If the handler is
+   * retried and publishes the same data again, consumers skip it as a duplicate.
+   *
+   * ```ts
+   * await broker.publish("order.placed", { id: 7 });
+   * ```
+   *
+   * @throws {MeshError} After `timed_out`, `disconnected`, `no_quorum`, `full` or `runtime`, the
+   * event may have been stored.
+   */
+  publish(event: string, data: unknown, options?: PublishOptions): Promise<Published>;
+
+  /**
+   * Handles the events that match a pattern, such as `shop.order.placed`, `shop.order.*` or `shop.>`.
+   * `T` is not checked at run time.
+   *
+   * If the handler throws or times out, the event is retried with backoff and finally dead-lettered.
+   * {@link Reject} and {@link Retry} change that.
+   *
+   * ```ts
+   * await broker.subscribe<Order>("shop.order.placed", async ({ data }) => reserve(data.id));
+   * ```
+   */
+  subscribe<T = unknown>(pattern: string, handler: EventHandler<T>, options?: SubscribeOptions): Promise<void>;
+
+  /**
+   * Registers several handlers at the same instant. Use it for overlapping patterns, because a later
+   * handler misses the events that an earlier one has already handled.
+   *
+   * ```ts
+   * await broker.subscribeAll([
+   *   { pattern: "shop.>", handler: audit },
+   *   { pattern: "shop.order.placed", handler: reserve, orderedBy: "/customer" },
+   * ]);
+   * ```
+   */
+  subscribeAll(subscriptions: readonly Subscription[]): Promise<void>;
+
+  /**
+   * Calls one of the manifest's `calls`, and returns its output. A call is never retried.
+   *
+   * ```ts
+   * const lamps = await broker.request<number>("stock.count", { article: "lamp" });
+   * ```
+   *
+   * @throws {MeshError} Expect `denied`, `no_responders`, `timed_out`, `too_large` and `tool_failed`.
+   */
+  request<T = unknown>(tool: string, input: unknown, options?: RequestOptions): Promise<T>;
+
+  /** Like {@link request}, but returns the output as JSON text, which keeps large numbers exact. */
+  requestJson(tool: string, input: unknown, options?: RequestOptions): Promise<string>;
+
+  /**
+   * Serves one of the manifest's `tools`. The handler returns the output, or throws a
+   * {@link ToolFailure}. It must validate its input.
+   *
+   * ```ts
+   * await broker.handle<{ article: string }>("count", ({ input }) => count(input.article));
+   * ```
+   */
+  handle<T = unknown>(tool: string, handler: (call: ToolCall<T>) => unknown): Promise<void>;
+
+  /**
+   * Returns the current state, without network traffic.
+   *
+   * ```ts
+   * response.statusCode = (await broker.health()).healthy ? 200 : 503;
+   * ```
+   */
+  health(): Promise<Health>;
+
+  /** Waits for SIGTERM or Ctrl-C, and then closes. It fails if the runtime dies first. */
+  run(options?: CloseOptions): Promise<void>;
+
+  /**
+   * Stops receiving, waits for running handlers, and disconnects. Handlers that exceed the timeout
+   * are cancelled, and their events are redelivered without using an attempt.
+   */
+  close(options?: CloseOptions): Promise<void>;
+}
+
+export interface PublishOptions {
+  /** The event's ID. Consumers handle each ID of a module once. Default: derived or random. */
+  id?: string;
+  /** The version of the data's schema. */
+  schema?: string;
+  /** Overrides what is inherited from the running handler. */
+  context?: Context;
+}
+
+export interface Published {
+  id: string;
+  /** The position in the stream, on NATS. */
+  sequence: number | null;
+}
+
+export interface SubscribeOptions {
+  /**
+   * A JSON pointer to the ordering key, such as `/customer/id`. Events with the same key are handled
+   * one at a time, in order. The manifest must have `ordered = true` under `[delivery]`.
+   */
+  orderedBy?: string;
+}
+
+export interface Subscription extends SubscribeOptions {
+  pattern: string;
+  handler: EventHandler<any>;
+}
+
+export interface RequestOptions {
+  /** Default: 30 s. */
+  timeoutMs?: number;
+  /** Overrides what is inherited from the running handler. */
+  context?: Context;
+}
+
+export interface CloseOptions {
+  /** Default: 8 s. */
+  timeoutMs?: number;
+}
+
+/** The cause and the W3C trace context that a handler's publishes and requests inherit. */
+export interface Context {
+  causationId?: string | null;
+  traceparent?: string | null;
+  tracestate?: string | null;
+  baggage?: string | null;
+}
+
+export type EventHandler<T> = (event: ReceivedEvent<T>) => unknown;
+
+interface Received {
+  /** The payload as it was sent. */
+  readonly json: string;
+  readonly context: Context;
+  /**
+   * Aborted when the handler must stop. Pass it to anything slow. The broker's own methods observe it
+   * automatically.
+   */
+  readonly signal: AbortSignal;
+}
+
+export interface ReceivedEvent<T = unknown> extends Received {
+  readonly data: T;
+  readonly id: string;
+  /** The emitting module. The broker guarantees it if {@link senderVerified}. */
+  readonly module: string;
+  /** `false` only for a legacy module on RabbitMQ. */
+  readonly senderVerified: boolean;
+  /** The name without the module, such as `order.placed`. */
+  readonly name: string;
+  /** The emitter's own, unverified claims. */
+  readonly source: string;
+  readonly node: string;
+  /** When the event was published, in RFC 3339. */
+  readonly time: string;
+  readonly causationId: string | null;
+  readonly schema: string | null;
+  /** One more than the number of times that this handler has failed for this event. */
+  readonly attempt: number;
+  /** Whether the event is a replayed dead letter. */
+  readonly replayed: boolean;
+  /** Whether an earlier run was cut short by a crash or a shutdown. It may have had effects. */
+  readonly interrupted: boolean;
+}
+
+export interface ToolCall<T = unknown> extends Received {
+  readonly input: T;
+  /** The caller, such as `module shop on n1`, if the broker authenticates it. */
+  readonly caller: string | null;
+  /** The remainder of the caller's timeout. */
+  readonly timeoutMs: number | null;
+}
+
+/** `docs/runtime.md` in the repository describes each field. */
+export interface Health {
+  healthy: boolean;
+  connected: boolean;
+  /** Why each pattern or tool receives nothing, or `null` if it is active. */
+  subscriptions: Record<string, string | null>;
+  tools: Record<string, string | null>;
+  draining: boolean;
+  blocked: boolean;
+  handlersCannotPublish: boolean;
+  refusingAllEvents: boolean;
+  eventsAwaitingStore: number;
+  eventsAwaitingDeadLetter: number;
+  eventsAwaitingRetry: number;
+  standby: boolean;
+  stalled: boolean;
+  timedOutHandlers: number;
+}
+
+/** JSON text that is sent unchanged, in place of data, an input or an output. */
+export class RawJson {
+  constructor(text: string);
+  readonly text: string;
+}
+
+/** `runtime` means that `mesh runtime` did not start or has died. See `docs/runtime.md` for the others. */
+export type ErrorKind =
+  | "denied"
+  | "no_responders"
+  | "timed_out"
+  | "too_large"
+  | "tool_failed"
+  | "invalid"
+  | "closed"
+  | "disconnected"
+  | "full"
+  | "no_quorum"
+  | "not_found"
+  | "conflict"
+  | "unsupported"
+  | "broker"
+  | "runtime";
+
+/** An operation of the {@link Broker} has failed. */
+export class MeshError extends Error {
+  constructor(kind: ErrorKind, message: string, failure?: ToolFailure);
+  readonly kind: ErrorKind;
+  /** The tool's reply, if the kind is `tool_failed`. */
+  readonly failure: ToolFailure | undefined;
+}
+
+/** Thrown by a tool handler, to reply with a machine-readable code such as `UNKNOWN_ARTICLE`. */
+export class ToolFailure extends Error {
+  constructor(code: string, message: string, details?: unknown);
+  readonly code: string;
+  readonly details: unknown;
+}
+
+/** Thrown by an event handler, to dead-letter the event without retrying it. */
+export class Reject extends Error {}
+
+/** Thrown by an event handler, to use an attempt and retry after `delayMs`, at most 15 minutes. */
+export class Retry extends Error {
+  constructor(message: string, delayMs: number);
+  readonly delayMs: number;
+}
+
+export {};

@@ -1,0 +1,308 @@
+// index.d.ts documents the public API.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setMaxListeners } from "node:events";
+import { fileURLToPath } from "node:url";
+
+import { MeshError, Reject, Retry, ToolFailure } from "./errors.js";
+import { Runtime, Window } from "./runtime.js";
+
+export { MeshError, Reject, Retry, ToolFailure };
+
+/** @import * as api from "../index.js" */
+/** @typedef {{ context: api.Context, controller: AbortController, isFinished: boolean }} Run */
+
+const PROTOCOL = 1;
+const DEFAULT_GRACE_MS = 10_000;
+const MAX_ERROR_LENGTH = 4096;
+
+export class RawJson {
+  /** @param {string} text */
+  constructor(text) {
+    this.text = text;
+  }
+}
+
+/** @type {typeof api.connect} */
+export async function connect(manifest, options = {}) {
+  const broker = new Broker(options);
+  await broker.initialize(manifest instanceof URL ? fileURLToPath(manifest) : manifest);
+  return broker;
+}
+
+/** @implements {api.Broker} */
+class Broker {
+  node = "";
+  module = "";
+  closed = Promise.resolve();
+
+  #options;
+  #runtime;
+  /** @type {((received: any) => unknown)[]} The runtime refers to a handler by its index. */
+  #handlers = [];
+  /** @type {Map<number, Run>} The running handlers, by the ID of the runtime's request. */
+  #runs = new Map();
+  /** @type {AsyncLocalStorage<Run>} */
+  #currentRun = new AsyncLocalStorage();
+  // Separate windows keep slow calls from delaying events.
+  #windows = { publish: new Window(), request: new Window() };
+  /** @type {Set<Promise<unknown>>} */
+  #unconfirmed = new Set();
+  /** @type {Promise<void> | undefined} */
+  #closing;
+
+  /** @param {api.ConnectOptions} options */
+  constructor(options) {
+    this.#options = options;
+    this.#runtime = new Runtime({ ...process.env, ...options.env }, (message) => this.#receive(message));
+  }
+
+  /** @param {string} manifest */
+  async initialize(manifest) {
+    const { wait, concurrency, publishTimeoutMs, graceMs = DEFAULT_GRACE_MS } = this.#options;
+    const timeouts = { publishTimeoutMs: millis(publishTimeoutMs), graceMs: millis(graceMs) };
+    const params = { protocol: PROTOCOL, processId: process.pid, manifest, wait, concurrency, ...timeouts };
+    try {
+      const identity = await this.#runtime.request("initialize", params);
+      this.node = identity.node;
+      this.module = identity.module;
+    } catch (error) {
+      await this.#runtime.end();
+      throw error;
+    }
+    this.closed = this.#runtime.exited.then((reason) => {
+      if (reason.kind === "closed") return;
+      // The broker redelivers the events of the running handlers.
+      for (const run of this.#runs.values()) run.controller.abort(reason);
+      setTimeout(() => this.#runs.size > 0 && exit(`${reason.message}, and a handler has not stopped`), graceMs).unref();
+      throw reason;
+    });
+  }
+
+  /** @type {api.Broker["publish"]} */
+  async publish(event, data, { id, schema, context } = {}) {
+    const confirmed = this.#send("publish", { event, body: encode(data), id, schema }, context);
+    this.#unconfirmed.add(confirmed);
+    try {
+      return await confirmed;
+    } finally {
+      this.#unconfirmed.delete(confirmed);
+    }
+  }
+
+  /** @type {api.Broker["subscribe"]} */
+  subscribe(pattern, handler, options) {
+    return this.subscribeAll([{ ...options, pattern, handler }]);
+  }
+
+  /** @type {api.Broker["subscribeAll"]} */
+  async subscribeAll(all) {
+    const subscriptions = all.map(({ pattern, orderedBy, handler }) => {
+      return { pattern, orderedBy, handler: this.#register(handler) };
+    });
+    await this.#runtime.request("subscribe", { subscriptions });
+  }
+
+  /** @type {api.Broker["request"]} */
+  async request(tool, input, options) {
+    return JSON.parse(await this.requestJson(tool, input, options));
+  }
+
+  /** @type {api.Broker["requestJson"]} */
+  async requestJson(tool, input, { timeoutMs, context } = {}) {
+    const params = { tool, body: encode(input), timeoutMs: millis(timeoutMs) };
+    return (await this.#send("request", params, context)).body;
+  }
+
+  /** @type {api.Broker["handle"]} */
+  async handle(tool, handler) {
+    await this.#runtime.request("handle", { tool, handler: this.#register(handler) });
+  }
+
+  health() {
+    return this.#runtime.request("health", {});
+  }
+
+  /** @type {api.Broker["run"]} */
+  async run(options) {
+    const close = () => void this.close(options);
+    process.on("SIGTERM", close).on("SIGINT", close);
+    try {
+      await this.closed;
+    } finally {
+      process.off("SIGTERM", close).off("SIGINT", close);
+    }
+  }
+
+  /** @type {api.Broker["close"]} */
+  close({ timeoutMs } = {}) {
+    this.#closing ??= (async () => {
+      await Promise.allSettled(this.#unconfirmed);
+      // This fails only if the runtime has died, which `closed` reports.
+      await this.#runtime.request("close", { timeoutMs: millis(timeoutMs) }).catch(() => {});
+      await this.#runtime.end();
+    })();
+    return untilAborted(this.#closing, this.#activeSignal());
+  }
+
+  /** @param {(received: any) => unknown} handler */
+  #register(handler) {
+    if (typeof handler !== "function") throw new MeshError("invalid", "the handler is not a function");
+    return this.#handlers.push(handler) - 1;
+  }
+
+  /** Returns the signal of the calling handler. A timer that it has left behind has none. */
+  #activeSignal() {
+    const run = this.#currentRun.getStore();
+    return run && !run.isFinished ? run.controller.signal : undefined;
+  }
+
+  /**
+   * Sends a request with the context of the calling handler, unless that is cancelled.
+   *
+   * @param {"publish" | "request"} method
+   * @param {object} params
+   * @param {api.Context | undefined} explicit
+   */
+  #send(method, params, explicit) {
+    const inherited = this.#currentRun.getStore()?.context;
+    const context = explicit ? { ...inherited, ...explicit } : inherited;
+    const signal = this.#activeSignal();
+    const response = this.#windows[method].send(() => {
+      signal?.throwIfAborted();
+      return this.#runtime.request(method, { ...params, context });
+    });
+    return untilAborted(response, signal);
+  }
+
+  /** @param {import("./runtime.js").Message} message */
+  #receive({ id = 0, method, params }) {
+    switch (method) {
+      case "event":
+        return void this.#runHandler(id, params, "data", () => ({ outcome: "succeeded" }), eventFailure);
+      case "call":
+        return void this.#runHandler(id, params, "input", (output) => ({ body: encode(output) }), toolFailure);
+      case "cancel":
+        return this.#runs.get(params.id)?.controller.abort();
+      case "exit":
+        return exit(params.message);
+    }
+  }
+
+  /**
+   * Runs a handler, and responds once it has stopped.
+   *
+   * @param {number} id
+   * @param {any} params
+   * @param {"data" | "input"} payload The property that holds the parsed body.
+   * @param {(output: unknown) => object} onSuccess
+   * @param {(error: unknown) => object} onFailure
+   */
+  async #runHandler(id, { handler, body, ...received }, payload, onSuccess, onFailure) {
+    const run = { context: received.context, controller: new AbortController(), isFinished: false };
+    this.#runs.set(id, run);
+    try {
+      received[payload] = JSON.parse(body);
+      received.json = body;
+      received.signal = run.controller.signal;
+      const output = await this.#currentRun.run(run, this.#handlers[handler], received);
+      this.#runtime.respond(id, onSuccess(output));
+    } catch (error) {
+      const isDeliberate = error instanceof Reject || error instanceof Retry || error instanceof ToolFailure;
+      if (!isDeliberate && !run.controller.signal.aborted) console.error(error);
+      try {
+        this.#runtime.respond(id, onFailure(error));
+      } catch (unsendable) {
+        this.#runtime.respond(id, onFailure(unsendable));
+      }
+    } finally {
+      run.isFinished = true;
+      this.#runs.delete(id);
+    }
+  }
+}
+
+/** @param {unknown} error */
+function eventFailure(error) {
+  const outcome = error instanceof Reject ? "rejected" : "failed";
+  const delayMs = error instanceof Retry ? millis(error.delayMs) : undefined;
+  return { outcome, message: describe(error), delayMs };
+}
+
+/** @param {unknown} error */
+function toolFailure(error) {
+  if (error instanceof ToolFailure) {
+    return { failure: { code: error.code, message: describe(error), details: error.details } };
+  }
+  const code = error instanceof MeshError ? "MESH.HANDLER_FAILED" : "MESH.HANDLER_PANICKED";
+  return { failure: { code, message: describe(error) } };
+}
+
+/**
+ * Returns an error's message as valid Unicode of a limited length.
+ *
+ * @param {unknown} error
+ */
+function describe(error) {
+  const message = error instanceof Error ? error.message || error.name : error;
+  return Buffer.from(String(message).slice(0, MAX_ERROR_LENGTH)).toString();
+}
+
+/**
+ * Serialises a payload. Unlike `JSON.stringify`, it refuses to turn NaN into `null`.
+ *
+ * @param {unknown} value
+ */
+function encode(value) {
+  if (value instanceof RawJson) return value.text;
+  try {
+    const json = JSON.stringify(value ?? null);
+    // A replacer is slow, so it is used only if there is a `null` to explain.
+    return json.includes("null") ? JSON.stringify(value ?? null, refuseNonFinite) : json;
+  } catch (error) {
+    throw new MeshError("invalid", `cannot serialise the payload: ${describe(error)}`);
+  }
+}
+
+/** @type {(key: string, value: unknown) => unknown} */
+function refuseNonFinite(_, value) {
+  if (typeof value === "number" && !Number.isFinite(value)) throw new Error(`JSON has no ${value}`);
+  return value;
+}
+
+/**
+ * Rounds a duration up to an integer that the runtime accepts.
+ *
+ * @param {number | undefined} duration
+ */
+function millis(duration) {
+  return duration === undefined ? undefined : Math.ceil(Math.min(Math.max(duration, 0), 2 ** 32 - 1));
+}
+
+/**
+ * @template T
+ * @param {Promise<T>} promise
+ * @param {AbortSignal | undefined} signal
+ * @returns {Promise<T>}
+ */
+function untilAborted(promise, signal) {
+  if (signal === undefined) return promise;
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal.reason);
+    if (signal.aborted) abort();
+    // A handler may have any number of requests in flight.
+    setMaxListeners(0, signal);
+    signal.addEventListener("abort", abort);
+    promise.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+  });
+}
+
+/**
+ * Ends the process, which is the only way to stop a handler that ignores its signal.
+ *
+ * @param {string} reason
+ */
+function exit(reason) {
+  console.error(`mesh: exiting, because ${reason}`);
+  process.exit(1);
+}

@@ -1,0 +1,52 @@
+// index.d.ts documents these classes.
+
+export class MeshError extends Error {
+  /** @override */
+  name = "MeshError";
+
+  /**
+   * @param {import("../index.js").ErrorKind} kind
+   * @param {string} message
+   * @param {ToolFailure} [failure]
+   */
+  constructor(kind, message, failure) {
+    super(message);
+    this.kind = kind;
+    this.failure = failure;
+  }
+}
+
+export class ToolFailure extends Error {
+  /** @override */
+  name = "ToolFailure";
+
+  /**
+   * @param {string} code
+   * @param {string} message
+   * @param {unknown} [details]
+   */
+  constructor(code, message, details) {
+    super(message);
+    this.code = code;
+    this.details = details;
+  }
+}
+
+export class Reject extends Error {
+  /** @override */
+  name = "Reject";
+}
+
+export class Retry extends Error {
+  /** @override */
+  name = "Retry";
+
+  /**
+   * @param {string} message
+   * @param {number} delayMs
+   */
+  constructor(message, delayMs) {
+    super(message);
+    this.delayMs = delayMs;
+  }
+}

@@ -1,0 +1,163 @@
+// The JSON-RPC connection to `mesh runtime`, as specified in docs/runtime.md.
+
+import { spawn } from "node:child_process";
+
+import { MeshError, ToolFailure } from "./errors.js";
+
+const MAX_LINE_BYTES = 8 << 20;
+
+const INSTALL =
+  "install it with `cargo install --locked --path crates/mesh-cli` in the mesh repository, " +
+  "or set MESH_BIN to its path";
+
+/** @typedef {{ id?: number, method?: string, params?: any, result?: any, error?: any }} Message */
+
+export class Runtime {
+  #child;
+  #onRequest;
+  #nextId = 1;
+  /** @type {Map<number | undefined, { resolve(result: any): void, reject(error: Error): void }>} */
+  #pending = new Map();
+  #incompleteLine = "";
+  #output = "";
+  /** @type {MeshError | undefined} Why no more requests can be sent. */
+  #ended;
+
+  /**
+   * @param {NodeJS.ProcessEnv} env
+   * @param {(message: Message) => void} onRequest Receives the runtime's requests and notifications.
+   */
+  constructor(env, onRequest) {
+    const program = env.MESH_BIN || "mesh";
+    this.#onRequest = onRequest;
+    this.#child = spawn(program, ["runtime"], { env, stdio: ["pipe", "pipe", "inherit"] });
+    this.#child.stdout.setEncoding("utf8").on("data", (text) => this.#read(text));
+    // A write fails only if the process has exited, which is reported below.
+    this.#child.stdin.on("error", () => {});
+
+    /** @type {Promise<MeshError>} Resolves when the process has exited, with the reason. */
+    this.exited = new Promise((resolve) => {
+      /** @param {string} message */
+      const fail = (message) => {
+        this.#ended ??= new MeshError("runtime", message);
+        for (const { reject } of this.#pending.values()) reject(this.#ended);
+        this.#pending.clear();
+        resolve(this.#ended);
+      };
+      this.#child.on("error", (error) => fail(`cannot start \`${program}\` (${error.message}); ${INSTALL}`));
+      this.#child.on("close", (status, signal) => {
+        fail(`\`${program} runtime\` has exited (${signal ?? `status ${status}`}); its log is on standard error`);
+      });
+    });
+  }
+
+  /**
+   * @param {string} method
+   * @param {object} params
+   * @returns {Promise<any>}
+   */
+  request(method, params) {
+    return new Promise((resolve, reject) => {
+      if (this.#ended) throw this.#ended;
+      const id = this.#nextId++;
+      this.#write({ jsonrpc: "2.0", id, method, params });
+      this.#pending.set(id, { resolve, reject });
+    });
+  }
+
+  /**
+   * @param {number} id
+   * @param {object} result
+   * @throws If the result is too large or is not JSON.
+   */
+  respond(id, result) {
+    if (!this.#ended) this.#write({ jsonrpc: "2.0", id, result });
+  }
+
+  /** Ends the runtime's input, and waits for it to exit. */
+  async end() {
+    this.#ended ??= new MeshError("closed", "the broker is closed");
+    this.#flush();
+    this.#child.stdin.end();
+    await this.exited;
+  }
+
+  /**
+   * Queues a line. All lines of one turn of the event loop are written together.
+   *
+   * @param {object} message
+   */
+  #write(message) {
+    const line = JSON.stringify(message) + "\n";
+    // A UTF-16 code unit takes at most three bytes, so most lines need no counting.
+    if (line.length * 3 > MAX_LINE_BYTES && Buffer.byteLength(line) > MAX_LINE_BYTES) {
+      throw new MeshError("too_large", `the message is larger than ${MAX_LINE_BYTES} bytes`);
+    }
+    if (this.#output === "") process.nextTick(() => this.#flush());
+    this.#output += line;
+    if (this.#output.length > MAX_LINE_BYTES) this.#flush();
+  }
+
+  #flush() {
+    if (this.#output !== "") this.#child.stdin.write(this.#output);
+    this.#output = "";
+  }
+
+  /** @param {string} text */
+  #read(text) {
+    const lines = text.split("\n");
+    lines[0] = this.#incompleteLine + lines[0];
+    this.#incompleteLine = lines.pop() ?? "";
+    for (const line of lines) {
+      /** @type {Message} */
+      let message;
+      try {
+        message = JSON.parse(line);
+      } catch {
+        this.#ended ??= new MeshError("runtime", `\`${this.#child.spawnfile}\` is another program; ${INSTALL}`);
+        this.#child.kill("SIGKILL");
+        return;
+      }
+      if (message.method === undefined) this.#settle(message);
+      else this.#onRequest(message);
+    }
+  }
+
+  /** @param {Message} response */
+  #settle({ id, result, error }) {
+    const caller = this.#pending.get(id);
+    this.#pending.delete(id);
+    if (error === undefined) return caller?.resolve(result);
+    const { kind, failure } = error.data;
+    const cause = failure && new ToolFailure(failure.code, failure.message, failure.details);
+    caller?.reject(new MeshError(kind, error.message, cause));
+  }
+}
+
+/** Limits the number of unanswered requests, so that the runtime never has to stop reading. */
+export class Window {
+  #free = 256;
+  /** @type {Map<number, (value?: unknown) => void>} The waiting senders, by their place in the queue. */
+  #waiting = new Map();
+  #first = 0;
+
+  /**
+   * @template T
+   * @param {() => Promise<T>} request
+   */
+  async send(request) {
+    if (this.#free > 0) this.#free--;
+    else await new Promise((resolve) => this.#waiting.set(this.#first + this.#waiting.size, resolve));
+    try {
+      return await request();
+    } finally {
+      const next = this.#waiting.get(this.#first);
+      if (next === undefined) {
+        this.#free++;
+      } else {
+        this.#waiting.delete(this.#first++);
+        next();
+      }
+    }
+  }
+}

@@ -1,0 +1,100 @@
+// What the conformance suite does not cover. These tests need a broker in MESH_URL, and `mesh`.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { EventEmitter, once } from "node:events";
+import { writeFileSync } from "node:fs";
+import { test, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { connect, type MeshError, type ReceivedEvent, Retry, ToolFailure } from "mesh-sdk";
+
+const TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736";
+
+/** Connects two new modules. `broker` consumes the events of both, and calls the tool of `peer`. */
+async function start(t: TestContext, delivery = "") {
+  const name = `m${randomUUID()}`;
+  const open = async (module: string, manifest: string) => {
+    writeFileSync(`${module}.toml`, `name = '${module}'\nversion = '1'\n${manifest}`);
+    const broker = await connect(`${module}.toml`);
+    t.after(() => broker.close({ timeoutMs: 0 }));
+    return broker;
+  };
+  const peer = await open(`${name}-peer`, "emits = ['b']\ntools = [{ name = 't', description = 'A tool.' }]");
+  const tool = `${peer.module}.t`;
+  const uses = `emits = ['a']\nconsumes = ['${name}.a', '${peer.module}.b']\ncalls = ['${tool}']`;
+  const broker = await open(name, `${uses}\n[delivery]\n${delivery}`);
+  return { broker, name, peer, tool, seen: new EventEmitter() };
+}
+
+test("a missing program is reported with the way to install it", async () => {
+  for (const MESH_BIN of ["no-such-program", "echo"]) {
+    await assert.rejects(connect("a.toml", { env: { MESH_BIN } }), { kind: "runtime", message: /cargo install/ });
+  }
+});
+
+test("an invalid payload fails only its own operation", async (t) => {
+  const { broker, peer, tool } = await start(t);
+  for (const data of [NaN, 1n, "\ud800", () => {}]) {
+    await assert.rejects(broker.publish("a", data), { kind: "invalid" });
+  }
+  for (const size of [1 << 20, 9 << 20]) {
+    await assert.rejects(broker.publish("a", "x".repeat(size)), { kind: "too_large" });
+  }
+  await peer.handle<number>("t", ({ input }) => {
+    if (input === 0) throw new ToolFailure("EMPTY", "\ud800", { left: 0 });
+    if (input === 1) throw Object.create(null);
+    return "x".repeat(input);
+  });
+  const fail = (input: number) => broker.request<never>(tool, input).catch((error: MeshError) => error.failure);
+  assert.deepEqual((await fail(0))?.details, { left: 0 });
+  assert.equal((await fail(1))?.code, "MESH.HANDLER_PANICKED");
+  assert.equal((await fail(9 << 20))?.code, "MESH.HANDLER_FAILED");
+  assert.equal((await broker.health()).healthy, true);
+});
+
+test("the cause and the trace pass through a call", async (t) => {
+  const { broker, name, peer, tool, seen } = await start(t);
+  await peer.handle("t", () => sleep(1).then(() => peer.publish("b", null)));
+  await broker.subscribe(`${name}.a`, () => broker.request(tool, null));
+  await broker.subscribe(`${peer.module}.b`, (event) => seen.emit("b", event));
+  const received = once(seen, "b");
+  const { id } = await broker.publish("a", null, { context: { traceparent: `${TRACE}-00f067aa0ba902b7-01` } });
+  const [event] = (await received) as ReceivedEvent[];
+  assert.equal(event.causationId, id);
+  assert.ok(event.context.traceparent?.startsWith(TRACE));
+});
+
+test("a timeout interrupts the handler's own call, and Retry sets the delay", async (t) => {
+  const { broker, name, peer, tool, seen } = await start(t, "handler_timeout = '1s'\ninitial_delay = '10ms'");
+  await peer.handle("t", ({ signal }) => once(signal, "abort"));
+  await broker.subscribe(`${name}.a`, async ({ attempt }) => {
+    seen.emit(String(attempt), Date.now());
+    if (attempt === 1) await broker.request(tool, null, { timeoutMs: 3_600_000 });
+    if (attempt === 2) throw new Retry("later", 500);
+  });
+  const [[second], [third]] = await Promise.all([once(seen, "2"), once(seen, "3"), broker.publish("a", null)]);
+  assert.ok(third - second >= 500);
+});
+
+test("close waits for more publishes than fit in the window", async (t) => {
+  const { broker } = await start(t);
+  const published = Promise.all(Array.from({ length: 1500 }, (_, number) => broker.publish("a", number)));
+  await broker.close();
+  assert.equal(new Set((await published).map(({ id }) => id)).size, 1500);
+  await assert.rejects(broker.publish("a", 0), { kind: "closed" });
+});
+
+test("the runtime's death fails pending calls and cancels handlers", async (t) => {
+  const { broker, peer, tool, seen } = await start(t);
+  await peer.handle("t", async ({ signal }) => {
+    execFileSync("pkill", ["-KILL", "-P", String(process.pid), "-f", "mesh runtime"]);
+    await once(signal, "abort");
+    seen.emit("aborted");
+  });
+  const died = { kind: "runtime", message: /has exited \(SIGKILL\)/ };
+  const pending = [broker.request(tool, null), broker.run(), peer.closed];
+  await Promise.all([...pending.map((promise) => assert.rejects(promise, died)), once(seen, "aborted")]);
+  await assert.rejects(broker.health(), died);
+});
