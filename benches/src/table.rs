@@ -3,6 +3,7 @@
 //! Every sample runs in a new process. The clients of a group take turns, and a ratio is the median
 //! of the ratios within each round, so that a change in the machine's speed affects them equally.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -234,7 +235,9 @@ impl Job {
         for user in ["controller", "n1.m0", "n1.m1"] {
             let document =
                 credential(&url(user), &certificate.fingerprint(), user).to_document()?;
-            fs::write(self.dir.join(format!("{user}.json")), document.expose())?;
+            let path = self.dir.join(format!("{user}.json"));
+            fs::write(&path, document.expose())?;
+            fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         }
         Ok(fs::write(self.dir.join("server.pem"), certificate.cert_pem())?)
     }
@@ -253,7 +256,7 @@ impl Job {
         let mut command = Command::new(install::find_node()?.join("node"));
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/typescript/sample.mjs"));
         command.arg(format!("{:?}", self.workload)).arg(&self.dir).arg(broker.to_string());
-        command.env("MESH_BIN", mesh_binary()?);
+        command.env("MESH_BIN", mesh_binary()?).env("MESH_LOG", "error");
         Ok(command)
     }
 

@@ -124,7 +124,8 @@ export interface Broker {
 
   /**
    * Stops receiving, waits for running handlers, and disconnects. Handlers that exceed the timeout
-   * are cancelled, and their events are redelivered without using an attempt.
+   * are cancelled, and their events are redelivered without using an attempt. In a handler, this only
+   * starts to close.
    */
   close(options?: CloseOptions): Promise<void>;
 }
@@ -184,8 +185,8 @@ interface Received {
   readonly json: string;
   readonly context: Context;
   /**
-   * Aborted when the handler must stop. Pass it to anything slow. The broker's own methods observe it
-   * automatically.
+   * Aborted when the handler must stop, or when a tool's caller has timed out. Pass it to anything
+   * slow. The broker's own methods observe it automatically.
    */
   readonly signal: AbortSignal;
 }
@@ -193,7 +194,7 @@ interface Received {
 export interface ReceivedEvent<T = unknown> extends Received {
   readonly data: T;
   readonly id: string;
-  /** The emitting module. The broker guarantees it if {@link senderVerified}. */
+  /** The emitting module. A broker with permissions guarantees it if {@link senderVerified}. */
   readonly module: string;
   /** `false` only for a legacy module on RabbitMQ. */
   readonly senderVerified: boolean;

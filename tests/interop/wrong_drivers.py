@@ -2,7 +2,6 @@
 
 A fault replaces text in mesh.py, or in amqp_driver.py if its rule applies only to AMQP. It names
 the case that it must fail, and a part of that failure. Every case needs at least one fault.
-A fault whose failure says "timed out" is tested only in the full tier.
 """
 
 import importlib

@@ -4,9 +4,10 @@ use std::fmt::Display;
 
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::text::error_chain;
-use mesh_core::tool::ToolFailure;
 use mesh_sdk::{ConnectError, HandleError, PublishError, RequestError, SubscribeError};
 use serde::Serialize;
+
+use crate::protocol::Failure;
 
 const METHOD_NOT_FOUND: i32 = -32601;
 const INVALID_PARAMS: i32 = -32602;
@@ -16,7 +17,7 @@ const OPERATION_FAILED: i32 = -32000;
 #[derive(Debug, Serialize)]
 pub(crate) struct Error {
     code: i32,
-    pub(crate) message: String,
+    message: String,
     data: Data,
 }
 
@@ -24,7 +25,7 @@ pub(crate) struct Error {
 struct Data {
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    failure: Option<ToolFailure>,
+    failure: Option<Failure>,
 }
 
 impl Error {
@@ -69,7 +70,7 @@ impl From<RequestError> for Error {
     fn from(error: RequestError) -> Self {
         match &error {
             RequestError::Tool(failure) => {
-                let data = Data { kind: "tool_failed", failure: Some(failure.clone()) };
+                let data = Data { kind: "tool_failed", failure: Some(failure.into()) };
                 Self { code: OPERATION_FAILED, message: error.to_string(), data }
             }
             RequestError::Denied(error)

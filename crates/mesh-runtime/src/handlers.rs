@@ -134,13 +134,19 @@ impl RemoteHandlers {
             timeout_ms: call.timeout.map(|timeout| timeout.as_millis()),
         };
         let failed = |message: String| ToolFailure::new(codes::FAILED, message);
-        match self.run(Run { id, method: "call", name: tool, timeout: None }, &params).await {
-            Ok(CallResult { failure: Some(failure), .. }) => {
-                // `new` replaces the characters that a code cannot have.
-                let mut checked = ToolFailure::new(failure.code, failure.message);
-                checked.details = failure.details;
-                Err(checked)
-            }
+        // A call is never retried, so a handler that ignores this cancellation does no harm.
+        let cancel_when_expired = async {
+            sleep_for(call.timeout).await;
+            self.cancel(id).await;
+            pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = self.run(Run { id, method: "call", name: tool, timeout: None }, &params) => result,
+            never = cancel_when_expired => never,
+        };
+        match result {
+            Ok(CallResult { failure: Some(failure), .. }) => Err(failure.into()),
             Ok(CallResult { body, .. }) => RawValue::from_string(body.unwrap_or_default())
                 .map_err(|error| failed(format!("output: {error}"))),
             Err(Stopped::InvalidResponse(error)) => Err(failed(error)),
@@ -171,21 +177,14 @@ impl RemoteHandlers {
             return Err(Stopped::Closing);
         }
         let mut response = pin!(self.peer.request(run.id, run.method, params));
-        let expired = async {
-            match run.timeout {
-                Some(timeout) => sleep(timeout).await,
-                None => pending().await,
-            }
-        };
         let stopped = tokio::select! {
             biased;
             result = &mut response => return result.map_err(Stopped::InvalidResponse),
-            () = expired => Stopped::TimedOut,
+            () = sleep_for(run.timeout) => Stopped::TimedOut,
             _ = is_closing.changed() => Stopped::Closing,
         };
 
-        let mut confirmed =
-            pin!(join(response, self.peer.notify("cancel", json!({ "id": run.id }))));
+        let mut confirmed = pin!(join(response, self.cancel(run.id)));
         if timeout(self.grace, &mut confirmed).await.is_err() {
             let reason = format!(
                 "the handler for {} is still running {:?} after it was cancelled",
@@ -194,6 +193,18 @@ impl RemoteHandlers {
             drop(join(self.peer.fail(&reason), confirmed).await);
         }
         Err(stopped)
+    }
+
+    async fn cancel(&self, run: u64) {
+        self.peer.notify("cancel", json!({ "id": run })).await;
+    }
+}
+
+/// Sleeps forever if there is no timeout.
+async fn sleep_for(timeout: Option<Duration>) {
+    match timeout {
+        Some(timeout) => sleep(timeout).await,
+        None => pending().await,
     }
 }
 

@@ -88,10 +88,17 @@ mod parent {
                 // The parent could also be a shell or a wrapper script.
                 let module =
                     peer.process_id.lock().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-                if let Some(module) = module.filter(|module| getppid() == Some(*module))
-                    && let Err(error) = kill_process(module, Signal::KILL)
-                {
-                    tracing::error!(%error, "failed to kill the module");
+                match module.filter(|module| getppid() == Some(*module)) {
+                    Some(module) if module.is_init() => tracing::error!(
+                        "cannot kill the module, because it is process 1 of its container; its \
+                         events stay held; start it under an init process, as `docker run --init` does"
+                    ),
+                    Some(module) => {
+                        if let Err(error) = kill_process(module, Signal::KILL) {
+                            tracing::error!(%error, "failed to kill the module");
+                        }
+                    }
+                    None => {}
                 }
                 std::future::pending().await
             };

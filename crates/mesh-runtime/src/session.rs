@@ -1,5 +1,6 @@
 //! The methods that the module calls.
 
+use std::fmt::Display;
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,8 +9,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use mesh_core::event::EventId;
 use mesh_core::identity::Principal;
-use mesh_core::json::from_slice;
-use mesh_core::manifest::ModuleManifest;
+use mesh_core::manifest::{EventPattern, ModuleManifest};
 use mesh_core::port::{Connection, ErrorKind};
 use mesh_sdk::{Broker, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState, ToolRequest};
 use mesh_service::internal::{EventIds, IfUnavailable};
@@ -163,7 +163,7 @@ impl Module {
     async fn publish(&self, params: protocol::Publish) -> Result<Value, Error> {
         let Some(name) = self.manifest.emits.iter().find(|name| name.as_str() == params.event)
         else {
-            return Err(self.undeclared("publish", &params.event, "emits"));
+            return Err(self.undeclared(&params.event, "emits", self.manifest.emits.iter()));
         };
         let body = parse_body(params.body)?;
         let context = params.context.unwrap_or_default();
@@ -173,10 +173,8 @@ impl Module {
         if let Some(id) = params.id {
             event = event.id(EventId::new(id).map_err(Error::invalid)?);
         } else if let Some(ids) = event_ids {
-            // A body that `Value` cannot hold, such as 1e400, is identified by its text.
-            let payload: Value =
-                from_slice(body.get().as_bytes()).unwrap_or_else(|_| body.get().into());
-            event = event.id(ids.for_payload(&format!("{}.{name}", self.manifest.name), &payload)?);
+            // The key is the text, because parsing would make some different numbers equal.
+            event = event.id(ids.for_key(&format!("{}.{name}", self.manifest.name), body.get()));
         }
         if let Some(schema) = params.schema {
             event = event.schema(schema);
@@ -188,7 +186,7 @@ impl Module {
     async fn request(&self, params: protocol::Request) -> Result<Value, Error> {
         let Some(tool) = self.manifest.calls.iter().find(|tool| tool.to_string() == params.tool)
         else {
-            return Err(self.undeclared("call", &params.tool, "calls"));
+            return Err(self.undeclared(&params.tool, "calls", self.manifest.calls.iter()));
         };
         let mut request = ToolRequest::new(tool.module.clone(), tool.tool.clone())
             .context(params.context.unwrap_or_default().into());
@@ -202,11 +200,7 @@ impl Module {
     async fn subscribe(&self, params: protocol::Subscribe) -> Result<Value, Error> {
         let mut subscriptions = Vec::new();
         for protocol::Subscription { handler, pattern, ordered_by } in params.subscriptions {
-            let mut options = SubscribeOptions::try_from(pattern.as_str())
-                .map_err(|error| Error::invalid(format!("invalid event pattern: {error}")))?;
-            if let Some(pointer) = ordered_by {
-                options = options.ordered_by_pointer(pointer.parse().map_err(Error::invalid)?);
-            }
+            let options = self.subscribe_options(&pattern, ordered_by)?;
             subscriptions.push((handler, Arc::<str>::from(pattern), options));
         }
         let subscribe = || {
@@ -230,7 +224,8 @@ impl Module {
     async fn handle(&self, params: protocol::Handle) -> Result<Value, Error> {
         let Some(tool) = self.manifest.tools.iter().find(|tool| tool.name.as_str() == params.tool)
         else {
-            return Err(self.undeclared("serve", &params.tool, "tools"));
+            let declared = self.manifest.tools.iter().map(|tool| &tool.name);
+            return Err(self.undeclared(&params.tool, "tools", declared));
         };
         let handler = params.handler;
         let serve = || {
@@ -290,12 +285,34 @@ impl Module {
 
     /// Refuses what the manifest lacks, even on a broker without permissions, so that the manifest
     /// is always complete.
-    fn undeclared(&self, action: &str, name: &str, key: &str) -> Error {
+    fn undeclared(&self, name: &str, key: &str, declared: impl Iterator<Item: Display>) -> Error {
         let path = &self.manifest_path;
-        Error::new(
-            ErrorKind::Denied,
-            format!("cannot {action} {name:?}: add it to `{key}` in {path}"),
-        )
+        let declared: Vec<_> = declared.map(|name| name.to_string()).collect();
+        let message = format!(
+            "{name:?} is not declared; add it to `{key}` in {path}, which has {declared:?}"
+        );
+        Error::new(ErrorKind::Denied, message)
+    }
+
+    fn subscribe_options(
+        &self,
+        pattern: &str,
+        ordered_by: Option<String>,
+    ) -> Result<SubscribeOptions, Error> {
+        let invalid = |error: &dyn Display| {
+            let expected = "expected `<module>.<event>`, such as shop.order.*";
+            Error::invalid(format!("invalid event pattern {pattern:?}: {error}; {expected}"))
+        };
+        EventPattern::new(pattern).map_err(|error| invalid(&error))?;
+        let options = SubscribeOptions::try_from(pattern).map_err(|error| invalid(&error))?;
+        let Some(pointer) = ordered_by else { return Ok(options) };
+        let pointer = pointer.parse().map_err(Error::invalid)?;
+        if !self.manifest.delivery.ordered {
+            let remedy =
+                format!("set `ordered = true` under `[delivery]` in {}", self.manifest_path);
+            return Err(Error::invalid(format!("cannot order {pattern} by key: {remedy}")));
+        }
+        Ok(options.ordered_by_pointer(pointer))
     }
 }
 

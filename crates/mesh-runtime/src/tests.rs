@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mesh_core::event::TraceContext;
 use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, OutgoingEvent, RequestError};
 use mesh_transport_mem::InMemoryMesh;
 use serde_json::{Value, json};
@@ -252,16 +253,20 @@ async fn publish_with_a_context_continues_the_trace_and_repeats_its_id_on_a_retr
 
     let mut ids = Vec::new();
     let mut publish = Value::Null;
-    for (attempt, body) in [(1, r#"{"a":1,"b":2}"#), (2, r#"{"b": 2, "a": 1}"#)] {
+    for (attempt, body) in
+        [(1, "100000000000000000001"), (2, "100000000000000000001"), (3, "100000000000000000002")]
+    {
         let event = client.expect_event(1, attempt).await;
         publish =
             json!({ "event": "reserved", "body": body, "context": event["params"]["context"] });
         ids.push(client.call("publish", publish.clone()).await["result"]["id"].take());
         client.answer(&event, json!({ "outcome": "failed" })).await;
     }
-    client.expect_event(1, 3).await;
+    client.expect_event(1, 4).await;
     let after_the_run = client.call("publish", publish).await["result"]["id"].take();
-    assert!(ids[0] == ids[1] && ids[0] != after_the_run, "{ids:?} {after_the_run}");
+    assert_eq!(ids[0], ids[1]);
+    assert_ne!(ids[1], ids[2], "these numbers are equal only as floats");
+    assert_ne!(ids[2], after_the_run);
 
     let event = reserved.recv().await.unwrap().event;
     assert_eq!(event.causation(), Some(&placed.id));
@@ -284,6 +289,27 @@ async fn invalid_tool_result_is_a_failure() {
         let reply = reply.await.unwrap();
         assert!(matches!(&reply, Err(RequestError::Tool(it)) if it.code == code), "{reply:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_modules_failure_cannot_add_lines_to_the_output() {
+    const DETAILS: &str = "[\n{\"method\": \"event\"}\n]";
+    let mut client = Client::new().await.subscribed().await;
+    let failure = ToolFailure::new("NO", "").with_details(serde_json::from_str(DETAILS).unwrap());
+    let fail = move |_| std::future::ready(Err::<(), _>(failure.clone()));
+    client.shop.handle("price", fail).await.unwrap();
+    let response = client.call("request", json!({ "tool": "shop.price", "body": "1" })).await;
+    assert_eq!(response["error"]["data"]["failure"]["details"], DETAILS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tool_handler_is_cancelled_when_its_caller_gives_up_but_never_fails_the_module() {
+    let mut client = Client::new().await.subscribed().await;
+    client.call("handle", json!({ "handler": 2, "tool": "count" })).await;
+    assert!(client.shop.request::<_, _, u8>("stock.count", &()).await.is_err());
+    let call = client.expect("call").await;
+    assert_eq!(client.expect("cancel").await["params"]["id"], call["id"]);
+    client.expect_silence(3600 * SECOND).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -16,7 +16,8 @@ pub struct ReceivedEvent {
     /// The module that emitted the event, according to its subject.
     pub module: ModuleName,
     /// Whether the broker guarantees [`module`](Self::module). It is `false` only on RabbitMQ, for
-    /// [legacy modules](mesh_core::credential::LegacyModules).
+    /// [legacy modules](mesh_core::credential::LegacyModules). A bus without permissions guarantees
+    /// nothing, regardless of this field.
     pub sender_verified: bool,
     /// The name of the event.
     pub name: EventName,

@@ -37,10 +37,7 @@ impl EventIds {
     }
 
     /// Returns the next ID for the event `<module>.<event>` with this payload.
-    ///
-    /// # Errors
-    /// Fails if the payload cannot be serialized.
-    pub fn for_payload(
+    pub(crate) fn for_payload(
         &self,
         name: &str,
         payload: &impl Serialize,
@@ -48,7 +45,8 @@ impl EventIds {
         Ok(self.next(name, "payload", &sorted_json(payload)?))
     }
 
-    pub(crate) fn for_key(&self, name: &str, key: &str) -> EventId {
+    /// Returns the next ID for the event `<module>.<event>` with this key.
+    pub fn for_key(&self, name: &str, key: &str) -> EventId {
         self.next(name, "key", key)
     }
 

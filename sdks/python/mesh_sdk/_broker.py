@@ -11,11 +11,12 @@ import os
 import re
 import signal
 import sys
+import weakref
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 from ._errors import MeshError, Reject, Retry, ToolFailure
 from ._runtime import Message, Runtime
@@ -28,6 +29,23 @@ T = TypeVar("T")
 logger = logging.getLogger("mesh_sdk")
 # Threads start on demand, and the runtime limits the number of handlers.
 _threads = ThreadPoolExecutor(max_workers=sys.maxsize, thread_name_prefix="mesh")
+_brokers: weakref.WeakSet["Broker"] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for broker in _brokers:
+        broker._detach_after_fork()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+class _Run(NamedTuple):
+    """The handler on whose behalf a task or a thread is running."""
+
+    id: int | None
+    context: Context
 
 
 async def connect(
@@ -70,7 +88,8 @@ async def connect(
     try:
         identity = await runtime.request("initialize", params)
     except BaseException:
-        await broker._disconnect()
+        runtime.end()
+        await asyncio.wait([broker._reader])
         raise
     broker.node = identity["node"]
     broker.module = identity["module"]
@@ -86,15 +105,19 @@ class Broker:
     """The module in the credential."""
 
     def __init__(self, runtime: Runtime, grace: float) -> None:
+        self._loop = asyncio.get_running_loop()
         self._runtime = runtime
         self._grace = grace
         # The runtime refers to a handler by its index.
         self._handlers: list[Callable[[Any], object]] = []
         # The running handlers, by the ID of the runtime's request.
         self._runs: dict[int, asyncio.Task[object]] = {}
-        self._context: ContextVar[Context] = ContextVar("context", default=Context())
+        self._current_run = ContextVar("current_run", default=_Run(None, Context()))
+        # The signals that `run` is handling.
+        self._signals: list[signal.Signals] = []
         self._closing: asyncio.Task[None] | None = None
         self._reader = asyncio.create_task(self._read())
+        _brokers.add(self)
 
     async def publish(
         self,
@@ -166,7 +189,8 @@ class Broker:
 
             await broker.handle("count", count)
 
-        The handler returns the output, or raises `ToolFailure`. It must validate its input.
+        The handler returns the output, or raises `ToolFailure`. It must validate its input. It is cancelled when the
+        caller's timeout expires.
         """
         await self._runtime.request("handle", {"tool": tool, "handler": self._register(handler)})
 
@@ -176,25 +200,28 @@ class Broker:
 
     async def run(self, timeout: float = 8) -> None:
         """Waits for SIGTERM or Ctrl-C, and then closes. It raises `RuntimeExitedError` if the runtime dies first."""
-        loop = asyncio.get_running_loop()
         # On Windows, Ctrl-C cancels the main task instead.
-        signals = [] if sys.platform == "win32" else [signal.SIGTERM, signal.SIGINT]
-        for number in signals:
-            loop.add_signal_handler(number, self._start_closing, timeout)
+        self._signals = [] if sys.platform == "win32" else [signal.SIGTERM, signal.SIGINT]
+        for number in self._signals:
+            self._loop.add_signal_handler(number, self._start_closing, timeout)
         try:
             reason = await asyncio.shield(self._reader)
         finally:
-            for number in signals:
-                loop.remove_signal_handler(number)
+            while self._signals:
+                self._loop.remove_signal_handler(self._signals.pop())
+        await self.close()
         if reason.kind != "closed":
             raise reason.with_traceback(None)
 
     async def close(self, timeout: float = 8) -> None:
-        """Stops receiving, waits for running handlers, and disconnects.
+        """Stops receiving, waits for running handlers, and disconnects. In a handler, this only starts to close.
 
         Handlers are cancelled after `timeout` seconds, and their events are redelivered without using an attempt.
         """
-        if not self._reader.done():
+        if self._current_run.get().id in self._runs:
+            # Closing waits for the handlers, so a handler cannot wait for it.
+            self._loop.call_soon_threadsafe(self._start_closing, timeout)
+        else:
             await asyncio.shield(self._start_closing(timeout))
 
     async def __aenter__(self) -> Self:
@@ -204,17 +231,18 @@ class Broker:
         await self.close()
 
     def _start_closing(self, timeout: float) -> asyncio.Task[None]:
-        async def close() -> None:
-            # This fails only if the runtime has died, which `_read` reports.
-            with suppress(MeshError):
-                await self._runtime.request("close", {"timeoutMs": _millis(timeout)})
-            await self._disconnect()
-
-        self._closing = self._closing or asyncio.create_task(close())
+        self._closing = self._closing or asyncio.create_task(self._close(timeout))
         return self._closing
 
-    async def _disconnect(self) -> None:
-        self._runtime.end()
+    async def _close(self, timeout: float) -> None:
+        # Publishes that have been started get their share of the timeout first.
+        deadline = self._loop.time() + timeout
+        if self._runtime.unconfirmed:
+            await asyncio.wait(self._runtime.unconfirmed, timeout=timeout)
+        # This fails only if the reader has stopped, which reports the reason.
+        with suppress(MeshError):
+            await self._runtime.request("close", {"timeoutMs": _millis(deadline - self._loop.time())})
+            self._runtime.end()
         await asyncio.wait([self._reader])
 
     def _register(self, handler: Callable[[Any], object]) -> int:
@@ -224,18 +252,32 @@ class Broker:
         return len(self._handlers) - 1
 
     def _inherit(self, explicit: Context | None) -> Context:
-        return self._context.get() | (explicit or {})
+        return self._current_run.get().context | (explicit or {})
 
     async def _read(self) -> MeshError:
-        reason = await self._runtime.read(self._receive)
-        if reason.kind != "closed" and self.module:
-            logger.error("%s", reason)
-            # The broker redelivers the events of the running handlers.
-            for task in self._runs.values():
-                task.cancel()
-            message = f"{reason}, and a handler has not stopped"
-            asyncio.get_running_loop().call_later(self._grace, lambda: self._runs and _exit(message))
-        return reason
+        """Serves the runtime until it exits or the event loop shuts down."""
+        try:
+            reason = await self._runtime.read(self._receive)
+            if reason.kind != "closed" and self.module:
+                logger.error("%s", reason)
+                # An application that has not noticed would keep running without receiving anything.
+                self._loop.call_later(self._grace, lambda: self._closing or _exit(str(reason)))
+            return reason
+        finally:
+            # The broker redelivers the handlers' events once the runtime has gone, so they must stop first.
+            if self._runs:
+                for task in self._runs.values():
+                    task.cancel()
+                self._loop.call_later(self._grace, lambda: self._runs and _exit("a cancelled handler has not stopped"))
+                await asyncio.wait(self._runs.values())
+            self._runtime.end()
+
+    def _detach_after_fork(self) -> None:
+        """Keeps a child, such as a `multiprocessing` worker, from blocking or starting the parent's shutdown."""
+        self._runtime.detach_after_fork()
+        for number in self._signals:
+            signal.set_wakeup_fd(-1)
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
 
     def _receive(self, message: Message) -> None:
         params = message["params"]
@@ -255,7 +297,7 @@ class Broker:
         self, request: Message, received: Event | ToolCall, to_result: Callable[[object, BaseException | None], Message]
     ) -> None:
         async def run() -> object:
-            self._context.set(received.context)
+            self._current_run.set(_Run(request["id"], received.context))
             return await _call(self._handlers[request["params"]["handler"]], received)
 
         # A callback also runs for a task that is cancelled before its first step.
@@ -283,7 +325,9 @@ async def _call(handler: Callable[[Any], object], received: object) -> object:
         output = await asyncio.shield(thread)
     except asyncio.CancelledError:
         # A thread cannot be cancelled, and the handler has not stopped until it returns.
-        await asyncio.gather(thread, return_exceptions=True)
+        while not thread.done():
+            with suppress(asyncio.CancelledError, Exception):
+                await asyncio.shield(thread)
         raise
     # A lambda can return a coroutine.
     return await output if inspect.isawaitable(output) else output
@@ -301,7 +345,8 @@ def _call_result(output: object, error: BaseException | None) -> Message:
     if error is None:
         return {"body": _encode(output)}
     if isinstance(error, ToolFailure):
-        return {"failure": {"code": error.code, "message": _describe(error), "details": error.details}}
+        details = None if error.details is None else _encode(error.details)
+        return {"failure": {"code": error.code, "message": _describe(error), "details": details}}
     code = "MESH.HANDLER_FAILED" if isinstance(error, MeshError) else "MESH.HANDLER_PANICKED"
     return {"failure": {"code": code, "message": _describe(error)}}
 

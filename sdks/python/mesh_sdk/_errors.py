@@ -1,5 +1,7 @@
 """The exceptions that the broker raises, and those that handlers raise."""
 
+import json
+from contextlib import suppress
 from typing import Any
 
 
@@ -72,7 +74,10 @@ _CLASSES: dict[str, type[MeshError]] = {
 def from_response(error: dict[str, Any]) -> MeshError:
     """Converts a JSON-RPC error object."""
     if failure := error["data"].get("failure"):
-        cause = ToolFailure(failure["code"], failure["message"], failure.get("details"))
+        cause = ToolFailure(failure["code"], failure["message"])
+        # Another module wrote the details, and may have exceeded the limits of Python's parser.
+        with suppress(ValueError, RecursionError):
+            cause.details = json.loads(failure["details"] or "null")
         return ToolFailedError(error["message"], cause)
     kind = error["data"]["kind"]
     return _CLASSES.get(kind, MeshError)(kind, error["message"])

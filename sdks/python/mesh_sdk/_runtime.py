@@ -3,11 +3,12 @@
 import asyncio
 import itertools
 import json
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from ._errors import MeshError, RuntimeExitedError, TooLargeError, from_response
+from ._errors import MeshError, RuntimeExitedError, TimedOutError, TooLargeError, from_response
 
 MAX_LINE_BYTES = 8 << 20
 # The limit for unanswered publishes, and for calls. The runtime then never has to stop reading.
@@ -24,6 +25,7 @@ Message = dict[str, Any]
 class Runtime:
     def __init__(self, program: str, process: asyncio.subprocess.Process) -> None:
         assert process.stdin and process.stdout
+        self._loop = asyncio.get_running_loop()
         self._program = program
         self._process = process
         self._stdin = process.stdin
@@ -32,6 +34,8 @@ class Runtime:
         self._pending: dict[int, asyncio.Future[Any]] = {}
         # Separate windows keep slow calls from delaying events.
         self._windows = {"publish": asyncio.Semaphore(WINDOW), "request": asyncio.Semaphore(WINDOW)}
+        # The responses of the publishes that have been started.
+        self.unconfirmed: set[asyncio.Future[Any]] = set()
         # Why no more requests can be sent.
         self._ended: MeshError | None = None
 
@@ -68,18 +72,23 @@ class Runtime:
                 self._process.kill()
         finally:
             self._ended = self._ended or RuntimeExitedError("runtime", reason)
-            self._stdin.close()
             while self._pending:
                 self._pending.popitem()[1].set_result(self._ended)
         return self._ended
 
     async def request(self, method: str, params: Message) -> Any:
+        if asyncio.get_running_loop() is not self._loop:
+            # The caller is on another thread, such as that of a plain function's handler.
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.request(method, params), self._loop))
         # The response is a result or a MeshError, because a cancelled caller never retrieves it.
-        response = asyncio.get_running_loop().create_future()
-        if window := self._windows.get(method):
-            await window.acquire()
-            response.add_done_callback(lambda _: window.release())
+        response = self._loop.create_future()
+        if method == "publish":
+            self.unconfirmed.add(response)
+            response.add_done_callback(self.unconfirmed.discard)
         try:
+            if window := self._windows.get(method):
+                await self._acquire(window, params)
+                response.add_done_callback(lambda _: window.release())
             request_id = next(self._ids)
             self._write({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
         except BaseException:
@@ -100,6 +109,25 @@ class Runtime:
         """Ends the runtime's input, which makes it exit."""
         self._ended = self._ended or MeshError("closed", "the broker is closed")
         self._stdin.close()
+
+    def detach_after_fork(self) -> None:
+        """Drops a forked child's copy of the runtime's input, which would keep that from ending."""
+        if not self._stdin.is_closing():
+            with open(os.devnull, "wb") as null:
+                os.dup2(null.fileno(), self._stdin.get_extra_info("pipe").fileno())
+
+    async def _acquire(self, window: asyncio.Semaphore, params: Message) -> None:
+        """Waits for room in a window. The wait counts towards the request's timeout, if it has one."""
+        if not window.locked() or "timeoutMs" not in params:
+            await window.acquire()
+            return
+        deadline = self._loop.time() + params["timeoutMs"] / 1000
+        try:
+            async with asyncio.timeout_at(deadline):
+                await window.acquire()
+        except TimeoutError:
+            raise TimedOutError("timed_out", "the call timed out while it waited for earlier calls") from None
+        params["timeoutMs"] = max(int((deadline - self._loop.time()) * 1000), 0)
 
     def _write(self, message: Message) -> None:
         if self._ended:

@@ -31,7 +31,7 @@ class Event:
     """The data as it was sent."""
     id: str
     module: str
-    """The emitting module. The broker guarantees it if `sender_verified`."""
+    """The emitting module. A broker with permissions guarantees it if `sender_verified`."""
     sender_verified: bool
     """False only for a legacy module on RabbitMQ."""
     name: str

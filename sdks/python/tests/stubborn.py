@@ -2,13 +2,21 @@
 
 import asyncio
 import time
+from collections.abc import Awaitable
 from contextlib import suppress
 
 from mesh_sdk import Event, connect
 
 
-async def handle(event: Event) -> None:
+def handle(event: Event) -> Awaitable[None]:
+    """Starts in a thread, and continues on the event loop."""
     print(f"{event.data}: attempt {event.attempt}{', interrupted' if event.interrupted else ''}", flush=True)
+    if event.data == "background" and not event.interrupted:
+        time.sleep(3600)
+    return wait(event)
+
+
+async def wait(event: Event) -> None:
     if event.interrupted:
         return
     if event.data == "cancellable":

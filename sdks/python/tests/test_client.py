@@ -1,8 +1,10 @@
 """What the conformance suite does not cover. These tests need a broker in MESH_URL, and `mesh`."""
 
 import asyncio
+import multiprocessing
 import os
 import queue
+import signal
 import subprocess
 import time
 import unittest
@@ -15,6 +17,7 @@ from mesh_sdk import (
     MeshError,
     Retry,
     RuntimeExitedError,
+    TimedOutError,
     ToolCall,
     ToolFailedError,
     ToolFailure,
@@ -113,6 +116,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             steps.put(f"start {event.attempt}")
             if event.attempt == 1:
                 time.sleep(1)
+                asyncio.run(broker.health())
                 steps.put("end")
 
         await broker.subscribe(f"{broker.module}.a", handle)
@@ -120,13 +124,52 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
         first_steps = [await asyncio.to_thread(steps.get, timeout=60) for _ in range(3)]
         self.assertEqual(first_steps, ["start 1", "end", "start 2"])
 
-    async def test_more_publishes_than_fit_in_the_window_succeed(self) -> None:
+    async def test_close_waits_for_more_publishes_than_fit_in_the_window(self) -> None:
         broker, _ = await self.start()
-        published = await asyncio.gather(*(broker.publish("a", number) for number in range(1500)))
-        self.assertEqual(len({it.id for it in published}), 1500)
-        await broker.close()
+        published = asyncio.gather(*(broker.publish("a", number) for number in range(1500)))
+        await broker.close(60)
+        self.assertEqual(len({it.id for it in await published}), 1500)
         with self.assertRaisesRegex(MeshError, "the broker is closed"):
             await broker.publish("a", 0)
+
+    async def test_timeout_of_a_call_includes_its_wait_for_earlier_calls(self) -> None:
+        broker, peer = await self.start()
+        await peer.handle("t", hang)
+        calls = [broker.request(f"{peer.module}.t", None, timeout=3600) for _ in range(256)]
+        earlier = asyncio.gather(*calls, return_exceptions=True)
+        await broker.health()
+        with self.assertRaises(TimedOutError):
+            await asyncio.wait_for(broker.request(f"{peer.module}.t", None, timeout=0.01), 60)
+        await broker.close(0)
+        await earlier
+
+    async def test_handler_that_closes_the_broker_is_not_cancelled(self) -> None:
+        broker, peer = await self.start()
+        await peer.handle("t", lambda _: peer.close())
+        self.assertIsNone(await broker.request(f"{peer.module}.t", None))
+        await peer.run()
+
+    async def test_forked_child_neither_starts_nor_blocks_the_shutdown(self) -> None:
+        broker, _ = await self.start()
+        running = asyncio.create_task(broker.run())
+        await broker.health()
+        fork = multiprocessing.get_context("fork")
+        started = fork.Barrier(3)
+
+        def idle() -> None:
+            started.wait()
+            time.sleep(120)
+
+        children = [fork.Process(target=idle, daemon=True) for _ in range(2)]
+        for child in children:
+            child.start()
+            self.addCleanup(child.kill)
+        started.wait()
+        children[0].terminate()
+        children[0].join(60)
+        self.assertEqual(children[0].exitcode, -signal.SIGTERM)
+        self.assertTrue((await broker.health()).healthy)
+        await asyncio.wait_for(asyncio.gather(broker.close(), running), 60)
 
     async def test_runtimes_death_fails_pending_calls_and_cancels_handlers(self) -> None:
         broker, peer = await self.start()

@@ -2,10 +2,11 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
 import { MeshError, Reject, Retry, ToolFailure } from "./errors.js";
-import { Runtime, Window } from "./runtime.js";
+import { MAX_TIMER_MS, Runtime, Window, withCallerStack } from "./runtime.js";
 
 export { MeshError, Reject, Retry, ToolFailure };
 
@@ -14,6 +15,8 @@ export { MeshError, Reject, Retry, ToolFailure };
 
 const PROTOCOL = 1;
 const DEFAULT_GRACE_MS = 10_000;
+const DEFAULT_REQUEST_MS = 30_000;
+const DEFAULT_CLOSE_MS = 8000;
 const MAX_ERROR_LENGTH = 4096;
 
 export class RawJson {
@@ -81,7 +84,8 @@ class Broker {
 
   /** @type {api.Broker["publish"]} */
   async publish(event, data, { id, schema, context } = {}) {
-    const confirmed = this.#send("publish", { event, body: encode(data), id, schema }, context);
+    const params = { event, body: encode(data), id, schema };
+    const confirmed = this.#send("publish", () => params, context);
     this.#unconfirmed.add(confirmed);
     try {
       return await confirmed;
@@ -109,9 +113,10 @@ class Broker {
   }
 
   /** @type {api.Broker["requestJson"]} */
-  async requestJson(tool, input, { timeoutMs, context } = {}) {
-    const params = { tool, body: encode(input), timeoutMs: millis(timeoutMs) };
-    return (await this.#send("request", params, context)).body;
+  async requestJson(tool, input, { timeoutMs = DEFAULT_REQUEST_MS, context } = {}) {
+    const body = encode(input);
+    const params = (waitedMs = 0) => ({ tool, body, timeoutMs: millis(timeoutMs - waitedMs) });
+    return (await this.#send("request", params, context, timeoutMs)).body;
   }
 
   /** @type {api.Broker["handle"]} */
@@ -135,14 +140,19 @@ class Broker {
   }
 
   /** @type {api.Broker["close"]} */
-  close({ timeoutMs } = {}) {
+  async close({ timeoutMs = DEFAULT_CLOSE_MS } = {}) {
     this.#closing ??= (async () => {
-      await Promise.allSettled(this.#unconfirmed);
+      // Publishes that have been started get their share of the timeout first.
+      const start = performance.now();
+      const expired = sleep(Math.min(timeoutMs, MAX_TIMER_MS), null, { ref: false });
+      await Promise.race([Promise.allSettled(this.#unconfirmed), expired]);
+      const remainingMs = millis(timeoutMs - (performance.now() - start));
       // This fails only if the runtime has died, which `closed` reports.
-      await this.#runtime.request("close", { timeoutMs: millis(timeoutMs) }).catch(() => {});
+      await this.#runtime.request("close", { timeoutMs: remainingMs }).catch(() => {});
       await this.#runtime.end();
     })();
-    return untilAborted(this.#closing, this.#activeSignal());
+    // Closing waits for the handlers, so a handler cannot wait for it.
+    if (this.#activeSignal() === undefined) await this.#closing;
   }
 
   /** @param {(received: any) => unknown} handler */
@@ -161,18 +171,19 @@ class Broker {
    * Sends a request with the context of the calling handler, unless that is cancelled.
    *
    * @param {"publish" | "request"} method
-   * @param {object} params
+   * @param {(waitedMs: number) => object} params Called once there is room in the window.
    * @param {api.Context | undefined} explicit
+   * @param {number} [maxWaitMs]
    */
-  #send(method, params, explicit) {
+  #send(method, params, explicit, maxWaitMs) {
     const inherited = this.#currentRun.getStore()?.context;
     const context = explicit ? { ...inherited, ...explicit } : inherited;
     const signal = this.#activeSignal();
-    const response = this.#windows[method].send(() => {
+    const response = this.#windows[method].send(maxWaitMs, (waitedMs) => {
       signal?.throwIfAborted();
-      return this.#runtime.request(method, { ...params, context });
+      return this.#runtime.request(method, { ...params(waitedMs), context });
     });
-    return untilAborted(response, signal);
+    return withCallerStack(untilAborted(response, signal));
   }
 
   /** @param {import("./runtime.js").Message} message */
@@ -232,7 +243,7 @@ function eventFailure(error) {
 /** @param {unknown} error */
 function toolFailure(error) {
   if (error instanceof ToolFailure) {
-    return { failure: { code: error.code, message: describe(error), details: error.details } };
+    return { failure: { code: error.code, message: describe(error), details: error.details === undefined ? null : encode(error.details) } };
   }
   const code = error instanceof MeshError ? "MESH.HANDLER_FAILED" : "MESH.HANDLER_PANICKED";
   return { failure: { code, message: describe(error) } };
@@ -256,6 +267,7 @@ function describe(error) {
 function encode(value) {
   if (value instanceof RawJson) return value.text;
   try {
+    if (value instanceof Promise) throw new Error("it is a promise; await it first");
     const json = JSON.stringify(value ?? null);
     // A replacer is slow, so it is used only if there is a `null` to explain.
     return json.includes("null") ? JSON.stringify(value ?? null, refuseNonFinite) : json;
@@ -276,7 +288,7 @@ function refuseNonFinite(_, value) {
  * @param {number | undefined} duration
  */
 function millis(duration) {
-  return duration === undefined ? undefined : Math.ceil(Math.min(Math.max(duration, 0), 2 ** 32 - 1));
+  return duration === undefined ? undefined : Math.ceil(Math.min(Math.max(duration, 0), MAX_TIMER_MS));
 }
 
 /**

@@ -5,6 +5,8 @@ import { spawn } from "node:child_process";
 import { MeshError, ToolFailure } from "./errors.js";
 
 const MAX_LINE_BYTES = 8 << 20;
+/** Node.js fires a longer timer at once. */
+export const MAX_TIMER_MS = 2 ** 31 - 1;
 
 const INSTALL =
   "install it with `cargo install --locked --path crates/mesh-cli` in the mesh repository, " +
@@ -57,12 +59,13 @@ export class Runtime {
    * @returns {Promise<any>}
    */
   request(method, params) {
-    return new Promise((resolve, reject) => {
+    const response = new Promise((resolve, reject) => {
       if (this.#ended) throw this.#ended;
       const id = this.#nextId++;
       this.#write({ jsonrpc: "2.0", id, method, params });
       this.#pending.set(id, { resolve, reject });
     });
+    return withCallerStack(response);
   }
 
   /**
@@ -115,6 +118,7 @@ export class Runtime {
         message = JSON.parse(line);
       } catch {
         this.#ended ??= new MeshError("runtime", `\`${this.#child.spawnfile}\` is another program; ${INSTALL}`);
+        this.#child.stdout.destroy();
         this.#child.kill("SIGKILL");
         return;
       }
@@ -129,35 +133,77 @@ export class Runtime {
     this.#pending.delete(id);
     if (error === undefined) return caller?.resolve(result);
     const { kind, failure } = error.data;
-    const cause = failure && new ToolFailure(failure.code, failure.message, failure.details);
+    const cause = failure && new ToolFailure(failure.code, failure.message, JSON.parse(failure.details) ?? undefined);
     caller?.reject(new MeshError(kind, error.message, cause));
+  }
+}
+
+/**
+ * Makes the stack of a failure show the code that awaits it, instead of the code that read it.
+ *
+ * @template T
+ * @param {Promise<T>} response
+ */
+export async function withCallerStack(response) {
+  try {
+    return await response;
+  } catch (error) {
+    if (error instanceof MeshError) Error.captureStackTrace(error, withCallerStack);
+    throw error;
   }
 }
 
 /** Limits the number of unanswered requests, so that the runtime never has to stop reading. */
 export class Window {
   #free = 256;
-  /** @type {Map<number, (value?: unknown) => void>} The waiting senders, by their place in the queue. */
+  /** @type {Map<number, () => void>} The waiting senders, by their place in the queue. */
   #waiting = new Map();
   #first = 0;
+  #last = 0;
 
   /**
    * @template T
-   * @param {() => Promise<T>} request
+   * @param {number | undefined} maxWaitMs
+   * @param {(waitedMs: number) => Promise<T>} request
    */
-  async send(request) {
+  async send(maxWaitMs, request) {
+    let waitedMs = 0;
     if (this.#free > 0) this.#free--;
-    else await new Promise((resolve) => this.#waiting.set(this.#first + this.#waiting.size, resolve));
+    else waitedMs = await this.#wait(maxWaitMs);
     try {
-      return await request();
+      return await request(waitedMs);
     } finally {
-      const next = this.#waiting.get(this.#first);
-      if (next === undefined) {
-        this.#free++;
-      } else {
-        this.#waiting.delete(this.#first++);
-        next();
-      }
+      this.#release();
     }
+  }
+
+  /**
+   * @param {number | undefined} maxWaitMs
+   * @returns {Promise<number>}
+   */
+  #wait(maxWaitMs) {
+    const start = performance.now();
+    const place = this.#last++;
+    return new Promise((resolve, reject) => {
+      const giveUp = () => {
+        this.#waiting.delete(place);
+        reject(new MeshError("timed_out", "the call timed out while it waited for earlier calls"));
+      };
+      const timer = maxWaitMs === undefined ? undefined : setTimeout(giveUp, Math.min(maxWaitMs, MAX_TIMER_MS));
+      this.#waiting.set(place, () => {
+        clearTimeout(timer);
+        resolve(performance.now() - start);
+      });
+    });
+  }
+
+  /** Passes a slot on to the first sender that is still waiting. */
+  #release() {
+    while (this.#first < this.#last) {
+      const next = this.#waiting.get(this.#first);
+      this.#waiting.delete(this.#first++);
+      if (next) return next();
+    }
+    this.#free++;
   }
 }

@@ -36,8 +36,8 @@ test("a missing program is reported with the way to install it", async () => {
 
 test("an invalid payload fails only its own operation", async (t) => {
   const { broker, peer, tool } = await start(t);
-  for (const data of [NaN, 1n, "\ud800", () => {}]) {
-    await assert.rejects(broker.publish("a", data), { kind: "invalid" });
+  for (const data of [NaN, 1n, "\ud800", () => {}, Promise.resolve(1)]) {
+    await assert.rejects(broker.publish("a", data), { kind: "invalid", stack: /client\.test\.js/ });
   }
   for (const size of [1 << 20, 9 << 20]) {
     await assert.rejects(broker.publish("a", "x".repeat(size)), { kind: "too_large" });
@@ -81,9 +81,23 @@ test("a timeout interrupts the handler's own call, and Retry sets the delay", as
 test("close waits for more publishes than fit in the window", async (t) => {
   const { broker } = await start(t);
   const published = Promise.all(Array.from({ length: 1500 }, (_, number) => broker.publish("a", number)));
-  await broker.close();
+  await broker.close({ timeoutMs: 60_000 });
   assert.equal(new Set((await published).map(({ id }) => id)).size, 1500);
   await assert.rejects(broker.publish("a", 0), { kind: "closed" });
+});
+
+test("a call's timeout includes its wait for earlier calls", async (t) => {
+  const { broker, peer, tool } = await start(t);
+  await peer.handle("t", ({ signal }) => once(signal, "abort"));
+  for (let count = 0; count < 256; count++) broker.request(tool, null, { timeoutMs: 3_600_000 }).catch(() => {});
+  await assert.rejects(broker.request(tool, null, { timeoutMs: 10 }), { kind: "timed_out" });
+});
+
+test("a handler that closes the broker is not cancelled", async (t) => {
+  const { broker, peer, tool } = await start(t);
+  await peer.handle("t", () => peer.close().then(() => "done"));
+  assert.equal(await broker.request(tool, null), "done");
+  await peer.closed;
 });
 
 test("the runtime's death fails pending calls and cancels handlers", async (t) => {

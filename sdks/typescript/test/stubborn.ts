@@ -9,7 +9,7 @@ await broker.subscribe<string>("shop.placed", async ({ data, attempt, interrupte
   console.log(`${data}: attempt ${attempt}${interrupted ? ", interrupted" : ""}`);
   if (interrupted) return;
   if (data === "cancellable") await sleep(3_600_000, null, { signal });
-  if (data === "hanging") await sleep(3_600_000);
+  if (data === "hanging" || data === "background") await sleep(3_600_000);
   if (data === "blocking") Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);
 });
 console.log("ready");

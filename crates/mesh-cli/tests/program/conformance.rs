@@ -88,8 +88,8 @@ fn python_sdk_passes_two_capabilities_and_check_refuses_a_tool() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn python_sdk_passes_the_other_capabilities() {
+#[ignore = "full tier"]
+fn full_tier_driver_without_faults_passes_the_other_capabilities() {
     let output = run(0, python_suite(&[], &[DRIVER, "connection", "tools", "provisioning"]));
     assert_statuses(&output, ["passed", "not claimed", "passed", "passed"]);
 }
@@ -140,8 +140,8 @@ fn assert_caught(faults: &[Fault], options: &[&str], threads: usize) {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn each_fault_fails_its_case() {
+#[ignore = "full tier"]
+fn full_tier_each_immediate_fault_fails_its_case() {
     let (immediate, _) = faults("nats");
     assert_caught(&immediate, &[], 2);
 }

@@ -189,8 +189,8 @@ async fn follow_guide(sdk: Sdk) {
     bus.write("stock.toml", &sdk.guide("toml")[0]);
     let [interpreter, mut module] = sdk.program("guide");
     if matches!(sdk, Sdk::TypeScript) {
-        let mut install = npm("install --install-links --offline --no-audit --prefix .");
-        run(install.arg(sdk.source()).current_dir(&bus.dir));
+        run(npm("pack").arg(sdk.source()).current_dir(&bus.dir));
+        run(npm("install --no-audit --prefix . ./mesh-sdk-0.1.0.tgz").current_dir(&bus.dir));
         bus.write("stock.mjs", &fs::read_to_string(module).unwrap());
         module = "stock.mjs".into();
     }
@@ -224,32 +224,42 @@ async fn pass_conformance(sdk: Sdk) {
     }
 }
 
+#[derive(PartialEq)]
+enum Fault {
+    KillModule,
+    KillRuntime,
+    Timeout,
+}
+
 /// Ends a module during a handler in each possible way. Its successor must see the interruption.
 async fn interrupt_handlers(sdk: Sdk, bus: &Bus) {
     let manifest = |timeout| {
         let delivery = format!("delivery = {{ ordered = true, handler_timeout = '{timeout}' }}");
         format!("name = 'stock'\nversion = '1'\nconsumes = ['shop.placed']\n{delivery}")
     };
-    for (data, victim) in
-        [("cancellable", "module"), ("cancellable", "runtime"), ("hanging", ""), ("blocking", "")]
-    {
-        bus.write("stock.toml", &manifest(if victim.is_empty() { "1s" } else { "1h" }));
+    for (data, fault) in [
+        ("cancellable", Fault::KillModule),
+        ("cancellable", Fault::KillRuntime),
+        ("background", Fault::KillRuntime),
+        ("hanging", Fault::Timeout),
+        ("blocking", Fault::Timeout),
+    ] {
+        bus.write("stock.toml", &manifest(if fault == Fault::Timeout { "1s" } else { "1h" }));
         let mut first = bus.start(&sdk.program("stubborn")).await;
         bus.mesh(&format!("event publish shop.placed {data:?}"));
         bus.expect(&format!("{data}: attempt 1")).await;
-        match victim {
-            "module" => first.0.kill().unwrap(),
-            "runtime" => {
-                run(Command::new("pkill").args(["-KILL", "-P", &first.0.id().to_string()]));
+        let reason = match fault {
+            Fault::KillModule => {
+                first.0.kill().unwrap();
+                ""
             }
-            _ => {}
-        }
-        assert_ne!(first.wait().await, Some(0));
-        let reason = match victim {
-            "module" => "",
-            "runtime" => "`mesh runtime` has exited",
-            _ => "still running 500ms after it was cancelled",
+            Fault::KillRuntime => {
+                run(Command::new("pkill").args(["-KILL", "-P", &first.0.id().to_string()]));
+                "`mesh runtime` has exited"
+            }
+            Fault::Timeout => "still running 500ms after it was cancelled",
         };
+        assert_ne!(first.wait().await, Some(0));
         assert_contains(&bus.read("stderr"), reason);
         assert_eq!(bus.read("stdout").matches("attempt").count(), 1);
 
