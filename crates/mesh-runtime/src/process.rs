@@ -100,7 +100,7 @@ mod parent {
                     }
                     None => {}
                 }
-                std::future::pending().await
+                std::future::pending::<()>().await;
             };
             let exit = async {
                 while getppid() == self.0 {
@@ -127,7 +127,7 @@ mod parent {
         }
 
         pub(super) async fn supervise(&self, _: &crate::peer::Peer) {
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 }

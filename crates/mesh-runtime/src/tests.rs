@@ -245,7 +245,7 @@ async fn publish_with_a_context_continues_the_trace_and_repeats_its_id_on_a_retr
     const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-";
     let mut client = Client::new().await.subscribed().await;
     let (sender, mut reserved) = mpsc::channel(4);
-    let forward = move |event| std::future::ready(Ok(sender.try_send(event).unwrap()));
+    let forward = move |event| std::future::ready(sender.try_send(event).map_err(Into::into));
     client.shop.subscribe("stock.reserved", forward).await.unwrap();
     let trace = TraceContext::read([("traceparent", &*format!("{TRACE}00f067aa0ba902b7-01"))]);
     let placed = OutgoingEvent::try_from("placed").unwrap().trace_context(trace);
