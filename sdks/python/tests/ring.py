@@ -28,7 +28,7 @@ def log(record: object) -> None:
 
 async def handle(event: Event) -> None:
     started = now()
-    number = event.data
+    stream, number = event.data
     if event.name == "invalid":
         raise Reject("invalid on purpose")
     is_failing = event.name == "flaky" and number // SECOND % 4 == 0 and started < number + 5 * SECOND
@@ -36,7 +36,6 @@ async def handle(event: Event) -> None:
         raise Retry("too early", 1)
     if event.name == "slow":
         await asyncio.sleep(2)
-    stream = f"{event.module}.{event.name}"
     log({"Handled": {"stream": stream, "number": number, "interrupted": event.interrupted, "started": started}})
 
 
@@ -57,7 +56,7 @@ class Module:
         stream = f"{CONFIG['name']}.tick"
         number = now()
         try:
-            published = await self.broker.publish("tick", number, id=f"{stream}-{number}")
+            published = await self.broker.publish("tick", [stream, number], id=f"{stream}-{number}")
         except MeshError as error:
             return log({"PublishFailed": str(error)})
         backend = "Nats" if published.sequence else "RabbitMq"
@@ -87,8 +86,7 @@ class Module:
 async def main() -> None:
     async with await connect(f"modules/{CONFIG['name']}.toml") as broker:
         await broker.handle("double", double)
-        # The events have no members, so they all have the same key.
-        ordered_by = "/key" if CONFIG["ordered"] else None
+        ordered_by = "/0" if CONFIG["ordered"] else None
         await broker.subscribe_all(Subscription(pattern, handle, ordered_by) for pattern in CONFIG["consumes"])
 
         module = Module(broker)

@@ -19,20 +19,20 @@ function log(record: unknown) {
   appendFileSync(`logs/${config.name}.jsonl`, JSON.stringify([now(), record]) + "\n");
 }
 
-async function handle({ module, name, data: number, interrupted }: ReceivedEvent<number>) {
+async function handle({ name, data: [stream, number], interrupted }: ReceivedEvent<[string, number]>) {
   const started = now();
   if (name === "invalid") throw new Reject("invalid on purpose");
   const isFailing = name === "flaky" && Math.floor(number / SECOND) % 4 === 0 && started < number + 5 * SECOND;
   if (isFailing) throw new Retry("too early", 1000);
   if (name === "slow") await sleep(2000);
-  log({ Handled: { stream: `${module}.${name}`, number, interrupted, started } });
+  log({ Handled: { stream, number, interrupted, started } });
 }
 
 async function publishTick() {
   if (!existsSync("traffic")) return log("Idle");
   const stream = `${config.name}.tick`;
   const number = now();
-  await broker.publish("tick", number, { id: `${stream}-${number}` }).then(
+  await broker.publish("tick", [stream, number], { id: `${stream}-${number}` }).then(
     ({ sequence }) => log({ Published: { stream, number, backend: sequence ? "Nats" : "RabbitMq", started: number } }),
     (error) => log({ PublishFailed: String(error) }),
   );
@@ -57,8 +57,7 @@ async function repeat(intervalMs: number, step: () => Promise<void>) {
 }
 
 await broker.handle<[number, Duration]>("double", ({ input: [number, delay] }) => sleep(millis(delay), number * 2));
-// The events have no members, so they all have the same key.
-const orderedBy = config.ordered ? "/key" : undefined;
+const orderedBy = config.ordered ? "/0" : undefined;
 await broker.subscribeAll(config.consumes.map((pattern: string) => ({ pattern, handler: handle, orderedBy })));
 
 process.on("SIGTERM", () => (isRunning = false));

@@ -1,4 +1,6 @@
 //! The program that every module runs. It uses the SDK's defaults and knows nothing of a cutover.
+//!
+//! An event's data is `[stream, number]`, and the stream is its ordering key.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -102,7 +104,7 @@ pub async fn run_module() -> bool {
         module.broker.subscribe_all(module.handlers()).await.unwrap();
     }
     if module.config.name == "shop" {
-        module.broker.publish("invalid", &0).await.unwrap();
+        module.broker.publish("invalid", &("shop.invalid", 0)).await.unwrap();
     }
 
     let running = watch::Sender::new(true);
@@ -147,10 +149,10 @@ struct Module {
 impl Module {
     fn handlers(self: &Arc<Self>) -> Handlers {
         let mut handlers = Handlers::new();
-        for stream in self.config.consumes.clone() {
+        for stream in &self.config.consumes {
             let mut options = SubscribeOptions::try_from(stream.as_str()).unwrap();
             if self.config.ordered {
-                options = options.ordered_by(move |_| stream.clone());
+                options = options.ordered_by_pointer("/0".parse().unwrap());
             }
             let module = Arc::clone(self);
             handlers = handlers.on(options, move |event| Arc::clone(&module).handle(event));
@@ -162,7 +164,8 @@ impl Module {
         let (stream, started) = (format!("{}.{event}", self.config.name), now());
         // A handler that runs again publishes its follow-up event with the same ID.
         let id = format!("{stream}-{number}").parse().unwrap();
-        let result = self.broker.publish(OutgoingEvent::try_from(event)?.id(id), &number).await;
+        let data = (&stream, number);
+        let result = self.broker.publish(OutgoingEvent::try_from(event)?.id(id), &data).await;
         self.log.write(&match &result {
             Ok(published) => {
                 let backend = published.sequence.map_or(Backend::RabbitMq, |_| Backend::Nats);
@@ -175,8 +178,7 @@ impl Module {
 
     async fn handle(self: Arc<Self>, event: ReceivedEvent) -> Result<(), HandlerError> {
         let started = now();
-        let stream = format!("{}.{}", event.module, event.name);
-        let number = event.decode::<u64>()?;
+        let (stream, number) = event.decode::<(String, u64)>()?;
         match event.name.as_str() {
             "invalid" => return Err(HandlerError::reject("invalid on purpose")),
             "flaky" if is_failing(number) => {
