@@ -15,7 +15,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// These examples need a broker, and have their own tests.
-const BROKER_EXAMPLES: [&str; 4] = ["any_broker", "deploy", "embed_in_axum", "quickstart"];
+const BROKER_EXAMPLES: [&str; 5] =
+    ["any_broker", "deploy", "embed_in_axum", "quickstart", "rabbitmq_bridge"];
 
 fn file_stems(directory: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(Path::new(PACKAGE).join(directory)).unwrap();
@@ -37,7 +38,7 @@ fn binary(name: &str) -> PathBuf {
         .expect("the examples are not built: run `cargo test -p mesh-examples` without `--test`")
 }
 
-fn example(name: &str) -> Command {
+pub(crate) fn example(name: &str) -> Command {
     let mut command = Command::new(binary(name));
     command.env_remove("MESH_CREDENTIAL").stdin(Stdio::null());
     command
