@@ -3,6 +3,7 @@
 
 mod dependencies;
 mod embedding;
+mod from_rabbitmq;
 mod output;
 mod routing;
 mod snippets;
