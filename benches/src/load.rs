@@ -46,7 +46,9 @@ pub(crate) trait Client: Send + Sync {
     async fn publish(&self, order: &Order) -> Result;
 
     /// Calls a tool that returns its argument.
-    async fn call(&self, order: &Order) -> Result<Order>;
+    async fn call(&self, _: &Order) -> Result<Order> {
+        Err("this client has no tool".into())
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use mesh_sdk::memory::InMemoryMesh;
 use mesh_tests::amqp::{account, credential, definitions_for, password};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
-use mesh_tests::servers::{Certificate, install};
+use mesh_tests::servers::{Certificate, PostgresServer, install};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::process::Command;
@@ -23,7 +23,7 @@ use tokio::sync::OnceCell;
 
 use crate::clients::sdk::{Connector, Ring, pair};
 use crate::clients::service::Services;
-use crate::clients::{amqp, nats};
+use crate::clients::{amqp, nats, postgres};
 use crate::load::{Client, Sample, Workload};
 use crate::project::{Project, manifest, mesh_binary};
 use crate::usage::Process;
@@ -32,7 +32,7 @@ use crate::{Result, plot};
 const SAMPLE_DURATION: Duration = Duration::from_secs(2);
 
 /// The rows of the table. The first client of each group is the reference for its ratios.
-const GROUPS: [(Backend, Workload, &[Variant]); 8] = {
+const GROUPS: [(Backend, Workload, &[Variant]); 9] = {
     use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript};
     const EVENTS: &[Variant] =
         &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript];
@@ -45,6 +45,7 @@ const GROUPS: [(Backend, Workload, &[Variant]); 8] = {
         (Backend::Nats { fsync: true }, Workload::Calls, CALLS),
         (Backend::RabbitMq, Workload::Events, EVENTS),
         (Backend::RabbitMq, Workload::Calls, CALLS),
+        (Backend::Postgres, Workload::Events, &[HandWritten, Service]),
         (Backend::Memory, Workload::Events, &[SdkMemory, SdkSqlite, Service]),
     ]
 };
@@ -58,6 +59,8 @@ enum Backend {
         fsync: bool,
     },
     RabbitMq,
+    /// PostgreSQL with default settings, and nats-server without fsync.
+    Postgres,
     Memory,
 }
 
@@ -77,6 +80,7 @@ fn group_name(backend: Backend, workload: Workload) -> String {
         Backend::Nats { fsync: true } => "NATS, fsync",
         Backend::Nats { fsync: false } => "NATS, sync every 2 min",
         Backend::RabbitMq => "RabbitMQ",
+        Backend::Postgres => "PostgreSQL inbox and outbox",
         Backend::Memory => "In memory",
     };
     format!("{broker}: {}", if workload == Workload::Events { "events" } else { "calls" })
@@ -104,6 +108,8 @@ pub(crate) struct Job {
     dir: PathBuf,
     /// The broker's URL, for clients other than the SDK.
     url: String,
+    /// The URL of PostgreSQL.
+    database: String,
     broker: Option<Process>,
 }
 
@@ -182,7 +188,8 @@ async fn sample_in_child(
 ) -> Result<Sample> {
     let dir = tempfile::tempdir()?;
     let (path, url) = (dir.path().to_owned(), String::new());
-    let mut job = Job { backend, workload, variant, dir: path, url, broker: None };
+    let mut job =
+        Job { backend, workload, variant, dir: path, url, database: String::new(), broker: None };
     match backend {
         Backend::MeshUp => {
             let project = Project::ring(2)?;
@@ -200,6 +207,15 @@ async fn sample_in_child(
             let url = |user: &str| server.url_for(user, &password(user), "mesh");
             job.write_credentials(server.certificate(), url)?;
             (job.url, job.broker) = (url(amqp::USER), server.pid().map(Process));
+            job.spawn().await
+        }
+        Backend::Postgres => {
+            install::ensure_postgres()?;
+            let database = PostgresServer::launch().await?;
+            let server = start_nats(&job, false).await?;
+            job.url = format!("tls://{}", server.address());
+            job.database = database.url();
+            job.broker = server.pid().map(Process);
             job.spawn().await
         }
         Backend::Memory => job.spawn().await,
@@ -278,6 +294,13 @@ pub(crate) async fn sample(job: Job) -> Result {
 
     let memory_mesh;
     let client: Arc<dyn Client> = match (job.variant, job.backend) {
+        (Variant::HandWritten, Backend::Postgres) => {
+            Arc::new(postgres::HandWritten::start(&job.url, &job.database).await?)
+        }
+        (_, Backend::Postgres) => {
+            let connector = Connector::Credentials(&job.dir);
+            Arc::new(postgres::Services::start(&connector, &job.database).await?)
+        }
         (Variant::HandWritten, Backend::RabbitMq) => Arc::new(amqp::Amqp::start(&job.url).await?),
         (Variant::HandWritten, _) => Arc::new(nats::Nats::start(&job.url).await?),
         #[cfg(feature = "ruststream")]

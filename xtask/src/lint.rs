@@ -15,7 +15,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("mesh-policy", &["tokio", "rand", "mesh-bus"]),
     // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
     ("mesh-bus", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
-    ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem"]),
+    ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "sqlx"]),
+    ("mesh-postgres", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "rusqlite"]),
     ("mesh-runtime", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem"]),
     ("mesh-cutover", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),

@@ -5,6 +5,7 @@
 
 pub(crate) mod amqp;
 pub(crate) mod nats;
+pub(crate) mod postgres;
 #[cfg(feature = "ruststream")]
 pub(crate) mod ruststream;
 pub(crate) mod sdk;

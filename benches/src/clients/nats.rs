@@ -12,7 +12,7 @@ use super::{
 use crate::Result;
 use crate::load::{Client, Order};
 
-const EVENT: Subject = Subject::from_static("mesh.events.m0.placed");
+pub(super) const EVENT: Subject = Subject::from_static("mesh.events.m0.placed");
 pub(super) const TOOL: &str = "mesh.tools.m1.echo";
 
 pub(crate) struct Nats {
@@ -57,14 +57,23 @@ fn headers(list: &[Header<'_>]) -> HeaderMap {
     headers
 }
 
+/// Publishes an event, and waits until the broker has stored it.
+pub(super) async fn append(
+    jetstream: &jetstream::Context,
+    subject: Subject,
+    id: String,
+    payload: Vec<u8>,
+) -> Result {
+    let mut headers = headers(&event_headers(&id));
+    headers.insert(async_nats::header::NATS_MESSAGE_ID, id);
+    jetstream.publish_with_headers(subject, headers, payload.into()).await?.await?;
+    Ok(())
+}
+
 #[async_trait]
 impl Client for Nats {
     async fn publish(&self, order: &Order) -> Result {
-        let (id, payload) = (random_id(), serde_json::to_vec(order)?);
-        let mut headers = headers(&event_headers(&id));
-        headers.insert(async_nats::header::NATS_MESSAGE_ID, id);
-        self.jetstream.publish_with_headers(EVENT, headers, payload.into()).await?.await?;
-        Ok(())
+        append(&self.jetstream, EVENT, random_id(), serde_json::to_vec(order)?).await
     }
 
     async fn call(&self, order: &Order) -> Result<Order> {

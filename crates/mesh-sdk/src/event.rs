@@ -68,6 +68,7 @@ enum Action {
     Retry { delay: Option<Duration> },
     Reject,
     Cancel,
+    AwaitStore,
 }
 
 impl HandlerError {
@@ -102,6 +103,18 @@ impl HandlerError {
         Self { message: "the handler was cancelled".to_owned(), action: Action::Cancel }
     }
 
+    /// Reports that the database which holds the [deduplication store](crate::BrokerBuilder::dedup_store)
+    /// is unavailable. The event is held without using an attempt, and runs again, marked as
+    /// [interrupted](ReceivedEvent::interrupted), after a second or once the store has recovered.
+    #[must_use]
+    pub fn store_unavailable(message: impl Into<String>) -> Self {
+        Self { message: message.into(), action: Action::AwaitStore }
+    }
+
+    pub(crate) fn is_store_unavailable(&self) -> bool {
+        self.action == Action::AwaitStore
+    }
+
     pub(crate) fn is_cancelled(&self) -> bool {
         self.action == Action::Cancel
     }
@@ -116,7 +129,7 @@ impl HandlerError {
     pub(crate) fn delay(&self) -> Option<Duration> {
         match self.action {
             Action::Retry { delay } => delay,
-            Action::Reject | Action::Cancel => None,
+            Action::Reject | Action::Cancel | Action::AwaitStore => None,
         }
     }
 }

@@ -192,6 +192,15 @@ impl<S: Has<Events>> Broker<S> {
         Ok(Published { id, sequence: appended?.sequence })
     }
 
+    /// Returns the cause and the trace that an event would have if this task published it now. An
+    /// outbox stores them, for [`OutgoingEvent::caused_by`] and [`OutgoingEvent::trace_context`].
+    #[must_use]
+    pub fn current_context(&self) -> HandlerContext {
+        let HandlerContext { cause, trace } = HandlerContext::current();
+        let trace = self.0.observer.outgoing_trace(None, trace, &tracing::Span::current());
+        HandlerContext { cause, trace }
+    }
+
     /// Appends with retries, which the broker deduplicates by `random_id`.
     async fn append(
         &self,

@@ -32,6 +32,8 @@ use crate::worker::{Release, Slot};
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether another process has finished its run of the same event.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The minimum delay after [`HandlerError::store_unavailable`].
+const POSTPONEMENT: Duration = Duration::from_secs(1);
 /// An event is dead-lettered after this many interruptions. Only its last run is alone, so that a
 /// single kill does not slow down the next process.
 const MAX_INTERRUPTIONS: u32 = 3;
@@ -185,15 +187,18 @@ impl Runner {
         }
         let run = RunKey { key, replay };
         let mut history = RunHistory::default();
-        loop {
+        let (attempt, error) = loop {
             self.acquire_permit(&history, task).await?;
             match self.begin(&run, &history, task.slot).await? {
-                DedupStatus::Started => break,
+                DedupStatus::Started => {}
                 DedupStatus::Processed => {
                     handler.labels.increment(observe::DUPLICATES);
                     return Ok(HandlerState::Processed);
                 }
-                DedupStatus::Running => task.wait(self.clock.sleep(POLL_INTERVAL)).await?,
+                DedupStatus::Running => {
+                    task.wait(self.clock.sleep(POLL_INTERVAL)).await?;
+                    continue;
+                }
                 DedupStatus::Changed(current) => {
                     history = current;
                     if let Some(reason) = self.final_failure(&history) {
@@ -204,16 +209,23 @@ impl Runner {
                     if !delay.is_zero() {
                         self.wait_for_retry(delay, task).await?;
                     }
+                    continue;
                 }
             }
-        }
 
-        let attempt = history.failures.saturating_add(1);
-        let interrupted = history.interruptions > 0 || history.cancelled;
-        let event = ReceivedEvent { attempt, interrupted, ..event.clone() };
-        let Err(error) = self.call_handler(handler, event).await else {
-            self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
-            return Ok(HandlerState::Processed);
+            let attempt = history.failures.saturating_add(1);
+            let interrupted = history.interruptions > 0 || history.cancelled;
+            let event = ReceivedEvent { attempt, interrupted, ..event.clone() };
+            match self.call_handler(handler, event).await {
+                Ok(()) => {
+                    self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
+                    return Ok(HandlerState::Processed);
+                }
+                Err(error) if error.is_store_unavailable() => {
+                    self.postpone(&run, &error, task).await?;
+                }
+                Err(error) => break (attempt, error),
+            }
         };
         if error.is_cancelled() && task.slot.is_stopping() {
             // The run stays unfinished, like one that is aborted at the deadline of `close`.
@@ -231,6 +243,20 @@ impl Runner {
         self.finish(&run, &outcome, task.slot).await;
         let failure = history.after(outcome).and_then(|history| self.final_failure(&history));
         Ok(failure.map_or(HandlerState::Retry { delay, error }, HandlerState::Failed))
+    }
+
+    /// Ends a run without using an attempt, and holds the event before the next one.
+    async fn postpone(
+        &self,
+        run: &RunKey,
+        error: &HandlerError,
+        task: &mut Task<'_>,
+    ) -> Result<(), Release> {
+        tracing::warn!(consumer = %self.consumer, error = %Printable(&error.to_string()),
+            "holding an event until its handler's database recovers");
+        self.finish(run, &RunOutcome::Cancelled, task.slot).await;
+        let _awaiting_store = self.awaiting_store.enter();
+        task.wait(self.clock.sleep(POSTPONEMENT)).await
     }
 
     /// Counts a retry that waits in the broker.

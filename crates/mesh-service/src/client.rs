@@ -1,4 +1,4 @@
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::Error;
+use crate::extension::Extension;
 use crate::message::{Event, Tool};
 
 /// Publishes events and calls tools from outside a handler. Clones share one connection.
@@ -24,14 +25,19 @@ struct Inner {
     /// The declared events by [`Event::NAME`].
     emits: HashMap<String, EventName>,
     calls: HashSet<String>,
+    extensions: Vec<Arc<dyn Extension>>,
 }
 
 impl Client {
-    pub(crate) fn new(broker: Broker, manifest: &ModuleManifest) -> Self {
+    pub(crate) fn new(
+        broker: Broker,
+        manifest: &ModuleManifest,
+        extensions: Vec<Arc<dyn Extension>>,
+    ) -> Self {
         let with_name = |event: &EventName| (format!("{}.{event}", manifest.name), event.clone());
         let emits = manifest.emits.iter().map(with_name).collect();
         let calls = manifest.calls.iter().map(ToString::to_string).collect();
-        Self(Arc::new(Inner { broker, emits, calls }))
+        Self(Arc::new(Inner { broker, emits, calls, extensions }))
     }
 
     /// Publishes an event with a new ID, and waits until the broker has stored it.
@@ -72,12 +78,34 @@ impl Client {
     ///
     /// ```
     /// # fn run(client: mesh_service::Client) {
-    /// let is_ready = client.broker().health().is_healthy();
+    /// let is_connected = client.broker().health().is_connected();
     /// # }
     /// ```
     #[must_use]
     pub fn broker(&self) -> &Broker {
         &self.0.broker
+    }
+
+    /// Returns whether the [broker](mesh_sdk::Health::is_healthy) and every [`Extension`] are healthy.
+    ///
+    /// ```
+    /// # fn run(client: mesh_service::Client) {
+    /// let status = if client.is_healthy() { 200 } else { 503 };
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn is_healthy(&self) -> bool {
+        self.broker().health().is_healthy() && self.extensions().all(Extension::is_healthy)
+    }
+
+    /// Returns the service's first [extension](crate::Service::extension) of type `T`.
+    #[must_use]
+    pub fn extension<T: Extension>(&self) -> Option<&T> {
+        self.extensions().find_map(|extension| <dyn Any>::downcast_ref(extension))
+    }
+
+    pub(crate) fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
+        self.0.extensions.iter().map(Arc::as_ref)
     }
 
     pub(crate) fn request<T: Tool>(&self) -> Result<ToolRequest, Error> {

@@ -32,7 +32,7 @@ static RECORDER: LazyLock<Option<PrometheusHandle>> = LazyLock::new(|| {
 /// | Path | Response |
 /// |---|---|
 /// | `/livez` | 200 |
-/// | `/readyz` | 200 while the service is [healthy](mesh_sdk::Health::is_healthy), otherwise 503 |
+/// | `/readyz` | 200 while the service is [healthy](crate::Client::is_healthy), otherwise 503 |
 /// | `/metrics` | Prometheus metrics, or 404 if the application has its own `metrics` recorder |
 #[derive(Debug)]
 pub struct Endpoints {

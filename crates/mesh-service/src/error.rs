@@ -160,6 +160,8 @@ enum Outcome {
     RetryAfter(String, Duration),
     #[error("{0}")]
     Reply(ToolFailure),
+    #[error("{0}")]
+    StoreUnavailable(String),
 }
 
 impl Failure {
@@ -173,6 +175,13 @@ impl Failure {
     #[must_use]
     pub fn retry_after(message: impl Into<String>, delay: Duration) -> Self {
         Self(Outcome::RetryAfter(message.into(), delay))
+    }
+
+    /// Holds the event without using an attempt, because the database that also holds the
+    /// [deduplication store](crate::Service::dedup_store) is unavailable.
+    #[must_use]
+    pub fn store_unavailable(message: impl Into<String>) -> Self {
+        Self(Outcome::StoreUnavailable(message.into()))
     }
 
     /// Fails a tool call with a machine-readable code, such as `UNKNOWN_ARTICLE`. In an event
@@ -198,6 +207,7 @@ pub(crate) fn to_handler_error(error: &BoxError) -> HandlerError {
     match find_outcome(&**error) {
         Some(Outcome::Reject(_)) => HandlerError::reject(message),
         Some(Outcome::RetryAfter(_, delay)) => HandlerError::retry_after(message, *delay),
+        Some(Outcome::StoreUnavailable(_)) => HandlerError::store_unavailable(message),
         Some(Outcome::Reply(_)) | None => HandlerError::retry(message),
     }
 }

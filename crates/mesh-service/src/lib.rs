@@ -8,6 +8,7 @@ mod context;
 mod endpoints;
 mod error;
 mod event_ids;
+mod extension;
 mod manifest;
 mod message;
 #[cfg(any(feature = "nats", feature = "amqp"))]
@@ -20,6 +21,7 @@ pub use context::{Context, Request};
 #[cfg(feature = "http")]
 pub use endpoints::Endpoints;
 pub use error::{Error, Failure, Result};
+pub use extension::Extension;
 /// Re-export of `mesh-sdk`, the untyped client beneath a service.
 pub use mesh_sdk as sdk;
 pub use mesh_sdk::RetryPolicy;

@@ -10,11 +10,12 @@ use mesh_core::credential::Credential;
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::Connection;
 use mesh_sdk::provision::Provisions;
-use mesh_sdk::{Broker, ConnectError, Endpoint, credential_path};
+use mesh_sdk::{ConnectError, Endpoint, credential_path};
 use mesh_transport_util::{credential_error, read_credential_file};
 use tokio::task::JoinSet;
 use tracing_subscriber::EnvFilter;
 
+use crate::client::Client;
 use crate::error::Error;
 use crate::service::Service;
 use crate::start::{Handle, IfUnavailable};
@@ -66,18 +67,19 @@ impl Service {
             std::process::exit(0);
         }
         let mut tasks = JoinSet::new();
-        let started = Arc::new(OnceLock::<Broker>::new());
+        let started = Arc::new(OnceLock::<Client>::new());
         #[cfg(feature = "http")]
         if let Some(address) = &self.options.http {
             let started = Arc::clone(&started);
-            let is_ready = move || started.get().is_some_and(|broker| broker.health().is_healthy());
+            let is_ready = move || started.get().is_some_and(Client::is_healthy);
             tasks.spawn(crate::Endpoints::bind(address).await?.serve(is_ready));
         }
 
-        let connection = connect(&manifest, IfUnavailable::Wait, &mut tasks).await?;
+        let store = if self.options.dedup_store.is_some() { Store::Own } else { Store::Default };
+        let connection = connect_with(&manifest, store, IfUnavailable::Wait, &mut tasks).await?;
         let mut handle = self.register(connection, IfUnavailable::Wait).await?;
         handle.tasks = tasks;
-        started.get_or_init(|| handle.client().broker().clone());
+        started.get_or_init(|| handle.client().clone());
         tracing::info!(module = %manifest.name, "started");
         Ok(handle)
     }
@@ -114,10 +116,28 @@ pub async fn connect(
     if_unavailable: IfUnavailable,
     tasks: &mut JoinSet<()>,
 ) -> Result<Connection, Error> {
+    connect_with(manifest, Store::Default, if_unavailable, tasks).await
+}
+
+/// Whether a service needs the default deduplication store, or brings its own.
+enum Store {
+    Default,
+    Own,
+}
+
+async fn connect_with(
+    manifest: &ModuleManifest,
+    store: Store,
+    if_unavailable: IfUnavailable,
+    tasks: &mut JoinSet<()>,
+) -> Result<Connection, Error> {
     // Even an empty variable counts: a deployment that lost its credential must not use the URL.
     if env::var_os("MESH_CREDENTIAL").is_some() {
         let path = credential_path()?;
-        return if_unavailable.run(|| mesh_sdk::connect(&path)).await;
+        return match store {
+            Store::Default => if_unavailable.run(|| mesh_sdk::connect(&path)).await,
+            Store::Own => if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await,
+        };
     }
 
     let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
@@ -129,7 +149,12 @@ pub async fn connect(
     tasks.spawn(registration.maintain());
 
     let module = endpoint.into_standalone(standalone::module(&manifest.name));
-    if_unavailable.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
+    match store {
+        Store::Default => {
+            if_unavailable.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
+        }
+        Store::Own => if_unavailable.run(|| mesh_sdk::connect_endpoint(module.clone())).await,
+    }
 }
 
 /// Logs to standard error, unless a `tracing` subscriber is installed. [`Service::run`] calls this.

@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mesh_core::json::JsonText;
 use mesh_core::manifest::ModuleManifest;
+use mesh_core::store::DedupStore;
 use mesh_sdk::provision::{ProvideError, Provider, Provisioner};
 use mesh_sdk::{Broker, BrokerBuilder, ReceivedEvent, RetryPolicy};
 use serde::Serialize;
@@ -20,6 +21,7 @@ use tower::{BoxError, Layer, ServiceExt as _};
 
 use crate::context::{Context, Message, Request};
 use crate::error::{Error, Failure, Result};
+use crate::extension::Extension;
 use crate::manifest::{self, Declarations, Section, json_string, tool_section};
 use crate::message::{Event, Tool};
 
@@ -78,6 +80,8 @@ pub(crate) enum Kind {
 pub(crate) struct Options {
     pub(crate) layers: Vec<Box<dyn Fn(Route) -> Route + Send + Sync>>,
     pub(crate) configure: Vec<Box<dyn FnOnce(BrokerBuilder) -> BrokerBuilder + Send + Sync>>,
+    pub(crate) dedup_store: Option<Arc<dyn DedupStore>>,
+    pub(crate) extensions: Vec<Arc<dyn Extension>>,
     pub(crate) provider: Option<ServeProvider>,
     pub(crate) shutdown_timeout: Option<Duration>,
     #[cfg(feature = "http")]
@@ -330,7 +334,7 @@ impl<S: Send + Sync + 'static> Service<S> {
         self
     }
 
-    /// Changes settings of this process, such as its concurrency or its deduplication store.
+    /// Changes settings of this process, such as its concurrency.
     ///
     /// ```
     /// # use mesh_service::Service;
@@ -341,6 +345,32 @@ impl<S: Send + Sync + 'static> Service<S> {
         configure: impl FnOnce(BrokerBuilder) -> BrokerBuilder + Send + Sync + 'static,
     ) -> Self {
         self.options.configure.push(Box::new(configure));
+        self
+    }
+
+    /// Records handler runs in `store`. The default SQLite file is then not opened.
+    ///
+    /// ```
+    /// # use {mesh_service::{Service, sdk::core::store::DedupStore}, std::sync::Arc};
+    /// # fn define(store: Arc<dyn DedupStore>) -> Service {
+    /// Service::new("stock").dedup_store(store)
+    /// # }
+    /// ```
+    pub fn dedup_store(mut self, store: Arc<dyn DedupStore>) -> Self {
+        self.options.dedup_store = Some(store);
+        self
+    }
+
+    /// Adds a component that starts and stops with the service.
+    ///
+    /// ```
+    /// # use mesh_service::{Extension, Service};
+    /// # fn define(relay: impl Extension) -> Service {
+    /// Service::new("stock").extension(relay)
+    /// # }
+    /// ```
+    pub fn extension(mut self, extension: impl Extension) -> Self {
+        self.options.extensions.push(Arc::new(extension));
         self
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use mesh_core::port::{Connection, ErrorKind};
 use mesh_core::subject::Filter;
 use mesh_core::text::{Printable, error_chain};
@@ -14,9 +15,11 @@ use tower::{ServiceExt as _, service_fn};
 use crate::client::Client;
 use crate::context::{Context, Message, Request, Run};
 use crate::error::{Error, to_handler_error, to_tool_failure};
+use crate::extension::Extension;
 use crate::service::{Entry, Kind, Route, Service};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
 
 /// A running service. Dropping the handle starts a shutdown without waiting for it.
@@ -27,6 +30,7 @@ pub struct Handle {
     shutdown_timeout: Duration,
     /// Maintenance and the HTTP endpoints, which outlive the handlers.
     pub(crate) tasks: JoinSet<()>,
+    extension_tasks: JoinSet<()>,
 }
 
 impl Handle {
@@ -40,10 +44,16 @@ impl Handle {
     /// [shutdown timeout](Service::shutdown_timeout), and disconnects. See
     /// [`start`](Service::start) for an example.
     pub async fn shutdown(mut self) -> ShutdownReport {
+        let flushes = Vec::from_iter(self.client.extensions().map(Extension::flush));
+        if !flushes.is_empty() {
+            // The next process completes what is left.
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, join_all(flushes)).await;
+        }
         let report = self.client.broker().close(self.shutdown_timeout).await;
         if report.lost > 0 || report.timed_out {
             tracing::warn!(?report, "the broker did not confirm everything before the shutdown");
         }
+        self.extension_tasks.shutdown().await;
         self.tasks.shutdown().await;
         report
     }
@@ -131,12 +141,18 @@ impl Service {
     ) -> Result<Handle, Error> {
         let manifest = self.manifest()?;
         let mut builder = Broker::builder(connection).manifest(&manifest);
+        if let Some(store) = self.options.dedup_store.take() {
+            builder = builder.dedup_store(store);
+        }
         for configure in self.options.configure.drain(..) {
             builder = configure(builder);
         }
+        let extensions = std::mem::take(&mut self.options.extensions);
+        let client = Client::new(builder.build()?, &manifest, extensions);
         // From here on, an error or a cancellation closes the broker by dropping the handle.
         let handle = Handle {
-            client: Client::new(builder.build()?, &manifest),
+            extension_tasks: client.extensions().map(|it| it.start(&client)).collect(),
+            client,
             shutdown_timeout: self.options.shutdown_timeout.unwrap_or(SHUTDOWN_TIMEOUT),
             tasks: JoinSet::new(),
         };

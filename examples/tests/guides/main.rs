@@ -5,6 +5,7 @@ mod dependencies;
 mod embedding;
 mod from_rabbitmq;
 mod output;
+mod postgres;
 mod routing;
 mod snippets;
 mod testing;

@@ -52,6 +52,11 @@ fn embedding() {
 }
 
 #[test]
+fn postgres() {
+    assert_snippets("postgres.md", &["tests/guides/postgres.rs"]);
+}
+
+#[test]
 fn testing_your_mesh() {
     let sources = [
         "examples/property_test_routing/main.rs",

@@ -1,8 +1,8 @@
-//! Usage: `with-brokers [--oldest] COMMAND...`
+//! Usage: `with-brokers [--oldest | --oldest-nats] COMMAND...`
 //!
 //! Installs missing brokers, starts one RabbitMQ node for all test binaries to share, and runs the
 //! command with an empty `MESH_STATE` directory. With `--oldest`, the command uses the oldest
-//! supported RabbitMQ.
+//! supported RabbitMQ, and with `--oldest-nats`, the oldest supported nats-server.
 #![expect(clippy::print_stderr, reason = "a command-line program")]
 
 use std::env;
@@ -24,15 +24,22 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     let arguments: Vec<_> = env::args_os().skip(1).collect();
     let mut arguments = arguments.into_iter().peekable();
     let oldest = arguments.next_if(|argument| argument == "--oldest").is_some();
-    let program = arguments.next().ok_or("usage: with-brokers [--oldest] COMMAND...")?;
+    let oldest_nats = arguments.next_if(|argument| argument == "--oldest-nats").is_some();
+    let program =
+        arguments.next().ok_or("usage: with-brokers [--oldest | --oldest-nats] COMMAND...")?;
 
-    let nats = install::ensure_nats_server()?;
+    let nats = if oldest_nats {
+        install::install_nats_server(install::NATS_OLDEST)?
+    } else {
+        install::ensure_nats_server()?
+    };
     let rabbitmq = if oldest {
         RabbitInstallation::install(install::RABBITMQ_OLDEST)?
     } else {
         install::ensure_rabbitmq()?
     };
     let python = install::ensure_python()?;
+    install::ensure_postgres()?;
 
     eprintln!("using {} and RabbitMQ {}", nats.display(), rabbitmq.version);
     let sbin = rabbitmq.root.join("sbin");

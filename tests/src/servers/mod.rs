@@ -6,13 +6,15 @@ pub(crate) mod http;
 pub mod install;
 pub mod nats;
 mod port;
+mod postgres;
 pub(crate) mod process;
 mod proxy;
 pub mod rabbit;
 mod tls;
 
-pub use certificate::{Certificate, Validity};
+pub use certificate::{Authority, Certificate, Validity};
 pub use error::ServerError;
 pub use port::Port;
+pub use postgres::PostgresServer;
 pub use proxy::{Direction, Proxy};
 pub use tls::acceptor;

@@ -2,6 +2,7 @@
 
 mod cases;
 mod context;
+pub mod dedup;
 pub mod differential;
 mod harness;
 pub mod kv;

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_conformance::adapter::dedup::key;
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore as _, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
+    DedupStatus, DedupStore as _, RunFailure, RunHistory, RunOutcome, StoreError,
 };
 use mesh_core::time::Timestamp;
 use mesh_testkit::clock::ManualClock;
-use mesh_testkit::fixtures::{filter, module_name};
 use tempfile::TempDir;
 
 use crate::{DedupLimits, Store, StoreOptions};
@@ -56,16 +56,6 @@ impl Fixture {
     }
 }
 
-fn key(event: impl std::fmt::Display) -> RunKey {
-    let key = DedupKey {
-        consumer: "n1_audit".parse().unwrap(),
-        handler: filter("mail.>"),
-        module: module_name("mail"),
-        event: event.to_string().parse().unwrap(),
-    };
-    RunKey { key, replay: None }
-}
-
 /// Starts the first run of `event`.
 async fn begin(store: &Store, event: impl std::fmt::Display) -> Result<DedupStatus, StoreError> {
     store.begin(&key(event), &RunHistory::default()).await
@@ -102,10 +92,6 @@ fn unknown() -> DedupStatus {
 /// The [`status`] of an event whose only run was cancelled.
 fn cancelled() -> DedupStatus {
     DedupStatus::Changed(RunHistory { cancelled: true, ..RunHistory::default() })
-}
-
-fn interrupted(interruptions: u32) -> RunHistory {
-    RunHistory { interruptions, ..RunHistory::default() }
 }
 
 fn failure() -> RunOutcome {

@@ -11,6 +11,7 @@ use mesh_core::event::Event;
 use mesh_core::topology::StreamName;
 use mesh_sdk::Broker;
 use mesh_tests::amqp::assert_contains;
+use mesh_tests::servers::PostgresServer;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use serde_json::json;
 
@@ -76,6 +77,17 @@ async fn only_the_crashing_event_is_dead_lettered(kind: Kind) {
     let reason =
         if kind == Kind::Nats { DeadLetterReason::Crashed } else { DeadLetterReason::Terminated };
     assert_eq!(letters[0].reason, reason);
+}
+
+on_servers!(postgres_isolates_a_crashing_event_without_a_volume);
+async fn postgres_isolates_a_crashing_event_without_a_volume(kind: Kind) {
+    let database = PostgresServer::launch().await.unwrap();
+    let mut fixture = Fixture::start(kind, Setup::default()).await;
+    fixture.publish(501, 0, crash_first).await;
+    let postgres = Some(database.address());
+    fixture.spawn(Options { own_store: true, postgres, ..Options::default() });
+    fixture.finish(501, &[0]).await;
+    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (3, vec![]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

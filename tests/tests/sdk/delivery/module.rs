@@ -2,11 +2,13 @@
 
 use std::fs::OpenOptions;
 use std::io::{Read as _, Write as _};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_postgres::PostgresStore;
 use mesh_sdk::{
     Broker, ConnectError, HandlerError, MemoryDedupStore, ReceivedEvent, SubscribeError,
     SubscribeOptions,
@@ -55,6 +57,8 @@ pub(super) struct Options {
     pub(super) memory_store: bool,
     /// Whether the process has a store of its own, like a new container.
     pub(super) own_store: bool,
+    /// The PostgreSQL server that holds the store.
+    pub(super) postgres: Option<SocketAddr>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -122,6 +126,11 @@ async fn run() {
     let mut builder = Broker::builder(connection).manifest(&manifest(&text));
     if options.memory_store {
         builder = builder.dedup_store(Arc::new(MemoryDedupStore::new(clock)));
+    }
+    if let Some(address) = options.postgres {
+        let pool = sqlx::PgPool::connect(&format!("postgres://postgres@{address}")).await.unwrap();
+        let store = PostgresStore::open(&pool, &mesh_postgres::Options::default()).await.unwrap();
+        builder = builder.dedup_store(Arc::new(store));
     }
     if let Some(timeout) = options.handler_timeout {
         builder = builder.handler_timeout(timeout);

@@ -35,7 +35,7 @@ const ROUND_TRIP: [(&str, Backend); 8] = [
 /// The ordered modules of the smallest mesh.
 const ORDERED: [&str; 4] = ["shop", "stock", "mail", "ledger"];
 
-static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
+pub(super) static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
 /// Starts a command and returns it, still running, once it reports a step that `is_wanted`.
 async fn run_until(

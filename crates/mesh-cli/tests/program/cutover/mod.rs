@@ -1,6 +1,7 @@
 //! `mesh cutover` on real brokers, under traffic from module processes.
 
 mod full_tier;
+mod transfers;
 
 use std::fs;
 

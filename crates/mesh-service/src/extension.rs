@@ -1,0 +1,23 @@
+use std::any::Any;
+use std::fmt::Debug;
+
+use futures_util::future::BoxFuture;
+
+use crate::client::Client;
+
+/// A component that starts and stops with a service, such as the outbox relay of `mesh-postgres`.
+///
+/// [`Service::extension`](crate::Service::extension) adds one, and handlers find it with
+/// [`Client::extension`].
+pub trait Extension: Any + Debug + Send + Sync {
+    /// Returns the background task. It is spawned before the handlers are registered, and aborted
+    /// when the service has stopped.
+    fn start(&self, client: &Client) -> BoxFuture<'static, ()>;
+
+    /// Completes pending work at the start of a [shutdown](crate::Handle::shutdown), while the
+    /// service is still connected. It is cancelled after one second.
+    fn flush(&self) -> BoxFuture<'_, ()>;
+
+    /// Returns whether the component works. The service is [healthy](Client::is_healthy) only then.
+    fn is_healthy(&self) -> bool;
+}

@@ -1,0 +1,114 @@
+//! The services in `docs/postgres.md`.
+
+use mesh_postgres::{Outbox, Transaction, inbox};
+use mesh_service::{Event, Failure, Result, Service};
+use serde::{Deserialize, Serialize};
+use sqlx::PgPool;
+
+#[derive(Serialize, Deserialize)]
+struct OrderPlaced {
+    id: i64,
+    article: String,
+}
+
+impl Event for OrderPlaced {
+    const NAME: &str = "shop.order.placed";
+}
+
+#[derive(Serialize, Deserialize)]
+struct Reserved {
+    order: i64,
+}
+
+impl Event for Reserved {
+    const NAME: &str = "stock.reserved";
+}
+
+async fn reserve(tx: &mut Transaction, order: OrderPlaced) -> Result {
+    let take = sqlx::query("UPDATE shelf SET count = count - 1 WHERE article = $1 AND count > 0");
+    if take.bind(&order.article).execute(tx.connection()).await?.rows_affected() == 0 {
+        return Err(Failure::reject(format!("{} is sold out", order.article)).into());
+    }
+    tx.publish(order.id, &Reserved { order: order.id })?;
+    Ok(())
+}
+
+#[tokio::main]
+async fn main() -> Result {
+    let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+    let stock = Service::new("stock").on(inbox(reserve)).emits::<Reserved>();
+    let (stock, _outbox) = mesh_postgres::attach(stock, &pool).await?;
+    Ok(stock.run().await?)
+}
+
+async fn place_order(pool: &PgPool, outbox: &Outbox, order: OrderPlaced) -> Result {
+    let mut tx = pool.begin().await?;
+    sqlx::query("INSERT INTO orders VALUES ($1)").bind(order.id).execute(&mut *tx).await?;
+    outbox.publish(&mut tx, order.id, &order).await?;
+    Ok(tx.commit().await?)
+}
+
+async fn retry_refused(outbox: &Outbox) -> Result {
+    for event in outbox.refused().await? {
+        outbox.retry(&event.id).await?;
+    }
+    Ok(())
+}
+
+/// Places an order if the test below has started this process.
+#[tokio::test]
+async fn shop_process() -> Result {
+    let Ok(url) = std::env::var("MESH_TEST_GUIDE_DATABASE") else { return Ok(()) };
+    let pool = PgPool::connect(&url).await?;
+    let shop = Service::new("shop").emits::<OrderPlaced>();
+    let (shop, outbox) = mesh_postgres::attach(shop, &pool).await?;
+    let shop = shop.start().await?;
+    place_order(&pool, &outbox, OrderPlaced { id: 7, article: "lamp".into() }).await?;
+    retry_refused(&outbox).await?;
+    shop.shutdown().await;
+    assert_eq!(outbox.backlog().await?.events, 0, "a shutdown flushes the outbox");
+    Ok(())
+}
+
+/// Runs `main` if the test below has started this process.
+#[test]
+fn stock_process() -> Result {
+    if std::env::var_os("MESH_TEST_GUIDE_DATABASE").is_some() { main() } else { Ok(()) }
+}
+
+#[tokio::test]
+async fn order_is_reserved_on_a_stock_broker() -> Result {
+    use mesh_tests::servers::PostgresServer;
+    use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+    use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+    let database = PostgresServer::launch().await?;
+    let nats = NatsServer::launch(NatsConfig::new().jetstream()).await?;
+    let pool = PgPool::connect(&database.url()).await?;
+    let schema = "CREATE TABLE orders (id bigint);
+        CREATE TABLE shelf AS SELECT 'lamp' AS article, 3 AS count";
+    sqlx::raw_sql(schema).execute(&pool).await?;
+    let process = |test: &str| {
+        let mut command = tokio::process::Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", test, "--nocapture"]).stdout(std::process::Stdio::null());
+        command.envs(["DATABASE_URL", "MESH_TEST_GUIDE_DATABASE"].map(|it| (it, database.url())));
+        // No state directory is needed, so an unusable one does no harm.
+        command.env("MESH_URL", nats.url()).env("MESH_STATE", "/dev/null");
+        command.env_remove("MESH_CREDENTIAL").env_remove("RUST_LOG").kill_on_drop(true);
+        command
+    };
+
+    let mut stock =
+        process("postgres::stock_process").stderr(std::process::Stdio::piped()).spawn()?;
+    let mut log = BufReader::new(stock.stderr.take().unwrap()).lines();
+    while !log.next_line().await?.expect("stock has exited").contains("started") {}
+    assert!(process("postgres::shop_process").status().await?.success());
+    let is_done = "SELECT count = 2 AND NOT EXISTS (SELECT FROM _mesh.outbox) FROM shelf";
+    mesh_tests::amqp::wait(async {
+        while !sqlx::query_scalar::<_, bool>(is_done).fetch_one(&pool).await.unwrap() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    Ok(())
+}

@@ -1,0 +1,88 @@
+//! The deduplication store and the migrations.
+
+use futures_util::future::try_join_all;
+use mesh_conformance::adapter::dedup::{DedupHarness, key, status};
+use mesh_core::store::{DedupStatus, DedupStore, RunHistory, RunOutcome};
+use mesh_core::topology::StreamName;
+use mesh_postgres::{Options, PostgresStore};
+use mesh_tests::servers::Proxy;
+
+use super::*;
+
+struct Harness(PostgresServer);
+
+#[async_trait::async_trait]
+impl DedupHarness for Harness {
+    async fn create() -> Self {
+        Self(PostgresServer::launch().await.unwrap())
+    }
+
+    fn location(&self) -> String {
+        self.0.url()
+    }
+
+    async fn open(url: String) -> Arc<dyn DedupStore> {
+        Arc::new(open(&url).await)
+    }
+}
+
+mesh_conformance::dedup_tests!(Harness);
+
+async fn open(url: &str) -> PostgresStore {
+    PostgresStore::open(&PgPool::connect(url).await.unwrap(), &Options::default()).await.unwrap()
+}
+
+#[tokio::test]
+async fn concurrent_migrations_succeed_and_need_no_privileges_afterwards() {
+    let server = PostgresServer::launch().await.unwrap();
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    try_join_all((0..8).map(|_| mesh_postgres::migrate(&pool))).await.unwrap();
+    let grants = "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA _mesh TO app;
+        GRANT ALL ON ALL TABLES IN SCHEMA _mesh TO app";
+    sqlx::raw_sql(grants).execute(&pool).await.unwrap();
+    let store = open(&server.url().replace("postgres@", "app@")).await;
+    store.finish(&key(1), RunOutcome::Succeeded).await.unwrap();
+}
+
+#[tokio::test]
+async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
+    let mut server = PostgresServer::launch().await.unwrap();
+    let proxy = Proxy::start(server.address()).await.unwrap();
+    let owner = open(&format!("postgres://postgres@{}", proxy.address())).await;
+    let observer = open(&server.url()).await;
+    owner.begin(&key(1), &RunHistory::default()).await.unwrap();
+    // An outcome flushes the start to disk.
+    owner.finish(&key(2), RunOutcome::Succeeded).await.unwrap();
+
+    proxy.refuse(true).await.unwrap();
+    server.kill();
+    wait_until(|| !observer.is_connected() && !owner.is_connected()).await;
+    server.start().await.unwrap();
+    assert_eq!(status(&observer, 1).await, DedupStatus::Running);
+    assert_eq!(status(&open(&server.url()).await, 1).await, DedupStatus::Running);
+
+    proxy.refuse(false).await.unwrap();
+    assert_eq!(status(&owner, 1).await, DedupStatus::Changed(RunHistory::default()));
+    assert_eq!(status(&owner, 2).await, DedupStatus::Processed);
+}
+
+#[tokio::test]
+async fn records_outlive_events_and_dead_letters_and_are_then_pruned() {
+    let server = PostgresServer::launch().await.unwrap();
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    let topology = mesh(STOCK).topology().unwrap();
+    let age = |stream| topology.stream(stream).unwrap().max_age.unwrap();
+    let options = Options { max_event_age: age(StreamName::Events), ..Options::default() };
+    let store = PostgresStore::open(&pool, &options).await.unwrap();
+    try_join_all((0..2500).map(async |n| store.finish(&key(n), RunOutcome::Succeeded).await))
+        .await
+        .unwrap();
+    let days =
+        "SELECT (extract(epoch FROM min(expires_at) - now()) / 86400)::bigint FROM _mesh.runs";
+    let kept = Duration::from_hours(24 * count(&pool, days).await.unsigned_abs());
+    assert_eq!(kept, age(StreamName::Events) * 2 + age(StreamName::EventsDead));
+
+    sqlx::query("UPDATE _mesh.runs SET expires_at = now()").execute(&pool).await.unwrap();
+    store.finish(&key("new"), RunOutcome::Succeeded).await.unwrap();
+    wait_for_count(&pool, "SELECT count(*) FROM _mesh.runs", 1).await;
+}
