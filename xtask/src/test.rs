@@ -12,9 +12,28 @@ use crate::process::{cargo, cargo_tool, command, run, run_and_record};
 /// and compile the dependencies again.
 const CARGO_TEST: &str = "test --workspace --locked --no-fail-fast";
 
+/// Parts of the names of tests that do not apply to nats-server 2.12 (decision 13).
+const NOT_ON_OLDEST_NATS: &[&str] = &[
+    // These use RabbitMQ.
+    "amqp",
+    "rabbitmq",
+    // The supervisor requires 2.15.
+    "supervisor::",
+    "full_tier_reloads_lose_no_request_event_or_connection",
+    // The server does not reserve `$GR`, the old prefix of gateways between clusters.
+    "publish_with_reserved_reply_address_is_denied",
+    // The server has neither `feature_flags` nor `allow_batched`.
+    "failed_event_is_retried_with_both_ack_subject_formats",
+    "every_layout_admits_only_its_users_and_opens_no_other_listener",
+    "reports_and_fixes_each_stream_setting",
+    // The server accepts updates that these expect it to reject.
+    "reports_immutable_consumer_settings_and_fixes_the_rest",
+    "stream_with_discard_old_is_not_shrunk",
+];
+
 /// Runs the default tier, or the tests in it whose names contain one of `filters`.
 pub(crate) fn default(filters: &[&str]) -> Result {
-    let mut tests = tests(false, "")?;
+    let mut tests = tests("", "")?;
     // The default tier gates every change, so its property tests must be repeatable.
     if env::var_os("PROPTEST_RNG_SEED").is_none() {
         tests.env("PROPTEST_RNG_SEED", "1");
@@ -22,15 +41,19 @@ pub(crate) fn default(filters: &[&str]) -> Result {
     timed(tests.args(["--skip", "full_tier"]).args(filters))
 }
 
-/// Runs both tiers. Without `filters`, also checks the oldest RabbitMQ, features and dependencies.
+/// Runs both tiers. Without `filters`, also checks the oldest brokers, features and dependencies.
 pub(crate) fn full(filters: &[&str]) -> Result {
-    timed(tests(false, "")?.env("MESH_TEST_FULL", "1").args(filters))?;
+    timed(tests("", "")?.env("MESH_TEST_FULL", "1").args(filters))?;
     if !filters.is_empty() {
         return Ok(());
     }
     let broker_tests = "--test conformance --test amqp";
-    timed(tests(true, broker_tests)?.args(["--skip", "full_tier"]))?;
-    timed(tests(true, "--test program")?.arg("cutover::"))?;
+    timed(tests("--oldest", broker_tests)?.args(["--skip", "full_tier"]))?;
+    timed(tests("--oldest", "--test program")?.arg("cutover::"))?;
+    let skipped = NOT_ON_OLDEST_NATS.iter().flat_map(|name| ["--skip", name]);
+    let nats_tests = "--test conformance --test sdk --test nats --test control";
+    timed(tests("--oldest-nats", nats_tests)?.args(skipped.clone()))?;
+    timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))?;
 
     let each_feature = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
     run(&mut cargo_tool("hack", "0.6.45", each_feature)?)?;
@@ -42,13 +65,13 @@ pub(crate) fn full(filters: &[&str]) -> Result {
     Ok(())
 }
 
-/// Compiles the tests and returns a command that runs `targets` with brokers. Further arguments go
-/// to the test binaries.
-fn tests(oldest_brokers: bool, targets: &str) -> Result<Command> {
+/// Compiles the tests and returns a command that runs `targets` under `with-brokers`. Further
+/// arguments go to the test binaries.
+fn tests(broker_options: &str, targets: &str) -> Result<Command> {
     run(cargo(CARGO_TEST).arg("--no-run"))?;
     // Cargo has built `with-brokers` in the same directory as this program.
     let wrapper = env::current_exe()?.with_file_name("with-brokers");
-    let mut tests = command(wrapper, if oldest_brokers { "--oldest" } else { "" });
+    let mut tests = command(wrapper, broker_options);
     tests.arg(env!("CARGO")).args(CARGO_TEST.split(' ')).args(targets.split_whitespace());
     // Most broker tests wait on I/O, so they benefit from more threads than there are cores.
     let threads = std::thread::available_parallelism()?.get().max(6);

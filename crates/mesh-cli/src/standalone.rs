@@ -6,9 +6,9 @@ use std::time::Duration;
 use clap::Args;
 use mesh_bus::standalone::{self, Error};
 use mesh_core::identity::Principal;
-use mesh_core::port::Connection;
+use mesh_core::port::{Connection, ErrorKind};
 use mesh_deploy::{Project, error_chain, find_mesh_file};
-use mesh_sdk::Endpoint;
+use mesh_sdk::{ConnectError, Endpoint};
 
 use crate::args::MeshArgs;
 use crate::shell::{Failure, Shell};
@@ -87,8 +87,15 @@ impl Standalone {
     pub(crate) async fn connect(&self, principal: Principal) -> Result<Connection, Failure> {
         let connection =
             mesh_sdk::connect_endpoint(self.0.clone().into_standalone(principal)).await;
-        let hint = "check the URL and its login, and that the broker is running";
-        connection.map_err(|error| Failure::new(error_chain(&error), hint))
+        connection.map_err(|error| {
+            let hint = match &error {
+                ConnectError::Transport(cause) if cause.kind() == ErrorKind::Unsupported => {
+                    "upgrade the broker, or enable the feature that it lacks"
+                }
+                _ => "check the URL and its login, and that the broker is running",
+            };
+            Failure::new(error_chain(&error), hint)
+        })
     }
 
     /// Runs `operation` on a new controller's connection, and closes that.

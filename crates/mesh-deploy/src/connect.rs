@@ -69,6 +69,7 @@ pub fn explain(error: &ConnectError, credential: &Path) -> Error {
         }
         ConnectError::Transport(error) => match error.kind() {
             ErrorKind::Invalid => "check that the path is a readable, valid credential file",
+            ErrorKind::Unsupported => "upgrade the broker, or enable the feature that it lacks",
             ErrorKind::Denied => {
                 "check the certificate fingerprint, that the credential was not revoked or \
                      rotated, and that the broker has loaded the composed configuration"

@@ -16,7 +16,7 @@ use mesh_core::port::{
 };
 use mesh_core::time::Backoff;
 use mesh_core::topology::StreamName;
-use mesh_transport_util::{ConnectionSlot, SystemClock, deadline, supervise};
+use mesh_transport_util::{ConnectionSlot, NatsFeature, SystemClock, deadline, supervise};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -125,12 +125,16 @@ impl Handle {
             }
             result => result?,
         };
+        let serves_hosts = NatsFeature::Hosts.check(&session.info.version).is_ok();
+        let capabilities = Capability::ALL
+            .into_iter()
+            .filter(|capability| serves_hosts || *capability != Capability::NewestPerSubject);
         let shared = Arc::new(Shared {
             slot: ConnectionSlot::new(Arc::clone(&session)),
             principal: endpoint.principal,
             consumer: endpoint.consumer,
             clock: Arc::new(SystemClock::new()),
-            capabilities: Capabilities::new(limits(session.info.max_payload), Capability::ALL),
+            capabilities: Capabilities::new(limits(session.info.max_payload), capabilities),
             server_version: crate::error::sanitize(&session.info.version),
             is_clustered: session.info.cluster.is_some(),
             append_window: Semaphore::new(options.append_window.get()),

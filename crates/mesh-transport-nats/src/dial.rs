@@ -30,15 +30,6 @@ use crate::relay::filter::Filter;
 use crate::relay::{Listener, Relay, Socket, read_line};
 use crate::server_error::ServerError;
 
-/// A feature that requires a recent server, and the major and minor version that it requires.
-pub(crate) struct Requirement(&'static str, u64, u64);
-
-/// Consumers on older servers can lose unacknowledged events (decision 13).
-pub(crate) const CONSUMERS: Requirement = Requirement("durable consumers", 2, 15);
-/// Older servers ignore the settings for expiring entries.
-#[cfg(feature = "kv")]
-pub(crate) const BUCKETS: Requirement = Requirement("key-value buckets", 2, 11);
-
 /// The maximum number of cluster members that are remembered.
 const MAX_MEMBERS: usize = 32;
 /// The time that one of several servers has to accept a TCP connection.
@@ -254,26 +245,6 @@ async fn connect_once(options: ConnectOptions, server: &str) -> Result<Client, C
         ready(Some(ReconnectToServer { addr: addr.clone(), delay: Some(Duration::ZERO) }))
     });
     options.connect(pool.as_slice()).await
-}
-
-/// Checks that a server of version `text` meets the requirement.
-pub(crate) fn check_version(text: &str, requirement: &Requirement) -> Result<(), String> {
-    let Requirement(feature, min_major, min_minor) = *requirement;
-    let release = text.strip_prefix('v').unwrap_or(text).split('+').next().unwrap_or_default();
-    let (numbers, prerelease) =
-        release.split_once('-').map_or((release, false), |(n, _)| (n, true));
-    let numbers: Vec<_> = numbers.split('.').map(|number| number.parse::<u64>().ok()).collect();
-    let text = sanitize(text);
-    let [Some(major), Some(minor), Some(patch)] = numbers[..] else {
-        return Err(format!("cannot parse server version {text:?}"));
-    };
-    let (version, minimum) = ((major, minor, patch), (min_major, min_minor, 0));
-    if version < minimum || version == minimum && prerelease {
-        return Err(format!(
-            "the server is nats-server {text}; {feature} require {min_major}.{min_minor}.0 or newer"
-        ));
-    }
-    Ok(())
 }
 
 fn error(kind: ErrorKind, detail: impl Into<String>) -> TransportError {

@@ -13,7 +13,7 @@ use mesh_core::port::{
     AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
 };
 use mesh_core::topology::{Inbox, MeshSubject, StreamName, Topology};
-use mesh_transport_util::{closed_error, deadline};
+use mesh_transport_util::{NatsFeature, closed_error, deadline};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::Shared;
@@ -73,6 +73,11 @@ pub(crate) async fn append(
 ) -> Result<AppendAck, TransportError> {
     let subject = message.subject().as_str();
     let stream = MeshSubject::stream_for(message.subject());
+    if stream == Some(StreamName::Nodes) {
+        let supported = NatsFeature::Hosts.check(&shared.server_version);
+        supported
+            .map_err(|detail| error(ErrorKind::Unsupported, APPEND, subject).with_detail(detail))?;
+    }
     // Every message needs an ID so that the server can deduplicate retries.
     let id = options.id.as_ref().map_or_else(|| random_id().into(), |id| Cow::from(id.as_str()));
     let build = || {

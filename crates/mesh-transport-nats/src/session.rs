@@ -35,14 +35,14 @@ use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::deadline;
+use mesh_transport_util::{NatsFeature, deadline};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::convert::is_ack_subject;
-use crate::dial::{CONSUMERS, Dialer, check_version};
+use crate::dial::Dialer;
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::failover::Outages;
 use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
@@ -155,7 +155,8 @@ impl Session {
         &self,
         operation: Operation,
     ) -> Result<(), TransportError> {
-        check_version(&self.info.version, &CONSUMERS)
+        NatsFeature::Consumers
+            .check(&sanitize(&self.info.version))
             .map_err(|detail| error(ErrorKind::Unsupported, operation, "").with_detail(detail))
     }
 

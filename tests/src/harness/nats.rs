@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mesh_bus::Version;
 use mesh_bus::maintenance::Maintenance;
 use mesh_conformance::adapter::suite::{Harness, Hook, HookError, StartError, TestBroker};
 use mesh_core::credential::Login;
@@ -24,7 +25,8 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use crate::servers::ServerError;
-use crate::servers::nats::{Account, Layout, NatsConfig, NatsServer, User};
+use crate::servers::install::NATS_OLDEST;
+use crate::servers::nats::{Account, Layout, NatsConfig, NatsServer, User, find_program};
 
 /// The users with all permissions: one in EDGE (or the single account) and one in BUS.
 const UNRESTRICTED_USER: &str = "open";
@@ -40,7 +42,11 @@ pub enum NatsHarness {
 #[async_trait]
 impl Harness for NatsHarness {
     fn capabilities(&self) -> Vec<Capability> {
-        Capability::ALL.into()
+        let version = find_program().ok().and_then(|path| Version::from_program(&path).ok());
+        let is_oldest = version.is_some_and(|version| version.to_string() == NATS_OLDEST);
+        let mut capabilities = Vec::from(Capability::ALL);
+        capabilities.retain(|capability| !is_oldest || *capability != Capability::NewestPerSubject);
+        capabilities
     }
 
     fn supports(&self, hook: Hook) -> bool {

@@ -507,3 +507,39 @@ async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
     assert_eq!(kept.unwrap().unwrap().message.subject().as_str(), CLOSED);
     assert_eq!(bus.info("EVENTS/n1_log").await["num_pending"], 1);
 }
+
+/// On nats-server 2.12, these steps change the stream's creation time.
+#[tokio::test]
+async fn records_and_floors_survive_an_update_between_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    let apply = async |bus: &TestBus, max_bytes| {
+        let topology = topology(|events| events.max_bytes = max_bytes);
+        let genesis = Genesis::new(&topology).with_floors(FloorFile::new(dir.path().join("f")));
+        assert!(genesis.run(&bus.controller, Mode::Reconcile).await.is_converged());
+    };
+    let restart = async |bus: TestBus| {
+        bus.server.server().restart().await.unwrap();
+        TestBus::attach(bus.server).await
+    };
+    let bus = TestBus::empty().await;
+    apply(&bus, 8 << 20).await;
+    publish(&bus.connect("shop.n1").await, "kept").await.unwrap();
+    let consumer = mail_consumer().consumer;
+    let record = FailureRecord { consumer, sequence: 1, deliveries: 1, reason: None }.to_message();
+    let mail = bus.connect("mail.n1").await;
+    mail.streams().unwrap().append(record, AppendOptions::default()).await.unwrap();
+    let bus = restart(bus).await;
+    apply(&bus, 16 << 20).await;
+    let bus = restart(bus).await;
+
+    let admin = bus.controller.administration().unwrap();
+    admin.retire(&mail_consumer()).await.unwrap();
+    apply(&bus, 16 << 20).await;
+    assert_eq!(bus.receive(1).await, ["kept"]);
+    let task = Maintenance::new(bus.controller.clone(), topology(|_| ())).unwrap();
+    let letter = tokio::select! {
+        () = task.run() => panic!("maintenance stopped"),
+        letter = eventually(async || admin.read(EventsDead, Position::Sequence(1)).await.unwrap()) => letter,
+    };
+    assert_eq!(letter.message.payload().as_ref(), b"kept");
+}

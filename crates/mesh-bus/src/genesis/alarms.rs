@@ -223,7 +223,7 @@ pub(super) async fn trimming(
     let events = Log::inspect(admin, StreamName::Events).await?;
     let (mut alarms, mut floors) = (Vec::new(), Floors::new(events.created));
     if let Some(file) = genesis.floor_file(connection) {
-        match file.read(&events) {
+        match file.read(admin, &events).await {
             Ok(recorded) => floors = recorded,
             Err(error) => {
                 let hint = "EVENTS is not trimmed until the floor file can be read";

@@ -40,7 +40,11 @@ impl FloorFile {
     }
 
     /// Reads the records that apply to `events`.
-    pub(crate) fn read(&self, events: &Log) -> Result<Floors, TransportError> {
+    pub(crate) async fn read(
+        &self,
+        admin: &dyn Administration,
+        events: &Log,
+    ) -> Result<Floors, TransportError> {
         let empty = Floors::new(events.created);
         let bytes = match fs::read(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(empty),
@@ -50,7 +54,16 @@ impl FloorFile {
             let hint = "restore the file, or remove it to start missing consumers at new events";
             self.error("parse", &io::Error::other(format!("{error}; {hint}")))
         })?;
-        Ok(if floors.stream_created == events.created { floors } else { empty })
+        if floors.stream_created == events.created {
+            return Ok(floors);
+        }
+        // nats-server 2.12 can report a later creation time after a restart. An event from before
+        // that time proves that the stream is still the same.
+        let oldest = admin.read(StreamName::Events, Position::Next { from: 1, filter: None });
+        if oldest.await?.is_some_and(|oldest| oldest.time < events.created) {
+            return Ok(Floors { consumers: floors.consumers, ..empty });
+        }
+        Ok(empty)
     }
 
     /// Waits for exclusive access. An update must hold the lock from before its first request to

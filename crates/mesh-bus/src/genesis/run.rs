@@ -353,7 +353,7 @@ impl<'a> Genesis<'a> {
         let admin = &**connection.administration()?;
         let lock = file.lock(&**connection.clock()).await?;
         let events = Log::inspect(admin, StreamName::Events).await?;
-        let mut floors = file.read(&events)?;
+        let mut floors = file.read(admin, &events).await?;
         let listed = admin.ack_floors(StreamName::Events).await?;
         let mut known: BTreeSet<_> = listed.iter().filter_map(consumer_name).collect();
         for spec in event_consumers(self.topology) {
@@ -411,7 +411,7 @@ impl<'a> Genesis<'a> {
         {
             let lock = file.lock(&**connection.clock()).await?;
             let events = Log::inspect(admin, StreamName::Events).await?;
-            let mut floors = file.read(&events)?;
+            let mut floors = file.read(admin, &events).await?;
             floors.consumers.remove(&consumer.consumer);
             lock.write(&floors)?;
         }

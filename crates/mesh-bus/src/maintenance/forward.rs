@@ -172,7 +172,10 @@ impl Forwarder {
             return Ok(true);
         }
 
-        let is_stale = entry.time < events.created;
+        // nats-server 2.12 can report a later creation time after a restart. An event from before
+        // that time proves that the stream is still the same.
+        let is_same_stream = event.as_ref().is_some_and(|event| event.time < events.created);
+        let is_stale = entry.time < events.created && !is_same_stream;
         let event = event.filter(|_| !is_stale);
         let is_genuine = match &event {
             Some(_) if entry.subject.is_some() => true,

@@ -192,7 +192,7 @@ impl Maintenance {
         let floors = match &self.floors {
             // Genesis chooses a new consumer's start under the lock. A start that is not recorded
             // yet is therefore at or after `events.last`.
-            Some(file) => file.lock(self.clock()).await?.file.read(events)?,
+            Some(file) => file.lock(self.clock()).await?.file.read(&*self.admin, events).await?,
             None => Floors::new(events.created),
         };
         Ok(floors.with_missing(listed, &self.topology()))

@@ -54,7 +54,7 @@ impl Survey {
         let events = task.inspect(StreamName::Events).await?;
         let previous = self.previous.as_ref().map(|previous| previous.floors.clone());
         let mut floors = match (&lock, &previous) {
-            (Some(lock), _) => lock.file.read(&events)?,
+            (Some(lock), _) => lock.file.read(&*task.admin, &events).await?,
             (None, Some(floors)) if floors.stream_created == events.created => floors.clone(),
             (None, _) => Floors::new(events.created),
         };

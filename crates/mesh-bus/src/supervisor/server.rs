@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fmt, thread};
 
+use mesh_transport_util::NatsFeature;
 use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -65,7 +66,10 @@ impl Program {
         for path in candidates {
             // The server runs in the bus directory, where a relative path would name another file.
             let is_bare_name = path.components().eq([Component::Normal(path.as_os_str())]);
-            match Version::from_program(&path) {
+            // A running mesh can gain hosts at any time.
+            let serves_hosts =
+                |version: Version| version.0.check(NatsFeature::Hosts).map(|()| version);
+            match Version::from_program(&path).and_then(serves_hosts) {
                 Ok(version) if is_bare_name => return Ok(Self { path, version }),
                 Ok(version) => return Ok(Self { path: absolute(&path).unwrap_or(path), version }),
                 Err(reason) => rejected += &format!("\n  {}: {reason}", path.display()),

@@ -7,6 +7,7 @@ mod replicas;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod workarounds;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -176,9 +177,15 @@ impl<R: Requester> Administration for Admin<R> {
         &self,
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerState>, TransportError> {
-        let info = self.api.consumer_info(Operation::Inspect, consumer).await?;
-        Ok(info.map(|info| ConsumerState {
-            pending: info.num_pending,
+        let Some(info) = self.api.consumer_info(Operation::Inspect, consumer).await? else {
+            return Ok(None);
+        };
+        let mut pending = info.num_pending;
+        if pending == 0 && consumer.stream.is_pulled() && workarounds::are_needed(&info.config) {
+            pending = self.has_undelivered(consumer.stream, &info).await?.into();
+        }
+        Ok(Some(ConsumerState {
+            pending,
             in_flight: Some(info.num_ack_pending),
             redelivered: Some(info.num_redelivered),
             has_subscriber: Some(info.has_subscriber() && !info.paused),
@@ -252,6 +259,11 @@ impl<R: Requester> Administration for Admin<R> {
         // for 0.
         if through == 0 {
             return Ok(0);
+        }
+        if let Some(info) = self.api.stream_info(Operation::Purge, stream).await?
+            && workarounds::are_needed(&info.config)
+        {
+            return self.delete_each(stream, subject, through.min(info.state.last_seq)).await;
         }
         let endpoint = ResourceRef::Stream(stream).endpoint("PURGE");
         let body = Some(json!({ "filter": subject.as_str(), "seq": through.saturating_add(1) }));

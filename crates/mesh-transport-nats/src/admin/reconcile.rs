@@ -122,6 +122,11 @@ async fn update_stream<R: Requester>(
     {
         remove(&mut changes, MAX_PER_SUBJECT);
     }
+    // An older single server accepts a number of replicas that it cannot provide.
+    let is_single_server = info.cluster.as_ref().is_none_or(|cluster| cluster.name.is_none());
+    if spec.replicas > 1 && is_single_server && super::workarounds::are_needed(&info.config) {
+        remove(&mut changes, "num_replicas");
+    }
     let after = apply(api, resource, info.config.clone(), changes).await?;
     Ok(report(resource, settings, &info.config, &after))
 }

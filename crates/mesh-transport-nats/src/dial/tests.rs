@@ -190,17 +190,6 @@ async fn refused_connection_is_retryable() {
     assert_fails(&endpoint, invalid, ErrorKind::Invalid, "ping_interval").await;
 }
 
-#[test]
-fn consumers_require_a_recent_server() {
-    for version in ["2.15.0", "2.15.1-RC.1", "2.15.0+ds1-1", "v2.15.10", "3.0.0-preview.1"] {
-        assert_eq!(check_version(version, &CONSUMERS), Ok(()), "{version}");
-    }
-    for version in ["1.99.99", "2.14.6", "2.15.0-RC.1", "", "2.15", "2.15.x", "2.15.6.1", "latest"]
-    {
-        assert!(check_version(version, &CONSUMERS).unwrap_err().contains(version), "{version}");
-    }
-}
-
 #[tokio::test]
 async fn members_announced_before_tls_are_ignored() {
     let announce = |config: FakeConfig| config.info("connect_urls", vec!["192.0.2.1:4222", "a b"]);

@@ -20,7 +20,6 @@ pub use self::stream::{BucketSettings, BucketStorage};
 use crate::CredentialProvider;
 use crate::client::Handle;
 use crate::close;
-use crate::dial::{BUCKETS, check_version};
 use crate::options::NatsOptions;
 
 /// A connection to the key-value buckets that the gateways of one realm share (protocol §8).
@@ -63,9 +62,11 @@ impl NatsKv {
         options: NatsOptions,
     ) -> Result<Self, TransportError> {
         let handle = Handle::connect(provider.into(), options).await?;
-        check_version(&handle.server_version, &BUCKETS).map_err(|detail| {
-            TransportError::new(ErrorKind::Unsupported, Operation::Connect).with_detail(detail)
-        })?;
+        mesh_transport_util::NatsFeature::Buckets.check(&handle.server_version).map_err(
+            |detail| {
+                TransportError::new(ErrorKind::Unsupported, Operation::Connect).with_detail(detail)
+            },
+        )?;
         Ok(Self { handle, timeout: Duration::from_secs(5), backlog: 8192 })
     }
 

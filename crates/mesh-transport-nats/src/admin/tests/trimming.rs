@@ -55,7 +55,7 @@ async fn ack_floors_of_unmanaged_consumers_are_conservative() {
     }
 }
 
-/// nats-server 2.14 fails this test.
+/// A purge request fails this test before nats-server 2.15.
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn purge_keeps_the_backlog_of_other_subjects() {
@@ -73,4 +73,23 @@ async fn purge_keeps_the_backlog_of_other_subjects() {
     let mut deliveries = raw.pull("n1_crm", 10).await;
     raw.append_all(SOLD, &["5"]).await;
     assert_eq!(deliveries.next().await.unwrap().payload, "2");
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn backlog_is_reported_after_failed_deliveries() {
+    let (_server, admin, raw) = start().await;
+    admin.assert(&only(EVENTS), DriftMode::Report).await.unwrap();
+    raw.append_all(SOLD, &["x"; 120]).await;
+    // Each subscriber leaves after one event, so the rest of its batch is not delivered.
+    for _ in 0..20 {
+        let inbox = raw.0.new_inbox();
+        let mut deliveries = raw.0.subscribe(inbox.clone()).await.unwrap();
+        deliveries.unsubscribe_after(1).await.unwrap();
+        let next = "$JS.API.CONSUMER.MSG.NEXT.EVENTS.n1_mail";
+        raw.0.publish_with_reply(next, inbox, "40".into()).await.unwrap();
+        deliveries.next().await.unwrap();
+    }
+    let state = admin.inspect_consumer(&consumer(EVENTS, "n1_mail")).await.unwrap().unwrap();
+    assert!(state.pending > 0 || state.in_flight == Some(120), "{state:?}");
 }
