@@ -6,6 +6,7 @@ mod outbox;
 mod relay;
 mod store;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use crate::database::Connector;
 const DEAD_LETTER_AGE: Duration = Duration::from_hours(30 * 24);
 
 /// An error from preparing the database or using the outbox.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The service is invalid, or an event is undeclared or cannot be serialized.
@@ -56,6 +57,13 @@ pub enum Error {
     Database(#[from] sqlx::Error),
 }
 
+/// Prints the message, because Rust uses `Debug` for an error that `main` returns.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
 /// The settings of [`attach_with`] and [`PostgresStore::open`].
 #[derive(Clone)]
 pub struct Options {
@@ -81,8 +89,8 @@ impl Default for Options {
 }
 
 /// Omits the connection options, which contain a password.
-impl std::fmt::Debug for Options {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Options")
             .field("max_event_age", &self.max_event_age)
             .finish_non_exhaustive()

@@ -173,7 +173,13 @@ impl Relay<'_> {
     ) -> sqlx::Result<bool> {
         let ended = ended.into_iter().collect::<Result<Vec<_>, _>>();
         self.write(&ended.map_err(std::io::Error::from)?).await?;
-        if !self.acquire_lock().await? {
+        if self.broker.health().connection.is_some_and(|state| !state.is_connected()) {
+            // Another replica may still reach the broker.
+            self.lanes = JoinSet::new();
+            self.in_flight.clear();
+            return self.unlock().await.map(|()| false);
+        }
+        if !self.try_lock().await? {
             return Ok(false);
         }
         if Instant::now() >= self.next_release {
@@ -185,23 +191,23 @@ impl Relay<'_> {
             self.start_lanes().await?;
         }
         if self.in_flight.is_empty() {
-            let unlock = sqlx::query("SELECT pg_advisory_unlock($1)").bind(self.lock);
-            self.connection.execute(unlock).await?;
-            self.has_lock = false;
+            self.unlock().await?;
         }
         Ok(rows > 0)
     }
 
-    /// Returns whether this relay may start lanes. Without a broker, it leaves the rows to others.
-    async fn acquire_lock(&mut self) -> sqlx::Result<bool> {
+    async fn try_lock(&mut self) -> sqlx::Result<bool> {
         if !self.has_lock {
-            // The statement runs in either case, to keep the session from timing out.
-            let sql = "SELECT CASE WHEN $2 THEN pg_try_advisory_lock($1) ELSE false END";
-            let is_connected = self.broker.health().is_connected();
-            let lock = sqlx::query_scalar(sql).bind(self.lock).bind(is_connected);
+            let lock = sqlx::query_scalar("SELECT pg_try_advisory_lock($1)").bind(self.lock);
             self.has_lock = lock.fetch_one(&mut self.connection).await?;
         }
         Ok(self.has_lock)
+    }
+
+    /// Gives up the lock. Without one, this still keeps the session from timing out.
+    async fn unlock(&mut self) -> sqlx::Result<()> {
+        self.has_lock = false;
+        self.connection.execute(sqlx::query("SELECT pg_advisory_unlock_all()")).await.map(drop)
     }
 
     /// Reads the oldest ready rows whose keys are not in flight, and returns their number.

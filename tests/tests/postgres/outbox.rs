@@ -122,6 +122,21 @@ async fn replicas_keep_order_through_lost_connections_and_keys_do_not_deadlock()
 }
 
 #[tokio::test]
+async fn relay_without_a_broker_makes_way_for_another() {
+    let fixture = Fixture::start().await;
+    let (service, _) = fixture.attach(stock()).await;
+    let fill = "INSERT INTO _mesh.outbox (key, module, name, id, data)
+        SELECT 0, 'stock', 'reserved', n, n FROM generate_series(0, 1499) AS n";
+    sqlx::query(fill).execute(&fixture.pool).await.unwrap();
+    let connection = fixture.connect("stock");
+    let _cut_off = service.start_on(connection.clone()).await.unwrap();
+    fixture.published(1).await;
+    connection.transport().close(Duration::ZERO).await;
+    let _other = fixture.run(stock()).await;
+    assert!(fixture.published(1500).await.into_iter().eq(0..1500));
+}
+
+#[tokio::test]
 async fn invalid_events_are_refused_when_they_are_added() {
     let fixture = Fixture::start().await;
     let (_, outbox) = fixture.attach(stock()).await;

@@ -48,7 +48,10 @@ async fn concurrent_migrations_succeed_and_need_no_privileges_afterwards() {
 async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
     let mut server = PostgresServer::launch().await.unwrap();
     let proxy = Proxy::start(server.address()).await.unwrap();
-    let owner = open(&format!("postgres://postgres@{}", proxy.address())).await;
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    let direct = Some(format!("postgres://postgres@{}", proxy.address()).parse().unwrap());
+    let owner =
+        PostgresStore::open(&pool, &Options { direct, ..Options::default() }).await.unwrap();
     let observer = open(&server.url()).await;
     owner.begin(&key(1), &RunHistory::default()).await.unwrap();
     // An outcome flushes the start to disk.
@@ -59,6 +62,7 @@ async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
     wait_until(|| !observer.is_connected() && !owner.is_connected()).await;
     server.start().await.unwrap();
     assert_eq!(status(&observer, 1).await, DedupStatus::Running);
+    assert!(!owner.is_connected());
     assert_eq!(status(&open(&server.url()).await, 1).await, DedupStatus::Running);
 
     proxy.refuse(false).await.unwrap();
