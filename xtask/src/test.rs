@@ -53,6 +53,7 @@ pub(crate) fn full(filters: &[&str]) -> Result {
     let skipped = NOT_ON_OLDEST_NATS.iter().flat_map(|name| ["--skip", name]);
     let nats_tests = "--test conformance --test sdk --test nats --test control";
     timed(tests("--oldest-nats", nats_tests)?.args(skipped.clone()))?;
+    timed(tests("--oldest-nats", "--test program")?.arg("control::adoption::"))?;
     timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))?;
 
     let each_feature = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";

@@ -12,8 +12,8 @@ use hyper::header::HOST;
 use hyper::{Request, StatusCode};
 use mesh_core::identity::Principal;
 use mesh_core::port::{ClientDirectory, ErrorKind, Operation, TransportError};
-use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
@@ -129,11 +129,7 @@ impl Monitor {
         Ok(Snapshot { server, accounts, streams: streams.collect(), connections, closed })
     }
 
-    /// Fetches the names of the server's accounts.
-    ///
-    /// # Errors
-    /// The errors of [`get`](Self::get).
-    pub async fn accounts(&self) -> Result<Vec<String>, MonitorError> {
+    async fn accounts(&self) -> Result<Vec<String>, MonitorError> {
         #[derive(Deserialize)]
         struct Accountz {
             accounts: Vec<String>,
@@ -151,17 +147,6 @@ impl Monitor {
                 return Ok(connections);
             }
         }
-    }
-
-    /// Fetches the subjects that have a subscription in `account`, including its service imports.
-    ///
-    /// # Errors
-    /// The errors of [`get`](Self::get).
-    pub async fn subscriptions(&self, account: &str) -> Result<Vec<String>, MonitorError> {
-        let subsz: Value =
-            self.get(&format!("/subsz?subs=true&acc={account}&limit=100000")).await?;
-        let list = subsz["subscriptions_list"].as_array().into_iter().flatten();
-        Ok(list.filter_map(|entry| Some(entry["subject"].as_str()?.to_owned())).collect())
     }
 
     /// Fetches and parses a JSON document, such as `/jsz?accounts=true`.
@@ -258,19 +243,20 @@ pub struct Varz {
     pub uptime: String,
     /// The time of the last configuration load, in RFC 3339.
     pub config_load_time: String,
-    /// The digest of the parsed configuration.
+    /// The digest of the parsed configuration, if the server has a configuration file.
+    #[serde(deserialize_with = "digest_or_empty")]
     pub config_digest: Option<Digest>,
     /// The number of connected clients.
     pub connections: u64,
     pub(crate) auth_required: bool,
-    pub(crate) tls_required: bool,
-    pub(crate) tls_verify: bool,
-    pub(crate) port: u16,
-    pub(crate) max_payload: u64,
     pub(crate) trusted_operators_jwt: Vec<Value>,
     pub(crate) trusted_operators_claim: Vec<Value>,
-    pub(crate) cluster: Value,
     pub(crate) jetstream: Value,
+}
+
+fn digest_or_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Digest>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?.filter(|text| !text.is_empty());
+    text.map(|text| text.parse().map_err(D::Error::custom)).transpose()
 }
 
 /// A server's accounts, streams and connections at one point in time.
@@ -284,6 +270,14 @@ pub struct Snapshot {
     pub(crate) connections: Vec<ConnectionInfo>,
     /// The closed connections that the server remembers.
     pub(crate) closed: Vec<ConnectionInfo>,
+}
+
+impl Snapshot {
+    /// Returns whether the server has an account with this name.
+    #[must_use]
+    pub fn has_account(&self, name: &str) -> bool {
+        self.accounts.iter().any(|account| account == name)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

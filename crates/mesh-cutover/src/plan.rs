@@ -300,10 +300,16 @@ impl Cutover {
                 format!("every {interval:?}, so a power failure can lose confirmed events")
             }
         };
-        change(
-            "durability",
-            format!("one server stores the events without replicas, and syncs them to disk {sync}"),
-        );
+        let durability = if bus.adopted.is_some() {
+            "the target's owner decides when it syncs events to disk; by default, a power failure \
+             of all its replicas can lose confirmed events"
+                .to_owned()
+        } else if bus.servers.is_empty() {
+            format!("one server stores the events without replicas, and syncs them to disk {sync}")
+        } else {
+            format!("three servers store the events, and sync them to disk {sync}")
+        };
+        change("durability", durability);
         Ok(())
     }
 }

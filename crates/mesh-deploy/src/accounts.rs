@@ -14,6 +14,7 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::broker::activation::Activation;
+use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
 use crate::broker::config::Config;
 use crate::broker::{self, own};
@@ -118,6 +119,9 @@ pub(crate) async fn sync(
     if is_own && !activation.needs_restart() {
         update_credentials(deployment, broker)?;
     }
+    if let Some(server) = Adopted::new(deployment).filter(|_| broker == BrokerKind::Nats) {
+        server.activate_imports(store).await?;
+    }
     Ok(Synced {
         issued: issued_files(new_accounts),
         deactivated: deactivated.iter().map(|login| display_name(store, login)).collect(),
@@ -150,7 +154,7 @@ fn update_credentials(deployment: &Deployment, broker: BrokerKind) -> Result<()>
     let updated = issued::update(deployment, broker, &deployment.endpoint(broker)?)?.len();
     if updated > 0 && broker == deployment.primary {
         deployment.project.note(format!(
-            "{updated} credentials have a new address, fingerprint, consumer or list of legacy modules; \
+            "{updated} credentials have a new address, certificate, consumer or list of legacy modules; \
              replace any copies, rotate those that are encrypted, and enrol any node that cannot connect again"
         ));
     }
@@ -203,7 +207,12 @@ fn find_missing(
         store.check_record(account.login.as_str())?;
         let was_restored = source_state == Some(State::Live)
             && store.state(account.login.as_str()) == Some(State::Revoked);
-        if was_restored {
+        // The server no longer has JWT accounts, and the user has never received its password.
+        let lacks_password = !deployment.uses_jwts()
+            && issued::read(&account.file, &account, broker)
+                .is_some_and(|credential| credential.creds_file().is_some())
+            && store.active(account.login.as_str()).is_some();
+        if was_restored || lacks_password {
             remove(&account.file)?;
             store.remove(&account.login)?;
         }
@@ -244,7 +253,12 @@ pub(crate) async fn lock_out(
             BrokerKind::Nats if deployment.runs_nats() => {
                 own::remove_users(&deployment.project, logins).await
             }
-            BrokerKind::Nats => broker::publish(deployment, *broker, &stores.nats, &[]).await,
+            BrokerKind::Nats => {
+                let published = broker::publish(deployment, *broker, &stores.nats, &[]).await;
+                let server = Adopted::new(deployment);
+                let is_observable = server.map(|it| it.require_creds(&stores.nats, logins));
+                is_observable.transpose().and(published)
+            }
         });
     }
     let mut activation = Activation::default();
@@ -275,10 +289,10 @@ impl Project {
         stores.get(broker)?.deactivate_absent(deployment.files.file())?;
         update_credentials(&deployment, broker)?;
         let config = Config::new(&deployment, broker, stores.get(broker)?, &[])?;
-        let text = match broker {
-            BrokerKind::Amqp => config.amqp_definitions(&deployment.amqp()?.vhost)?.render(),
-            BrokerKind::Nats if deployment.runs_nats() => config.nats_server()?,
-            BrokerKind::Nats => config.nats_accounts()?,
+        let text = match (broker, Adopted::new(&deployment)) {
+            (BrokerKind::Amqp, _) => config.amqp_definitions(&deployment.amqp()?.vhost)?.render(),
+            (BrokerKind::Nats, None) => config.nats_server()?,
+            (BrokerKind::Nats, Some(server)) => server.render(&config, &stores.nats)?,
         };
         write_private(file, &Secret::new(text), Overwrite::Replace)?;
         Ok(issued_files(new_accounts))

@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use crate::accounts::{self, IssuedFile, Stores, Synced};
 use crate::broker::activation::Activation;
+use crate::broker::adopted::Adopted;
 use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
 use crate::broker::config::amqp_layout;
 use crate::broker::queues;
@@ -34,7 +35,7 @@ pub enum Outcome {
     Saved,
     /// The changes are saved, and take effect when `up` or the cluster's members are restarted.
     NeedsRestart,
-    /// The owner of the adopted server has not reloaded it in time. Apply the files again.
+    /// The owner of the adopted server has not acted in time. Apply the files again.
     NeedsReload,
     /// Everything is live except for the settings in [`Applied::drift`].
     Drifted,
@@ -68,6 +69,8 @@ pub struct Applied {
     pub drift: Vec<DriftReport>,
     /// Whether every server has loaded the accounts.
     pub activation: Activation,
+    /// What the owner of an adopted server must set up, but no client can check.
+    pub unverified: Vec<String>,
 }
 
 impl Project {
@@ -373,6 +376,9 @@ impl Run<'_> {
         let activation = synced.activation.clone();
         let removes_access = !synced.deactivated.is_empty() || self.may_narrow();
         self.record(BrokerKind::Nats, synced);
+        if let Some(server) = Adopted::new(self.new) {
+            self.applied.unverified = server.unverified().await?;
+        }
 
         let is_stopped = self.new.runs_nats() && !self.plan.facts.is_nats_running;
         if is_stopped || activation == Activation::NoServer {
@@ -406,6 +412,9 @@ impl Run<'_> {
             self.limit_to(Outcome::Drifted);
         }
         self.applied.drift.extend(drift);
+        if let Some(server) = Adopted::new(self.new) {
+            server.check_streams().await?;
+        }
         record_seat(self.plan.old.as_ref(), self.new).await
     }
 

@@ -136,7 +136,7 @@ impl Rotation {
         }
         for account in self.deployment.accounts(Nats) {
             let credential = issued::read(&account.file, &account, Nats);
-            if credential.is_some_and(|it| !it.fingerprints().contains(&next.fingerprint)) {
+            if credential.is_some_and(|it| !it.trust().is_pinned(&next.fingerprint)) {
                 return Err(Error::refused(
                     "does not pin the staged certificate",
                     "repeat `stage`",
@@ -257,7 +257,7 @@ impl Rotation {
         let controller = read_credential(&self.deployment.project.controller_credential(Nats))?;
         Ok(Endpoint {
             url: controller.url().clone(),
-            fingerprints,
+            trust: fingerprints.into(),
             ..self.deployment.endpoint(Nats)?
         })
     }

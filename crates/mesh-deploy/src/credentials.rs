@@ -146,8 +146,8 @@ impl Project {
     /// Clients with an old secret are disconnected, and reconnect with the new file.
     ///
     /// # Errors
-    /// Fails during a cutover, or if a name is unknown. If the broker does not confirm the change,
-    /// the old secrets stay valid.
+    /// Fails during a cutover, with JWT accounts, or if a name is unknown. If the broker does not
+    /// confirm the change, the old secrets stay valid.
     pub async fn rotate(
         &self,
         users: &Users,
@@ -165,8 +165,17 @@ impl Project {
                 names.insert(account.name);
             }
         }
+        let mut brokers = session.deployment.brokers();
+        if session.deployment.uses_jwts() {
+            let hint = "have the server's owner replace the .creds files, and revoke the old JWTs";
+            if !session.deployment.is_on_amqp() {
+                return Err(Error::refused("the mesh cannot rotate JWTs", hint));
+            }
+            self.note(format!("the users on the cutover's target keep their JWTs; {hint}"));
+            brokers.pop();
+        }
         // The target comes first, so that its old secret is gone once the visible one has changed.
-        for broker in session.deployment.brokers().into_iter().rev() {
+        for broker in brokers.into_iter().rev() {
             session.replace(broker, &names, recipients, Existing::Replace).await?;
         }
         Ok(session.report)

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mesh_bus::monitor::Clients;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;
-use mesh_core::port::{self, Connection};
+use mesh_core::port::{self, ClientDirectory, Connection};
 use mesh_cutover::{
     CutoverError, FileCredentials, FileJournal, Hosts, Phase, Plan, Ports, Retirement, Status,
 };
@@ -17,6 +17,7 @@ use mesh_transport_util::SystemClock;
 use tokio::time::{Instant, sleep};
 
 use crate::accounts::Stores;
+use crate::broker::adopted::AdoptedClients;
 use crate::broker::amqp::Amqp;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result, error_chain};
@@ -229,7 +230,7 @@ impl Cutover {
             accounts: Arc::new(accounts),
             target,
             requests,
-            clients: Arc::new(clients(&deployment)?),
+            clients: clients(&deployment)?,
             credentials: credentials.clone(),
             journal: Arc::new(journal),
             clock: Arc::new(SystemClock::new()),
@@ -284,11 +285,14 @@ impl Session {
     }
 }
 
-fn clients(deployment: &Deployment) -> Result<Clients> {
+fn clients(deployment: &Deployment) -> Result<Arc<dyn ClientDirectory>> {
+    if !deployment.runs_nats() {
+        return Ok(Arc::new(AdoptedClients(deployment.clone())));
+    }
     let users =
         deployment.files.composition().users().iter().filter(|it| !it.account().is_federation());
     let logins = users.map(|user| (user.name().to_owned(), user.principal().clone()));
-    Ok(Clients::new(broker::monitors(deployment)?, logins.collect()))
+    Ok(Arc::new(Clients::new(broker::monitors(deployment)?, logins.collect())))
 }
 
 /// Returns the controller if the cutover must wait for its nodes. A mesh without hosts needs none.

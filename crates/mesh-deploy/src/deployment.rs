@@ -7,14 +7,15 @@ use std::sync::Arc;
 
 use mesh_bus::genesis::{FloorFile, Genesis};
 use mesh_bus::secrets::{Endpoint, Method, Record, SecretStore};
-use mesh_core::credential::{BrokerUrl, LegacyModules};
+use mesh_core::credential::{BrokerUrl, LegacyModules, ServerTrust};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{AmqpBroker, Bus};
+use mesh_core::manifest::{AdoptedTrust, AmqpBroker, Bus};
 use mesh_core::name::UserName;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
 use mesh_policy::compose::User;
 
+use crate::broker::adopted::Adopted;
 use crate::error::{Error, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, never_applied};
@@ -141,6 +142,11 @@ impl Deployment {
         self.has_nats() && self.bus().adopted.is_none()
     }
 
+    /// Returns whether the owner of the NATS server issues the users, as JWTs.
+    pub(crate) fn uses_jwts(&self) -> bool {
+        self.bus().adopted.as_ref().is_some_and(|server| server.creds.is_some())
+    }
+
     /// Returns the brokers on which the mesh has accounts, starting with the primary one.
     pub(crate) fn brokers(&self) -> Vec<BrokerKind> {
         let amqp = self.is_on_amqp().then_some(BrokerKind::Amqp);
@@ -230,7 +236,7 @@ impl Deployment {
         }
     }
 
-    /// Returns the address and the pins that credentials for a broker should have.
+    /// Returns the address and the certificates that credentials for a broker should have.
     pub(crate) fn endpoint(&self, broker: BrokerKind) -> Result<Endpoint> {
         let bus = self.bus();
         if broker == BrokerKind::Amqp {
@@ -239,21 +245,40 @@ impl Deployment {
             return Ok(Endpoint {
                 url,
                 servers: Vec::new(),
-                fingerprints,
+                trust: fingerprints.into(),
                 legacy,
                 consumers: BTreeMap::new(),
+                creds_files: BTreeMap::new(),
             });
         }
-        let (url, fingerprints) = match &bus.adopted {
-            Some(server) => (server.url.clone(), server.fingerprints.clone()),
-            None => (own_url(bus)?, tls::pins(&self.project.bus_dir(), &bus.tls)?),
+        let (url, servers, trust) = match &bus.adopted {
+            Some(server) => {
+                (server.url.clone(), server.servers.clone(), self.trust(&server.trust)?)
+            }
+            None => {
+                let members = bus.servers.iter().map(|member| member.client.clone()).collect();
+                (own_url(bus)?, members, tls::pins(&self.project.bus_dir(), &bus.tls)?.into())
+            }
         };
-        let servers = bus.servers.iter().map(|member| member.client.clone()).collect();
         let modules = self.files.mesh().modules();
         let consumers = modules
             .filter_map(|module| Some((module.manifest.name.clone(), module.consumer.clone()?)))
             .collect();
-        Ok(Endpoint { url, servers, fingerprints, legacy: LegacyModules::default(), consumers })
+        let adopted = Adopted::new(self);
+        let creds_file = |user: &User| {
+            Some((user.name().to_owned(), adopted.as_ref()?.creds_file(&user.display_name())?))
+        };
+        let creds_files = self.files.composition().users().iter().filter_map(creds_file).collect();
+        let legacy = LegacyModules::default();
+        Ok(Endpoint { url, servers, trust, legacy, consumers, creds_files })
+    }
+
+    fn trust(&self, trust: &AdoptedTrust) -> Result<ServerTrust> {
+        Ok(match trust {
+            AdoptedTrust::Pinned(pins) => ServerTrust::Pinned(pins.clone()),
+            AdoptedTrust::CaFile(path) => tls::read_authorities(&self.project.resolve(path))?,
+            AdoptedTrust::SystemRoots => ServerTrust::SystemRoots,
+        })
     }
 
     pub(crate) fn genesis(&self) -> Genesis<'_> {

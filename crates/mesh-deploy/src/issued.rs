@@ -8,7 +8,7 @@ use mesh_bus::atomic_write;
 use mesh_bus::secrets::{
     Endpoint, Overwrite, StoreError, read_credential, remove_stale_files, write_private,
 };
-use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Host, Login, Secret};
+use mesh_core::credential::{BrokerUrl, Credential, Host, Login, Secret, ServerTrust};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 
@@ -67,16 +67,28 @@ pub(crate) fn read(path: &Path, account: &Account, broker: BrokerKind) -> Option
     let credential = read_credential(path).ok()?;
     let is_amqp = matches!(credential.url(), BrokerUrl::Amqps { .. });
     let is_for_broker = is_amqp == (broker == BrokerKind::Amqp);
-    (is_for_broker && login(&credential)?.user() == account.login.as_str()).then_some(credential)
+    let is_own = match login(&credential) {
+        Some(login) => login.user() == account.login.as_str(),
+        None => *credential.principal() == account.principal,
+    };
+    (is_for_broker && is_own).then_some(credential)
 }
 
-/// Returns a credential with the same secret for another address and other pins.
+/// Returns a credential with the same secret for another address and other certificates.
 pub(crate) fn redirect(
     old: &Credential,
     principal: &Principal,
     to: &Endpoint,
 ) -> Result<Credential> {
-    let new = to.credential(principal, login(old))?;
+    let new = match old.creds_file() {
+        // The file keeps its name if its directory moves.
+        Some(path) => {
+            let name = Path::new(path).file_name();
+            let moved = to.creds_files.values().find(|new| Path::new(new).file_name() == name);
+            to.credential_with_creds_file(principal, moved.map_or(path, String::as_str))?
+        }
+        None => to.credential(principal, login(old))?,
+    };
     // A module finds its deduplication store by this ID, whose default depends on the address.
     let is_module = matches!(principal, Principal::Module { .. });
     Ok(old.mesh_id().filter(|_| is_module).into_iter().fold(new, Credential::with_mesh))
@@ -95,8 +107,9 @@ pub(crate) async fn connect_at(credential: &Credential, endpoint: &Endpoint) -> 
     })
 }
 
-pub(crate) fn overlap(first: &Fingerprints, second: &Fingerprints) -> bool {
-    first.iter().any(|pin| second.contains(pin))
+/// Returns whether both accept a certificate in common, as far as that is evident.
+pub(crate) fn overlap(first: &ServerTrust, second: &ServerTrust) -> bool {
+    first == second || first.pins().is_some_and(|pins| pins.iter().any(|pin| second.is_pinned(pin)))
 }
 
 fn address(url: &BrokerUrl) -> Option<(&Host, u16)> {
@@ -124,14 +137,15 @@ pub(crate) fn update(
         if address(old.url()) != address(controller.url()) {
             wanted.url = old.url().clone();
             wanted.servers = old.servers().to_vec();
-            if !overlap(old.fingerprints(), controller.fingerprints()) {
-                wanted.fingerprints = old.fingerprints().clone();
+            if !overlap(old.trust(), controller.trust()) {
+                wanted.trust = old.trust().clone();
             }
         }
         let new = redirect(&old, old.principal(), &wanted)?;
         let is_current = old.url() == new.url()
             && old.servers() == new.servers()
-            && old.fingerprints() == new.fingerprints()
+            && old.trust() == new.trust()
+            && old.creds_file() == new.creds_file()
             && old.legacy() == new.legacy()
             && old.consumer() == new.consumer();
         if !is_current {

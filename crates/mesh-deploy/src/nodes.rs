@@ -50,7 +50,8 @@ impl Project {
     /// Returns a single-use token that is valid for `lifetime`. It replaces the node's earlier ones.
     ///
     /// # Errors
-    /// Fails on RabbitMQ, during a cutover, without a running controller, or for an unknown node.
+    /// Fails on RabbitMQ, with JWT accounts, during a cutover, without a running controller, or for
+    /// an unknown node.
     pub async fn enrolment_token(
         &self,
         node: &NodeName,
@@ -58,10 +59,15 @@ impl Project {
         if_enrolled: IfEnrolled,
     ) -> Result<Admission> {
         let deployment = self.deployment_with(node)?;
-        if deployment.is_on_amqp() {
+        // Each token is a new user, which only the owner of a server with JWT accounts can issue.
+        if deployment.is_on_amqp() || deployment.uses_jwts() {
             let hint =
                 format!("run `mesh node keygen` on {node}, then `mesh node add {node}` here");
-            return Err(Error::refused("a mesh on RabbitMQ has no enrolment tokens", hint));
+            let broker = if deployment.is_on_amqp() { "RabbitMQ" } else { "JWT accounts" };
+            return Err(Error::refused(
+                format!("a mesh on {broker} has no enrolment tokens"),
+                hint,
+            ));
         }
         self.check_enrolment(node, if_enrolled).await?;
         let lockout = self.renew_secrets(node, if_enrolled).await?;
@@ -75,14 +81,14 @@ impl Project {
             .add_token(NewToken { id: id.clone(), node: node.clone(), proof, expires })
             .await?;
 
-        let Endpoint { url, servers, fingerprints, .. } = deployment.endpoint(BrokerKind::Nats)?;
+        let Endpoint { url, servers, trust, .. } = deployment.endpoint(BrokerKind::Nats)?;
         if url.is_loopback() {
             self.note(format!(
                 "the token works only on this machine, because {url} is a loopback address; for \
                  other machines, set `listen` and `advertise`, or `servers`, under `[bus]`"
             ));
         }
-        let token = EnrolmentToken::new(id, secret, node.clone(), url, fingerprints, key.into())
+        let token = EnrolmentToken::new(id, secret, node.clone(), url, trust, key.into())
             .and_then(|token| token.with_servers(servers).to_text())
             .map_err(|error| Error::invalid(error, "check `[bus]` in the mesh file"))?;
         Ok(Admission { token, lockout })

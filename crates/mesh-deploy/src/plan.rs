@@ -127,6 +127,23 @@ impl Plan {
         }
     }
 
+    /// Refuses a new address of an adopted server, unless the mesh's events were found there.
+    fn check_address(&self, has_found_events: bool) -> Result<()> {
+        let address = |deployment: &Deployment| {
+            deployment.bus().adopted.as_ref().map(|it| (it.url.clone(), it.servers.clone()))
+        };
+        let has_moved = self.old.as_ref().is_some_and(|old| {
+            !changes_servers(old, &self.new) && address(old) != address(&self.new)
+        });
+        if has_moved && self.facts.may_hold_events && !has_found_events {
+            let message = "the server at the new `url` does not have this mesh's events";
+            let hint =
+                "restore `url` under `[bus.adopted]`, or start a new mesh in another directory";
+            return Err(Error::refused(message, hint));
+        }
+        Ok(())
+    }
+
     async fn compare_with_amqp(&mut self, stores: &mut Stores) -> Result<()> {
         let amqp = Amqp::new(&self.new)?;
         let export = amqp.export().await?;
@@ -175,6 +192,7 @@ impl Plan {
         let report = self.new.genesis().run(&controller, Mode::DryRun).await;
         close(controller).await;
         report.error.map_or(Ok(()), Err)?;
+        self.check_address(!report.missing.contains(&Resource::Stream(StreamName::Events)))?;
 
         // A target that has never been used follows the files without anything to decide.
         if self.new.is_on_amqp() && !self.facts.may_hold_events {
@@ -252,7 +270,7 @@ impl Project {
         plan.notes.extend(self.cutover_note());
         plan.notes.extend(tls::pending_step(&self.bus_dir(), &plan.new.bus().tls).map(Into::into));
         if let Some(server) = Adopted::new(&plan.new) {
-            plan.notes.extend(server.check(&stores.nats).await?.map(Into::into));
+            plan.notes.extend(server.check(&stores.nats).await?.into_iter().map(Into::into));
         }
         if plan.new.is_on_amqp() && !facts.is_cutover_active {
             plan.compare_with_amqp(&mut stores).await?;
@@ -261,6 +279,8 @@ impl Project {
         drop(stores);
         if facts.is_nats_running {
             plan.compare_with_nats().await?;
+        } else {
+            plan.check_address(false)?;
         }
         plan.check_orphans();
         Ok(plan)
@@ -273,7 +293,7 @@ impl Facts {
         let current = old.unwrap_or(new);
         let is_nats_running = match Adopted::new(new) {
             _ if !new.has_nats() || changes_servers(current, new) => false,
-            Some(server) => server.is_included().await?,
+            Some(server) => server.is_running().await?,
             None => own::is_running(new)?,
         };
         Ok(Self {
@@ -292,8 +312,8 @@ fn create_user(account: &Account) -> Change {
 /// Returns whether the new files add, remove or replace NATS servers.
 pub(crate) fn changes_servers(old: &Deployment, new: &Deployment) -> bool {
     let is_other_server = match (&old.bus().adopted, &new.bus().adopted) {
-        // Either the address or the file of the same server may move.
-        (Some(old), Some(new)) => old.url != new.url && old.config != new.config,
+        // A new address may lead to the same server, which `Plan::check_address` finds out.
+        (Some(old), Some(new)) => old.creds.is_some() != new.creds.is_some(),
         (old, new) => old.is_some() != new.is_some(),
     };
     is_other_server || old.has_nats() != new.has_nats() || old.bus().servers != new.bus().servers
@@ -406,7 +426,7 @@ mod tests {
     use crate::files::Sources;
 
     const AMQP: &str = "amqp = { url = 'amqps://h/a', fingerprint = PIN }";
-    const ADOPTED: &str = "adopted = { url = 'tls://h', config = 'c', fingerprint = PIN }";
+    const ADOPTED: &str = "adopted = { url = 'tls://h', fingerprint = PIN }";
     const UNUSED: Facts =
         Facts { is_cutover_active: false, may_hold_events: false, is_nats_running: false };
     const STOPPED: Facts = Facts { may_hold_events: true, ..UNUSED };
@@ -441,7 +461,8 @@ mod tests {
             (AMQP, "", UNUSED, Some("virtual host")),
             (AMQP, &AMQP.replace("h/a", "other/a"), UNUSED, None),
             ("", AMQP, RUNNING, Some("already runs on NATS")),
-            (ADOPTED, &ADOPTED.replace("'c'", "'d'"), RUNNING, None),
+            (ADOPTED, &ADOPTED.replace("//h", "//other"), RUNNING, None),
+            (ADOPTED, &ADOPTED.replace("url", "creds = 'c', url"), RUNNING, Some("existing bus")),
             ("", ADOPTED, STOPPED, Some("existing bus")),
             ("", "account_prefix = 'A_'", RUNNING, Some("existing bus")),
             (target, &format!("{target}\nevents.max_age = '8d'"), MOVING, None),

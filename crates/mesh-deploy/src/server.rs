@@ -49,7 +49,7 @@ fn is_first_certificate_pinned(dir: &BusDir) -> Option<bool> {
         read_credential(&dir.path().with_file_name("credentials/controller.json")).ok()?;
     let conf = Conf::parse(str::from_utf8(&dir.read().ok()??).ok()?).ok()?;
     let file = conf.root().get("tls")?.value.as_map()?.get("cert_file")?.value.as_str()?;
-    Some(controller.fingerprints().contains(&tls::fingerprint(&dir.path().join(file))?))
+    Some(controller.trust().is_pinned(&tls::fingerprint(&dir.path().join(file))?))
 }
 
 /// Logs the server's warnings and errors as such, and everything else at `debug`.

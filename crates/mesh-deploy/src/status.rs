@@ -12,7 +12,7 @@ use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName, is_lavinmq};
 use serde::Serialize;
 
 pub use self::servers::{Member, Server};
-use crate::broker::adopted::Adopted;
+use crate::broker::adopted::{Adopted, Progress};
 use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
 use crate::broker::{self, cluster, queues};
 use crate::change::Change;
@@ -27,7 +27,7 @@ use crate::{plan, rollout, tls};
 pub struct Status {
     /// Whether there are no alarms.
     pub ok: bool,
-    /// The NATS server, if the mesh is on a single one.
+    /// The NATS server, if the mesh is on a single one whose monitoring port is known.
     pub server: Option<Server>,
     /// The NATS servers, if the mesh is on a cluster or is moving to one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -90,11 +90,12 @@ impl Project {
         if broker == BrokerKind::Amqp {
             alarms = target_alarms(&deployment).await.unwrap_or_default();
         }
+        let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
         match cluster::open(&deployment)? {
             Some(cluster) if broker == BrokerKind::Nats || deployment.has_streams() => {
                 members = servers::inspect_members(&cluster, &mut alarms).await;
             }
-            None if broker == BrokerKind::Nats => {
+            None if broker == BrokerKind::Nats && has_monitor => {
                 server = Some(Server::inspect(&deployment, &mut alarms).await?);
             }
             _ => {}
@@ -260,6 +261,13 @@ async fn target_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
     if !deployment.has_streams() || is_stopped || deployment.project.was_armed() {
         return Ok(alarms);
     }
+    if let Some(server) = Adopted::new(deployment) {
+        let alarm = |user| {
+            let message = format!("on the cutover's target, {user} is connected");
+            Alarm::new(message, "keep the mesh on its current broker for now")
+        };
+        return Ok(server.clients().await?.into_keys().map(alarm).collect());
+    }
     let accounts = ManagedAccounts::new(deployment.bus(), &[]);
     for monitor in broker::monitors(deployment)? {
         for finding in check_idle(&monitor.snapshot().await?, &accounts) {
@@ -289,8 +297,14 @@ fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
 }
 
 async fn adoption_alarm(deployment: &Deployment) -> Option<Alarm> {
-    match Adopted::new(deployment)?.pending_step().await {
-        Ok(step) => Some(Alarm::new("the server has not loaded the mesh's latest accounts", step?)),
+    match Adopted::new(deployment)?.inspect().await {
+        Ok(Progress::Waiting(step)) => {
+            Some(Alarm::new("the mesh's latest accounts are not live on the server", step))
+        }
+        Ok(Progress::Done(activation)) => Some(Alarm::new(
+            format!("{}; it may admit revoked users", activation.unconfirmed().first()?),
+            "ask the server's owner to check the cluster",
+        )),
         Err(error) => Some(Alarm::new(error.message, error.hint)),
     }
 }

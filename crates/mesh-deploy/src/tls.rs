@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use mesh_bus::dir::BusDir;
 use mesh_bus::secrets::{Overwrite, certificate_fingerprint, write_private};
-use mesh_core::credential::{Fingerprint, Fingerprints, Secret};
+use mesh_core::credential::{Fingerprint, Fingerprints, Secret, ServerTrust};
 use mesh_core::manifest::Tls;
 use mesh_transport_nats::Trust;
 use rcgen::{CertificateParams, KeyPair};
@@ -21,6 +21,8 @@ use crate::project::remove;
 use crate::read;
 
 const MAX_PEM_BYTES: usize = 1024 * 1024;
+/// Leaves room for the other fields of a credential, also as an enrolment token.
+const MAX_CA_BYTES: usize = 16 * 1024;
 const VALIDITY: Duration = Duration::days(3650);
 
 pub(crate) fn next_file(bus: &BusDir) -> PathBuf {
@@ -75,6 +77,24 @@ impl Pem {
         write_private(path, &Secret::new(&*self.text), Overwrite::Replace)?;
         Ok(())
     }
+}
+
+/// Reads the file `ca` of an adopted server. Only its certificates go into credentials, because it
+/// may also hold a private key.
+pub(crate) fn read_authorities(path: &Path) -> Result<ServerTrust> {
+    const END: &str = "-----END CERTIFICATE-----";
+    let text = read::regular(path, MAX_PEM_BYTES).map_err(Error::io(path))?;
+    let text = String::from_utf8_lossy(&text);
+    let bodies = text.split(ServerTrust::PEM_BEGIN).skip(1).filter_map(|it| it.split_once(END));
+    let pem: String =
+        bodies.map(|(body, _)| format!("{}{body}{END}\n", ServerTrust::PEM_BEGIN)).collect();
+    if pem.is_empty() || pem.len() > MAX_CA_BYTES {
+        let message =
+            format!("expected up to {MAX_CA_BYTES} bytes of PEM certificates, found {}", pem.len());
+        let hint = "set `ca` to the file of the server's authority alone, or to \"system\"";
+        return Err(Error::invalid(message, hint).at(path));
+    }
+    Ok(ServerTrust::Authorities(pem))
 }
 
 /// Returns the fingerprint of a file's certificate, if it is readable.

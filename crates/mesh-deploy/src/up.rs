@@ -243,7 +243,7 @@ impl Up {
                 return Err(Error::new(
                     ErrorKind::NeedsReload,
                     message,
-                    "reload it, and run `mesh apply`",
+                    "run `mesh apply`, which waits for the server's owner",
                 ));
             }
         } else if project.files()?.file().bus.isolation == Isolation::OneAccount {

@@ -124,7 +124,7 @@ impl Dialer<'_> {
     }
 
     /// Connects, reads the server's `INFO` and starts TLS. Returns the JSON of the `INFO`.
-    async fn open_socket(
+    pub(crate) async fn open_socket(
         &self,
         server: &ServerAddress,
     ) -> Result<(Box<dyn Socket>, serde_json::Value), TransportError> {

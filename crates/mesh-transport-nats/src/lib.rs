@@ -19,6 +19,8 @@ mod jetstream;
 mod kv;
 mod options;
 mod pending;
+#[cfg(feature = "admin")]
+mod probe;
 mod publish;
 mod relay;
 mod request;
@@ -34,5 +36,7 @@ pub use kv::{BucketSettings, BucketStorage, NatsBucket, NatsKv};
 pub use mesh_transport_util::tls::{Tls, Trust};
 pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint};
 pub use options::NatsOptions;
+#[cfg(feature = "admin")]
+pub use probe::{Greeting, NatsProbe, ProbedClient};
 #[cfg(feature = "admin")]
 pub use seats::{NatsSeats, ReleaseOutcome, TakeOutcome};

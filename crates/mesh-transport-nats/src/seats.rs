@@ -108,7 +108,7 @@ impl NatsSeats {
             "retention": "limits",
             "discard": "new",
             "storage": "file",
-            "num_replicas": replicas,
+            "num_replicas": if self.handle.is_clustered { replicas } else { 1 },
             "max_msgs": 1,
             "max_bytes": 1024,
             "max_msg_size": 1,

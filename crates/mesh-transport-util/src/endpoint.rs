@@ -5,12 +5,12 @@ mod tests;
 
 use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use mesh_core::credential::{
-    BrokerUrl, Credential, EnrolmentToken, Fingerprints, LegacyModules, Login, Protocol, Secret,
-    ServerAddress, ServerUrl,
+    BrokerUrl, Credential, EnrolmentToken, LegacyModules, Login, Protocol, Secret, ServerAddress,
+    ServerTrust, ServerUrl,
 };
 use mesh_core::identity::Principal;
 use mesh_core::name::{ConsumerName, InstanceName};
@@ -22,7 +22,7 @@ use crate::tls::{Tls, Trust};
 /// The servers, TLS settings and authentication of a connection to NATS or RabbitMQ.
 ///
 /// Parse a [URL](ServerUrl) or a comma-separated list of URLs to reach any broker. The endpoint of a
-/// module's [credential](Self::from_credential) always uses TLS with a pinned certificate.
+/// module's [credential](Self::from_credential) always uses TLS.
 ///
 /// ```
 /// use mesh_transport_util::tls::{Tls, Trust};
@@ -90,10 +90,36 @@ impl Endpoint {
     /// # Errors
     /// `Invalid` if the credential is for an in-process broker.
     pub fn from_credential(credential: &Credential) -> Result<Self, TransportError> {
-        let (principal, pins) = (credential.principal().clone(), credential.fingerprints());
-        let endpoint = Self::pinned(credential.url(), credential.servers(), pins, principal)?;
-        let consumer = credential.consumer().cloned();
-        Ok(Self { consumer, legacy: credential.legacy().clone(), ..endpoint })
+        let principal = credential.principal().clone();
+        let mut endpoint =
+            Self::scoped(credential.url(), credential.servers(), credential.trust(), principal)?;
+        endpoint.consumer = credential.consumer().cloned();
+        endpoint.legacy = credential.legacy().clone();
+        if let Some(path) = credential.creds_file() {
+            endpoint.auth = Auth::CredsFile(path.into());
+        }
+        Ok(endpoint)
+    }
+
+    /// Like [`from_credential`](Self::from_credential), for a credential that was read from `path`.
+    ///
+    /// A relative path of a `.creds` file starts in the credential's directory. If that file does
+    /// not exist, one of the same name beside the credential is used, so that both can be mounted
+    /// together anywhere.
+    ///
+    /// # Errors
+    /// The errors of [`from_credential`](Self::from_credential).
+    pub fn from_credential_at(
+        credential: &Credential,
+        path: &Path,
+    ) -> Result<Self, TransportError> {
+        let mut endpoint = Self::from_credential(credential)?;
+        if let Auth::CredsFile(creds) = &mut endpoint.auth {
+            let named = path.with_file_name("").join(&creds);
+            let beside = path.with_file_name(creds.file_name().unwrap_or_default());
+            *creds = if !named.exists() && beside.exists() { beside } else { named };
+        }
+        Ok(endpoint)
     }
 
     /// Returns the endpoint of an enrolment token. Its user may only publish the enrolment request
@@ -102,15 +128,14 @@ impl Endpoint {
     /// # Errors
     /// `Invalid` if the token is for an in-process broker.
     pub fn from_enrolment_token(token: &EnrolmentToken) -> Result<Self, TransportError> {
-        let endpoint =
-            Self::pinned(token.url(), token.servers(), token.fingerprints(), token.into())?;
+        let endpoint = Self::scoped(token.url(), token.servers(), token.trust(), token.into())?;
         Ok(endpoint.with_auth(Auth::Password(token.login().clone())))
     }
 
-    fn pinned(
+    fn scoped(
         url: &BrokerUrl,
         members: &[ServerAddress],
-        pins: &Fingerprints,
+        trust: &ServerTrust,
         principal: Principal,
     ) -> Result<Self, TransportError> {
         let (protocol, server) = match url {
@@ -128,7 +153,7 @@ impl Endpoint {
         Ok(Self {
             protocol,
             servers,
-            tls: Some(Tls::new(Trust::Pinned(pins.clone()))),
+            tls: Some(Tls::new(trust.into())),
             auth: server.login().cloned().map_or(Auth::None, Auth::Password),
             principal,
             legacy: LegacyModules::default(),

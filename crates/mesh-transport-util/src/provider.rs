@@ -40,9 +40,8 @@ impl CredentialProvider {
                 tracing::warn!(file = %path.display(), "insecure credential file: {insecure}");
             }
             let read = || {
-                Endpoint::from_credential(
-                    &Credential::parse(read_credential_file(&path)?).map_err(credential_error)?,
-                )
+                let credential = Credential::parse(read_credential_file(&path)?);
+                Endpoint::from_credential_at(&credential.map_err(credential_error)?, &path)
             };
             read().map_err(|error| error.with_subject(redact_url(&path.to_string_lossy())))
         })

@@ -21,10 +21,17 @@ pub(super) fn credentials(input: &[u8]) {
 fn document(bytes: &[u8]) {
     match parsed(Document::parse(bytes), bytes) {
         Some(Document::Scoped(credential)) => {
-            let (url, pins) = (with_other_password(credential.url()), credential.fingerprints());
-            assert!(pins.iter().len() <= Fingerprints::MAX);
-            let other = Credential::new(credential.principal().clone(), url, pins.clone());
-            assert_eq!(format!("{credential:?}"), format!("{:?}", other.expect("a credential")));
+            let trust = credential.trust().clone();
+            assert!(trust.pins().is_none_or(|pins| pins.iter().len() <= Fingerprints::MAX));
+            // A credential with a `.creds` file has no password that `Debug` could reveal.
+            if credential.creds_file().is_none() {
+                let url = with_other_password(credential.url());
+                let other = Credential::new(credential.principal().clone(), url, trust);
+                assert_eq!(
+                    format!("{credential:?}"),
+                    format!("{:?}", other.expect("a credential"))
+                );
+            }
             let encoded = credential.to_document().expect("a parsed credential can be encoded");
             assert_eq!(Credential::parse(encoded.expose()), Ok(credential));
         }
@@ -45,7 +52,7 @@ fn token(text: &str) {
         Secret::new("another secret"),
         token.node().clone(),
         with_other_password(token.url()),
-        token.fingerprints().clone(),
+        token.trust().clone(),
         *token.controller_key(),
     );
     assert_eq!(format!("{token:?}"), format!("{:?}", other.expect("a valid token")));

@@ -1,7 +1,10 @@
 use std::path::Path;
 use std::{fmt, fs};
 
-use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair,
+    PKCS_ECDSA_P256_SHA256, date_time_ymd,
+};
 use ring::digest::{SHA256, digest};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -20,7 +23,42 @@ pub enum Validity {
     NotYetValid,
 }
 
-/// A self-signed certificate with its key. `Debug` shows the fingerprint only.
+/// A certificate authority.
+#[derive(Debug)]
+pub struct Authority(CertifiedIssuer<'static, KeyPair>);
+
+impl Authority {
+    /// Generates an authority.
+    ///
+    /// # Errors
+    /// Returns [`ServerError::Certificate`] if key generation fails.
+    pub fn new() -> Result<Self, ServerError> {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(DnType::CommonName, "test authority");
+        CertifiedIssuer::self_signed(params, new_key()?).map(Self).map_err(certificate_error)
+    }
+
+    /// Returns the authority's certificate.
+    #[must_use]
+    pub fn pem(&self) -> String {
+        self.0.pem()
+    }
+
+    /// Issues a certificate for a host name or an IP address.
+    ///
+    /// # Errors
+    /// Returns [`ServerError::Certificate`] if the name is invalid.
+    pub fn issue(&self, name: &str) -> Result<Certificate, ServerError> {
+        let params = CertificateParams::new([name.to_owned()]).map_err(certificate_error)?;
+        let key = new_key()?;
+        let certificate = params.signed_by(&key, &self.0).map_err(certificate_error)?;
+        let der = certificate.der().to_vec();
+        Ok(Certificate { cert_pem: certificate.pem(), key_pem: key.serialize_pem(), der })
+    }
+}
+
+/// A certificate with its key, by default a self-signed one. `Debug` shows the fingerprint only.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     cert_pem: String,

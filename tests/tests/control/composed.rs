@@ -76,9 +76,10 @@ impl ComposedBus {
         let endpoint = Endpoint {
             url: server.url().parse().unwrap(),
             servers: Vec::new(),
-            fingerprints: pin.into(),
+            trust: pin.into(),
             legacy: mesh_core::credential::LegacyModules::default(),
             consumers: [].into(),
+            creds_files: [].into(),
         };
         Self { mesh, server, endpoint, secrets }
     }

@@ -1,12 +1,11 @@
 //! Servers that were not set up for a mesh: URLs, authentication methods, TLS and failover.
 
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use mesh_core::credential::{Login, Secret};
 use mesh_tests::servers::Certificate;
-use mesh_tests::servers::nats::Cluster;
+use mesh_tests::servers::nats::{Cluster, Operator};
 use mesh_transport_nats::{Auth, Endpoint, Tls, Trust, connect};
 use nkeys::KeyPair;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::fixture::*;
 
@@ -22,36 +21,16 @@ async fn assert_denied(endpoint: Endpoint, expected: &str) {
     assert!(error.kind() == ErrorKind::Denied && error.to_string().contains(expected), "{error}");
 }
 
-/// Returns a JWT in which `issuer` vouches for `subject`.
-fn jwt(issuer: &KeyPair, subject: &KeyPair, mut nats: Value) -> String {
-    nats["version"] = 2.into();
-    let header = json!({ "typ": "JWT", "alg": "ed25519-nkey" });
-    let claims = json!({ "iss": issuer.public_key(), "sub": subject.public_key(), "nats": nats });
-    let signed = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
-    let signature = issuer.sign(signed.join(".").as_bytes()).unwrap();
-    format!("{}.{}", signed.join("."), BASE64_URL_SAFE_NO_PAD.encode(signature))
-}
-
 #[tokio::test]
 async fn connects_with_a_token_an_nkey_or_a_creds_file() {
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
-    let user = KeyPair::new_user();
+    let mut operator = Operator::default();
     let limits = json!({ "subs": -1, "data": -1, "payload": -1, "conn": -1 });
-    let operator_mode = format!(
-        "operator: {:?}, resolver: MEMORY, resolver_preload: {{ {}: {:?} }}",
-        jwt(&operator, &operator, json!({ "type": "operator" })),
-        account.public_key(),
-        jwt(&operator, &account, json!({ "type": "account", "limits": limits })),
-    );
-    let claims = json!({ "type": "user", "subs": -1, "data": -1, "payload": -1 });
-    let (user_jwt, seed) = (jwt(&account, &user, claims), user.seed().unwrap());
-    let block = |name: &str, text: &str| {
-        format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n")
-    };
+    let operator_mode = operator.configuration([("A".to_owned(), json!({ "limits": limits }))]);
     let creds = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&creds, block("NATS USER JWT", &user_jwt) + &block("USER NKEY SEED", &seed))
-        .unwrap();
+    std::fs::write(&creds, operator.issue_user("ada", "A", json!({}))).unwrap();
 
+    let user = KeyPair::new_user();
+    let seed = user.seed().unwrap();
     let nkey_user = format!("authorization {{ users: [{{ nkey: {} }}] }}", user.public_key());
     let nkey_login = Login::new(user.public_key(), Secret::new(seed.clone())).unwrap();
     for (config, auth) in [

@@ -141,7 +141,9 @@ impl Vector for CredentialText {
                     principal: Some(credential.principal().to_string()),
                     inbox: Some((role.to_owned(), instance.to_owned())),
                     fingerprints: credential
-                        .fingerprints()
+                        .trust()
+                        .pins()
+                        .unwrap()
                         .iter()
                         .map(ToString::to_string)
                         .collect(),
@@ -182,7 +184,7 @@ impl Vector for TokenText {
             secret: token.secret().expose().to_owned(),
             node: token.node().to_string(),
             url: token.url().to_string(),
-            fingerprints: token.fingerprints().iter().map(ToString::to_string).collect(),
+            fingerprints: token.trust().pins().unwrap().iter().map(ToString::to_string).collect(),
             controller_key: token.controller_key().to_string(),
         })
     }

@@ -1,17 +1,15 @@
-//! Preflight and verification checks. Each returns its findings, so an empty result is a pass.
+//! The checks that need the server's monitoring port. Each returns its findings, so an empty result
+//! is a pass.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::io::{BufRead as _, BufReader, Read as _};
-use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use mesh_core::manifest::{Bus, Isolation};
 use mesh_core::name::SeatName;
-use mesh_core::topology::{Export, SeatAddress, StreamName};
+use mesh_core::topology::{SeatAddress, StreamName};
 use mesh_policy::compose::{Account, User};
 use serde::Serialize;
 
-use crate::Version;
 use crate::monitor::{ConnectionInfo, ConsumerInfo, Snapshot, StreamInfo};
 
 /// A failed check.
@@ -41,8 +39,6 @@ pub struct ManagedAccounts {
     pub names: BTreeSet<String>,
     /// The account that holds the streams.
     pub streams: String,
-    /// The account of the modules.
-    pub modules: String,
     controllers: [String; 2],
 }
 
@@ -58,23 +54,14 @@ impl ManagedAccounts {
         Self {
             names: own.into_iter().chain(users.iter().map(User::account)).map(name).collect(),
             streams: name(own[0]),
-            modules: name(own[1]),
             controllers: [bus.controller_user(), bus.controller_edge_user()],
         }
-    }
-
-    /// Returns whether all the accounts exist on the server.
-    #[must_use]
-    pub fn exist_in(&self, snapshot: &Snapshot) -> bool {
-        self.names.iter().all(|name| snapshot.accounts.contains(name))
     }
 }
 
 /// The limits that a shared server must support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerRequirements {
-    /// The largest message, in bytes.
-    pub max_payload: u64,
     /// The combined size limit of the streams, in bytes.
     pub storage: u64,
     /// The longest deduplication window of a stream.
@@ -97,11 +84,6 @@ pub fn check_shared_server(
         findings.extend(failed.then(|| Finding::new(code, message, hint)));
     };
 
-    let unparsable = || Some(format!("cannot parse server version {:?}", server.version));
-    let too_old = Version::parse(&server.version)
-        .map_or_else(unparsable, |version| version.unsupported_reason());
-    fail_if(too_old.is_some(), "version", &too_old.unwrap_or_default(), "upgrade the server");
-
     let global = snapshot.streams.get("$G").map_or(&[][..], Vec::as_slice);
     let messages: u64 = global.iter().map(|stream| stream.state.messages).sum();
     let message =
@@ -122,31 +104,19 @@ pub fn check_shared_server(
         hint,
     );
     fail_if(!server.auth_required, "anonymous", "authentication is not required", hint);
-    fail_if(!server.tls_required, "no-tls", "TLS is not required", "enable TLS on the server");
     let has_operators =
         !server.trusted_operators_jwt.is_empty() || !server.trusted_operators_claim.is_empty();
-    fail_if(has_operators, "operator-mode", "the server runs in operator mode", OWN_SERVER);
-    let is_clustered = server.cluster.as_object().is_some_and(|cluster| !cluster.is_empty());
-    fail_if(is_clustered, "clustered", "the server is part of a cluster", OWN_SERVER);
+    let hint = "set `creds` under `[bus.adopted]`";
+    fail_if(has_operators, "operator-mode", "the server uses JWT accounts", hint);
 
     let used = ["storage", "reserved_storage"]
         .map(|key| server.jetstream["stats"][key].as_u64().unwrap_or(0));
-    match server.jetstream["config"]["max_storage"].as_u64() {
-        None => fail_if(true, "no-jetstream", "JetStream is disabled", "enable JetStream"),
-        Some(total) => {
-            let free = total.saturating_sub(used[0].max(used[1]));
-            let message =
-                format!("the streams need {} bytes, but {free} are free", required.storage);
-            fail_if(
-                free < required.storage,
-                "insufficient-storage",
-                &message,
-                "raise JetStream's storage limit",
-            );
-        }
+    if let Some(total) = server.jetstream["config"]["max_storage"].as_u64() {
+        let free = total.saturating_sub(used[0].max(used[1]));
+        let message = format!("the streams need {} bytes, but {free} are free", required.storage);
+        let hint = "raise JetStream's storage limit";
+        fail_if(free < required.storage, "insufficient-storage", &message, hint);
     }
-    let message = "client certificates are required, but credentials contain none";
-    fail_if(server.tls_verify, "client-certificates", message, OWN_SERVER);
 
     for name in accounts.names.iter().filter(|name| snapshot.accounts.contains(name)) {
         fail_if(
@@ -168,7 +138,7 @@ pub fn check_shared_server(
     findings
 }
 
-/// Checks the server's limits on messages, streams and consumers, except for storage.
+/// Checks the server's limits on streams and consumers, except for storage.
 #[must_use]
 pub fn check_limits(snapshot: &Snapshot, required: ServerRequirements) -> Vec<Finding> {
     let server = &snapshot.server;
@@ -178,12 +148,9 @@ pub fn check_limits(snapshot: &Snapshot, required: ServerRequirements) -> Vec<Fi
         Finding::new(code, message, "raise this limit in the server's configuration")
     };
     let mut findings = Vec::new();
-    for (code, name, actual, needed) in [
-        ("max-payload", "max_payload", Some(server.max_payload), required.max_payload),
-        ("max-ack-pending", "max_ack_pending", limit("max_ack_pending"), required.max_ack_pending),
-    ] {
-        let too_low = actual.filter(|actual| *actual < needed);
-        findings.extend(too_low.map(|it| exceeded(code, name, it.to_string(), needed.to_string())));
+    if let Some(actual) = limit("max_ack_pending").filter(|it| *it < required.max_ack_pending) {
+        let needed = required.max_ack_pending.to_string();
+        findings.push(exceeded("max-ack-pending", "max_ack_pending", actual.to_string(), needed));
     }
     let (window, needed) = (limit("max_duplicate_window"), required.duplicate_window);
     findings.extend(window.map(Duration::from_nanos).filter(|it| *it < needed).map(|actual| {
@@ -197,45 +164,11 @@ pub fn check_limits(snapshot: &Snapshot, required: ServerRequirements) -> Vec<Fi
     findings
 }
 
-/// Checks the settings that only the greeting on the client port reveals, if that port is reachable
-/// at `host`. Blocks until the greeting arrives or the server's TLS timeout closes the connection.
-#[must_use]
-pub fn check_greeting(snapshot: &Snapshot, host: IpAddr) -> Option<Finding> {
-    const TIMEOUT: Duration = Duration::from_secs(30);
-    let stream = TcpStream::connect_timeout(&(host, snapshot.server.port).into(), TIMEOUT).ok()?;
-    stream.set_read_timeout(Some(TIMEOUT)).ok()?;
-    let mut line = String::new();
-    // An error leaves the line empty.
-    let _ = BufReader::new(stream.take(64 * 1024)).read_line(&mut line);
-    if !line.starts_with("INFO") {
-        let hint = "set `handshake_first` to \"auto\", which also accepts other clients";
-        return Some(Finding::new("tls-first", "the server accepts only TLS-first clients", hint));
-    }
-    let finding = Finding::new("no-headers", "headers are disabled", "remove `no_header_support`");
-    line.contains(r#""headers":false"#).then_some(finding)
-}
-
 /// Returns a warning if the server confirms messages before they are on disk.
 #[must_use]
 pub fn sync_warning(snapshot: &Snapshot) -> Option<&'static str> {
     (snapshot.server.jetstream["config"]["sync_always"] != true)
         .then_some("sync_interval is not `always`, so a power failure can lose confirmed events")
-}
-
-/// Checks that the modules' messages reach the streams, given the
-/// [subscriptions](crate::monitor::Monitor::subscriptions) of the modules' account.
-///
-/// A reload that creates an account lists its service imports but does not activate them.
-#[must_use]
-pub fn check_imports(subscriptions: &[String], accounts: &ManagedAccounts) -> Option<Finding> {
-    let ManagedAccounts { modules, streams, .. } = accounts;
-    let exports = Export::all();
-    let mut services = exports.iter().filter_map(Export::service);
-    let inactive = services.find(|filter| !subscriptions.contains(&filter.to_string()));
-    let subject = inactive.filter(|_| modules != streams)?;
-    let message =
-        format!("modules cannot publish: {subject} is not routed from {modules} to {streams}");
-    Some(Finding::new("imports-inactive", message, "reload the server again"))
 }
 
 /// Checks that rewriting the accounts file would not take over another application's account.

@@ -35,8 +35,9 @@ fn client(user: &str, account: &str) -> Value {
 fn snapshot(changes: &[(&str, Value)]) -> Snapshot {
     let mut snapshot = json!({
         "server": {
-            "server_id": "NA", "version": "2.15.1", "auth_required": true, "tls_required": true,
-            "max_payload": 1000, "cluster": {}, "trusted_operators_jwt": [], "tls_verify": false,
+            "server_id": "NA", "auth_required": true, "trusted_operators_jwt": [],
+            // As reported by a server without a configuration file.
+            "config_digest": "",
             "jetstream": {
                 "config": { "max_storage": 1000 }, "stats": { "storage": 10 },
                 "limits": { "max_ack_pending": 256, "max_duplicate_window": 0 },
@@ -60,25 +61,17 @@ fn messages(findings: Vec<Finding>) -> Vec<String> {
 #[test]
 fn shared_server_check_reports_each_finding() {
     let required = ServerRequirements {
-        max_payload: 1000,
         storage: 900,
         duplicate_window: Duration::from_secs(120),
         max_ack_pending: 256,
     };
     assert_eq!(check_shared_server(&snapshot(&[]), &accounts(), required), []);
     for (code, pointer, value) in [
-        ("version", "/server/version", json!("2.10.26")),
-        ("version", "/server/version", json!("?")),
         ("anonymous", "/server/auth_required", json!(false)),
-        ("no-tls", "/server/tls_required", json!(false)),
         ("operator-mode", "/server/trusted_operators_jwt", json!(["jwt"])),
-        ("clustered", "/server/cluster", json!({ "name": "c" })),
-        ("no-jetstream", "/server/jetstream", json!({})),
         ("insufficient-storage", "/server/jetstream/stats/storage", json!(101)),
-        ("max-payload", "/server/max_payload", json!(999)),
         ("max-ack-pending", "/server/jetstream/limits/max_ack_pending", json!(255)),
         ("duplicate-window", "/server/jetstream/limits/max_duplicate_window", json!(30)),
-        ("client-certificates", "/server/tls_verify", json!(true)),
         ("account-exists", "/accounts/0", json!("M_EDGE")),
         ("global-clients", "/connections/0/account", json!("$G")),
         ("global-data", "/streams", json!({ "$G": [stream("ORDERS", 7)] })),
@@ -135,19 +128,35 @@ fn idle_check_allows_only_the_controller_and_unused_streams() {
 }
 
 #[test]
-fn shared_config_lists_the_users_of_the_owner_but_not_of_the_mesh() {
+fn revision_has_its_own_account_and_login_and_keeps_the_mode_of_its_file() {
     let dir = tempfile::tempdir().unwrap();
-    let config = SharedConfig::new(dir.path().join("main.conf"));
-    let main = "# user: old\naccounts { include 'a.conf'\ninclude mesh-accounts.conf }";
-    fs::write(config.path(), main).unwrap();
-    fs::set_permissions(config.path(), fs::Permissions::from_mode(0o640)).unwrap();
-    let included = "A { users = [{user: ann}, {\"User\": \"bo.b\"}] }\ninclude ./main.conf";
-    fs::write(dir.path().join("a.conf"), included).unwrap();
-    config.write_accounts("M { users: [{ user: \"own\" }] }\n").unwrap();
-    assert_eq!(Vec::from_iter(config.values(&["user"]).unwrap()), ["ann", "bo.b"]);
-    assert_eq!(fs::metadata(config.accounts_file()).unwrap().permissions().mode() & 0o777, 0o640);
+    let file = AccountsFile::new(dir.path().join("accounts.conf"));
+    let mode = || fs::metadata(file.path()).unwrap().permissions().mode() & 0o777;
+    let [first, second] = [1, 2].map(|it| Revision::new("M {}\n", it, &bus("").limits));
+    file.write(&first.render()).unwrap();
+    assert_eq!(mode(), 0o600);
+    let before = file.account_names();
 
-    let before = config.account_names();
-    config.write_accounts("M {}\n").unwrap();
-    assert_eq!(Vec::from_iter(config.account_names().intersection(&before)), ["M"]);
+    fs::set_permissions(file.path(), fs::Permissions::from_mode(0o644)).unwrap();
+    file.write(&second.render()).unwrap();
+    assert_eq!(mode(), 0o644);
+    assert_eq!(Vec::from_iter(file.account_names().intersection(&before)), ["M"]);
+    let text = file.read().unwrap();
+    assert_eq!(Revision::parse(&text), Some(second.clone()));
+    assert_eq!(second.generation(), 2);
+    assert!(!text.contains(second.login().unwrap().password().expose()));
+}
+
+#[test]
+fn user_jwt_without_permissions_is_scoped_only_if_a_signing_key_has_issued_it() {
+    use base64::Engine as _;
+    let parse = |nats: Value| {
+        let claims = json!({ "iss": "ISSUER", "nats": nats }).to_string();
+        let claims = base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(claims);
+        UserJwt::from_creds(&format!("-----BEGIN NATS USER JWT-----\nhead.{claims}.sig\n")).unwrap()
+    };
+    let unrestricted = parse(json!({ "pub": {}, "sub": {} }));
+    assert!(unrestricted.account() == "ISSUER" && unrestricted.permissions().is_some());
+    let scoped = parse(json!({ "issuer_account": "ACCOUNT" }));
+    assert!(scoped.account() == "ACCOUNT" && scoped.permissions().is_none());
 }

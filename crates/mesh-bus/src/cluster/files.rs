@@ -9,9 +9,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use mesh_core::manifest::ClusterMember;
+use mesh_policy::compose::ROUTE_DENY;
 
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
-use super::{Cluster, ROUTE_DENY, read_member};
+use super::{Cluster, read_member};
 use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, read_file, read_required, try_lock, write_private};
 

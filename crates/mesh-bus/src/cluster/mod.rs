@@ -38,17 +38,6 @@ const MEMBERS_FILE: &str = "cluster.json";
 const MEMBERS_DIR: &str = "members";
 /// A member's own entry, in its directory.
 const MEMBER_FILE: &str = "member.json";
-/// The subjects that a member does not import from routes: the stream and consumer APIs, except
-/// for `CONSUMER.MSG.NEXT`, because a pull must reach the consumer's leader.
-pub(crate) const ROUTE_DENY: [&str; 7] = [
-    "$JS.API.STREAM.>",
-    "$JS.API.CONSUMER.*.*",
-    "$JS.API.CONSUMER.*.*.*",
-    "$JS.API.CONSUMER.CREATE.>",
-    "$JS.API.CONSUMER.DURABLE.>",
-    "$JS.API.CONSUMER.LEADER.>",
-    "$JS.API.CONSUMER.PEER.>",
-];
 
 /// The operator's view of a cluster.
 #[derive(Clone, Debug)]

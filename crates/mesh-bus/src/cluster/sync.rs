@@ -56,6 +56,15 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
+    /// Describes a member of someone else's cluster that has not answered, so that not even its name
+    /// is known. `detail` says who has.
+    #[must_use]
+    pub fn silent(detail: String) -> Self {
+        let name = InstanceName::new("unknown").unwrap_or_else(|_| InstanceName::default_name());
+        let state = MemberState::Unreachable;
+        Self { name, state, error: Some(detail), warning: None, report: None }
+    }
+
     /// Returns whether the server has loaded the current configuration and certificate.
     #[must_use]
     pub fn is_confirmed(&self) -> bool {

@@ -44,6 +44,8 @@ pub enum UsageMetric {
     Consumers,
     /// The unsettled events that a consumer's new filters no longer match.
     Backlog,
+    /// The number of replicas that a stream has.
+    Replicas,
 }
 
 const INSPECT: &str = "inspect the resource and the server's log";
@@ -99,7 +101,7 @@ const STREAM_POLICIES: &[(&str, DriftPolicy)] = &[
     ("max_messages", SAFE),
     ("max_message_bytes", SAFE),
     ("deduplication_window", SAFE),
-    ("num_replicas", Safe("check that the cluster has enough JetStream servers and storage")),
+    ("num_replicas", NotBelowUsage(UsageMetric::Replicas)),
     ("no_ack", SAFE),
     ("sealed", Immutable("a sealed stream cannot be unsealed", RECREATE_STREAM)),
     ("deny_purge", SAFE),
@@ -290,6 +292,17 @@ impl DriftReport {
                 Some(reason.to_owned()),
                 approve(&format!("{check}, then")),
             ),
+            NotBelowUsage(UsageMetric::Replicas) => {
+                let is_increase = found.parse::<u8>().ok() < expected.parse().ok();
+                if is_increase || approved {
+                    safe
+                } else {
+                    let reason = "with fewer replicas, the stream survives fewer failures";
+                    let hint =
+                        approve(&format!("set `replicas = {found}` under `[bus.adopted]`, or"));
+                    (DriftStatus::NeedsApproval, Some(reason.to_owned()), hint)
+                }
+            }
             NotBelowUsage(metric) if !approved => match usage.check(metric, &object).await {
                 Ok(()) => safe,
                 Err(reason) => (
@@ -317,10 +330,12 @@ impl DriftReport {
             (self.status, self.hint) = (DriftStatus::Reconciled, None);
             return;
         }
-        let hint = if let Safe(hint) = ResourceKind::from_name(&self.object).policy(self.field) {
-            hint
-        } else {
-            INSPECT
+        let hint = match ResourceKind::from_name(&self.object).policy(self.field) {
+            Safe(hint) => hint,
+            NotBelowUsage(UsageMetric::Replicas) => {
+                "check that the cluster has enough JetStream servers and storage"
+            }
+            _ => INSPECT,
         };
         self.status = DriftStatus::Blocked;
         self.reason = Some("the broker did not apply the update".to_owned());

@@ -7,6 +7,7 @@ use mesh_core::topology::Topology;
 use serde::Serialize;
 
 use super::alarms::Alarm;
+use super::drift::DriftReport;
 
 /// The state of the replicas of all streams and consumers. Server names are untrusted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -18,24 +19,33 @@ pub struct Replication {
     pub lagging: BTreeMap<String, Vec<String>>,
     /// The streams and consumers that have no leader.
     pub leaderless: Vec<String>,
+    /// The streams with fewer than three replicas, which stop when one of their servers does.
+    pub unprotected: Vec<String>,
 }
 
 impl Replication {
-    /// Returns `true` if every replica is current, so that one server can be restarted.
+    /// Returns `true` if every replica is current, and one server can be restarted.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.lagging.is_empty() && self.leaderless.is_empty()
+        self.lagging.is_empty() && self.leaderless.is_empty() && self.unprotected.is_empty()
     }
 
     /// Returns `None` if the broker is not a cluster or has no streams.
     pub(super) async fn inspect(
         admin: &dyn Administration,
         topology: &Topology,
+        drift: &[DriftReport],
     ) -> Result<Option<Self>, TransportError> {
         let mut replication = None::<Self>;
         for stream in topology.streams() {
             for group in admin.replica_groups(stream.name).await? {
                 replication.get_or_insert_default().add(group);
+            }
+            let name = stream.name.as_str();
+            let drift = drift.iter().find(|it| it.object == name && it.field == "num_replicas");
+            let replicas = drift.and_then(|it| it.found.parse().ok()).unwrap_or(stream.replicas);
+            if let Some(replication) = replication.as_mut().filter(|_| replicas < 3) {
+                replication.unprotected.push(name.to_owned());
             }
         }
         Ok(replication)

@@ -82,7 +82,7 @@ impl Status {
         let missing_alarm =
             |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
         let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
-        let replication = Replication::inspect(admin, genesis.topology).await?;
+        let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
         alarms.extend(replication.iter().flat_map(Replication::alarms));
         alarms.extend(streams.iter().filter_map(alarms::stream_usage));
         let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);

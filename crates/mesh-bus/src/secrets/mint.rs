@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use mesh_core::credential::{
-    BrokerUrl, Credential, Fingerprint, Fingerprints, LegacyModules, Login, Secret, ServerAddress,
+    BrokerUrl, Credential, Fingerprint, LegacyModules, Login, Secret, ServerAddress, ServerTrust,
 };
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Bus;
@@ -71,7 +71,7 @@ impl Method {
     }
 }
 
-/// The broker address, certificate pins, legacy modules and consumers that go into a credential.
+/// The broker address, accepted certificates, legacy modules and consumers that go into a credential.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// A URL without a login: `tls://host:port` or `amqps://host:port/vhost`.
@@ -79,11 +79,13 @@ pub struct Endpoint {
     /// The client addresses of a cluster's members. Empty for a single server.
     pub servers: Vec<ServerAddress>,
     /// The certificates that the broker may present.
-    pub fingerprints: Fingerprints,
+    pub trust: ServerTrust,
     /// The legacy modules of an AMQP bus.
     pub legacy: LegacyModules,
     /// The consumers that assignments name, on a NATS bus.
     pub consumers: BTreeMap<ModuleName, ConsumerName>,
+    /// With JWT accounts, the `.creds` file of each user, by login name. It replaces the password.
+    pub creds_files: BTreeMap<String, String>,
 }
 
 impl Endpoint {
@@ -96,15 +98,37 @@ impl Endpoint {
         principal: &Principal,
         login: Option<&Login>,
     ) -> Result<Credential, StoreError> {
+        if let Some(path) = login.and_then(|login| self.creds_files.get(login.user())) {
+            return self.credential_with_creds_file(principal, path);
+        }
         let url = login.cloned().into_iter().fold(self.url.clone(), BrokerUrl::with_login);
-        let consumer = match principal {
+        Ok(self.complete(Credential::new(principal.clone(), url, self.trust.clone())?))
+    }
+
+    /// Returns the credential with which `principal` logs in with the `.creds` file at `path`.
+    ///
+    /// # Errors
+    /// Fails unless this is a NATS endpoint.
+    pub fn credential_with_creds_file(
+        &self,
+        principal: &Principal,
+        path: &str,
+    ) -> Result<Credential, StoreError> {
+        let Self { url, trust, .. } = self;
+        let credential =
+            Credential::with_creds_file(principal.clone(), url.clone(), trust.clone(), path.into());
+        Ok(self.complete(credential?))
+    }
+
+    fn complete(&self, credential: Credential) -> Credential {
+        let consumer = match credential.principal() {
             Principal::Module { module, .. } => self.consumers.get(module).cloned(),
             _ => None,
         };
-        Ok(Credential::new(principal.clone(), url, self.fingerprints.clone())?
+        credential
             .with_servers(self.servers.clone())
             .with_legacy(self.legacy.clone())
-            .with_consumer(consumer))
+            .with_consumer(consumer)
     }
 }
 

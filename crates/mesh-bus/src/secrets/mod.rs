@@ -22,9 +22,10 @@
 //! let bus = Endpoint {
 //!     url,
 //!     servers: vec![],
-//!     fingerprints: pin.into(),
+//!     trust: pin.into(),
 //!     legacy: Default::default(),
 //!     consumers: Default::default(),
+//!     creds_files: Default::default(),
 //! };
 //! let ada = Principal::Person { name: "ada".parse()? };
 //! let key = Identity::generate();

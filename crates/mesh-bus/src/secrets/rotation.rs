@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mesh_core::credential::{Fingerprint, MAX_DOCUMENT_BYTES};
+use mesh_core::credential::{Fingerprint, Fingerprints, MAX_DOCUMENT_BYTES};
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::time::Timestamp;
@@ -154,7 +154,9 @@ impl<'a> Rotation<'a> {
         add(document);
         add(endpoint.url.to_string().as_bytes());
         endpoint.servers.iter().for_each(|server| add(server.to_string().as_bytes()));
-        endpoint.fingerprints.iter().for_each(|pin| add(pin.to_string().as_bytes()));
+        let pins = endpoint.trust.pins().into_iter().flat_map(Fingerprints::iter);
+        pins.for_each(|pin| add(pin.to_string().as_bytes()));
+        endpoint.trust.ca().into_iter().for_each(|ca| add(ca.as_bytes()));
         recipients.iter().for_each(|key| add(key.to_string().as_bytes()));
         Fingerprint::from_bytes(hash.finalize().into())
     }

@@ -40,9 +40,10 @@ fn endpoint() -> Endpoint {
     Endpoint {
         url: "tls://bus.example".parse().unwrap(),
         servers: vec!["bus.example:4222".parse().unwrap(), "b.example:4222".parse().unwrap()],
-        fingerprints: pin.into(),
+        trust: pin.into(),
         legacy: mesh_core::credential::LegacyModules::default(),
         consumers: [].into(),
+        creds_files: [].into(),
     }
 }
 

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 
 use mesh_core::manifest::Bus;
 
-use crate::cluster::ROUTE_DENY;
 use crate::conf::{Map, Node, Value, block};
+use mesh_policy::compose::ROUTE_DENY;
 
 /// The findings for one configuration.
 #[derive(Debug, Default)]

@@ -67,7 +67,7 @@ impl CredentialFiles {
         let connection = if self.is_sealed() {
             let files = self.clone();
             let provider = CredentialProvider::from_fn(move || match files.read() {
-                Ok(credential) => Endpoint::from_credential(&credential),
+                Ok(credential) => Endpoint::from_credential_at(&credential, &files.credential),
                 Err(failure) => Err(credential_error(io::Error::other(failure.message()))),
             });
             mesh_sdk::connect_endpoint(provider).await

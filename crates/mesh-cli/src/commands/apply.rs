@@ -171,6 +171,9 @@ impl fmt::Display for Output<'_> {
                 .iter()
                 .try_for_each(|hint| writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint)))?;
         }
+        for part in &applied.unverified {
+            writeln!(f, "{WARNING}not verified{WARNING:#}: {part}")?;
+        }
         write_unconfirmed(f, &applied.activation)?;
         let (style, label, detail) = match applied.outcome {
             Outcome::Live if applied.drift.is_empty() => {
@@ -186,7 +189,7 @@ impl fmt::Display for Output<'_> {
                 "restart `mesh up`, or each member of a cluster, to make the changes live",
             ),
             Outcome::NeedsReload => {
-                (ERROR, "not live", "reload the server, and run `mesh apply` again")
+                (ERROR, "not live", "run `mesh apply` again when the server's owner has acted")
             }
             Outcome::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
             Outcome::Unconfirmed => (ERROR, "partly applied", "not every member has confirmed"),

@@ -231,6 +231,10 @@ fn write_members(
     if replication.is_some_and(Replication::is_current) && members.iter().all(|it| it.healthy) {
         writeln!(f, "all replicas are current: one member can be restarted\n")?;
     }
+    if let Some(streams) = replication.map(|it| &it.unprotected).filter(|it| !it.is_empty()) {
+        let risk = "restarting a member stops the streams with fewer than three replicas";
+        writeln!(f, "{WARNING}warning{WARNING:#}: {risk}: {}\n", streams.join(", "))?;
+    }
     Ok(())
 }
 

@@ -95,7 +95,7 @@ pub(crate) fn write_unconfirmed(
     if activation.needs_restart() {
         return writeln!(f, "{}", Activation::RESTART_HINT);
     }
-    writeln!(f, "a running controller retries; `mesh status` warns until each member has confirmed")
+    writeln!(f, "`mesh status` warns until each member has confirmed the change")
 }
 
 /// Returns the exit code for a change that removes access, which every member must confirm.

@@ -20,9 +20,9 @@ use lapin::uri::{AMQPUri, AMQPUserInfo};
 use lapin::{
     AsyncTcpStream, BasicProperties, Channel, Connection, ConnectionProperties, Consumer, Queue,
 };
-use mesh_core::credential::{BrokerUrl, Credential, Fingerprints, Server};
+use mesh_core::credential::{BrokerUrl, Credential, Server, ServerTrust};
 use mesh_core::name::NodeName;
-use mesh_transport_util::tls::{Tls, Trust};
+use mesh_transport_util::tls::Tls;
 use mesh_transport_util::{connect_tcp, read_credential_file};
 use tokio::net::TcpListener;
 
@@ -191,7 +191,7 @@ impl User {
         let mut uri = AMQPUri { vhost: vhost.as_str().to_owned(), ..AMQPUri::default() };
         uri.authority.userinfo =
             AMQPUserInfo { username: name.clone(), password: login.password().expose().into() };
-        let tunnel = open_tunnel(server, credential.fingerprints()).await?;
+        let tunnel = open_tunnel(server, credential.trust()).await?;
         let connector = async move |_: AMQPUri, runtime: Runtime<_>| {
             // This is lapin's I/O thread, which would log the password at TRACE level.
             std::mem::forget(tracing::dispatcher::set_default(&tracing::Dispatch::none()));
@@ -220,9 +220,9 @@ impl User {
 
 /// Connects to the broker over TLS, and forwards the first connection to the returned loopback
 /// address there. lapin cannot pin a certificate itself.
-async fn open_tunnel(server: &Server, pins: &Fingerprints) -> Result<SocketAddr, WireError> {
+async fn open_tunnel(server: &Server, trust: &ServerTrust) -> Result<SocketAddr, WireError> {
     let stream = connect_tcp(&server.into()).await?;
-    let mut broker = Tls::new(Trust::Pinned(pins.clone())).handshake(server.host(), stream).await?;
+    let mut broker = Tls::new(trust.into()).handshake(server.host(), stream).await?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let address = listener.local_addr()?;
     tokio::spawn(async move {

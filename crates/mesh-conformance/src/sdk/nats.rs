@@ -12,7 +12,7 @@ use futures_util::stream::{self, Select};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::credential::Credential;
 use mesh_core::name::NodeName;
-use mesh_transport_util::tls::{Tls, Trust};
+use mesh_transport_util::tls::Tls;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -243,7 +243,7 @@ async fn connect(credential: &Path, inbox: String) -> Result<Client, WireError> 
     let credential = Credential::parse(std::fs::read(credential)?)?;
     let server = credential.url().server().ok_or("the credential has no server")?;
     let login = server.login().ok_or("the credential has no login")?;
-    let tls = Tls::new(Trust::Pinned(credential.fingerprints().clone())).client_config()?;
+    let tls = Tls::new(credential.trust().into()).client_config()?;
     let options = ConnectOptions::new()
         .user_and_password(login.user().to_owned(), login.password().expose().to_owned())
         .tls_client_config(Arc::unwrap_or_clone(tls))

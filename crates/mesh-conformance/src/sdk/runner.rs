@@ -114,7 +114,8 @@ impl<'a> Runner<'a> {
             Ok(login.ok_or("a credential has no login")?.clone())
         };
         let (document, login) = (fs::read(&environment.sample)?, read_login(&environment.sample)?);
-        let pins = Credential::parse(&document)?.fingerprints().clone();
+        let sample = Credential::parse(&document)?;
+        let pins = sample.trust().pins().ok_or("the sample credential has no fingerprint")?;
         let pin = pins.iter().take(1).flat_map(|pin| pin.as_bytes());
         let pin: Vec<_> = pin.map(|byte| format!("{byte:02X}")).collect();
         let credential: Value = serde_json::from_slice(&document)?;

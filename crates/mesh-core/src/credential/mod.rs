@@ -26,6 +26,7 @@
 mod address;
 mod fingerprint;
 mod secret;
+mod trust;
 mod url;
 
 #[cfg(test)]
@@ -43,6 +44,7 @@ use bytes::Bytes;
 pub use fingerprint::{Fingerprint, FingerprintError, Fingerprints};
 pub use secret::{InsecureFileMode, Secret};
 use serde::Serialize;
+pub use trust::ServerTrust;
 pub use url::{
     BrokerUrl, Host, Login, Protocol, Server, ServerUrl, UrlError, UrlErrorKind, VirtualHost,
     redact_url,
@@ -56,16 +58,17 @@ use crate::name::{ConsumerName, InstanceName, ModuleName, NameError, NodeName, T
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
 
 /// A scoped credential, which belongs to one principal. It holds the principal, a broker URL and
-/// the pinned certificates.
+/// the server certificates to accept.
 ///
-/// A document with any of `fingerprint`, `node`, `module`, `name` or `kind` must contain every
-/// field that its kind requires. Unknown fields are ignored.
+/// A document with any of `fingerprint`, `ca`, `creds`, `node`, `module`, `name` or `kind` must
+/// contain every field that its kind requires. Unknown fields are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credential {
     principal: Principal,
     url: BrokerUrl,
     servers: Vec<ServerAddress>,
-    fingerprints: Fingerprints,
+    trust: ServerTrust,
+    creds: Option<String>,
     mesh: Option<InstanceName>,
     consumer: Option<ConsumerName>,
     legacy: LegacyModules,
@@ -162,7 +165,7 @@ impl Document {
             }
         }
         let fields = FieldReader::new(document)?;
-        let scoped = ["kind", "fingerprint", "node", "module", "name"];
+        let scoped = ["kind", "fingerprint", "ca", "creds", "node", "module", "name"];
         if scoped.iter().any(|field| fields.has(field)) {
             Credential::read(&fields).map(Self::Scoped)
         } else {
@@ -179,18 +182,44 @@ impl Credential {
     pub fn new(
         principal: Principal,
         url: BrokerUrl,
-        fingerprints: Fingerprints,
+        trust: ServerTrust,
     ) -> Result<Self, CredentialError> {
-        let (url, legacy) = (require_login(url)?, LegacyModules::default());
-        Ok(Self {
+        Ok(Self::from_parts(principal, require_login(url)?, trust))
+    }
+
+    /// Creates a credential that logs in to NATS with the user JWT and seed in the `.creds` file at
+    /// `path`.
+    ///
+    /// # Errors
+    /// Returns [`CredentialErrorKind::Expected`] unless `url` is a NATS URL without a login, and
+    /// [`CredentialErrorKind::Missing`] if `path` is empty.
+    pub fn with_creds_file(
+        principal: Principal,
+        url: BrokerUrl,
+        trust: ServerTrust,
+        path: String,
+    ) -> Result<Self, CredentialError> {
+        if !matches!(&url, BrokerUrl::Nats { server } if server.login().is_none()) {
+            let expected = "a tls:// URL without a login, because `creds` is set,";
+            return Err(error("url", CredentialErrorKind::Expected { expected, offset: 0 }));
+        }
+        if path.is_empty() {
+            return Err(error("creds", CredentialErrorKind::Missing));
+        }
+        Ok(Self { creds: Some(path), ..Self::from_parts(principal, url, trust) })
+    }
+
+    fn from_parts(principal: Principal, url: BrokerUrl, trust: ServerTrust) -> Self {
+        Self {
             principal,
             url,
             servers: Vec::new(),
-            fingerprints,
+            trust,
+            creds: None,
             mesh: None,
             consumer: None,
-            legacy,
-        })
+            legacy: LegacyModules::default(),
+        }
     }
 
     /// Parses a scoped credential document.
@@ -227,7 +256,10 @@ impl Credential {
         let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
         let consumer = fields.has("consumer").then(|| fields.name("consumer")).transpose()?;
         let legacy = fields.legacy()?;
-        let credential = Self::new(principal, fields.url()?, fields.fingerprints()?)?;
+        let credential = match fields.optional("creds")? {
+            Some(path) => Self::with_creds_file(principal, fields.url()?, fields.trust()?, path)?,
+            None => Self::new(principal, fields.url()?, fields.trust()?)?,
+        };
         Ok(Self { mesh, consumer, legacy, servers: fields.servers()?, ..credential })
     }
 
@@ -237,7 +269,7 @@ impl Credential {
         Self { servers, ..self }
     }
 
-    /// Returns the members of the cluster, which share the URL's login and the pinned certificates.
+    /// Returns the members of the cluster, which share the login and the accepted certificates.
     /// The URL names one of them. Default: none, for a single server.
     #[must_use]
     pub fn servers(&self) -> &[ServerAddress] {
@@ -302,16 +334,23 @@ impl Credential {
         &self.principal
     }
 
-    /// Returns the broker URL. A remote URL always has a user and password.
+    /// Returns the broker URL. A remote URL has a user and password, unless there is a
+    /// [`.creds` file](Self::creds_file).
     #[must_use]
     pub fn url(&self) -> &BrokerUrl {
         &self.url
     }
 
-    /// Returns the pinned certificates.
+    /// Returns the path of the `.creds` file with which to log in, if the server uses JWT accounts.
     #[must_use]
-    pub fn fingerprints(&self) -> &Fingerprints {
-        &self.fingerprints
+    pub fn creds_file(&self) -> Option<&str> {
+        self.creds.as_deref()
+    }
+
+    /// Returns the server certificates to accept.
+    #[must_use]
+    pub fn trust(&self) -> &ServerTrust {
+        &self.trust
     }
 
     /// Serializes the credential, including the password.
@@ -327,7 +366,12 @@ impl Credential {
             url: String,
             #[serde(skip_serializing_if = "<[_]>::is_empty")]
             servers: &'a [ServerAddress],
-            fingerprint: serde_json::Value,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            fingerprint: Option<serde_json::Value>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            ca: Option<&'a str>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            creds: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
             node: Option<&'a str>,
             #[serde(skip_serializing_if = "Option::is_none")]
@@ -346,7 +390,9 @@ impl Credential {
             kind: Some(kind),
             url: self.url.expose(),
             servers: &self.servers,
-            fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
+            fingerprint: self.trust.fingerprint_field(),
+            ca: self.trust.ca(),
+            creds: self.creds_file(),
             mesh: self.mesh.as_ref().map(InstanceName::as_str),
             consumer: self.consumer.as_ref(),
             legacy: match &self.legacy {
@@ -364,8 +410,9 @@ impl Credential {
                 wire.node = Some(node.as_str());
                 wire.module = Some(module.as_str());
                 // The legacy protocol has no list of fingerprints.
-                if self.legacy.contains(module) && self.fingerprints.iter().count() == 1 {
-                    wire.fingerprint = wire.fingerprint[0].take();
+                let has_one_pin = self.trust.pins().is_some_and(|pins| pins.iter().len() == 1);
+                if self.legacy.contains(module) && has_one_pin {
+                    wire.fingerprint = wire.fingerprint.map(|mut list| list[0].take());
                 }
             }
             Principal::Host { .. } | Principal::Builder { .. } => wire.node = Some(name),
@@ -424,7 +471,8 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// The token with which a node joins the mesh: the base64url encoding of `{url, fingerprint, id,
-/// secret, node, controllerKey}`, with `servers` for a cluster. Unknown fields are ignored.
+/// secret, node, controllerKey}`, with `servers` for a cluster. `ca` can replace `fingerprint`.
+/// Unknown fields are ignored.
 ///
 /// The fingerprint lets the node authenticate the broker, and the controller's key lets it verify
 /// the reply to its enrolment request.
@@ -432,7 +480,7 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
 pub struct EnrolmentToken {
     url: BrokerUrl,
     servers: Vec<ServerAddress>,
-    fingerprints: Fingerprints,
+    trust: ServerTrust,
     id: TokenId,
     /// The login made of the user name `enrol.<id>` and the token's secret.
     token_login: Login,
@@ -455,7 +503,7 @@ impl EnrolmentToken {
         secret: Secret,
         node: NodeName,
         url: BrokerUrl,
-        fingerprints: Fingerprints,
+        trust: ServerTrust,
         controller_key: ControllerKey,
     ) -> Result<Self, CredentialError> {
         // An enrolment user has the same name on every broker.
@@ -468,7 +516,7 @@ impl EnrolmentToken {
             };
             error("secret", if missing { CredentialErrorKind::Missing } else { expected })
         })?;
-        Ok(Self { url, servers: Vec::new(), fingerprints, id, token_login, node, controller_key })
+        Ok(Self { url, servers: Vec::new(), trust, id, token_login, node, controller_key })
     }
 
     /// Sets the [members of the cluster](Self::servers).
@@ -502,7 +550,7 @@ impl EnrolmentToken {
             Secret::new(fields.required("secret")?),
             fields.name("node")?,
             fields.url()?,
-            fields.fingerprints()?,
+            fields.trust()?,
             key,
         )?;
         Ok(token.with_servers(fields.servers()?))
@@ -519,7 +567,10 @@ impl EnrolmentToken {
             url: String,
             #[serde(skip_serializing_if = "<[_]>::is_empty")]
             servers: &'a [ServerAddress],
-            fingerprint: Vec<String>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            fingerprint: Option<serde_json::Value>,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            ca: Option<&'a str>,
             id: &'a TokenId,
             secret: &'a str,
             node: &'a NodeName,
@@ -528,7 +579,8 @@ impl EnrolmentToken {
         let wire = Wire {
             url: self.url.expose(),
             servers: &self.servers,
-            fingerprint: self.fingerprints.iter().map(ToString::to_string).collect(),
+            fingerprint: self.trust.fingerprint_field(),
+            ca: self.trust.ca(),
             id: &self.id,
             secret: self.secret().expose(),
             node: &self.node,
@@ -570,10 +622,10 @@ impl EnrolmentToken {
         &self.url
     }
 
-    /// Returns the pinned certificates.
+    /// Returns the server certificates to accept.
     #[must_use]
-    pub fn fingerprints(&self) -> &Fingerprints {
-        &self.fingerprints
+    pub fn trust(&self) -> &ServerTrust {
+        &self.trust
     }
 
     /// Returns the key that must sign the controller's reply.
@@ -681,6 +733,21 @@ impl<'a> FieldReader<'a> {
     fn servers(&self) -> Result<Vec<ServerAddress>, CredentialError> {
         let list = self.0.value("servers").map_or("[]", |value| value.text);
         serde_json::from_str(list).map_err(|_| self.expected("servers", "a list of host:port"))
+    }
+
+    fn trust(&self) -> Result<ServerTrust, CredentialError> {
+        match self.optional("ca")? {
+            None => self.fingerprints().map(ServerTrust::Pinned),
+            // Ignoring either field would accept certificates that its author meant to exclude.
+            Some(_) if self.has("fingerprint") => {
+                Err(self.expected("ca", "either `ca` or `fingerprint`"))
+            }
+            Some(text) if text == ServerTrust::SYSTEM => Ok(ServerTrust::SystemRoots),
+            Some(text) if text.contains(ServerTrust::PEM_BEGIN) => {
+                Ok(ServerTrust::Authorities(text))
+            }
+            Some(_) => Err(self.expected("ca", "certificates in PEM format, or \"system\",")),
+        }
     }
 
     /// Reads one fingerprint or a list.

@@ -267,3 +267,26 @@ proptest! {
         let _ = text.parse::<Fingerprint>();
     }
 }
+
+#[test]
+fn credential_has_either_pins_or_a_ca_and_either_a_login_or_a_creds_file() {
+    let parse = |url: &str, fields: &str| {
+        Credential::parse(format!(r#"{{"url":"{url}",{fields},"node":"n1","module":"mail"}}"#))
+    };
+    let pem = format!(r#""ca":"{}\nAA==\n""#, ServerTrust::PEM_BEGIN);
+    let creds = r#""ca":"system","creds":"mail.creds""#;
+    for (url, fields) in [("tls://u:p@h", &*pem), ("tls://h", creds)] {
+        let credential = parse(url, fields).unwrap();
+        assert_eq!(credential.trust().pins(), None);
+        assert_eq!(Credential::parse(credential.to_document().unwrap().expose()), Ok(credential));
+    }
+    for (url, fields, invalid) in [
+        ("tls://u:p@h", &*format!(r#"{pem},"fingerprint":"{HASH}""#), "ca"),
+        ("tls://u:p@h", r#""ca":"ca.pem""#, "ca"),
+        ("tls://h", r#""creds":"mail.creds""#, "fingerprint"),
+        ("tls://u:p@h", creds, "url"),
+        ("amqps://h/v", creds, "url"),
+    ] {
+        assert_eq!(parse(url, fields).unwrap_err().field, invalid, "{fields}");
+    }
+}

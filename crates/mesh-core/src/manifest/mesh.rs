@@ -234,7 +234,12 @@ impl Mesh {
     /// prepended.
     pub fn topology(&self) -> Result<Topology, SubjectError> {
         let topology = Topology::for_mesh(self)?;
-        let replicas = if self.bus().servers.is_empty() { 1 } else { 3 };
+        let replicas = match &self.bus().adopted {
+            // Whether it is a cluster shows only on a connection. A single server keeps one replica.
+            Some(server) => server.replicas.unwrap_or(3),
+            None if self.bus().servers.is_empty() => 1,
+            None => 3,
+        };
         Ok(topology.with_event_limits(self.bus().events).with_replicas(replicas))
     }
 

@@ -10,7 +10,7 @@ use crate::port::QueueGroup;
 use crate::provision::{GRANT_TOOL, WITHDRAW_TOOL, is_reserved_tool};
 use crate::subject::{Filter, SubjectError};
 use crate::topology::{
-    Account, AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, PullSubjects,
+    Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, MeshSubject, PullSubjects,
     ReplyAddress, StreamName, api_filter,
 };
 
@@ -405,6 +405,32 @@ impl AnnotatedPermissions {
         } else if matches!(principal, Principal::Controller { .. }) && account != Account::Bus {
             annotated.allow_publish(filter_from("mesh.cutover.request.*.*"), CUTOVER);
             annotated.allow_subscribe(filter_from("mesh.cutover.answer.*.*"), CUTOVER);
+        }
+        annotated
+    }
+
+    /// Returns the additional permissions with which the controller's user in `account` checks a
+    /// server that someone else runs, through its client port (protocol §4).
+    #[must_use]
+    pub fn for_probe(account: Account) -> Self {
+        const PROBE: Origin = Origin::Rule("the controller checks an adopted server");
+        let mut annotated = Self::default();
+        if account != Account::Bus {
+            annotated.allow_publish(filter_from("$SYS.REQ.ACCOUNT.PING.CONNZ"), PROBE);
+        }
+        for export in Export::all() {
+            let subject = Filter::from(export.probe_subject());
+            match (account, export) {
+                (Account::Bus, Export::Stream(_)) => annotated.allow_publish(subject, PROBE),
+                (Account::Bus, Export::StreamedService(_)) => {
+                    annotated.allow_subscribe(subject, PROBE);
+                    // The reply subjects of requests from another account.
+                    annotated.allow_publish(filter_from("_R_.>"), PROBE);
+                }
+                (Account::Edge, Export::Stream(_)) => annotated.allow_subscribe(subject, PROBE),
+                (Account::Edge, _) => annotated.allow_publish(subject, PROBE),
+                _ => {}
+            }
         }
         annotated
     }

@@ -527,6 +527,17 @@ impl Export {
             _ => false,
         })
     }
+
+    /// Returns the subject in EDGE on which the controller checks that the export works. No node,
+    /// module or consumer has this subject.
+    #[must_use]
+    pub fn probe_subject(&self) -> Subject {
+        let (Self::Service(filter)
+        | Self::StreamedService(filter)
+        | Self::MappedService { to: filter, .. }
+        | Self::Stream(filter)) = self;
+        Subject::from_checked(filter.as_str().replace(['*', '>'], "~probe"))
+    }
 }
 
 #[cfg(test)]

@@ -406,7 +406,8 @@ pub struct StreamSpec {
     pub max_consumers: u32,
     /// The time for which publish IDs are deduplicated.
     pub deduplication_window: Duration,
-    /// The number of NATS servers that store the stream and its consumers, 1 to 5. Default: 1.
+    /// The number of NATS servers that store the stream and its consumers, 1 to 5. A server that is
+    /// not part of a cluster keeps one replica, whatever this says. Default: 1.
     pub replicas: u8,
 }
 

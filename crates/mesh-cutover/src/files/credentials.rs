@@ -165,7 +165,7 @@ fn read_own(dir: &Path, user: &Principal, broker: Broker) -> Result<Credential, 
         (Broker::Nats, _) => return Err(format!("{path} is not a NATS credential")),
     };
     let login = login(&credential).unwrap_or_default();
-    if login != account {
+    if login != account && credential.creds_file().is_none() {
         return Err(format!(
             "{path} logs in as {login:?}, but each user needs its own account ({account})"
         ));

@@ -47,6 +47,10 @@ impl Config {
         Ok(Self { composition: deployment.files.sources.compose(&options)?, hashes })
     }
 
+    pub(crate) fn composition(&self) -> &Composition {
+        &self.composition
+    }
+
     /// Returns the complete configuration of a NATS server.
     pub(crate) fn nats_server(&self) -> Result<String> {
         let text = self.composition.render_nats(self, &ServerOverrides::default());

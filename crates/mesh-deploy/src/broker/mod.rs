@@ -3,7 +3,7 @@
 //! | Module | Broker | Mechanism | Confirmation |
 //! |---|---|---|---|
 //! | [`own`] | NATS that the mesh runs | A file that the supervisor reloads | The supervisor's report |
-//! | [`adopted`] | NATS that someone else runs | A file that the owner reloads | The monitoring port |
+//! | [`adopted`] | NATS that someone else runs | A file for the owner | Probes on the client port |
 //! | [`amqp`] | RabbitMQ | The management API | The exported definitions |
 
 pub(crate) mod activation;
@@ -37,7 +37,7 @@ pub(crate) async fn publish(
     let config = Config::new(deployment, broker, store, changed)?;
     match (broker, Adopted::new(deployment)) {
         (BrokerKind::Amqp, _) => Amqp::new(deployment)?.publish(&config, store).await,
-        (BrokerKind::Nats, Some(server)) => server.publish(&config).await,
+        (BrokerKind::Nats, Some(server)) => server.publish(&config, store).await,
         (BrokerKind::Nats, None) => {
             let file = own::write(deployment, &config, store, changed)?;
             own::wait_for_start_or_reload(deployment, file).await
@@ -54,12 +54,12 @@ pub(crate) async fn submit(
     let config = Config::new(deployment, broker, store, &[])?;
     match (broker, Adopted::new(deployment)) {
         (BrokerKind::Amqp, _) => Amqp::new(deployment)?.publish(&config, store).await.map(drop),
-        (BrokerKind::Nats, Some(server)) => server.write(&config),
+        (BrokerKind::Nats, Some(server)) => server.write(&config, store),
         (BrokerKind::Nats, None) => own::write(deployment, &config, store, &[]).map(drop),
     }
 }
 
-/// Returns the monitoring port of each NATS server.
+/// Returns the monitoring port of each NATS server that the mesh runs.
 pub(crate) fn monitors(deployment: &Deployment) -> Result<Vec<Monitor>> {
     Ok(match cluster::open(deployment)? {
         Some(cluster) => cluster.monitors(),

@@ -28,7 +28,7 @@ pub(crate) fn prepare(deployment: &Deployment, store: &SecretStore) -> Result<()
     let controller = read_credential(&deployment.project.controller_credential(BrokerKind::Nats));
     if let Ok(controller) = controller
         && deployment.has_streams()
-        && !issued::overlap(controller.fingerprints(), &tls::pins(&dir, certificate)?)
+        && !issued::overlap(controller.trust(), &tls::pins(&dir, certificate)?.into())
     {
         return Err(tls::not_pinned().at(dir.path()));
     }

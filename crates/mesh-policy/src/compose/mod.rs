@@ -8,6 +8,7 @@
 //! The [crate documentation](crate) has an example.
 
 mod composition;
+pub mod jwt;
 mod model;
 mod nats;
 pub mod rabbit;
@@ -21,6 +22,8 @@ pub use model::{
     Account, ComposeOptions, FieldLocation, Gateway, Grant, GrantSource, RejectedManifest, Source,
     User,
 };
-pub use nats::{Accounts, ComposeError, ServerOverrides, UnsafeConfig};
+pub use nats::{
+    Accounts, ComposeError, ROUTE_DENY, ServerOverrides, UnsafeConfig, max_control_line,
+};
 pub use users::{REALM_SUFFIX, STATE_KIND, realm_user_names, user_names};
 pub use verifier::{Verifier, VerifierError, Verifiers};

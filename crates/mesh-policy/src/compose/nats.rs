@@ -74,6 +74,33 @@ pub enum UnsafeConfig {
 /// The first version with `feature_flags`. Version 2.12.8 rejects the whole file.
 const FEATURE_FLAGS_SINCE: (u32, u32, u32) = (2, 14, 0);
 
+/// The subjects that a member of a cluster does not import from routes: the stream and consumer
+/// APIs, except for `CONSUMER.MSG.NEXT`, because a pull must reach the consumer's leader.
+pub const ROUTE_DENY: [&str; 7] = [
+    "$JS.API.STREAM.>",
+    "$JS.API.CONSUMER.*.*",
+    "$JS.API.CONSUMER.*.*.*",
+    "$JS.API.CONSUMER.CREATE.>",
+    "$JS.API.CONSUMER.DURABLE.>",
+    "$JS.API.CONSUMER.LEADER.>",
+    "$JS.API.CONSUMER.PEER.>",
+];
+
+/// Returns the `max_control_line` of a cluster's members, in bytes.
+///
+/// A route closes on a line of 16 times this limit, and a client can name a subject as long as a
+/// message in `Nats-Trace-Dest`.
+#[must_use]
+pub fn max_control_line(limits: &ServerLimits) -> u32 {
+    limits.max_payload / 16 + 4096
+}
+
+/// The number of seconds for which the server remembers a pull request from EDGE. It must outlast
+/// the pull.
+pub(super) const PULL_THRESHOLD_SECONDS: u64 = 5;
+/// The size limit of each bucket in a realm's state account, in bytes.
+pub(super) const STATE_BUCKET_BYTES: u64 = 256 * 1024 * 1024;
+
 /// Renders the whole configuration.
 pub(super) fn render_config(
     bus: &Bus,
@@ -141,9 +168,7 @@ fn render_server_settings(
     } else {
         // Each member's header has its name and addresses.
         text.push_str(&accounts.render_system_account()?);
-        // A route closes on a line of 16 times this limit, and a client can name a subject as long
-        // as a message in `Nats-Trace-Dest`.
-        _ = writeln!(text, "max_control_line: {}", limits.max_payload / 16 + 4096);
+        _ = writeln!(text, "max_control_line: {}", max_control_line(limits));
     }
     _ = writeln!(
         text,
@@ -319,10 +344,13 @@ impl Accounts {
                 }
                 Account::Mesh => text.push_str("    jetstream: enabled\n"),
                 // Gateways create the buckets, so they must not be able to fill the server's store.
-                Account::State(_) => text.push_str(
-                    "    jetstream { max_streams: 3, max_mem: 0, max_bytes_required: true, \
-                     disk_max_stream_bytes: 268435456 }\n",
-                ),
+                Account::State(_) => {
+                    _ = writeln!(
+                        text,
+                        "    jetstream {{ max_streams: 3, max_mem: 0, max_bytes_required: true, \
+                         disk_max_stream_bytes: {STATE_BUCKET_BYTES} }}"
+                    );
+                }
                 Account::Sys | Account::Backbone | Account::Realm(_) => {}
             }
             text.push_str("    users: [\n");
@@ -351,7 +379,7 @@ impl Accounts {
 struct ExportEntry {
     kind: &'static str,
     subject: String,
-    export_options: &'static str,
+    export_options: String,
     import_options: String,
 }
 
@@ -365,9 +393,10 @@ impl From<Export> for ExportEntry {
     fn from(export: Export) -> Self {
         match export {
             Export::Service(subject) => Self::service(&subject),
-            // The server remembers each request for the threshold, which must outlast a pull.
             Export::StreamedService(subject) => Self {
-                export_options: ", response_type: stream, response_threshold: \"5s\"",
+                export_options: format!(
+                    ", response_type: stream, response_threshold: \"{PULL_THRESHOLD_SECONDS}s\""
+                ),
                 ..Self::service(&subject)
             },
             Export::MappedService { subject, to } => {

@@ -55,14 +55,18 @@ pub(super) fn compose_users(
         let locate = |field| locator.locate(format!("{entry}.{field}"));
         users.push(user(account, principal, &rules, Some(location), locate));
     }
-    if bus.amqp.is_some() && bus.has_nats {
-        for user in &mut users {
-            let account = match user.account {
-                Account::Bus => topology::Account::Bus,
-                Account::Edge => topology::Account::Edge,
-                _ => topology::Account::Single,
-            };
+    for user in &mut users {
+        let account = match user.account {
+            Account::Bus => topology::Account::Bus,
+            Account::Edge => topology::Account::Edge,
+            _ => topology::Account::Single,
+        };
+        if bus.amqp.is_some() && bus.has_nats {
             let rules = AnnotatedPermissions::for_cutover(&user.principal, account);
+            user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
+        }
+        if bus.adopted.is_some() && matches!(user.principal, Principal::Controller { .. }) {
+            let rules = AnnotatedPermissions::for_probe(account);
             user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
         }
     }

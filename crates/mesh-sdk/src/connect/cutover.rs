@@ -107,7 +107,7 @@ impl Files {
         if let Some((found, expected)) = ids.filter(|(found, expected)| found != expected) {
             return Err(invalid(path, &format!("the mesh ID is {found}, expected {expected}")));
         }
-        *self.nats.lock() = Some(Endpoint::from_credential(&nats)?);
+        *self.nats.lock() = Some(Endpoint::from_credential_at(&nats, path)?);
         Ok(selection)
     }
 }

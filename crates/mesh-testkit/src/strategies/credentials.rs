@@ -82,7 +82,7 @@ pub fn credential() -> impl Strategy<Value = Credential> {
     let url = url_with(login().prop_map(Some));
     (principal, url, fingerprints())
         .prop_filter_map("always valid", |(principal, url, fingerprints)| {
-            Credential::new(principal, url, fingerprints).ok()
+            Credential::new(principal, url, fingerprints.into()).ok()
         })
 }
 
@@ -101,6 +101,6 @@ pub fn enrolment_token() -> impl Strategy<Value = EnrolmentToken> {
     let key = any::<[u8; 32]>().prop_map(ControllerKey::from_bytes);
     let parts = (token_id(), line(32), node_name(), broker_url(), fingerprints(), key);
     parts.prop_filter_map("always valid", |(id, secret, node, url, fingerprints, key)| {
-        EnrolmentToken::new(id, Secret::new(secret), node, url, fingerprints, key).ok()
+        EnrolmentToken::new(id, Secret::new(secret), node, url, fingerprints.into(), key).ok()
     })
 }

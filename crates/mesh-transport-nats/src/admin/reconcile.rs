@@ -54,6 +54,8 @@ pub(super) async fn reconcile<R: Requester>(
 ) -> Result<Vec<Drift>, TransportError> {
     // Validate everything before the first request.
     settings::validate(topology)?;
+    let is_replicable = api.requester.is_clustered() || topology.replicas() == 1;
+    let topology = if is_replicable { topology } else { &topology.clone().with_replicas(1) };
     let streams = topology.streams().iter().map(|spec| Ok((spec, settings::stream(spec)?)));
     let streams = streams.collect::<Result<Vec<_>, TransportError>>()?;
     let consumers = topology.consumers().iter().map(|c| Ok((c, settings::consumer(c)?)));
@@ -121,11 +123,6 @@ async fn update_stream<R: Requester>(
         && api.subjects(ASSERT, spec.name).await?.values().any(|&count| count > limit)
     {
         remove(&mut changes, MAX_PER_SUBJECT);
-    }
-    // An older single server accepts a number of replicas that it cannot provide.
-    let is_single_server = info.cluster.as_ref().is_none_or(|cluster| cluster.name.is_none());
-    if spec.replicas > 1 && is_single_server && super::workarounds::are_needed(&info.config) {
-        remove(&mut changes, "num_replicas");
     }
     let after = apply(api, resource, info.config.clone(), changes).await?;
     Ok(report(resource, settings, &info.config, &after))

@@ -11,8 +11,6 @@ const MAX_LAG: u64 = 8;
 
 #[derive(Deserialize)]
 pub(super) struct ClusterInfo {
-    /// The name of the cluster. A single server has none.
-    pub(super) name: Option<String>,
     pub(super) leader: Option<String>,
     #[serde(default)]
     replicas: Vec<Follower>,

@@ -49,7 +49,7 @@ fn credential_always_requires_pinned_tls() {
     assert_eq!(endpoint.to_string(), "tls://bus.example:4222");
     assert!(endpoint.legacy.is_empty());
     let trust = endpoint.tls.unwrap().trust;
-    assert!(matches!(trust, Trust::Pinned(pins) if pins == *credential.fingerprints()));
+    assert!(matches!(trust, Trust::Pinned(pins) if Some(&pins) == credential.trust().pins()));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_core::credential::{Fingerprints, Host, redact_url};
+use mesh_core::credential::{Fingerprints, Host, ServerTrust, redact_url};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::text::Printable;
 use rustls::client::Resumption;
@@ -41,11 +41,23 @@ pub enum Trust {
     SystemRoots,
     /// The certificate must be valid for the host and issued under a root in this PEM file.
     Roots(PathBuf),
+    /// The certificate must be valid for the host and issued under a root in this PEM text.
+    RootsPem(String),
     /// The certificate must have one of these SHA-256 fingerprints. Its issuer, host names and
     /// validity period are ignored.
     Pinned(Fingerprints),
     /// The caller's own configuration, which also determines the client certificate.
     Custom(Arc<ClientConfig>),
+}
+
+impl From<&ServerTrust> for Trust {
+    fn from(trust: &ServerTrust) -> Self {
+        match trust {
+            ServerTrust::Pinned(pins) => Self::Pinned(pins.clone()),
+            ServerTrust::Authorities(pem) => Self::RootsPem(pem.clone()),
+            ServerTrust::SystemRoots => Self::SystemRoots,
+        }
+    }
 }
 
 impl Tls {
@@ -86,6 +98,10 @@ impl Tls {
             }
             Trust::Roots(path) => {
                 builder.with_root_certificates(root_store(certificates(path)?, path.display())?)
+            }
+            Trust::RootsPem(pem) => {
+                let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).flatten();
+                builder.with_root_certificates(root_store(certificates.collect(), "`ca`")?)
             }
             Trust::Pinned(pins) => {
                 let verifier = Arc::new(PinnedVerifier::new(pins.clone(), &provider));

@@ -39,7 +39,7 @@ enum Command {
     /// Rotate the certificate of the NATS server that the mesh runs, without an outage.
     ///
     /// Run `stage`, distribute the credentials, and run `switch` and `finish`. Each step can be
-    /// repeated. For RabbitMQ or an adopted server, change `fingerprint` in the mesh file instead.
+    /// repeated. For RabbitMQ or an adopted server, change `fingerprint` or `ca` in the mesh file.
     Certificate {
         #[command(subcommand)]
         step: Step,

@@ -1,28 +1,90 @@
 //! A mesh on a NATS server that someone else runs.
 
 use mesh_core::message::Message;
-use mesh_core::port::AppendOptions;
+use mesh_core::port::{AppendOptions, ConsumeOptions};
+use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_policy::compose::Account;
-use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
+use mesh_tests::servers::Authority;
+use mesh_tests::servers::nats::{Cluster, NatsConfig, NatsServer, Operator, RawNats};
 use serde_json::json;
 
 use super::*;
 
 const INCLUDE: &str = "include \"mesh-accounts.conf\"";
+const ACCOUNTS_FILE: &str = ".mesh/mesh-accounts.conf";
+const CLAIMS_FILE: &str = ".mesh/mesh-accounts.json";
+const WITHOUT_WAITING: &str = "--timeout 0s";
 
-/// Points a project at a server. `mail` claims the broker seat.
-fn adopt(project: &Project, server: &NatsServer) {
-    let mesh = project.read("mesh.toml");
-    let bus = format!(
-        "[bus]\naccount_prefix = 'M_'\nmonitor = '{}'\n\
-         [bus.adopted]\nurl = '{}'\nconfig = {:?}\nfingerprint = ['{}']\n",
-        server.monitoring_url().trim_start_matches("http://"),
-        server.url(),
-        server.config_file(),
-        project.certificate.fingerprint()
-    );
+/// Points a project at a server, without its monitoring port or files. `keys` go into
+/// `[bus.adopted]`.
+fn adopt_remotely(project: &Project, server: &NatsServer, keys: &str) {
+    let mesh = project.read("mesh.toml").replace(", builder = true", "");
+    let bus =
+        format!("[bus]\naccount_prefix = 'M_'\n[bus.adopted]\nurl = '{}'\n{keys}\n", server.url());
     project.write("mesh.toml", mesh.split_once("[bus]").unwrap().0.to_owned() + &bus);
+}
+
+fn pin(project: &Project) -> String {
+    format!("fingerprint = ['{}']", project.certificate.fingerprint())
+}
+
+/// Points a project at a server on the same machine. `mail` claims the broker seat.
+fn adopt(project: &Project, server: &NatsServer) {
+    let accounts = server.config_file().with_file_name("mesh-accounts.conf");
+    adopt_remotely(project, server, &format!("accounts = {accounts:?}\n{}", pin(project)));
+    let monitor = server.monitoring_url().replace("http://", "");
+    project.edit("mesh.toml", "[bus]", &format!("[bus]\nmonitor = '{monitor}'"));
     project.write("mail.toml", format!("{MAIL}claims = ['mesh-broker']"));
+}
+
+/// Runs a command, and calls `act` whenever it waits for the server's owner. Returns its exit code
+/// and output.
+async fn run_with_owner(
+    project: &Project,
+    parts: &[&str],
+    mut act: impl AsyncFnMut(),
+) -> (i32, String) {
+    let mut command = project.command(parts);
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut output = String::new();
+    for line in BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap) {
+        if line.contains("waiting for the server's owner") {
+            act().await;
+        }
+        output += &format!("{line}\n");
+    }
+    let result = child.wait_with_output().unwrap();
+    (result.status.code().unwrap(), output + &text(&result.stdout))
+}
+
+/// Publishes events as `mail`, and receives and acknowledges them.
+async fn assert_delivers(project: &Project, credential: &str, consumer: &str) {
+    let mail = project.connect(credential).await.unwrap();
+    let streams = mail.streams().unwrap();
+    for _ in 0..3 {
+        let event = Message::new("mesh.events.mail.sent".parse().unwrap(), "1");
+        streams.append(event, AppendOptions::default()).await.unwrap();
+    }
+    let consumer = ConsumerRef::new(StreamName::Events, consumer.parse().unwrap());
+    let mut deliveries = streams.consume(consumer, ConsumeOptions::default()).await.unwrap();
+    for _ in 0..3 {
+        let delivery = tokio::time::timeout(TIMEOUT, deliveries.next()).await.unwrap();
+        delivery.unwrap().unwrap().ack().await.unwrap();
+    }
+    mail.transport().close(TIMEOUT).await;
+}
+
+/// Gives a project a RabbitMQ virtual host to move from. Its node is then called `node`, because
+/// RabbitMQ's users are shared with other tests.
+async fn start_on_rabbitmq(project: &Project, node: &str) -> impl Sized + use<> {
+    let rabbitmq = mesh_tests::servers::rabbit::shared().await.unwrap();
+    let host = rabbitmq.virtual_host().await.unwrap();
+    let url = format!("amqps://{}/{}", rabbitmq.address(), host.name());
+    let amqp = format!("amqp = {{ url = '{url}', fingerprint = '{}' }}", rabbitmq.fingerprint());
+    project.edit("mesh.toml", "[bus]", &format!("[bus]\ncontroller = '{node}'\n{amqp}"));
+    project.edit("mesh.toml", "'n1'", &format!("'{node}'"));
+    project.write(".mesh/management.json", json!({ "url": host.management().url() }).to_string());
+    host
 }
 
 /// A third party's server, with a stream, a consumer and a client.
@@ -34,7 +96,7 @@ struct SharedServer {
 
 impl SharedServer {
     fn config(project: &Project, more_accounts: &str) -> NatsConfig {
-        let shop = "SHOP { jetstream: enabled, users: [{ user: shop, password: shop }, { user: controller, password: c }] }";
+        let shop = "SHOP { jetstream: enabled, users: [{ user: shop, password: shop }] }";
         NatsConfig::new()
             .jetstream()
             .tls(project.certificate.clone())
@@ -54,10 +116,6 @@ impl SharedServer {
         let consumer = json!({ "stream_name": "ORDERS", "config": { "durable_name": "till" , "ack_policy": "explicit" } });
         shared.api("CONSUMER.DURABLE.CREATE.ORDERS.till", consumer).await;
         shared.client.request("orders.new", "inbox.order", &[], b"order").await.unwrap();
-
-        assert_contains!(shared.project.fails(&[APPLY]), "already has a user controller");
-        assert_eq!(shared.accounts(), None);
-        shared.project.edit("mesh.toml", "[bus]", "[bus]\ncontroller = 'm'");
         shared
     }
 
@@ -74,21 +132,8 @@ impl SharedServer {
 
     /// Runs a command that must succeed, and reloads the server whenever it asks for that.
     async fn follow(&self, parts: &[&str]) {
-        let mut child = self
-            .project
-            .command(parts)
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut notes = String::new();
-        for line in BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap) {
-            if line.contains("waiting for the server's owner") {
-                self.reload(INCLUDE).await;
-            }
-            notes += &line;
-        }
-        assert!(child.wait().unwrap().success() && notes.contains("reload"), "{parts:?}: {notes}");
+        let (code, output) = run_with_owner(&self.project, parts, || self.reload(INCLUDE)).await;
+        assert!(code == 0 && output.contains("reload"), "{parts:?}: {output}");
     }
 
     fn accounts(&self) -> Option<String> {
@@ -102,23 +147,22 @@ async fn shared_server_is_adopted_without_touching_other_accounts() {
     let mut shared = SharedServer::start().await;
     let project = &shared.project;
     let owner_config = fs::read(shared.server.config_file()).unwrap();
-    assert_contains!(project.run(1, &["apply --timeout 0s"]), INCLUDE, "sync_interval");
+    assert_contains!(project.run(1, &["apply --timeout 0s"]), "include", "sync_interval");
     assert_eq!(fs::read(shared.server.config_file()).unwrap(), owner_config);
     shared.reload(INCLUDE).await;
-    assert_contains!(project.run(1, &["apply --timeout 0s"]), "reload the server again");
+    assert_contains!(project.run(1, &["apply --timeout 0s"]), "generation 1");
     shared.follow(&[APPLY]).await;
 
     let up = project.up();
     assert_contains!(project.ok(&["status"]), "healthy");
     project.ok(&["dlq list"]);
-    let mail = project.connect(MAIL_FILE).await.unwrap();
-    let event = Message::new("mesh.events.mail.lost".parse().unwrap(), "1");
-    mail.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
+    assert_delivers(project, MAIL_FILE, "n1_mail").await;
     drop(up);
 
     let other = Project::new("");
     adopt(&other, &shared.server);
     other.edit("mesh.toml", "'M_'", "'N_'");
+    other.edit("mesh.toml", &pin(&other), &pin(project));
     assert_contains!(other.fails(&[APPLY]), "file-exists", "seat-taken", "M_BUS");
 
     assert_eq!(shared.api("CONSUMER.INFO.ORDERS.till", json!({})).await["num_pending"], 1);
@@ -148,7 +192,7 @@ async fn credential_changes_succeed_only_after_the_owners_reload() {
     project.edit("mail.toml", ", 'lost'", "");
     project.run(1, &["apply --timeout 0s"]);
     assert_contains!(project.fails(&[REVOKE, "mail --timeout 0s"]), "not live");
-    assert_contains!(project.run(1, &["status"]), "has not loaded");
+    assert_contains!(project.run(1, &["status"]), "are not live");
     shared.reload(INCLUDE).await;
     project.assert_denied(MAIL_FILE).await;
     shared.follow(&[RESTORE, "mail"]).await;
@@ -204,20 +248,22 @@ async fn preflight_reports_settings_that_exclude_the_mesh() {
         project.path(".mesh/bus/tls/key.pem")
     );
     let config = NatsConfig::new().with(format!(
-        "tls {{ {tls}, verify: true, handshake_first: true }}
+        "tls {{ {tls}, verify: true }}
+         no_header_support: true
          jetstream {{ store_dir: {:?}, limits {{ duplicate_window: 30s, max_ack_pending: 9 }} }}
          accounts {{ A {{ jetstream: enabled, users: [{{ user: a, password: a }}] }} }}",
         project.path("js")
     ));
     let server = NatsServer::launch(config).await.unwrap();
     adopt(&project, &server);
-    project.edit("mesh.toml", "nats://", "tls://");
+    project.edit("mesh.toml", "url = 'nats://", "replicas = 3\nurl = 'tls://");
     assert_contains!(
         project.fails(&[APPLY]),
         "client-certificates",
         "max-ack-pending",
         "duplicate-window",
-        "tls-first"
+        "not-clustered",
+        "no-headers"
     );
 }
 
@@ -228,13 +274,6 @@ async fn renewed_certificate_of_a_shared_server_must_be_pinned_first() {
     let project = &shared.project;
     shared.follow(&[APPLY]).await;
     let new = Certificate::local().unwrap();
-    let files =
-        mesh_bus::adoption::SharedConfig::new(shared.server.config_file()).values(&["cert_file"]);
-    fs::write(files.unwrap().first().unwrap(), new.cert_pem()).unwrap();
-    for command in [APPLY, "credential rotate mail --timeout 0s"] {
-        assert_contains!(project.fails(&[command]), "certificate-not-pinned");
-    }
-
     project.edit(
         "mesh.toml",
         "fingerprint = [",
@@ -254,17 +293,10 @@ async fn renewed_certificate_of_a_shared_server_must_be_pinned_first() {
 async fn adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
-    let rabbitmq = mesh_tests::servers::rabbit::shared().await.unwrap();
-    let host = rabbitmq.virtual_host().await.unwrap();
-    let url = format!("amqps://{}/{}", rabbitmq.address(), host.name());
-    project.edit(
-        "mesh.toml",
-        "[bus]",
-        &format!("[bus]\namqp = {{ url = '{url}', fingerprint = '{}' }}", rabbitmq.fingerprint()),
-    );
-    project.edit("mesh.toml", ", builder = true", "");
-    project.edit("mesh.toml", "'n1'", "'adopt'");
-    project.write(".mesh/management.json", json!({ "url": host.management().url() }).to_string());
+    let monitor =
+        project.read("mesh.toml").lines().find(|it| it.starts_with("monitor")).unwrap().to_owned();
+    project.edit("mesh.toml", &monitor, "");
+    let _host = start_on_rabbitmq(project, "adopt").await;
     shared.follow(&[APPLY]).await;
     project.ok(&["status"]);
 
@@ -274,14 +306,294 @@ async fn adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
     assert_eq!(project.read("creds/adopt.mail.json"), credential);
 
     let early = project.connect(".mesh/cutover/credentials/adopt.mail.json").await.unwrap();
-    assert_contains!(project.run(1, &["status"]), "is connected to M_EDGE");
+    assert_contains!(project.run(1, &["status"]), "mail", "is connected");
     early.transport().close(TIMEOUT).await;
-    for step in ["arm", "switch --without mail", "finish", "finish"] {
+    project.ok(&["cutover arm --restart-only mail"]);
+    // Only the target's list of clients shows that such a module has been restarted.
+    assert_contains!(project.run(1, &["cutover switch --timeout 5s"]), "adopt.mail is stopped");
+    let _mail = project.connect("creds/adopt.mail.json").await.unwrap();
+    for step in ["switch", "finish", "finish"] {
         project.ok(&["cutover", step]);
     }
-    project.connect("creds/adopt.mail.json").await.unwrap();
 
     // Losing the journal must not send the mesh back.
     fs::remove_dir_all(project.path(".mesh/cutover")).unwrap();
     assert!(!project.ok(&[APPLY]).contains("issued"));
+}
+
+/// A cluster whose owner installs a copy of the accounts file. Like the reloader of the Helm chart,
+/// it reloads a member only when that member's copy changes.
+struct RemoteCluster {
+    cluster: Cluster,
+    authority: Authority,
+    project: Project,
+    /// How often the first member's copy has changed.
+    changes: std::cell::Cell<usize>,
+}
+
+impl RemoteCluster {
+    fn config(authority: &Authority, more_accounts: &str) -> NatsConfig {
+        let certificate = authority.issue("127.0.0.1").unwrap();
+        let shop = "SHOP { users: [{ user: shop, password: shop }] }";
+        let accounts = format!("accounts {{\n{shop}\n{more_accounts}\n}}");
+        NatsConfig::new().jetstream().tls(certificate).with(accounts)
+    }
+
+    async fn start() -> Self {
+        let authority = Authority::new().unwrap();
+        let cluster = Cluster::launch(Self::config(&authority, "")).await.unwrap();
+        let project = Project::new("");
+        project.write("ca.pem", authority.pem() + project.certificate.key_pem());
+        adopt_remotely(&project, &cluster.members()[0], "ca = 'ca.pem'");
+        Self { cluster, authority, project, changes: 0.into() }
+    }
+
+    /// Installs the accounts on some members. Each reload also renews the member's certificate.
+    async fn install(&self, members: std::ops::Range<usize>) {
+        let accounts = self.project.read(ACCOUNTS_FILE);
+        for index in members {
+            let member = &self.cluster.members()[index];
+            let copy = member.config_file().with_file_name("mesh-accounts.conf");
+            if fs::read_to_string(&copy).ok().as_ref() != Some(&accounts) {
+                fs::write(copy, &accounts).unwrap();
+                member.reload(Self::config(&self.authority, INCLUDE)).await.unwrap();
+                self.changes.set(self.changes.get() + usize::from(index == 0));
+            }
+        }
+    }
+
+    /// Runs a command that must succeed. Returns its output, and the number of changes that it needed.
+    async fn follow(&self, parts: &[&str]) -> (String, usize) {
+        let (code, output) = run_with_owner(&self.project, parts, || self.install(0..3)).await;
+        assert_eq!(code, 0, "{parts:?}: {output}");
+        (output, self.changes.take())
+    }
+
+    async fn replicas(&self) -> Value {
+        let mut client = RawNats::connect(&self.cluster.members()[0]).await.unwrap();
+        let login = self.project.login(".mesh/credentials/controller.json");
+        client.login(login.user(), login.password().expose()).await.unwrap();
+        let info = client.request("$JS.API.STREAM.INFO.EVENTS", "_INBOX.controller.t", &[], b"");
+        let info: Value = serde_json::from_slice(&info.await.unwrap().body).unwrap();
+        info["config"]["num_replicas"].clone()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it() {
+    let remote = RemoteCluster::start().await;
+    let project = &remote.project;
+    project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_messages_per_subject = 4");
+    let (output, changes) = remote.follow(&[APPLY]).await;
+    assert_eq!(changes, 2);
+    assert_contains!(output, "not verified: the members' route denials");
+    assert_contains!(project.read(ACCOUNTS_FILE), "$JS.API.STREAM.>");
+    assert!(!project.read(MAIL_FILE).contains("PRIVATE KEY"));
+    assert_eq!(remote.replicas().await, 3);
+
+    let up = project.up();
+    assert_delivers(project, MAIL_FILE, "n1_mail").await;
+    // Maintenance trims the acknowledged events.
+    wait_until(|| {
+        let status = project.command(&["status --json"]).output().unwrap();
+        let status: Value = serde_json::from_slice(&status.stdout).unwrap();
+        let streams = status["streams"].as_array().unwrap();
+        let events = streams.iter().find(|stream| stream["stream"] == "EVENTS").unwrap();
+        status["ok"] == true && events["messages"].as_u64() < Some(3)
+    });
+    drop(up);
+
+    project.edit("mail.toml", ", 'lost'", "");
+    project.run(1, &[APPLY, WITHOUT_WAITING]);
+    remote.install(0..2).await;
+    assert_contains!(project.run(1, &[APPLY, WITHOUT_WAITING]), "still missing on n3");
+    assert_contains!(project.run(1, &["status"]), "still missing on n3");
+    assert_eq!(remote.follow(&[APPLY]).await.1, 1);
+
+    // A member that does not answer may still admit a revoked user.
+    remote.cluster.members()[2].pause().unwrap();
+    let (code, output) = run_with_owner(project, &[REVOKE, "mail"], || remote.install(0..2)).await;
+    assert_eq!(code, 1, "{output}");
+    assert_contains!(output, "only n1, n2 answered");
+    project.assert_denied(MAIL_FILE).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn fewer_replicas_on_a_remote_cluster_need_approval() {
+    let remote = RemoteCluster::start().await;
+    let project = &remote.project;
+    remote.follow(&[APPLY]).await;
+    assert_contains!(project.run(1, &["status"]), "one member can be restarted");
+
+    project.edit("mesh.toml", "ca = ", "replicas = 1\nca = ");
+    assert_contains!(project.run(1, &[APPLY]), "--accept EVENTS.num_replicas");
+    assert_eq!(remote.replicas().await, 3);
+    project.run(1, &[APPLY, "--accept EVENTS.num_replicas"]);
+    assert_eq!(remote.replicas().await, 1);
+    let status = project.run(1, &["status"]);
+    assert!(
+        !status.contains("can be restarted") && status.contains("fewer than three"),
+        "{status}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn broken_path_from_the_modules_to_the_streams_is_reported_and_repaired() {
+    let shared = SharedServer::start().await;
+    let project = &shared.project;
+    shared.follow(&[APPLY]).await;
+    shared.reload("").await;
+    shared.reload(INCLUDE).await;
+    assert_contains!(project.run(1, &["status"]), "does not pass between the accounts");
+    let accounts = shared.accounts();
+    let (code, output) = run_with_owner(project, &[APPLY], || shared.reload(INCLUDE)).await;
+    assert_ne!(shared.accounts(), accounts);
+
+    // The streams have not survived the reload without their account either.
+    assert_eq!(code, 2, "{output}");
+    assert_contains!(output, "no stream receives", "restart the servers");
+    shared.server.restart().await.unwrap();
+    project.ok(&[APPLY]);
+    assert_delivers(project, MAIL_FILE, "n1_mail").await;
+
+    // The same accounts on another server are not the same mesh.
+    let config = SharedServer::config(project, &shared.accounts().unwrap());
+    let other = NatsServer::launch(config).await.unwrap();
+    project.edit("mesh.toml", &shared.server.url(), &other.url());
+    assert_contains!(project.fails(&[APPLY]), "does not have this mesh's events");
+}
+
+/// A server with JWT accounts, whose owner follows the mesh's export.
+struct JwtServer {
+    server: NatsServer,
+    operator: Operator,
+    project: Project,
+}
+
+impl JwtServer {
+    fn config(project: &Project, settings: &str) -> NatsConfig {
+        NatsConfig::new().jetstream().tls(project.certificate.clone()).with(settings)
+    }
+
+    async fn start() -> Self {
+        let project = Project::new("");
+        let mut operator = Operator::default();
+        let config = Self::config(&project, &operator.configuration([]));
+        let server = NatsServer::launch(config).await.unwrap();
+        adopt_remotely(&project, &server, &format!("creds = 'jwts'\n{}", pin(&project)));
+        Self { server, operator, project }
+    }
+
+    fn export(&self) -> Value {
+        serde_json::from_str(&self.project.read(CLAIMS_FILE)).unwrap()
+    }
+
+    /// Issues the users of `export` whose names contain `part`.
+    fn issue(&mut self, export: &Value, part: &str) {
+        for user in export["users"].as_array().unwrap() {
+            let [name, account, creds] =
+                ["name", "account", "creds"].map(|key| user[key].as_str().unwrap());
+            if name.contains(part) {
+                self.project
+                    .write(creds, self.operator.issue_user(name, account, user["nats"].clone()));
+            }
+        }
+    }
+
+    async fn push(&mut self, export: &Value) {
+        let accounts = export["accounts"].as_array().unwrap().iter();
+        let accounts =
+            accounts.map(|it| (it["name"].as_str().unwrap().to_owned(), it["nats"].clone()));
+        let settings = self.operator.configuration(accounts);
+        self.server.reload(Self::config(&self.project, &settings)).await.unwrap();
+    }
+
+    #[track_caller]
+    fn assert_waits_for(&self, step: &str) {
+        assert_contains!(self.project.run(1, &[APPLY, WITHOUT_WAITING]), step);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn jwt_accounts_are_exported_and_verified_once_the_owner_has_issued_them() {
+    let mut jwts = JwtServer::start().await;
+    jwts.assert_waits_for("issue the JWTs");
+    let export = jwts.export();
+    assert_contains!(export["cluster_members"].to_string(), "$JS.API.STREAM.>");
+
+    jwts.issue(
+        &serde_json::from_str(&export.to_string().replace("M_EDGE", "M_BUS")).unwrap(),
+        "controller",
+    );
+    jwts.assert_waits_for("in separate accounts");
+    jwts.issue(&export, "controller");
+    jwts.assert_waits_for("the server refuses controller");
+    // The default response type would deliver one event for each pull.
+    jwts.push(
+        &serde_json::from_str(&export.to_string().replace(r#""Stream""#, r#""Singleton""#))
+            .unwrap(),
+    )
+    .await;
+    jwts.assert_waits_for("$JS.API.CONSUMER.MSG.NEXT.EVENTS.* does not pass");
+    // A reload updates the accounts in any order, but the exporting one must come first.
+    jwts.push(&export).await;
+    jwts.push(&export).await;
+    assert_contains!(
+        jwts.project.ok(&[APPLY]),
+        "not verified: the users",
+        "n1.mail",
+        "exports are private"
+    );
+
+    jwts.issue(&export, "n1");
+    assert!(!jwts.project.ok(&[APPLY]).contains("n1.mail"));
+    let up = jwts.project.up();
+    assert_delivers(&jwts.project, MAIL_FILE, "n1_mail").await;
+    assert_contains!(jwts.project.ok(&["status"]), "healthy");
+    assert_contains!(jwts.project.fails(&["node token n1"]), "no enrolment tokens");
+    drop(up);
+
+    // Both files can be mounted together elsewhere.
+    jwts.project
+        .write("pod/mail.json", jwts.project.read(MAIL_FILE).replace("/jwts/", "/elsewhere/"));
+    jwts.project.write("pod/n1.mail.creds", jwts.project.read("jwts/n1.mail.creds"));
+    jwts.project.connect("pod/mail.json").await.unwrap();
+
+    jwts.project.edit("mail.toml", ", 'lost'", "");
+    jwts.assert_waits_for("issue n1.mail again");
+    jwts.issue(&jwts.export(), "n1.mail");
+    jwts.project.ok(&[APPLY]);
+
+    assert_contains!(jwts.project.fails(&[ROTATE, "mail"]), "cannot rotate JWTs");
+    assert_contains!(jwts.project.fails(&[REVOKE, "mail", WITHOUT_WAITING]), "revoke n1.mail");
+    jwts.operator.revoke("n1.mail");
+    jwts.push(&export).await;
+    jwts.project.ok(&[REVOKE, "mail", WITHOUT_WAITING]);
+    fs::remove_file(jwts.project.path("jwts/n1.mail.creds")).unwrap();
+    assert_contains!(jwts.project.fails(&[REVOKE, "mail"]), "cannot check that n1.mail has lost");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn cutover_moves_a_mesh_to_jwt_accounts() {
+    let mut jwts = JwtServer::start().await;
+    let _host = start_on_rabbitmq(&jwts.project, "jwt").await;
+    jwts.assert_waits_for("issue the JWTs");
+    let export = jwts.export();
+    jwts.issue(&export, "");
+    jwts.push(&export).await;
+    let project = &jwts.project;
+    project.ok(&[APPLY]);
+
+    let early = project.connect(".mesh/cutover/credentials/jwt.mail.json").await.unwrap();
+    assert_contains!(project.run(1, &["status"]), "mail", "is connected");
+    early.transport().close(TIMEOUT).await;
+    for step in ["arm", "switch --without mail", "finish"] {
+        project.ok(&["cutover", step]);
+    }
+    assert_delivers(project, "creds/jwt.mail.json", "jwt_mail").await;
 }

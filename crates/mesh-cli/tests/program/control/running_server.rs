@@ -96,7 +96,7 @@ async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
         minted.login().password().clone(),
         "n3".parse().unwrap(),
         format!("tls://{}", project.ports[0].address()).parse().unwrap(),
-        mail.fingerprints().clone(),
+        mail.trust().clone(),
         "A".repeat(43).parse().unwrap(),
     )
     .unwrap();

@@ -357,8 +357,8 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
         let stock = project.read(".mesh/credentials/n1.stock.json");
         let token = project.ok(&["node token n3"]);
         let token = EnrolmentToken::parse(token.lines().next().unwrap()).unwrap();
-        assert_eq!(token.fingerprints().iter().len(), pins, "{step}");
-        assert_eq!(Credential::parse(stock).unwrap().fingerprints(), token.fingerprints());
+        assert_eq!(token.trust().pins().unwrap().iter().len(), pins, "{step}");
+        assert_eq!(Credential::parse(stock).unwrap().trust(), token.trust());
         // Ada's credential pins only the first certificate.
         let is_switched = ["switch", "finish"].contains(&step);
         assert_eq!(project.connect("ada.json").await.is_err(), is_switched, "{step}");

@@ -225,7 +225,7 @@ fn invalid_cluster_is_rejected() {
 fn mesh_on_amqp_has_nats_only_once_it_names_a_target() {
     let pin = format!("fingerprint = '{:064}'", 0);
     let amqp = format!("amqp = {{ url = 'amqps://h/v', {pin} }}");
-    let adopted = format!("adopted = {{ url = 'tls://h', config = 'c', {pin} }}");
+    let adopted = format!("adopted = {{ url = 'tls://h', {pin} }}");
     let parse = |keys: String| MeshFile::parse("mesh.toml", &format!("nodes = []\n[bus]\n{keys}"));
     for (keys, has_nats) in
         [("legacy = true", false), ("listen = '10.0.0.1:1'", true), (&adopted, true)]
@@ -235,6 +235,9 @@ fn mesh_on_amqp_has_nats_only_once_it_names_a_target() {
     for (keys, expected) in [
         (amqp.replace("//", "//u:hunter2@"), "without a user or password"),
         (adopted.replace("tls:", "amqps:"), "expected tls://"),
+        (adopted.replace("'tls://h'", "[]"), "must not be empty"),
+        (adopted.replace(&pin, "replicas = 3"), "either `fingerprint` or `ca`"),
+        (adopted.replace(&pin, &format!("{pin}, ca = 'ca.pem'")), "either `fingerprint` or `ca`"),
         (amqp.replace(&pin, "fingerprint = []"), "the current certificate"),
         (format!("{adopted}\nlisten = '10.0.0.1:1'"), "no effect on an adopted server"),
     ] {

@@ -107,6 +107,10 @@ impl Requester for Recorder {
             |error| TransportError::new(ErrorKind::TimedOut, operation).with_source(error);
         response.map(|message| message.payload).map_err(timed_out)
     }
+
+    fn is_clustered(&self) -> bool {
+        self.client.server_info().cluster.is_some()
+    }
 }
 
 /// Inspects and modifies the server without going through the adapter.

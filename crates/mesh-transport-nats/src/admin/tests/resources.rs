@@ -407,18 +407,13 @@ async fn invalid_topology_fails_before_any_request() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn replicas_require_a_cluster() {
-    let (_server, admin, _) = start().await;
-    let error = admin.assert(&topology().with_replicas(3), DriftMode::Reconcile).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().contains("non-clustered"), "{error}");
-    // For an existing stream, this is drift that cannot be fixed.
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
-    let drift = admin
-        .assert(&only(StreamName::Events).with_replicas(3), DriftMode::Reconcile)
-        .await
-        .unwrap();
-    assert_eq!(fields(&drift), [("EVENTS", "num_replicas", false)]);
+async fn single_server_keeps_one_replica() {
+    let (_server, admin, raw) = start().await;
+    // The first run creates the streams, and the second compares them.
+    for _ in 0..2 {
+        assert_eq!(reconcile(&admin, &topology().with_replicas(3)).await, []);
+    }
+    assert_eq!(raw.stream("EVENTS").await["config"]["num_replicas"], 1);
 }
 
 #[tokio::test]

@@ -1,0 +1,159 @@
+//! The file in which a mesh describes its accounts to the owner of a server.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mesh_core::credential::{Login, Secret};
+use mesh_core::manifest::ServerLimits;
+use mesh_policy::compose::{ROUTE_DENY, max_control_line};
+use sha2::{Digest as _, Sha256};
+
+use crate::atomic_write;
+use crate::conf::Conf;
+use crate::dir::{FileError, read_file, write_config};
+
+const GENERATION: &str = "# Generation: ";
+const MARKER: &str = "  # Shows `mesh apply` which servers have loaded this exact file.\n";
+
+/// The file in which a mesh describes its accounts to the owner of a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccountsFile(PathBuf);
+
+impl AccountsFile {
+    /// Refers to a file, which need not exist.
+    #[must_use]
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self(path.into())
+    }
+
+    /// Returns the path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Reads the file. The text is empty if the file does not exist.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable.
+    pub fn read(&self) -> Result<String, FileError> {
+        let bytes = read_file(&self.0)?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Returns the account names of a [`Revision`], or none if the file is missing or invalid.
+    #[must_use]
+    pub fn account_names(&self) -> BTreeSet<String> {
+        let conf = self.read().ok().and_then(|text| Conf::parse(&text).ok());
+        conf.iter().flat_map(|conf| conf.root().iter()).map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Replaces the file atomically, unless it has this text. A new file gets mode 600. An existing
+    /// one keeps its owner and mode, because a server may read it as another user.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be written.
+    pub fn write(&self, text: &str) -> Result<(), FileError> {
+        if self.read()? == text {
+            return Ok(());
+        }
+        let path = &self.0;
+        let is_ours = |name: &str| path.file_name().is_some_and(|own| own == name);
+        atomic_write::remove_stale(atomic_write::parent_dir(path), is_ours);
+        let original = fs::metadata(path);
+        write_config(path, text)?;
+        let Ok(original) = original else { return Ok(()) };
+        atomic_write::copy_access(&original, path)
+            .or_else(|_| fs::set_permissions(path, original.permissions()))
+            .map_err(FileError::with_path(path))
+    }
+}
+
+/// One version of the entries for the `accounts` block of a shared server.
+///
+/// It ends with an account of its own, whose only user's name and password are derived from the rest
+/// of the text. A server has loaded exactly this revision if it has that account, and only someone
+/// who has the text can log in to ask.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Revision {
+    /// The text before the revision's own account.
+    body: String,
+}
+
+impl Revision {
+    /// Creates a revision. `entries` must contain a password hash, whose salt makes the revision's
+    /// own password unpredictable. A higher `generation` changes the file but not its accounts, which
+    /// makes a server that watches the file reload.
+    #[must_use]
+    pub fn new(entries: &str, generation: u32, limits: &ServerLimits) -> Self {
+        let max_control_line = max_control_line(limits);
+        let body = format!(
+            "# The accounts of a mesh, written by `mesh apply`. Do not edit.
+#
+# Include this file in the `accounts` block of every server, and reload them. It would replace other
+# accounts with the same names, and hide any streams in the global account $G.
+#
+# On a cluster, each member also needs these settings, which protect the mesh's streams:
+#   max_control_line: {max_control_line}
+#   cluster {{ permissions {{ import {{ deny: {ROUTE_DENY:?} }} }} }}
+#
+{GENERATION}{generation}
+{entries}"
+        );
+        Self { body }
+    }
+
+    /// Returns the revision in a file's text, if it has one.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        Some(Self { body: text.split_once(MARKER)?.0.to_owned() })
+    }
+
+    /// Returns the generation.
+    #[must_use]
+    pub fn generation(&self) -> u32 {
+        let line = self.body.lines().find_map(|line| line.strip_prefix(GENERATION));
+        line.and_then(|number| number.parse().ok()).unwrap_or_default()
+    }
+
+    /// Returns the login of the revision's own user, who may only ask which servers have its account.
+    #[must_use]
+    pub fn login(&self) -> Option<Login> {
+        Login::new(format!("revision.{}", self.id()), Secret::new(self.password())).ok()
+    }
+
+    /// Returns the text of the file. The same revision always has the same text.
+    #[must_use]
+    pub fn render(&self) -> String {
+        let Self { body } = self;
+        let id = self.id();
+        let salt = Sha256::digest(&id);
+        let salt = std::array::from_fn(|index| salt[index]);
+        // Hashing fails only for an invalid cost.
+        let hash = bcrypt::hash_with_salt(self.password(), 4, salt).map(|hash| hash.to_string());
+        let hash = hash.unwrap_or_default();
+        format!(
+            r#"{body}{MARKER}  "MESH_REVISION_{id}" {{
+    limits {{ max_connections: 16, max_subscriptions: 16 }}
+    users: [{{ user: "revision.{id}", password: "{hash}", permissions: {{ publish: {{ allow: ["$SYS.REQ.ACCOUNT.PING.STATZ"] }}, subscribe: {{ allow: ["_INBOX.>"] }} }} }}]
+  }}
+"#
+        )
+    }
+
+    fn password(&self) -> String {
+        format!("{:x}", Sha256::digest(&self.body))
+    }
+
+    fn id(&self) -> String {
+        format!("{:.16}", format!("{:x}", Sha256::digest(self.password())))
+    }
+}
+
+/// Omits the text, from which the password is derived.
+impl std::fmt::Debug for Revision {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Revision").field("id", &self.id()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,193 @@
+//! Accounts and users that the server's owner issues as JWTs.
+//!
+//! The secret store still has a record for each user, because it holds the state: live, revoked or
+//! deactivated. Its passwords are never delivered or used.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_bus::adoption::UserJwt;
+use mesh_bus::secrets::SecretStore;
+use mesh_core::credential::MAX_DOCUMENT_BYTES;
+use mesh_core::identity::Principal;
+use mesh_core::name::{InstanceName, UserName};
+use mesh_policy::compose::jwt::{JwtExport, JwtUser, RevokedUser};
+
+use super::{Adopted, Progress, probe, restore_file, some_of};
+use crate::accounts::display_name;
+use crate::broker::activation::Activation;
+use crate::broker::config::Config;
+use crate::error::{Error, ErrorKind, Result};
+use crate::project::BrokerKind;
+use crate::read;
+
+const CONCURRENT_LOGINS: usize = 16;
+
+impl Adopted<'_> {
+    /// Returns the absolute path of a user's `.creds` file, if the server uses JWT accounts.
+    pub(crate) fn creds_file(&self, name: &str) -> Option<String> {
+        let dir = self.deployment.project.resolve(self.server.creds.as_ref()?);
+        let path = std::path::absolute(&dir).unwrap_or(dir).join(format!("{name}.creds"));
+        Some(path.to_string_lossy().into_owned())
+    }
+
+    pub(super) fn render_claims(&self, config: &Config, store: &SecretStore) -> String {
+        let creds_file = |name: &str| self.creds_file(name).unwrap_or_default();
+        let revoked = store.inactive().map(|login| display_name(store, login));
+        let revoked = revoked.map(|name| RevokedUser { creds: creds_file(&name), name });
+        let export = JwtExport::new(config.composition(), revoked.collect(), creds_file);
+        format!("{:#}\n", serde_json::json!(export))
+    }
+
+    pub(super) fn read_claims(&self) -> Result<Option<JwtExport>> {
+        Ok(serde_json::from_str(&self.file.read()?).ok())
+    }
+
+    /// Checks the users whose `.creds` files are on this machine. The controller's must be.
+    pub(super) async fn claims_progress(&self) -> Result<Progress> {
+        let Some(export) = self.read_claims()? else { return Ok(restore_file()) };
+        let file = self.file.path().display();
+        let waiting = |step| Ok(Progress::Waiting(step));
+
+        let bus = self.deployment.bus();
+        let controllers = [bus.controller_user(), bus.controller_edge_user()];
+        let mut issued = Vec::new();
+        for user in &export.users {
+            match read_jwt(&user.creds) {
+                Some(jwt) => issued.push((user, jwt)),
+                None if controllers.contains(&user.name) || Path::new(&user.creds).exists() => {
+                    let creds = &user.creds;
+                    return waiting(format!("issue the JWTs in {file}; {creds} has none yet"));
+                }
+                None => {}
+            }
+        }
+        if let Some(step) = misplaced_user(&issued) {
+            return waiting(step);
+        }
+        let outdated = issued
+            .iter()
+            .filter(|(user, jwt)| jwt.permissions().is_some_and(|claims| *claims != user.nats));
+        let outdated = Vec::from_iter(outdated.map(|(user, _)| user.name.as_str()));
+        if !outdated.is_empty() {
+            let users = some_of(&outdated);
+            return waiting(format!(
+                "issue {users} again with the permissions in {file}, and revoke the old JWTs"
+            ));
+        }
+
+        let active = issued.iter().map(|(user, _)| (user.name.as_str(), user.creds.as_str()));
+        let (_, refused) = self.try_logins(active.collect()).await?;
+        if !refused.is_empty() {
+            let users = some_of(&refused);
+            return waiting(format!(
+                "the server refuses {users}: push the accounts, or replace JWTs that have expired or \
+                 were revoked"
+            ));
+        }
+        let revoked = export.revoked.iter().filter(|user| read_jwt(&user.creds).is_some());
+        let revoked = revoked.map(|user| (user.name.as_str(), user.creds.as_str()));
+        let (admitted, _) = self.try_logins(revoked.collect()).await?;
+        if !admitted.is_empty() {
+            return waiting(format!("revoke {}, and push the account", some_of(&admitted)));
+        }
+        Ok(Progress::Done(Activation::Live))
+    }
+
+    /// Logs in with each user's `.creds` file. Returns the admitted users and the refused ones.
+    async fn try_logins<'u>(
+        &self,
+        users: Vec<(&'u str, &'u str)>,
+    ) -> Result<(Vec<&'u str>, Vec<&'u str>)> {
+        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        // The principal only names the connection.
+        let principal = Principal::Controller { name: InstanceName::default_name() };
+        let mut logins = Vec::new();
+        for (_, creds) in &users {
+            let credential = endpoint.credential_with_creds_file(&principal, creds)?;
+            logins.push(async move { Ok::<_, Error>(probe::log_in(&credential).await?.is_some()) });
+        }
+        let results: Vec<_> =
+            stream::iter(logins).buffered(CONCURRENT_LOGINS).try_collect().await?;
+
+        let mut admitted = Vec::new();
+        let mut refused = Vec::new();
+        for ((name, _), is_admitted) in users.into_iter().zip(results) {
+            if is_admitted { admitted.push(name) } else { refused.push(name) }
+        }
+        Ok((admitted, refused))
+    }
+
+    /// Fails if a user's revocation cannot be observed, because its `.creds` file is not here.
+    pub(crate) fn require_creds(
+        &self,
+        store: &SecretStore,
+        logins: &BTreeSet<UserName>,
+    ) -> Result<()> {
+        for name in logins.iter().map(|login| display_name(store, login)) {
+            if let Some(creds) = self.creds_file(&name).filter(|creds| read_jwt(creds).is_none()) {
+                let file = self.file.path().display();
+                let message = format!("cannot check that {name} has lost access without {creds}");
+                let hint = format!("have the server's owner revoke the users that {file} lists");
+                return Err(Error::new(ErrorKind::NeedsReload, message, hint));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn unverified_claims(&self) -> Result<Vec<String>> {
+        let Some(export) = self.read_claims()? else { return Ok(Vec::new()) };
+        let mut absent = Vec::new();
+        let mut scoped = Vec::new();
+        for user in &export.users {
+            match read_jwt(&user.creds) {
+                None => absent.push(user.name.as_str()),
+                Some(jwt) if jwt.permissions().is_none() => scoped.push(user.name.as_str()),
+                Some(_) => {}
+            }
+        }
+        let revoked = export.revoked.iter().filter(|user| read_jwt(&user.creds).is_none());
+        let revoked = Vec::from_iter(revoked.map(|user| user.name.as_str()));
+
+        let mut parts = vec![
+            "the accounts' limits, and that their exports are private".to_owned(),
+            "that JWTs which have been replaced are revoked".to_owned(),
+        ];
+        for (users, part, reason) in [
+            (absent, "the users", "their .creds files are not on this machine"),
+            (revoked, "the revocation of", "their .creds files are not on this machine"),
+            (scoped, "the permissions of", "their JWTs have none, so they need a scoped key"),
+        ] {
+            if !users.is_empty() {
+                parts.push(format!("{part} {}: {reason}", some_of(&users)));
+            }
+        }
+        Ok(parts)
+    }
+}
+
+fn read_jwt(path: &str) -> Option<UserJwt> {
+    let text = read::regular(Path::new(path), MAX_DOCUMENT_BYTES).ok()?;
+    UserJwt::from_creds(&String::from_utf8_lossy(&text))
+}
+
+/// Returns a step unless the users are divided among the accounts as the export says.
+fn misplaced_user(issued: &[(&JwtUser, UserJwt)]) -> Option<String> {
+    let mut first_by_name = BTreeMap::new();
+    let mut first_by_key = BTreeMap::new();
+    for (user, jwt) in issued {
+        let (other, other_jwt) = *first_by_name.entry(&user.account).or_insert((user, jwt));
+        if other_jwt.account() != jwt.account() {
+            return Some(format!("issue {} and {} in the same account", other.name, user.name));
+        }
+        let other = first_by_key.entry(jwt.account()).or_insert(user);
+        if other.account != user.account {
+            return Some(format!(
+                "issue {} and {} in separate accounts; a single one needs `isolation = \"one-account\"`",
+                other.name, user.name
+            ));
+        }
+    }
+    None
+}

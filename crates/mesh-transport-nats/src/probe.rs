@@ -1,0 +1,316 @@
+//! Checks of a server that someone else runs, through its client port alone (protocol §4).
+//!
+//! They use two features that every account has: the requests under `$SYS.REQ.ACCOUNT.PING`, which
+//! each server answers about the caller's own account, and message tracing.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use async_nats::{Client, HeaderMap, Subscriber};
+use futures_util::StreamExt as _;
+use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::subject::Subject;
+use mesh_core::topology::{Export, Inbox};
+use mesh_transport_util::Endpoint;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::dial::{Dialer, Members};
+use crate::error::sanitize;
+use crate::options::NatsOptions;
+
+/// How long the connected server may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a further member's answer. A client cannot know how many there are.
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
+/// How often a message between accounts is sent. A new subscription takes a moment to reach the
+/// other members.
+const ATTEMPTS: usize = 4;
+const CLIENTS_PER_PAGE: usize = 1024;
+const PAYLOAD: &str = "probe";
+
+/// What a server tells a client before it logs in.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Greeting {
+    /// The version of nats-server. The text is untrusted.
+    pub version: String,
+    /// The name of the server's cluster, if it is part of one.
+    pub cluster: Option<String>,
+    /// Whether clients must log in.
+    pub auth_required: bool,
+    /// Whether clients must present a certificate.
+    pub tls_verify: bool,
+    /// Whether JetStream is enabled.
+    pub jetstream: bool,
+    /// Whether messages can have headers.
+    pub headers: bool,
+    /// The largest message, in bytes.
+    pub max_payload: u64,
+}
+
+/// A client in the account of a [`NatsProbe`]. The texts are untrusted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ProbedClient {
+    /// The user's name or, with JWT accounts, its public key.
+    pub authorized_user: String,
+    /// The name that the client gave its connection. This crate uses the principal.
+    pub name: String,
+}
+
+/// A connection that inspects its own account, on every member of the cluster.
+///
+/// It never reconnects. Its user needs the
+/// [probe's permissions](mesh_core::permissions::AnnotatedPermissions::for_probe).
+#[derive(Debug)]
+pub struct NatsProbe {
+    client: Client,
+    inbox: Inbox,
+}
+
+#[derive(Deserialize)]
+struct Answer<T> {
+    server: AnsweringServer,
+    data: T,
+}
+
+#[derive(Deserialize)]
+struct AnsweringServer {
+    id: String,
+    name: String,
+    cluster: Option<String>,
+}
+
+impl NatsProbe {
+    /// Reads the greeting of the first server that answers, and verifies its certificate.
+    ///
+    /// # Errors
+    /// `Denied` if the server has no TLS or is not trusted, and `TimedOut` or `Disconnected` if it is
+    /// unreachable or expects TLS first.
+    pub async fn greet(endpoint: &Endpoint) -> Result<Greeting, TransportError> {
+        let dialer =
+            &Dialer { endpoint, options: &NatsOptions::default(), members: &Members::default() };
+        let greet = |server| async move {
+            let opened = timeout(TIMEOUT, dialer.open_socket(&server)).await;
+            let (_socket, info) = opened.map_err(|_| no_answer("the connection"))??;
+            serde_json::from_value(info).map_err(failed)
+        };
+        endpoint.connect_any(1, greet).await
+    }
+
+    /// Logs in at the first server that accepts the endpoint's user.
+    ///
+    /// # Errors
+    /// Fails like [`connect`](crate::connect()), but does not check the server's version.
+    pub async fn connect(endpoint: &Endpoint) -> Result<Self, TransportError> {
+        let dialer =
+            &Dialer { endpoint, options: &NatsOptions::default(), members: &Members::default() };
+        let dial = |server| async move { dialer.dial(&server, |_| {}).await };
+        let client = endpoint.connect_any(1, dial).await?;
+        Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal) })
+    }
+
+    /// Returns whether the server is part of a cluster.
+    #[must_use]
+    pub fn is_clustered(&self) -> bool {
+        self.client.server_info().cluster.is_some()
+    }
+
+    /// Returns the name of each member that answers, and whether it has this user's account.
+    ///
+    /// # Errors
+    /// Fails if not even the connected server answers.
+    pub async fn members(&self) -> Result<BTreeMap<String, bool>, TransportError> {
+        #[derive(Deserialize)]
+        struct Statz {
+            account_statz: Option<Vec<Value>>,
+        }
+        let answers = self.ask_members::<Statz>("STATZ", json!({ "include_unused": true })).await?;
+        let describe = |Answer { server, data }: Answer<Statz>| {
+            (sanitize(&server.name), !data.account_statz.unwrap_or_default().is_empty())
+        };
+        Ok(answers.into_iter().map(describe).collect())
+    }
+
+    /// Returns the clients in this user's account on each member that answers, by its name.
+    ///
+    /// # Errors
+    /// Fails if not even the connected server answers.
+    pub async fn clients(&self) -> Result<BTreeMap<String, Vec<ProbedClient>>, TransportError> {
+        #[derive(Deserialize)]
+        struct Connz {
+            connections: Option<Vec<ProbedClient>>,
+        }
+        let mut clients = BTreeMap::<_, Vec<_>>::new();
+        let mut offset = 0;
+        loop {
+            let request = json!({ "auth": true, "offset": offset, "limit": CLIENTS_PER_PAGE });
+            for Answer { server, data } in self.ask_members::<Connz>("CONNZ", request).await? {
+                let on_member = clients.entry(sanitize(&server.name)).or_default();
+                on_member.extend(data.connections.unwrap_or_default());
+            }
+            offset += CLIENTS_PER_PAGE;
+            if clients.values().all(|on_member| on_member.len() < offset) {
+                return Ok(clients);
+            }
+        }
+    }
+
+    /// Returns whether an export works between this user's account, EDGE, and that of `bus`.
+    /// Nothing is stored in a stream.
+    ///
+    /// # Errors
+    /// Fails if a connection is lost, or the server does not answer a trace.
+    pub async fn imports(&self, bus: &Self, export: &Export) -> Result<bool, TransportError> {
+        let subject = export.probe_subject().as_str().to_owned();
+        match export {
+            Export::Stream(_) => self.receives_from(bus, subject).await,
+            Export::StreamedService(_) => self.gets_several_replies_from(bus, subject).await,
+            _ => self.is_traced_to_another_account(subject).await,
+        }
+    }
+
+    /// Returns whether a stream receives what this user publishes on `subject`. The message expects
+    /// another stream, so the stream refuses it and stores nothing.
+    ///
+    /// # Errors
+    /// Fails if the connection is lost.
+    pub async fn reaches_stream(&self, subject: &Subject) -> Result<bool, TransportError> {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Expected-Stream", "~probe");
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
+            let (inbox, mut replies) = self.new_inbox().await?;
+            let subject = subject.as_str().to_owned();
+            let sent = self.client.publish_with_reply_and_headers(
+                subject,
+                inbox,
+                headers.clone(),
+                "".into(),
+            );
+            sent.await.map_err(failed)?;
+            match timeout_at(deadline, replies.next()).await {
+                Ok(Some(reply)) if reply.status.is_none() => return Ok(true),
+                // Nobody listens while the stream elects a leader.
+                _ => sleep(QUIET_PERIOD).await,
+            }
+        }
+        Ok(false)
+    }
+
+    async fn is_traced_to_another_account(&self, subject: String) -> Result<bool, TransportError> {
+        let (inbox, mut traces) = self.new_inbox().await?;
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Trace-Dest", inbox);
+        headers.insert("Nats-Trace-Only", "true");
+        self.client.publish_with_headers(subject, headers, "".into()).await.map_err(failed)?;
+
+        let trace = timeout(TIMEOUT, traces.next()).await.ok().flatten();
+        let trace = trace.ok_or_else(|| no_answer("a message trace"))?;
+        let trace: Value = serde_json::from_slice(&trace.payload).map_err(failed)?;
+        let mut events = trace["events"].as_array().into_iter().flatten();
+        // `si` stands for a service import.
+        Ok(events.any(|event| event["type"] == "si"))
+    }
+
+    async fn receives_from(&self, bus: &Self, subject: String) -> Result<bool, TransportError> {
+        let mut messages = self.client.subscribe(subject.clone()).await.map_err(failed)?;
+        self.client.flush().await.map_err(failed)?;
+        for _ in 0..ATTEMPTS {
+            bus.client.publish(subject.clone(), PAYLOAD.into()).await.map_err(failed)?;
+            if next_probe(&mut messages).await.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// A trace would not show the response type, without which each pull delivers only one event.
+    async fn gets_several_replies_from(
+        &self,
+        bus: &Self,
+        subject: String,
+    ) -> Result<bool, TransportError> {
+        let mut requests = bus.client.subscribe(subject.clone()).await.map_err(failed)?;
+        bus.client.flush().await.map_err(failed)?;
+        for _ in 0..ATTEMPTS {
+            let (inbox, mut replies) = self.new_inbox().await?;
+            let sent = self.client.publish_with_reply(subject.clone(), inbox, PAYLOAD.into());
+            sent.await.map_err(failed)?;
+            // The requests of another command's probe are answered too, which does no harm.
+            let Some(reply) = next_probe(&mut requests).await.and_then(|it| it.reply) else {
+                continue;
+            };
+            for _ in 0..2 {
+                bus.client.publish(reply.clone(), PAYLOAD.into()).await.map_err(failed)?;
+            }
+            if next_probe(&mut replies).await.is_some() && next_probe(&mut replies).await.is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Collects the answers of the connected server's cluster. Other clusters and leaf nodes that
+    /// share its system account answer too, but need not have the mesh's accounts.
+    async fn ask_members<T: DeserializeOwned>(
+        &self,
+        kind: &str,
+        request: Value,
+    ) -> Result<Vec<Answer<T>>, TransportError> {
+        let subject = format!("$SYS.REQ.ACCOUNT.PING.{kind}");
+        let (inbox, mut replies) = self.new_inbox().await?;
+        let body = request.to_string().into();
+        self.client.publish_with_reply(subject.clone(), inbox, body).await.map_err(failed)?;
+
+        let own = self.client.server_info();
+        let mut answers = Vec::<Answer<T>>::new();
+        let mut deadline = Instant::now() + TIMEOUT;
+        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+            let Ok(answer) = serde_json::from_slice::<Answer<T>>(&reply.payload) else { continue };
+            if own.cluster.is_none() && answer.server.id == own.server_id {
+                return Ok(vec![answer]);
+            }
+            if own.cluster.is_some() && answer.server.cluster == own.cluster {
+                answers.push(answer);
+                deadline = Instant::now() + QUIET_PERIOD;
+            }
+        }
+        if answers.is_empty() { Err(no_answer(&subject)) } else { Ok(answers) }
+    }
+
+    /// Subscribes to an echo subject, because a user must be allowed to publish to the destination of
+    /// its traces.
+    async fn new_inbox(&self) -> Result<(String, Subscriber), TransportError> {
+        let inbox = self.inbox.echo(rand::random()).as_str().to_owned();
+        let replies = self.client.subscribe(inbox.clone()).await.map_err(failed)?;
+        Ok((inbox, replies))
+    }
+}
+
+/// Returns the next message from a probe, ignoring the server's status messages.
+async fn next_probe(subscriber: &mut Subscriber) -> Option<async_nats::Message> {
+    let deadline = Instant::now() + QUIET_PERIOD;
+    loop {
+        let message = timeout_at(deadline, subscriber.next()).await.ok()??;
+        if message.payload == PAYLOAD {
+            return Some(message);
+        }
+    }
+}
+
+fn no_answer(request: &str) -> TransportError {
+    TransportError::new(ErrorKind::TimedOut, Operation::Inspect)
+        .with_detail(format!("the server did not answer {request} within {TIMEOUT:?}"))
+}
+
+fn failed(error: impl std::error::Error) -> TransportError {
+    TransportError::new(ErrorKind::Broker, Operation::Inspect)
+        .with_detail(sanitize(&error.to_string()))
+}
