@@ -15,6 +15,7 @@ use mesh_core::name::{NodeName, TokenId, UserName};
 
 use crate::accounts::{self, Stores, display_name};
 use crate::broker::activation::Activation;
+use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
 use crate::broker::{self, own};
 use crate::credentials::CredentialReport;
@@ -58,7 +59,7 @@ impl Project {
         lifetime: Duration,
         if_enrolled: IfEnrolled,
     ) -> Result<Admission> {
-        let deployment = self.deployment_with(node)?;
+        let deployment = self.deployment_with(node).await?;
         // Each token is a new user, which only the owner of a server with JWT accounts can issue.
         if deployment.is_on_amqp() || deployment.uses_jwts() {
             let hint =
@@ -104,7 +105,7 @@ impl Project {
         keys: NodeKeys,
         if_enrolled: IfEnrolled,
     ) -> Result<Admission> {
-        self.deployment_with(node)?;
+        self.deployment_with(node).await?;
         let lockout = self.renew_secrets(node, if_enrolled).await?;
         let membership: Membership = match self.controller().add_node(node.clone(), keys).await {
             Err(error) if error.kind == ErrorKind::Refused => {
@@ -136,12 +137,15 @@ impl Project {
         Ok(report)
     }
 
-    fn deployment_with(&self, node: &NodeName) -> Result<Deployment> {
+    async fn deployment_with(&self, node: &NodeName) -> Result<Deployment> {
         self.refuse_during_cutover("enrol a node")?;
         let deployment = self.applied_deployment()?;
         if !deployment.files.file().nodes.contains(node) {
             let hint = "add it to `nodes` in the mesh file, and run `mesh apply`";
             return Err(Error::invalid(format!("the applied mesh has no node {node}"), hint));
+        }
+        if let Some(server) = Adopted::new(&deployment) {
+            server.check_hosts().await?;
         }
         Ok(deployment)
     }

@@ -30,6 +30,7 @@ use self::service::Supervised;
 pub use self::service::{Launcher, Service};
 use crate::accounts::{self, Stores};
 use crate::apply::{self, Outcome};
+use crate::broker::adopted::Adopted;
 use crate::broker::{cluster, own};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -268,7 +269,7 @@ impl Up {
             drop(stores);
         }
         let status = self.start_controller().await?;
-        let node = self.join_locally(&status).await.unwrap_or_else(|error| {
+        let node = self.join_locally(deployment, &status).await.unwrap_or_else(|error| {
             self.project.note(format!("running without a local host: {error}"));
             None
         });
@@ -324,12 +325,19 @@ impl Up {
     }
 
     /// Registers `.mesh/host` with the controller, which also renews the host's credential.
-    async fn join_locally(&self, status: &Status) -> Result<Option<NodeName>> {
+    async fn join_locally(
+        &self,
+        deployment: &Deployment,
+        status: &Status,
+    ) -> Result<Option<NodeName>> {
         let requested = match &self.options.host {
             LocalHost::Disabled => return Ok(None),
             LocalHost::Node(node) => Some(node),
             LocalHost::Automatic => None,
         };
+        if let Some(server) = Adopted::new(deployment) {
+            server.check_hosts().await?;
+        }
         let dir = HostDir::open(self.project.host_dir())?;
         let joined = dir.identity().map(|(node, _)| node);
         let node = requested.or(joined.as_ref()).or(status.nodes.first().map(|first| &first.name));

@@ -47,6 +47,14 @@ impl Adopted<'_> {
         Err(Error::refused(message, hint))
     }
 
+    /// Fails if the server's version cannot deliver declarations to hosts. An unreachable server
+    /// passes, because a host waits for it.
+    pub(crate) async fn check_hosts(&self) -> Result<()> {
+        let Ok(greeting) = self.greeting().await else { return Ok(()) };
+        let supported = NatsFeature::Hosts.check(&greeting.version);
+        supported.map_err(|reason| Error::refused(reason, "run the modules without hosts"))
+    }
+
     fn check_greeting(&self, greeting: &Greeting) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut fail = |code, message: &str, hint| findings.push(Finding::new(code, message, hint));

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use async_trait::async_trait;
-use futures_util::future::try_join_all;
 use mesh_bus::cluster::MemberStatus;
 use mesh_bus::secrets::read_credential;
 use mesh_core::credential::Credential;
@@ -101,13 +100,16 @@ impl Adopted<'_> {
         let controller = self.deployment.project.controller_credential(BrokerKind::Nats);
         let bus = self.require_login(&controller).await?;
         let edge = self.among_modules().await?;
-        let exports = Export::all();
-        let results = try_join_all(exports.iter().map(|export| edge.imports(&bus, export))).await;
-        let mut results = exports.iter().zip(results.map_err(failed)?);
-        let Some((export, _)) = results.find(|(_, works)| !works) else {
-            return Ok(Progress::Done(Activation::Live));
-        };
+        // One at a time, because nats-server 2.12 loses some of a client's concurrent traces.
+        for export in Export::all() {
+            if !edge.imports(&bus, &export).await.map_err(failed)? {
+                return Ok(Progress::Waiting(self.repair_step(&export)));
+            }
+        }
+        Ok(Progress::Done(Activation::Live))
+    }
 
+    fn repair_step(&self, export: &Export) -> String {
         let (Export::Service(subject)
         | Export::StreamedService(subject)
         | Export::MappedService { subject, .. }
@@ -120,7 +122,7 @@ impl Adopted<'_> {
         } else {
             "run `mesh apply`, which prepares the further reload that this needs".to_owned()
         };
-        Ok(Progress::Waiting(format!("{subject} does not pass between the accounts: {remedy}")))
+        format!("{subject} does not pass between the accounts: {remedy}")
     }
 
     /// Checks the last step of the modules' path, from the import to an existing stream.
