@@ -19,7 +19,7 @@
 //!    released row that gets past its reason releases two more. A release is always safe, because
 //!    the row is checked again.
 //!
-//! An advisory lock lets one replica work at a time, and is given up whenever nothing is in flight.
+//! An advisory lock lets one replica work at a time, and is given up when there is nothing to do.
 //! Order does not depend on it: every relay publishes a row only after the earlier ones of its key are
 //! confirmed, so one that continues after losing the lock can only repeat events.
 
@@ -49,6 +49,8 @@ const BATCH_ROWS: i64 = 512;
 /// serialise the commits of all transactions that add events.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an idle relay keeps the lock, which saves two statements for each event of a steady flow.
+const LINGER: Duration = Duration::from_millis(20);
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -100,6 +102,7 @@ async fn serve(
         has_lock: false,
         lanes: JoinSet::new(),
         in_flight: HashMap::new(),
+        last_busy: Instant::now(),
         next_release: Instant::now(),
     };
     let mut interval = MIN_POLL_INTERVAL;
@@ -127,6 +130,7 @@ struct Relay<'a> {
     lanes: JoinSet<Outcome>,
     /// The keys whose outcome is not written yet.
     in_flight: HashMap<i64, Load>,
+    last_busy: Instant,
     next_release: Instant,
 }
 
@@ -190,7 +194,9 @@ impl Relay<'_> {
             // This read skips the keys of the first, so their backlog does not delay other keys.
             self.start_lanes().await?;
         }
-        if self.in_flight.is_empty() {
+        if !self.in_flight.is_empty() {
+            self.last_busy = Instant::now();
+        } else if self.last_busy.elapsed() > LINGER {
             self.unlock().await?;
         }
         Ok(rows > 0)
