@@ -120,6 +120,7 @@ pub(crate) async fn sync(
         update_credentials(deployment, broker)?;
     }
     if let Some(server) = Adopted::new(deployment).filter(|_| broker == BrokerKind::Nats) {
+        server.require_creds(store, &deactivated.iter().cloned().collect())?;
         server.activate_imports(store).await?;
     }
     Ok(Synced {

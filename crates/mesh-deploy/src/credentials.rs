@@ -416,6 +416,12 @@ impl Session {
         let if_cancelled = adopted.map(|server| server.rollback(store)).transpose()?;
         let activation = broker::publish(deployment, broker, store, &logins).await;
         if let Some(guard) = if_cancelled {
+            if activation.is_err() {
+                deployment.project.note(
+                    "the accounts file has the old secrets again; a server that has loaded the new \
+                     ones refuses these users until you repeat this command or it loads that file",
+                );
+            }
             guard.disarm();
         }
         let activation = activation.and_then(Activation::require_quorum);

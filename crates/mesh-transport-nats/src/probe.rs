@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use async_nats::{Client, HeaderMap, Subscriber};
 use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use mesh_core::credential::ServerAddress;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::topology::{Export, Inbox};
@@ -28,6 +30,8 @@ const QUIET_PERIOD: Duration = Duration::from_millis(500);
 /// How often a message between accounts is sent. A new subscription takes a moment to reach the
 /// other members.
 const ATTEMPTS: usize = 4;
+/// How often a load balancer is dialled for each member behind it.
+const DIALS_PER_MEMBER: usize = 5;
 const CLIENTS_PER_PAGE: usize = 1024;
 const PAYLOAD: &str = "probe";
 
@@ -71,6 +75,8 @@ pub struct ProbedClient {
 pub struct NatsProbe {
     client: Client,
     inbox: Inbox,
+    /// The addresses that the server has announced.
+    announced: Members,
 }
 
 #[derive(Deserialize)]
@@ -108,11 +114,30 @@ impl NatsProbe {
     /// # Errors
     /// Fails like [`connect`](crate::connect()), but does not check the server's version.
     pub async fn connect(endpoint: &Endpoint) -> Result<Self, TransportError> {
-        let dialer =
-            &Dialer { endpoint, options: &NatsOptions::default(), members: &Members::default() };
-        let dial = |server| async move { dialer.dial(&server, |_| {}).await };
-        let client = endpoint.connect_any(1, dial).await?;
-        Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal) })
+        endpoint.connect_any(1, |server| Self::dial(endpoint, server)).await
+    }
+
+    /// Logs in as the user of `endpoint` at as many of the cluster's `members` as possible, and
+    /// returns the connections by the names of their servers. It tries the endpoint's addresses and
+    /// those that this connection has learned. Too few addresses are taken for a load balancer.
+    pub async fn connect_to_members(
+        &self,
+        endpoint: &Endpoint,
+        members: usize,
+    ) -> BTreeMap<String, Self> {
+        let addresses = self.announced.add_to(endpoint).servers;
+        let dials = if addresses.len() < members { members * DIALS_PER_MEMBER } else { 0 };
+        let servers = addresses.iter().cycle().take(dials.max(addresses.len()));
+        let dials = servers.map(|server| timeout(TIMEOUT, Self::dial(endpoint, server.clone())));
+        let probes = join_all(dials).await.into_iter().flatten().flatten();
+        probes.map(|probe| (sanitize(&probe.client.server_info().server_name), probe)).collect()
+    }
+
+    async fn dial(endpoint: &Endpoint, server: ServerAddress) -> Result<Self, TransportError> {
+        let announced = Members::default();
+        let dialer = Dialer { endpoint, options: &NatsOptions::default(), members: &announced };
+        let client = dialer.dial(&server, |_| {}).await?;
+        Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal), announced })
     }
 
     /// Returns whether the server is part of a cluster.

@@ -14,7 +14,7 @@ use crate::conf::Conf;
 use crate::dir::{FileError, read_file, write_config};
 
 const GENERATION: &str = "# Generation: ";
-const MARKER: &str = "  # Shows `mesh apply` which servers have loaded this exact file.\n";
+const MARKER: &str = "  # Shows `mesh apply` which servers have loaded this version of the file.\n";
 
 /// The file in which a mesh describes its accounts to the owner of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ impl AccountsFile {
 /// One version of the entries for the `accounts` block of a shared server.
 ///
 /// It ends with an account of its own, whose only user's name and password are derived from the rest
-/// of the text. A server has loaded exactly this revision if it has that account, and only someone
+/// of the text. A server has loaded this revision if it has that account, and only someone
 /// who has the text can log in to ask.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Revision {
@@ -146,7 +146,9 @@ impl Revision {
         format!("{:x}", Sha256::digest(&self.body))
     }
 
-    fn id(&self) -> String {
+    /// Returns the 16 hexadecimal digits that end the name of the revision's account.
+    #[must_use]
+    pub fn id(&self) -> String {
         format!("{:.16}", format!("{:x}", Sha256::digest(self.password())))
     }
 }

@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use mesh_core::time::Timestamp;
 use mesh_policy::compose::jwt::UserClaims;
 use serde::Deserialize;
 
@@ -9,6 +10,8 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct UserJwt {
     iss: String,
+    /// In seconds since the Unix epoch.
+    exp: Option<u64>,
     nats: NatsClaims,
 }
 
@@ -34,6 +37,13 @@ impl UserJwt {
     #[must_use]
     pub fn account(&self) -> &str {
         self.nats.issuer_account.as_deref().unwrap_or(&self.iss)
+    }
+
+    /// Returns whether the JWT has expired at the time `now`.
+    #[must_use]
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        let since_epoch = now.saturating_since(Timestamp::from_millis(0));
+        self.exp.is_some_and(|exp| exp != 0 && exp <= since_epoch.as_secs())
     }
 
     /// Returns the permissions, or `None` if a scoped signing key may supply them. Those are in the

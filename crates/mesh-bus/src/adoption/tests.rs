@@ -151,7 +151,7 @@ fn revision_has_its_own_account_and_login_and_keeps_the_mode_of_its_file() {
 fn user_jwt_without_permissions_is_scoped_only_if_a_signing_key_has_issued_it() {
     use base64::Engine as _;
     let parse = |nats: Value| {
-        let claims = json!({ "iss": "ISSUER", "nats": nats }).to_string();
+        let claims = json!({ "iss": "ISSUER", "exp": 7, "nats": nats }).to_string();
         let claims = base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(claims);
         UserJwt::from_creds(&format!("-----BEGIN NATS USER JWT-----\nhead.{claims}.sig\n")).unwrap()
     };
@@ -159,4 +159,6 @@ fn user_jwt_without_permissions_is_scoped_only_if_a_signing_key_has_issued_it() 
     assert!(unrestricted.account() == "ISSUER" && unrestricted.permissions().is_some());
     let scoped = parse(json!({ "issuer_account": "ACCOUNT" }));
     assert!(scoped.account() == "ACCOUNT" && scoped.permissions().is_none());
+    let has_expired = |millis| scoped.has_expired(mesh_core::time::Timestamp::from_millis(millis));
+    assert!(!has_expired(6_999) && has_expired(7_000));
 }

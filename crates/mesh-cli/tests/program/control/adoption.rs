@@ -150,7 +150,7 @@ async fn shared_server_is_adopted_without_touching_other_accounts() {
     assert_contains!(project.run(1, &["apply --timeout 0s"]), "include", "sync_interval");
     assert_eq!(fs::read(shared.server.config_file()).unwrap(), owner_config);
     shared.reload(INCLUDE).await;
-    assert_contains!(project.run(1, &["apply --timeout 0s"]), "generation 1");
+    assert_contains!(project.run(1, &["apply --timeout 0s"]), "install");
     shared.follow(&[APPLY]).await;
 
     let up = project.up();
@@ -198,7 +198,12 @@ async fn credential_changes_succeed_only_after_the_owners_reload() {
     shared.follow(&[RESTORE, "mail"]).await;
     assert!(!shared.accounts().unwrap().contains("mail.lost"));
     // The server has had these exact files before, and must load them again.
+    let unrevoked = shared.accounts().unwrap();
     shared.follow(&[REVOKE, "mail"]).await;
+    fs::write(shared.server.config_file().with_file_name("mesh-accounts.conf"), unrevoked).unwrap();
+    shared.reload(INCLUDE).await;
+    assert_contains!(project.run(1, &["status"]), "restore the accounts file");
+    shared.follow(&[APPLY]).await;
     shared.follow(&[RESTORE, "mail"]).await;
     project.connect(MAIL_FILE).await.unwrap();
 }
@@ -421,6 +426,41 @@ async fn remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
+async fn member_that_misses_the_first_step_is_awaited_and_its_imports_are_checked() {
+    let remote = RemoteCluster::start().await;
+    let project = &remote.project;
+    let third = &remote.cluster.members()[2];
+    project.run(1, &[APPLY, WITHOUT_WAITING]);
+    remote.install(0..2).await;
+    third.pause().unwrap();
+    assert_contains!(project.run(1, &[APPLY, WITHOUT_WAITING]), "only n1, n2 answered");
+    assert_contains!(project.read(ACCOUNTS_FILE), "Generation: 0");
+    third.resume().unwrap();
+    remote.follow(&[APPLY]).await;
+
+    for accounts in ["", INCLUDE] {
+        third.reload(RemoteCluster::config(&remote.authority, accounts)).await.unwrap();
+    }
+    assert_contains!(project.run(1, &["status"]), "does not pass between the accounts on n3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn streams_that_no_longer_listen_are_reported_with_one_account_too() {
+    let shared = SharedServer::start().await;
+    let project = &shared.project;
+    let accept = mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
+    let isolation = format!("[bus]\nisolation = 'one-account'\naccept_one_account = '{accept}'");
+    project.edit("mesh.toml", "[bus]", &isolation);
+    shared.follow(&[APPLY]).await;
+    assert_delivers(project, MAIL_FILE, "n1_mail").await;
+    shared.reload("").await;
+    shared.reload(INCLUDE).await;
+    assert_contains!(project.fails(&[APPLY]), "no stream receives");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
 async fn fewer_replicas_on_a_remote_cluster_need_approval() {
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
@@ -503,12 +543,23 @@ impl JwtServer {
         }
     }
 
-    async fn push(&mut self, export: &Value) {
+    fn next_config(&mut self, export: &Value) -> NatsConfig {
         let accounts = export["accounts"].as_array().unwrap().iter();
         let accounts =
             accounts.map(|it| (it["name"].as_str().unwrap().to_owned(), it["nats"].clone()));
-        let settings = self.operator.configuration(accounts);
-        self.server.reload(Self::config(&self.project, &settings)).await.unwrap();
+        Self::config(&self.project, &self.operator.configuration(accounts))
+    }
+
+    async fn push(&mut self, export: &Value) {
+        let config = self.next_config(export);
+        self.server.reload(config).await.unwrap();
+    }
+
+    async fn push_to(&mut self, members: &[NatsServer], export: &Value) {
+        let config = self.next_config(export);
+        for member in members {
+            member.reload(config.clone()).await.unwrap();
+        }
     }
 
     #[track_caller]
@@ -597,4 +648,32 @@ async fn cutover_moves_a_mesh_to_jwt_accounts() {
         project.ok(&["cutover", step]);
     }
     assert_delivers(project, "creds/jwt.mail.json", "jwt_mail").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn removal_of_a_jwt_user_fails_unless_every_member_can_confirm_it() {
+    let mut jwts = JwtServer::start().await;
+    let config = JwtServer::config(&jwts.project, &jwts.operator.configuration([]));
+    let cluster = Cluster::launch(config).await.unwrap();
+    jwts.project.edit("mesh.toml", &jwts.server.url(), &cluster.members()[0].url());
+    jwts.assert_waits_for("issue the JWTs");
+    let export = jwts.export();
+    jwts.issue(&export, "controller");
+    jwts.issue(&export, "n1.mail");
+    jwts.push_to(cluster.members(), &export).await;
+    jwts.project.ok(&[APPLY]);
+
+    // The host's .creds file is not on this machine.
+    jwts.project.edit("mesh.toml", "{ name = 'n1' }", "{ name = 'n1' }, { name = 'n2' }");
+    jwts.project.ok(&[APPLY]);
+    jwts.project.edit("mesh.toml", ", { name = 'n2' }", "");
+    assert_contains!(jwts.project.run(1, &[APPLY, "--prune"]), "cannot check that host.n2");
+
+    jwts.operator.revoke("n1.mail");
+    jwts.push_to(&cluster.members()[..2], &export).await;
+    let revoke = [REVOKE, "mail", WITHOUT_WAITING];
+    assert_contains!(jwts.project.fails(&revoke), "revoke n1.mail");
+    cluster.members()[2].kill().unwrap();
+    assert_contains!(jwts.project.run(1, &revoke), "only n1, n2 answered");
 }

@@ -10,8 +10,6 @@ use std::fmt::Write as _;
 
 use mesh_bus::adoption::Revision;
 use mesh_bus::secrets::SecretStore;
-use mesh_core::identity::Principal;
-use mesh_core::name::InstanceName;
 
 use super::{Adopted, Progress, probe, restore_file};
 use crate::broker::config::Config;
@@ -50,12 +48,11 @@ impl Adopted<'_> {
         let file = self.file.path().display();
         let step = match revision.generation() {
             0 => format!("include {file} in the `accounts` block of every server, and reload"),
-            generation => format!("install {file} (generation {generation}), and reload"),
+            _ => format!("install {file} (revision {}), and reload", revision.id()),
         };
 
-        let principal = Principal::Controller { name: InstanceName::default_name() };
         let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
-        let credential = endpoint.credential(&principal, revision.login().as_ref())?;
+        let credential = endpoint.credential(&probe::principal(), revision.login().as_ref())?;
         let Some(probe) = probe::log_in(&credential).await? else {
             return Ok(Progress::Waiting(step));
         };
@@ -68,6 +65,11 @@ impl Adopted<'_> {
                 behind.join(", ")
             )));
         }
-        Ok(Progress::Done(self.activation(&probe, members.keys())))
+        let activation = self.activation(&probe, members.keys());
+        // A member that skipped the first step would get the complete file with a single reload.
+        if let ([silent, ..], 0) = (activation.unconfirmed(), revision.generation()) {
+            return Ok(Progress::Waiting(format!("{step}; {silent}")));
+        }
+        Ok(Progress::Done(activation))
     }
 }

@@ -9,17 +9,15 @@ use std::path::Path;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_bus::adoption::UserJwt;
 use mesh_bus::secrets::SecretStore;
-use mesh_core::credential::MAX_DOCUMENT_BYTES;
-use mesh_core::identity::Principal;
-use mesh_core::name::{InstanceName, UserName};
+use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
+use mesh_core::name::UserName;
 use mesh_policy::compose::jwt::{JwtExport, JwtUser, RevokedUser};
 
 use super::{Adopted, Progress, probe, restore_file, some_of};
 use crate::accounts::display_name;
-use crate::broker::activation::Activation;
 use crate::broker::config::Config;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::BrokerKind;
+use crate::project::{BrokerKind, now};
 use crate::read;
 
 const CONCURRENT_LOGINS: usize = 16;
@@ -78,7 +76,7 @@ impl Adopted<'_> {
         }
 
         let active = issued.iter().map(|(user, _)| (user.name.as_str(), user.creds.as_str()));
-        let (_, refused) = self.try_logins(active.collect()).await?;
+        let refused = self.refused_users(active.collect()).await?;
         if !refused.is_empty() {
             let users = some_of(&refused);
             return waiting(format!(
@@ -86,49 +84,53 @@ impl Adopted<'_> {
                  were revoked"
             ));
         }
-        let revoked = export.revoked.iter().filter(|user| read_jwt(&user.creds).is_some());
-        let revoked = revoked.map(|user| (user.name.as_str(), user.creds.as_str()));
-        let (admitted, _) = self.try_logins(revoked.collect()).await?;
-        if !admitted.is_empty() {
-            return waiting(format!("revoke {}, and push the account", some_of(&admitted)));
+        let edge = self.require_login(&self.edge_credential()).await?;
+        for user in export.revoked.iter().filter(|user| can_test(&user.creds)) {
+            let credential = self.credential_for(&user.creds)?;
+            // The members receive a pushed account at different times.
+            let is_admitted = probe::log_in(&credential).await?.is_some()
+                || (edge.is_clustered()
+                    && !self.log_in_to_members(&edge, &credential).await?.is_empty());
+            if is_admitted {
+                return waiting(format!("revoke {}, and push the account", user.name));
+            }
         }
-        Ok(Progress::Done(Activation::Live))
+        let clients = edge.clients().await.map_err(probe::failed)?;
+        Ok(Progress::Done(self.activation(&edge, clients.keys())))
     }
 
-    /// Logs in with each user's `.creds` file. Returns the admitted users and the refused ones.
-    async fn try_logins<'u>(
-        &self,
-        users: Vec<(&'u str, &'u str)>,
-    ) -> Result<(Vec<&'u str>, Vec<&'u str>)> {
+    /// Logs in with each user's `.creds` file, given as a name and a path.
+    async fn refused_users<'u>(&self, users: Vec<(&'u str, &'u str)>) -> Result<Vec<&'u str>> {
         let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
-        // The principal only names the connection.
-        let principal = Principal::Controller { name: InstanceName::default_name() };
         let mut logins = Vec::new();
-        for (_, creds) in &users {
-            let credential = endpoint.credential_with_creds_file(&principal, creds)?;
-            logins.push(async move { Ok::<_, Error>(probe::log_in(&credential).await?.is_some()) });
+        for (name, creds) in users {
+            let credential = endpoint.credential_with_creds_file(&probe::principal(), creds)?;
+            logins.push(async move {
+                Ok::<_, Error>(probe::log_in(&credential).await?.is_none().then_some(name))
+            });
         }
-        let results: Vec<_> =
+        let refused: Vec<_> =
             stream::iter(logins).buffered(CONCURRENT_LOGINS).try_collect().await?;
-
-        let mut admitted = Vec::new();
-        let mut refused = Vec::new();
-        for ((name, _), is_admitted) in users.into_iter().zip(results) {
-            if is_admitted { admitted.push(name) } else { refused.push(name) }
-        }
-        Ok((admitted, refused))
+        Ok(refused.into_iter().flatten().collect())
     }
 
-    /// Fails if a user's revocation cannot be observed, because its `.creds` file is not here.
+    fn credential_for(&self, creds: &str) -> Result<Credential> {
+        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        Ok(endpoint.credential_with_creds_file(&probe::principal(), creds)?)
+    }
+
+    /// Fails if a user's revocation cannot be observed, because its `.creds` file is not here or has
+    /// expired.
     pub(crate) fn require_creds(
         &self,
         store: &SecretStore,
         logins: &BTreeSet<UserName>,
     ) -> Result<()> {
         for name in logins.iter().map(|login| display_name(store, login)) {
-            if let Some(creds) = self.creds_file(&name).filter(|creds| read_jwt(creds).is_none()) {
+            if let Some(creds) = self.creds_file(&name).filter(|creds| !can_test(creds)) {
                 let file = self.file.path().display();
-                let message = format!("cannot check that {name} has lost access without {creds}");
+                let message =
+                    format!("cannot check that {name} has lost access without a current {creds}");
                 let hint = format!("have the server's owner revoke the users that {file} lists");
                 return Err(Error::new(ErrorKind::NeedsReload, message, hint));
             }
@@ -147,16 +149,16 @@ impl Adopted<'_> {
                 Some(_) => {}
             }
         }
-        let revoked = export.revoked.iter().filter(|user| read_jwt(&user.creds).is_none());
+        let revoked = export.revoked.iter().filter(|user| !can_test(&user.creds));
         let revoked = Vec::from_iter(revoked.map(|user| user.name.as_str()));
 
         let mut parts = vec![
-            "the accounts' limits, and that their exports are private".to_owned(),
+            "the limits of accounts and users, and that the exports are private".to_owned(),
             "that JWTs which have been replaced are revoked".to_owned(),
         ];
         for (users, part, reason) in [
             (absent, "the users", "their .creds files are not on this machine"),
-            (revoked, "the revocation of", "their .creds files are not on this machine"),
+            (revoked, "the revocation of", "this machine has no current .creds files for them"),
             (scoped, "the permissions of", "their JWTs have none, so they need a scoped key"),
         ] {
             if !users.is_empty() {
@@ -165,6 +167,11 @@ impl Adopted<'_> {
         }
         Ok(parts)
     }
+}
+
+/// Returns whether a refused login with this file would show a revocation.
+fn can_test(creds: &str) -> bool {
+    read_jwt(creds).is_some_and(|jwt| !jwt.has_expired(now()))
 }
 
 fn read_jwt(path: &str) -> Option<UserJwt> {

@@ -19,6 +19,7 @@ mod probe;
 use std::time::Duration;
 
 use mesh_bus::adoption::{self, AccountsFile, ManagedAccounts};
+use mesh_bus::digest::Digest;
 use mesh_bus::monitor::Monitor;
 use mesh_bus::secrets::SecretStore;
 use mesh_core::manifest::AdoptedServer;
@@ -51,21 +52,21 @@ pub(crate) enum Progress {
 
 /// Puts the old accounts back if a rotation is cancelled. Otherwise the owner's next reload would
 /// activate secrets that nobody has received.
-pub(crate) struct Rollback {
-    file: AccountsFile,
+pub(crate) struct Rollback<'a> {
+    server: Adopted<'a>,
     old: Option<String>,
 }
 
-impl Rollback {
+impl Rollback<'_> {
     pub(crate) fn disarm(mut self) {
         self.old = None;
     }
 }
 
-impl Drop for Rollback {
+impl Drop for Rollback<'_> {
     fn drop(&mut self) {
         // If this fails, `status` reports the unfinished rotation.
-        let _ = self.old.as_ref().map(|old| self.file.write(old));
+        let _ = self.old.as_ref().map(|old| self.server.save(old));
     }
 }
 
@@ -107,14 +108,24 @@ impl<'a> Adopted<'a> {
         } else {
             self.render(config, store)?
         };
-        Ok(self.file.write(&text)?)
+        self.save(&text)
+    }
+
+    /// Replaces the accounts file. Its digest lets `status` notice if someone puts an older one back.
+    fn save(&self, text: &str) -> Result<()> {
+        self.file.write(text)?;
+        Ok(self.digest_file().write(&Digest::compute(text).to_string())?)
+    }
+
+    fn digest_file(&self) -> AccountsFile {
+        AccountsFile::new(self.deployment.project.state_dir().join("mesh-accounts.digest"))
     }
 
     /// Returns a guard that writes the store's active secrets when it is dropped.
-    pub(crate) fn rollback(self, store: &SecretStore) -> Result<Rollback> {
+    pub(crate) fn rollback(self, store: &SecretStore) -> Result<Rollback<'a>> {
         let config = Config::new(self.deployment, BrokerKind::Nats, store, &[])?;
         let old = (!self.is_unreserved()?).then(|| self.render(&config, store)).transpose()?;
-        Ok(Rollback { file: self.file, old })
+        Ok(Rollback { server: self, old })
     }
 
     /// Writes the accounts, and waits until the owner has made them live.
@@ -130,7 +141,7 @@ impl<'a> Adopted<'a> {
         self.write(config, store)?;
         if self.is_unreserved()? {
             self.wait_for_owner(|| self.progress()).await?;
-            self.file.write(&self.render(config, store)?)?;
+            self.save(&self.render(config, store)?)?;
         }
         let activation = self.wait_for_owner(|| self.progress()).await?;
 
@@ -151,7 +162,7 @@ impl<'a> Adopted<'a> {
         if !self.uses_jwts() {
             let config = Config::new(self.deployment, BrokerKind::Nats, store, &[])?;
             let generation = self.generation()?.saturating_add(1);
-            self.file.write(&self.revision(&config, generation)?.render())?;
+            self.save(&self.revision(&config, generation)?.render())?;
             self.wait_for_owner(|| self.progress()).await?;
         }
         self.wait_for_owner(|| self.import_progress()).await.map(drop)
@@ -159,6 +170,9 @@ impl<'a> Adopted<'a> {
 
     /// Checks the accounts, the imports between them and the streams behind those, once.
     pub(crate) async fn inspect(&self) -> Result<Progress> {
+        if self.digest_file().read()? != Digest::compute(self.file.read()?).to_string() {
+            return Ok(restore_file());
+        }
         let accounts = self.progress().await?;
         if let Progress::Waiting(_) = accounts {
             return Ok(accounts);
@@ -175,6 +189,13 @@ impl<'a> Adopted<'a> {
     pub(crate) async fn unverified(&self) -> Result<Vec<String>> {
         let mut parts = if self.uses_jwts() { self.unverified_claims()? } else { Vec::new() };
         if self.greeting().await?.cluster.is_some() {
+            let reached = self.on_each_member().await?;
+            if reached.len() < self.expected_members() {
+                let names = Vec::from_iter(reached.keys().map(String::as_str)).join(", ");
+                parts.push(format!(
+                    "that modules can publish through members other than {names}; list all in `url`"
+                ));
+            }
             let file = self.file.path().display();
             parts.push(format!("the members' route denials and `max_control_line`, as in {file}"));
         }
@@ -202,7 +223,7 @@ impl<'a> Adopted<'a> {
             };
             if started.elapsed() >= project.timeout {
                 let message =
-                    format!("the change is not live, and old credentials still work: {step}");
+                    format!("the change is not live, and old credentials may still work: {step}");
                 let hint = "do that while this command waits; --timeout sets for how long";
                 return Err(Error::new(ErrorKind::NeedsReload, message, hint));
             }
@@ -215,7 +236,7 @@ impl<'a> Adopted<'a> {
     }
 }
 
-/// The step for an accounts file that is missing or has been damaged.
+/// The step for an accounts file that is missing or has been replaced.
 fn restore_file() -> Progress {
     Progress::Waiting("restore the accounts file with `mesh apply`".to_owned())
 }

@@ -1,7 +1,7 @@
 //! What the controller's users can see of an adopted server.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use mesh_bus::cluster::MemberStatus;
@@ -9,7 +9,9 @@ use mesh_bus::secrets::read_credential;
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;
+use mesh_core::name::InstanceName;
 use mesh_core::port::{self, ClientDirectory, Operation, TransportError};
+use mesh_core::subject::Subject;
 use mesh_core::topology::Export;
 use mesh_transport_nats::{Endpoint, Greeting, NatsProbe};
 
@@ -19,6 +21,11 @@ use crate::deployment::Deployment;
 use crate::error::{Error, Result};
 use crate::issued;
 use crate::project::BrokerKind;
+
+/// Returns the principal for a login that is not the controller's. It only names the connection.
+pub(super) fn principal() -> Principal {
+    Principal::Controller { name: InstanceName::default_name() }
+}
 
 /// Returns `None` if the server refuses the login.
 pub(super) async fn log_in(credential: &Credential) -> Result<Option<NatsProbe>> {
@@ -64,32 +71,58 @@ impl Adopted<'_> {
         Ok(self.deployment.has_streams() && self.log_in_with(&controller).await?.is_some())
     }
 
-    /// Logs in with a credential's secret at the mesh file's address. Returns `None` if that is
-    /// refused, or there is no secret.
-    async fn log_in_with(&self, file: &Path) -> Result<Option<NatsProbe>> {
+    /// Returns a credential's secret with the mesh file's address, or `None` if there is no secret.
+    fn credential(&self, file: &Path) -> Result<Option<Credential>> {
         let Ok(credential) = read_credential(file) else { return Ok(None) };
         let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
         let credential = issued::redirect(&credential, credential.principal(), &endpoint)?;
-        if credential.creds_file().is_some_and(|path| !Path::new(path).exists()) {
-            return Ok(None);
-        }
+        let has_secret = credential.creds_file().is_none_or(|path| Path::new(path).exists());
+        Ok(has_secret.then_some(credential))
+    }
+
+    async fn log_in_with(&self, file: &Path) -> Result<Option<NatsProbe>> {
+        let Some(credential) = self.credential(file)? else { return Ok(None) };
         log_in(&credential).await
     }
 
-    async fn require_login(&self, file: &Path) -> Result<NatsProbe> {
+    pub(super) async fn require_login(&self, file: &Path) -> Result<NatsProbe> {
         self.log_in_with(file).await?.ok_or_else(|| {
             Error::unavailable("the server refuses the controller", "run `mesh apply`").at(file)
         })
     }
 
-    /// Connects as the controller's user in the modules' account.
-    async fn among_modules(&self) -> Result<NatsProbe> {
+    /// Returns the credential of the controller's user in the modules' account.
+    pub(super) fn edge_credential(&self) -> PathBuf {
         let project = &self.deployment.project;
-        self.require_login(&match self.deployment.bus().isolation {
+        match self.deployment.bus().isolation {
             Isolation::Split => project.controller_edge_credential(),
             Isolation::OneAccount => project.controller_credential(BrokerKind::Nats),
-        })
-        .await
+        }
+    }
+
+    /// Connects to the modules' account on each member that can be reached, because each member
+    /// activates the imports by itself.
+    pub(super) async fn on_each_member(&self) -> Result<BTreeMap<String, NatsProbe>> {
+        let file = self.edge_credential();
+        let first = self.require_login(&file).await?;
+        let mut probes = BTreeMap::new();
+        if let Some(credential) = self.credential(&file)?.filter(|_| first.is_clustered()) {
+            probes = self.log_in_to_members(&first, &credential).await?;
+        }
+        if probes.is_empty() {
+            probes.insert("the server".to_owned(), first);
+        }
+        Ok(probes)
+    }
+
+    /// Returns the connections to those members of `guide`'s cluster that admit a credential.
+    pub(super) async fn log_in_to_members(
+        &self,
+        guide: &NatsProbe,
+        credential: &Credential,
+    ) -> Result<BTreeMap<String, NatsProbe>> {
+        let endpoint = Endpoint::from_credential(credential).map_err(failed)?;
+        Ok(guide.connect_to_members(&endpoint, self.expected_members()).await)
     }
 
     /// Tries each export between the modules' account and that of the streams.
@@ -99,17 +132,18 @@ impl Adopted<'_> {
         }
         let controller = self.deployment.project.controller_credential(BrokerKind::Nats);
         let bus = self.require_login(&controller).await?;
-        let edge = self.among_modules().await?;
-        // One at a time, because nats-server 2.12 loses some of a client's concurrent traces.
-        for export in Export::all() {
-            if !edge.imports(&bus, &export).await.map_err(failed)? {
-                return Ok(Progress::Waiting(self.repair_step(&export)));
+        for (member, edge) in self.on_each_member().await? {
+            // One at a time, because nats-server 2.12 loses some of a client's concurrent traces.
+            for export in Export::all() {
+                if !edge.imports(&bus, &export).await.map_err(failed)? {
+                    return Ok(Progress::Waiting(self.repair_step(&export, &member)));
+                }
             }
         }
         Ok(Progress::Done(Activation::Live))
     }
 
-    fn repair_step(&self, export: &Export) -> String {
+    fn repair_step(&self, export: &Export, member: &str) -> String {
         let (Export::Service(subject)
         | Export::StreamedService(subject)
         | Export::MappedService { subject, .. }
@@ -122,42 +156,49 @@ impl Adopted<'_> {
         } else {
             "run `mesh apply`, which prepares the further reload that this needs".to_owned()
         };
-        format!("{subject} does not pass between the accounts: {remedy}")
+        format!("{subject} does not pass between the accounts on {member}: {remedy}")
     }
 
-    /// Checks the last step of the modules' path, from the import to an existing stream.
+    /// Checks the last step of the modules' path, from each member to an existing stream.
     pub(crate) async fn check_streams(&self) -> Result<()> {
-        if self.deployment.bus().isolation == Isolation::OneAccount {
-            return Ok(());
+        let Some(subject) = self.stream_subject() else { return Ok(()) };
+        for (member, edge) in self.on_each_member().await? {
+            if !edge.reaches_stream(&subject).await.map_err(failed)? {
+                let message = format!("no stream receives what modules publish through {member}");
+                let hint = "if the streams exist and have leaders, have the owner restart the servers \
+                    one at a time; they need that after a reload without the mesh's accounts";
+                return Err(Error::unavailable(message, hint));
+            }
         }
-        // A cutover closes EVENTS on its target.
-        let filter =
-            if self.deployment.is_on_amqp() { "mesh.control.*.report" } else { "mesh.events.*.>" };
-        let is_selected =
-            |export: &Export| export.service().is_some_and(|it| it.as_str() == filter);
-        let Some(export) = Export::all().into_iter().find(is_selected) else { return Ok(()) };
-        let edge = self.among_modules().await?;
-        if edge.reaches_stream(&export.probe_subject()).await.map_err(failed)? {
-            return Ok(());
-        }
-        let hint = "if the streams exist and have leaders, have the owner restart the servers one at \
-            a time; they need that after a reload without the mesh's accounts";
-        Err(Error::unavailable(
-            format!("no stream receives what modules publish on {filter}"),
-            hint,
-        ))
+        Ok(())
     }
 
-    /// Decides whether a member has stayed silent. A client cannot list a cluster's members, but
-    /// there is at least one for each replica and for each address in the mesh file.
+    /// Returns a stream's subject on which the controller may publish from the modules' account.
+    fn stream_subject(&self) -> Option<Subject> {
+        let filter = match self.deployment.bus().isolation {
+            Isolation::OneAccount => return "mesh.events.dead".parse().ok(),
+            // A cutover closes EVENTS on its target.
+            Isolation::Split if self.deployment.is_on_amqp() => "mesh.control.*.report",
+            Isolation::Split => "mesh.events.*.>",
+        };
+        Some(Export::Service(filter.parse().ok()?).probe_subject())
+    }
+
+    /// Returns the least size of a cluster. A client cannot list the members, but there is one for
+    /// each replica and for each address in the mesh file.
+    pub(super) fn expected_members(&self) -> usize {
+        let replicas = self.deployment.files.composition().topology().replicas();
+        usize::from(replicas).max(self.server.servers.len())
+    }
+
+    /// Decides whether a member has stayed silent.
     pub(super) fn activation<'n>(
         &self,
         probe: &NatsProbe,
         answered: impl Iterator<Item = &'n String>,
     ) -> Activation {
         let answered = Vec::from_iter(answered.map(String::as_str));
-        let replicas = self.deployment.files.composition().topology().replicas();
-        let expected = usize::from(replicas).max(self.server.servers.len());
+        let expected = self.expected_members();
         if !probe.is_clustered() || answered.len() >= expected {
             return Activation::Live;
         }
@@ -169,7 +210,7 @@ impl Adopted<'_> {
     /// Returns the number of connections of each user in the modules' account, except for the
     /// controller. Fails while a member is silent, because that member may still have clients.
     pub(crate) async fn clients(&self) -> Result<BTreeMap<Principal, usize>> {
-        let probe = self.among_modules().await?;
+        let probe = self.require_login(&self.edge_credential()).await?;
         let clients = probe.clients().await.map_err(failed)?;
         if let [silent, ..] = self.activation(&probe, clients.keys()).unconfirmed() {
             return Err(Error::unavailable(silent, "ask the server's owner to check the cluster"));
