@@ -399,3 +399,39 @@ impl Row {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::port::{Operation, TransportError};
+
+    use super::*;
+
+    #[test]
+    fn denial_full_stream_and_timeout_are_not_permanent() {
+        let row = Row {
+            number: 1,
+            key: 1,
+            waited_for: None,
+            waits_for: None,
+            name: "placed".to_owned(),
+            id: "e1".to_owned(),
+            cause: None,
+            trace: TraceContext::default(),
+            data: "{}".to_owned(),
+        };
+        let is_permanent = |kind| {
+            let error = PublishError::from(TransportError::new(kind, Operation::Append));
+            row.obstacle(&error).unwrap().refusal.is_some()
+        };
+        assert!(is_permanent(ErrorKind::TooLarge));
+        for kind in [
+            ErrorKind::Denied,
+            ErrorKind::Full,
+            ErrorKind::TimedOut,
+            ErrorKind::NotFound,
+            ErrorKind::NoQuorum,
+        ] {
+            assert!(!is_permanent(kind), "{kind}");
+        }
+    }
+}

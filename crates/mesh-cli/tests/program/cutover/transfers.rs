@@ -150,7 +150,6 @@ enum Fault {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-#[expect(clippy::print_stderr, reason = "reports measurements")]
 async fn full_tier_every_transfer_takes_effect_once() {
     let _exclusive = EXCLUSIVE.lock().await;
     let mut database = PostgresServer::launch().await.unwrap();
