@@ -22,6 +22,8 @@ pub use connect::connect;
 pub use mesh_transport_util::tls::{Tls, Trust};
 pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint, credential_error};
 pub use options::{AmqpOptions, OptionsError};
+#[cfg(feature = "raw")]
+pub use session::connect_lapin;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use session::frame::fuzzing;

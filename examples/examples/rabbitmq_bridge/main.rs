@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 use std::{env, fs};
 
-use lapin::{Channel, Connection, ConnectionProperties};
+use lapin::{Channel, Connection};
 use mesh_bus::standalone::{self, Registration};
 use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint, Handlers, Health};
@@ -33,7 +33,6 @@ const SHUTDOWN_STEP: Duration = Duration::from_secs(3);
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    // This ignores RUST_LOG on purpose: lapin's trace level shows the password.
     let filter = "warn,rabbitmq_bridge=info";
     let logger = tracing_subscriber::fmt().with_env_filter(filter);
     logger.with_writer(io::stderr).with_ansi(false).init();
@@ -43,7 +42,8 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result {
-    let path = env::args().nth(1).ok_or("usage: rabbitmq_bridge ROUTES.toml")?;
+    let path = env::args().nth(1).filter(|path| !path.starts_with('-'));
+    let path = path.ok_or("usage: rabbitmq_bridge ROUTES.toml")?;
     let text = fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?;
     let routes: Routes = toml::from_str(&text)?;
     let manifest = ModuleManifest::parse(&path, &routes.manifest())?;
@@ -112,7 +112,8 @@ async fn join_mesh(manifest: &ModuleManifest) -> Result<Broker> {
 
 async fn connect_to_rabbitmq() -> Result<Connection> {
     let url = env::var("RABBITMQ_URL").map_err(|_| "set RABBITMQ_URL")?;
-    let connection = Connection::connect(&url, ConnectionProperties::default()).await;
+    // lapin's own connection would fail on every delivery of a message with a binary property.
+    let connection = mesh_transport_amqp::connect_lapin(&url.parse()?).await;
     Ok(connection.map_err(|error| format!("cannot connect to RABBITMQ_URL: {error}"))?)
 }
 

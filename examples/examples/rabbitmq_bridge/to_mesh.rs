@@ -150,7 +150,8 @@ impl Converter {
         }
 
         let message_id = message.properties.message_id().as_ref().map(|id| id.as_str());
-        let id = match message_id.filter(|id| !id.is_empty()) {
+        // A binary ID arrives with some bytes replaced, so it may no longer be unique.
+        let id = match message_id.filter(|id| !id.is_empty() && !id.contains('\x1f')) {
             // The queue's backlog can be older than its new consumer, which then lacks this event.
             // With the original ID, the consumers that have handled it skip it.
             Some(id) if is_echo => EventId::new(id)?,

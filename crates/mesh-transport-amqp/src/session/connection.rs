@@ -220,6 +220,35 @@ impl Connection {
     }
 }
 
+/// Opens a plain lapin connection, for queues and exchanges that are not part of a mesh. It does not
+/// reconnect.
+///
+/// Unlike lapin's own, it supports the endpoint's TLS settings and never logs the password. It also
+/// survives messages that lapin cannot parse: in a routing key or a property that is not UTF-8, each
+/// byte outside ASCII becomes `\x1f`.
+///
+/// # Errors
+/// Fails like [`connect`](crate::connect()).
+#[cfg(feature = "raw")]
+pub async fn connect_lapin(endpoint: &Endpoint) -> Result<lapin::Connection, TransportError> {
+    let options = &AmqpOptions::default();
+    let open = |server: ServerAddress| async move {
+        let target = Target::new(endpoint, &server, options)?;
+        let stream = connect_tcp(&server).await?;
+        let stream: Box<dyn ByteStream> = match &endpoint.tls {
+            Some(tls) => Box::new(tls.handshake(&server.host, stream).await?),
+            None => Box::new(stream),
+        };
+        let opened = log_in(&target, "raw", FrameFilter::new(stream, None)).await;
+        opened.map(|(connection, _)| connection).map_err(|error| login_error(&target, &error))
+    };
+    let open_in_time = |server| async move {
+        let opened = timeout(options.connect_timeout, open(server)).await;
+        opened.map_err(|_| TransportError::new(ErrorKind::TimedOut, Operation::Connect))?
+    };
+    endpoint.connect_any(1, open_in_time).await
+}
+
 /// Returns whether `error` belongs to an earlier channel with the same ID. A broker can reject
 /// `channel.open` only by closing the connection.
 fn is_stale_id(error: &lapin::Error) -> bool {

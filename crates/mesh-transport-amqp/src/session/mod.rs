@@ -31,6 +31,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::error::{disconnected, is_channel_error, optional, session_lost, timed_out};
 use crate::options::AmqpOptions;
 
+#[cfg(feature = "raw")]
+pub use connection::connect_lapin;
 pub(crate) use connection::{Connection, Target};
 use publisher::Publisher;
 pub(crate) use publisher::{Confirmation, Publication, correlation_id};

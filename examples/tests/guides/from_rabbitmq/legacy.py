@@ -17,6 +17,10 @@ def publish(exchange, key, body, properties=None):
     channel.basic_publish(exchange, key, body, pika.BasicProperties(**(properties or {})))
 
 
+def publish_with_binary_id(exchange, key, body):
+    publish(exchange, key, body, {"correlation_id": b"\xff\xfe", "message_id": b"\xff"})
+
+
 def receive(queue, outcome="ack", arguments=None):
     method, properties, body = next(channel.consume(queue, arguments=arguments))
     channel.cancel()

@@ -143,6 +143,11 @@ async fn unconvertible_messages_are_kept_outside_the_retry_loop() {
     }
     fixture.pika(json!(["publish", "labelsOut", "", r#"{"b": 1.0, "a": 2}"#])).await;
     consumer.expect(&[r#"label {"b": 1.0, "a": 2}"#]).await;
+    // lapin alone cannot parse these.
+    for _ in 0..2 {
+        fixture.pika(json!(["publish_with_binary_id", "labelsOut", "", "1"])).await;
+        consumer.expect(&["label 1"]).await;
+    }
     for queue in ["laterQueue", "sms.returns"] {
         assert_eq!(fixture.pika(json!(["depth", queue])).await, 0);
     }
