@@ -122,8 +122,12 @@ pub async fn attach_with<S: Send + Sync + 'static>(
     options: Options,
 ) -> Result<(Service<S>, Outbox), Error> {
     let manifest = service.manifest()?;
-    let store = Arc::new(PostgresStore::open(pool, &options).await?);
     let outbox = Outbox::new(pool.clone(), &manifest);
+    // The service will only print its manifest, which must not change the database.
+    if std::env::var_os("MESH_PRINT_MANIFEST").is_some_and(|value| value == "1") {
+        return Ok((service, outbox));
+    }
+    let store = Arc::new(PostgresStore::open(pool, &options).await?);
     // If transactions took every connection, a handler that also uses the pool would wait forever.
     let transactions = pool.options().get_max_connections().saturating_sub(1).max(1);
     let database = Database {

@@ -94,9 +94,12 @@ impl Revision {
 # Include this file in the `accounts` block of every server, and reload them. It would replace other
 # accounts with the same names, and hide any streams in the global account $G.
 #
-# On a cluster, each member also needs these settings, which protect the mesh's streams:
-#   max_control_line: {max_control_line}
-#   cluster {{ permissions {{ import {{ deny: {ROUTE_DENY:?} }} }} }}
+# On a cluster, each member also needs two settings, which protect the mesh's streams. Restart the
+# members one at a time for them, because a reload that changes route permissions loses subscriptions.
+#   At the top level:
+#     max_control_line: {max_control_line}
+#   Inside the existing `cluster` block:
+#     permissions {{ import {{ deny: {ROUTE_DENY:?} }} }}
 #
 {GENERATION}{generation}
 {entries}"

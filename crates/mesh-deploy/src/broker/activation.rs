@@ -49,7 +49,8 @@ impl Activation {
     }
 
     pub(crate) fn require_all(self) -> Result<Self> {
-        let members: Vec<_> = self.unconfirmed().iter().map(ToString::to_string).collect();
+        let mut members: Vec<_> = self.unconfirmed().iter().map(ToString::to_string).collect();
+        members.dedup();
         if members.is_empty() {
             return Ok(self);
         }
@@ -57,7 +58,7 @@ impl Activation {
         let (kind, step) = if self.needs_restart() {
             (ErrorKind::NeedsRestart, Self::RESTART_HINT)
         } else {
-            (ErrorKind::Unavailable, "check `mesh bus run` on these members")
+            (ErrorKind::Unavailable, "check that these members are running and connected")
         };
         Err(Error::new(kind, message, format!("{step}, then run the command again")))
     }

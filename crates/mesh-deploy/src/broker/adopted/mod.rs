@@ -222,8 +222,9 @@ impl<'a> Adopted<'a> {
                 Err(error) => error.message,
             };
             if started.elapsed() >= project.timeout {
-                let message =
-                    format!("the change is not live, and old credentials may still work: {step}");
+                let message = format!(
+                    "the change is not live, and any access that it removes may remain: {step}"
+                );
                 let hint = "do that while this command waits; --timeout sets for how long";
                 return Err(Error::new(ErrorKind::NeedsReload, message, hint));
             }

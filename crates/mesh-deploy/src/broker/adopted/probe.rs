@@ -202,8 +202,11 @@ impl Adopted<'_> {
         if !probe.is_clustered() || answered.len() >= expected {
             return Activation::Live;
         }
-        let detail =
-            format!("of at least {expected} members, only {} answered", answered.join(", "));
+        let detail = format!(
+            "of at least {expected} members, only {} answered; a running member needs a restart \
+             if a reload has changed its route permissions",
+            answered.join(", ")
+        );
         Activation::Unconfirmed(vec![MemberStatus::silent(detail); expected - answered.len()])
     }
 
