@@ -50,6 +50,9 @@ pub struct Status {
     /// A warning about permissions that the broker cannot enforce.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unenforced: Option<&'static str>,
+    /// What could not be checked, because some members of an adopted cluster were unreachable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unverified: Option<String>,
 }
 
 /// Describes a standalone bus, which has no mesh file, managed server or controller.
@@ -67,6 +70,7 @@ impl From<genesis::Status> for Status {
             cutover: None,
             warning: None,
             unenforced: None,
+            unverified: None,
         }
     }
 }
@@ -101,7 +105,12 @@ impl Project {
             _ => {}
         }
         alarms.extend(rotation_alarms(&deployment)?);
-        alarms.extend(adoption_alarm(&deployment).await);
+        let mut unverified = None;
+        if let Some(server) = Adopted::new(&deployment) {
+            alarms.extend(adoption_alarm(&server).await);
+            // A failure to connect has just become an alarm.
+            unverified = server.unreached_members().await.unwrap_or_default();
+        }
 
         let inspected = inspect_broker(&deployment, broker, ignore_dead_letters_before).await;
         let (mut bus, leftovers) = inspected.map_err(|error| {
@@ -138,6 +147,7 @@ impl Project {
             members,
             controller: controller.ok(),
             unenforced: bus.broker.as_deref().is_some_and(is_lavinmq).then_some(LAVINMQ_WARNING),
+            unverified,
             bus,
             leftovers,
             unapplied: self.differs_from(&deployment.files),
@@ -296,8 +306,8 @@ fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
     Ok(alarms)
 }
 
-async fn adoption_alarm(deployment: &Deployment) -> Option<Alarm> {
-    match Adopted::new(deployment)?.inspect().await {
+async fn adoption_alarm(server: &Adopted<'_>) -> Option<Alarm> {
+    match server.inspect().await {
         Ok(Progress::Waiting(step)) => {
             Some(Alarm::new("the mesh's latest accounts are not live on the server", step))
         }

@@ -118,19 +118,47 @@ impl NatsProbe {
     }
 
     /// Logs in as the user of `endpoint` at as many of the cluster's `members` as possible, and
-    /// returns the connections by the names of their servers. It tries the endpoint's addresses and
-    /// those that this connection has learned. Too few addresses are taken for a load balancer.
+    /// returns the connections by the names of their servers.
+    ///
+    /// It tries the endpoint's addresses and those that this connection's server announces. If fewer
+    /// than `members` answer, they are taken for load balancers and dialled several more times.
+    ///
+    /// # Errors
+    /// Fails if this connection is lost.
     pub async fn connect_to_members(
         &self,
         endpoint: &Endpoint,
         members: usize,
-    ) -> BTreeMap<String, Self> {
+    ) -> Result<BTreeMap<String, Self>, TransportError> {
+        // The server announces the members only after it has confirmed the login.
+        self.round_trip().await?;
         let addresses = self.announced.add_to(endpoint).servers;
-        let dials = if addresses.len() < members { members * DIALS_PER_MEMBER } else { 0 };
-        let servers = addresses.iter().cycle().take(dials.max(addresses.len()));
-        let dials = servers.map(|server| timeout(TIMEOUT, Self::dial(endpoint, server.clone())));
-        let probes = join_all(dials).await.into_iter().flatten().flatten();
-        probes.map(|probe| (sanitize(&probe.client.server_info().server_name), probe)).collect()
+        let dial = |server: &ServerAddress| timeout(TIMEOUT, Self::dial(endpoint, server.clone()));
+        let mut results = join_all(addresses.iter().map(dial)).await;
+
+        let mut answering = Vec::new();
+        for (address, result) in addresses.iter().zip(&results) {
+            match result {
+                Ok(Ok(_)) => answering.push(address),
+                Ok(Err(error)) if error.kind() == ErrorKind::Denied => answering.push(address),
+                _ => {}
+            }
+        }
+        if answering.len() < members {
+            let repeats = answering.into_iter().cycle().take(members * DIALS_PER_MEMBER);
+            results.extend(join_all(Vec::from_iter(repeats.map(dial))).await);
+        }
+
+        let probes = results.into_iter().flatten().flatten();
+        Ok(probes.map(|probe| (sanitize(&probe.client.server_info().server_name), probe)).collect())
+    }
+
+    /// Waits until everything that the server has sent so far has been read.
+    async fn round_trip(&self) -> Result<(), TransportError> {
+        let (inbox, mut echoes) = self.new_inbox().await?;
+        self.client.publish(inbox, PAYLOAD.into()).await.map_err(failed)?;
+        let echo = timeout(TIMEOUT, echoes.next()).await.ok().flatten();
+        echo.map(drop).ok_or_else(|| no_answer("an echo"))
     }
 
     async fn dial(endpoint: &Endpoint, server: ServerAddress) -> Result<Self, TransportError> {
@@ -338,4 +366,69 @@ fn no_answer(request: &str) -> TransportError {
 fn failed(error: impl std::error::Error) -> TransportError {
     TransportError::new(ErrorKind::Broker, Operation::Inspect)
         .with_detail(sanitize(&error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use mesh_tests::servers::nats::{ClientActivity, FakeConfig, FakeNats};
+    use tokio::io::copy_bidirectional;
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+    use super::*;
+
+    async fn member(name: &str) -> FakeNats {
+        FakeNats::start(FakeConfig::new().info("server_name", name)).await.unwrap()
+    }
+
+    /// Announces `addresses` as late as a server can: just before it answers the first message.
+    async fn announce_late(server: &FakeNats, addresses: &[SocketAddr]) {
+        let subscription = loop {
+            match server.next_event().await.unwrap() {
+                ClientActivity::Line(line) if line.starts_with("SUB ") => break line,
+                _ => {}
+            }
+        };
+        let info = json!({ "connect_urls": addresses });
+        let echo = subscription.replacen("SUB", "MSG", 1);
+        assert_eq!(server.broadcast(format!("INFO {info}\r\n{echo} 0\r\n\r\n")), 1);
+    }
+
+    /// Returns the names of the two members, as far as they can be reached from `address`.
+    async fn reach(address: SocketAddr, first: &FakeNats, announced: &[SocketAddr]) -> Vec<String> {
+        let endpoint = format!("nats://{address}").parse().unwrap();
+        let probe = NatsProbe::connect(&endpoint).await.unwrap();
+        let (members, ()) =
+            tokio::join!(probe.connect_to_members(&endpoint, 2), announce_late(first, announced));
+        members.unwrap().into_keys().collect()
+    }
+
+    #[tokio::test]
+    async fn members_that_are_announced_after_the_login_are_reached() {
+        let first = member("n1").await;
+        let second = member("n2").await;
+        let announced = [first.address(), second.address()];
+        assert_eq!(reach(first.address(), &first, &announced).await, ["n1", "n2"]);
+    }
+
+    #[tokio::test]
+    async fn members_that_announce_unreachable_addresses_are_reached_through_a_load_balancer() {
+        let first = member("n1").await;
+        let second = member("n2").await;
+        let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = balancer.local_addr().unwrap();
+        let backends = [first.address(), second.address()];
+        tokio::spawn(async move {
+            for backend in backends.into_iter().cycle() {
+                let (mut client, _) = balancer.accept().await.unwrap();
+                let mut server = TcpStream::connect(backend).await.unwrap();
+                tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+            }
+        });
+        // A socket that does not listen refuses connections.
+        let private = TcpSocket::new_v4().unwrap();
+        private.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        assert_eq!(reach(address, &first, &[private.local_addr().unwrap()]).await, ["n1", "n2"]);
+    }
 }

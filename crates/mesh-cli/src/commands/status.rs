@@ -139,6 +139,9 @@ impl fmt::Display for Output {
         if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
             writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
         }
+        if let Some(unverified) = &mesh.unverified {
+            writeln!(f, "{FAINT}not checked{FAINT:#}: {}", Printable(unverified))?;
+        }
         for consumer in status.consumers.iter().filter(|it| is_progress_unknown(it)) {
             let name = consumer_name(&consumer.consumer);
             writeln!(

@@ -5,7 +5,9 @@ use mesh_core::port::{AppendOptions, ConsumeOptions};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_policy::compose::Account;
 use mesh_tests::servers::Authority;
-use mesh_tests::servers::nats::{Cluster, NatsConfig, NatsServer, Operator, RawNats};
+use mesh_tests::servers::nats::{
+    Cluster, FakeConfig, FakeNats, NatsConfig, NatsServer, Operator, RawNats,
+};
 use serde_json::json;
 
 use super::*;
@@ -273,6 +275,38 @@ async fn preflight_reports_settings_that_exclude_the_mesh() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn preflight_refuses_a_server_by_its_greeting() {
+    let project = Project::new("");
+    let apply = async |config: FakeConfig| {
+        let server = FakeNats::start(config).await.unwrap();
+        let mesh = project.read("mesh.toml");
+        let url = format!("tls://{}", server.address());
+        let bus = format!("[bus.adopted]\nurl = '{url}'\n{}", pin(&project));
+        project.write("mesh.toml", mesh.split("[bus").next().unwrap().to_owned() + &bus);
+        let output = project.fails(&[APPLY]);
+        assert!(!project.path(ACCOUNTS_FILE).exists());
+        output
+    };
+    let tls = || FakeConfig::new().tls(project.certificate.clone());
+
+    let unsuitable = tls().version("2.14.0").info("jetstream", false).info("max_payload", 1024);
+    assert_contains!(
+        apply(unsuitable).await,
+        "version: nats-server 2.14.0",
+        "no-jetstream",
+        "max-payload",
+        "no-prefix"
+    );
+    assert_contains!(apply(FakeConfig::new()).await, "has no TLS");
+    assert_contains!(apply(tls().handshake_first()).await, "`handshake_first`");
+
+    // Only a mesh with hosts needs more than 2.12.
+    assert_contains!(apply(tls().version("2.12.8")).await, "cannot serve hosts");
+    project.edit("mesh.toml", ", builder = true", "");
+    assert!(!apply(tls().version("2.12.8")).await.contains("2.12.8"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn renewed_certificate_of_a_shared_server_must_be_pinned_first() {
     let shared = SharedServer::start().await;
@@ -442,6 +476,18 @@ async fn member_that_misses_the_first_step_is_awaited_and_its_imports_are_checke
         third.reload(RemoteCluster::config(&remote.authority, accounts)).await.unwrap();
     }
     assert_contains!(project.run(1, &["status"]), "does not pass between the accounts on n3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn members_that_cannot_be_reached_are_reported_as_unchecked() {
+    let remote = RemoteCluster::start().await;
+    // With a list of addresses, a client ignores those that the cluster announces.
+    let urls = remote.cluster.urls();
+    remote.project.edit("mesh.toml", &format!("'{}'", urls[0]), &format!("{:?}", &urls[..2]));
+    let unchecked = "that modules can publish through members other than n1, n2;";
+    assert_contains!(remote.follow(&[APPLY]).await.0, unchecked);
+    assert_contains!(remote.project.run(1, &["status"]), unchecked);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -189,13 +189,7 @@ impl<'a> Adopted<'a> {
     pub(crate) async fn unverified(&self) -> Result<Vec<String>> {
         let mut parts = if self.uses_jwts() { self.unverified_claims()? } else { Vec::new() };
         if self.greeting().await?.cluster.is_some() {
-            let reached = self.on_each_member().await?;
-            if reached.len() < self.expected_members() {
-                let names = Vec::from_iter(reached.keys().map(String::as_str)).join(", ");
-                parts.push(format!(
-                    "that modules can publish through members other than {names}; list all in `url`"
-                ));
-            }
+            parts.extend(self.unreached_members().await?);
             let file = self.file.path().display();
             parts.push(format!("the members' route denials and `max_control_line`, as in {file}"));
         }

@@ -122,7 +122,20 @@ impl Adopted<'_> {
         credential: &Credential,
     ) -> Result<BTreeMap<String, NatsProbe>> {
         let endpoint = Endpoint::from_credential(credential).map_err(failed)?;
-        Ok(guide.connect_to_members(&endpoint, self.expected_members()).await)
+        guide.connect_to_members(&endpoint, self.expected_members()).await.map_err(failed)
+    }
+
+    /// Describes what stays unchecked if some members of a cluster cannot be reached.
+    pub(crate) async fn unreached_members(&self) -> Result<Option<String>> {
+        let reached = self.on_each_member().await?;
+        let is_clustered = reached.values().any(NatsProbe::is_clustered);
+        if !is_clustered || reached.len() >= self.expected_members() {
+            return Ok(None);
+        }
+        let names = Vec::from_iter(reached.keys().map(String::as_str)).join(", ");
+        Ok(Some(format!(
+            "that modules can publish through members other than {names}; list all in `url`"
+        )))
     }
 
     /// Tries each export between the modules' account and that of the streams.
