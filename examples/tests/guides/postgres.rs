@@ -98,6 +98,11 @@ async fn order_is_reserved_on_a_stock_broker() -> Result {
         command
     };
 
+    let mut printing = process("postgres::stock_process");
+    assert!(printing.env("MESH_PRINT_MANIFEST", "1").status().await?.success());
+    let is_migrated = sqlx::query_scalar::<_, bool>("SELECT to_regnamespace('_mesh') IS NOT NULL");
+    assert!(!is_migrated.fetch_one(&pool).await?, "printing the manifest changes no table");
+
     let mut stock =
         process("postgres::stock_process").stderr(std::process::Stdio::piped()).spawn()?;
     let mut log = BufReader::new(stock.stderr.take().unwrap()).lines();
