@@ -41,11 +41,22 @@ impl Project {
         up
     }
 
+    /// Starts a `mesh up` whose server can become an [`Orphan`]. An orphan dies of SIGPIPE when it next
+    /// logs, as it would about a host that was killed during its TLS handshake.
+    pub(super) fn up_without_host(&self) -> Supervisor {
+        let mut up = Supervisor::spawn(self.up_command("--no-host"));
+        up.wait_for_line("ready");
+        up
+    }
+
     #[track_caller]
     fn up_error(&self) -> String {
-        let output = self.up_command("").output().unwrap();
-        assert_eq!(output.status.code(), Some(2));
-        text(&output.stderr)
+        let log = File::create(self.path("up.log")).unwrap();
+        let mut child = self.up_command("").stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+        let mut up = Supervisor { stdout: BufReader::new(child.stdout.take().unwrap()), child };
+        assert!(up.stdout.fill_buf().unwrap().is_empty(), "`mesh up` has started");
+        assert_eq!(up.wait().0, Some(2));
+        self.read("up.log")
     }
 
     pub(super) fn up_server_pid(&self) -> u32 {
@@ -138,7 +149,7 @@ fn up_explains_conflicts_and_recovers_from_kills() {
 
     signal(project.up_server_pid(), Signal::KILL);
     assert_eq!(up.wait().0, Some(137));
-    let mut up = project.up();
+    let mut up = project.up_without_host();
     let orphan = Orphan(project.up_server_pid());
     up.child.kill().unwrap();
     up.wait();

@@ -54,7 +54,7 @@ async fn session_outlasts_outages_and_writes_only_protocol_messages() {
     assert_contains!(session.request("tools/list", &none)["error"].to_string(), "is running");
     assert_eq!(session.request("tools/call", &count)["result"]["isError"], true);
 
-    let up = project.up();
+    let up = project.up_without_host();
     assert_eq!(session.receive()["method"], "notifications/tools/list_changed");
     let tools = session.request("tools/list", &none);
     assert_eq!(tools["result"]["tools"][0]["name"], "stock_count");

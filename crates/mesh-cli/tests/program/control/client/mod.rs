@@ -38,7 +38,7 @@ impl Project {
         let project = Self::initialised();
         project.edit("mesh.toml", "people = [", PEOPLE);
         project.write("modules/stock.toml", STOCK);
-        let up = project.up();
+        let up = project.up_without_host();
         let recipient = project.ok(&["operator keygen ada.key"]);
         project.ok(&["operator issue ada --recipient", &recipient]);
         project.ok(&["operator issue bob --plain"]);
