@@ -56,22 +56,32 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn write_temp(path: &Path, bytes: &[u8], mode: u32) -> io::Result<NamedTempFile> {
-    let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?;
-    LazyLock::force(&FIRST_USE);
-    let mut file = tempfile::Builder::new()
-        .prefix(&format!(".{}.", name.to_string_lossy()))
-        .rand_bytes(RANDOM_CHARS)
-        .suffix(SUFFIX)
-        .tempfile_in(parent_dir(path))?;
-    // The lock stops `remove_stale` from deleting the file. Where locks are unsupported, the file
-    // is still safe because `remove_stale` skips recent files.
-    let _ = file.as_file().try_lock();
+    let mut file = create_locked_temp(path)?;
     file.write_all(bytes)?;
     // Set the mode through the open file, because anyone who can write to the directory could
     // replace the path with a symbolic link.
     file.as_file().set_permissions(Permissions::from_mode(mode))?;
     file.as_file().sync_all()?;
     Ok(file)
+}
+
+/// Creates a temporary file beside `path`, whose lock stops [`remove_stale`] from deleting it.
+fn create_locked_temp(path: &Path) -> io::Result<NamedTempFile> {
+    let name = path.file_name().ok_or_else(|| io::Error::other("the path has no file name"))?;
+    LazyLock::force(&FIRST_USE);
+    loop {
+        let file = tempfile::Builder::new()
+            .prefix(&format!(".{}.", name.to_string_lossy()))
+            .rand_bytes(RANDOM_CHARS)
+            .suffix(SUFFIX)
+            .tempfile_in(parent_dir(path))?;
+        // Where locks are unsupported, `remove_stale` deletes nothing.
+        let _ = file.as_file().lock();
+        // Another process can take the file for stale between its creation and the lock.
+        if file.path().try_exists()? {
+            return Ok(file);
+        }
+    }
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
@@ -102,19 +112,20 @@ pub(crate) fn temp_file_target(name: &str) -> Option<&str> {
 pub(crate) fn remove_stale(dir: &Path, is_ours: impl Fn(&str) -> bool) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_name().to_str().and_then(temp_file_target).is_some_and(&is_ours)
-            && is_stale(&entry.path(), rustix::process::geteuid().as_raw())
+            && let Some(_lock) = lock_if_stale(&entry.path(), rustix::process::geteuid().as_raw())
         {
             let _ = fs::remove_file(entry.path());
         }
     }
 }
 
-/// Returns whether `path` is an unlocked regular file of `uid` that is older than this process.
-fn is_stale(path: &Path, uid: u32) -> bool {
-    let Ok(file) = open(path, File::options().read(true), Symlinks::Reject) else { return false };
-    let Ok(metadata) = file.metadata() else { return false };
+/// Locks `path` if it is an unlocked regular file of `uid` that is older than this process.
+fn lock_if_stale(path: &Path, uid: u32) -> Option<File> {
+    let file = open(path, File::options().read(true), Symlinks::Reject).ok()?;
+    let metadata = file.metadata().ok()?;
     let is_old = metadata.modified().is_ok_and(|modified| modified < *FIRST_USE);
-    metadata.is_file() && metadata.uid() == uid && is_old && file.try_lock().is_ok()
+    let is_candidate = metadata.is_file() && metadata.uid() == uid && is_old;
+    (is_candidate && file.try_lock().is_ok()).then_some(file)
 }
 
 /// Whether [`open`] follows a symbolic link in the last path component.
@@ -189,7 +200,7 @@ mod tests {
             locked.path().file_name().unwrap().to_str().and_then(temp_file_target),
             Some("a")
         );
-        assert!(!is_stale(&path(stale), rustix::process::geteuid().as_raw() + 1));
+        assert!(lock_if_stale(&path(stale), rustix::process::geteuid().as_raw() + 1).is_none());
 
         let count = || fs::read_dir(dir.path()).unwrap().count();
         let before = count();
