@@ -27,8 +27,8 @@ use crate::options::NatsOptions;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a further member's answer. A client cannot know how many there are.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
-/// How often a message between accounts is sent. A new subscription takes a moment to reach the
-/// other members.
+/// How often a message between accounts or members is sent. A new subscription takes a moment to
+/// reach the other members.
 const ATTEMPTS: usize = 4;
 /// How often a load balancer is dialled for each member behind it.
 const DIALS_PER_MEMBER: usize = 5;
@@ -175,15 +175,17 @@ impl NatsProbe {
     }
 
     /// Returns the name of each member that answers, and whether it has this user's account.
+    /// A cluster is asked again for two seconds while fewer than `expected` members have answered.
     ///
     /// # Errors
     /// Fails if not even the connected server answers.
-    pub async fn members(&self) -> Result<BTreeMap<String, bool>, TransportError> {
+    pub async fn members(&self, expected: usize) -> Result<BTreeMap<String, bool>, TransportError> {
         #[derive(Deserialize)]
         struct Statz {
             account_statz: Option<Vec<Value>>,
         }
-        let answers = self.ask_members::<Statz>("STATZ", json!({ "include_unused": true })).await?;
+        let request = json!({ "include_unused": true });
+        let answers = self.ask_members::<Statz>("STATZ", request, expected).await?;
         let describe = |Answer { server, data }: Answer<Statz>| {
             (sanitize(&server.name), !data.account_statz.unwrap_or_default().is_empty())
         };
@@ -191,10 +193,14 @@ impl NatsProbe {
     }
 
     /// Returns the clients in this user's account on each member that answers, by its name.
+    /// It waits for `expected` members like [`members`](Self::members).
     ///
     /// # Errors
     /// Fails if not even the connected server answers.
-    pub async fn clients(&self) -> Result<BTreeMap<String, Vec<ProbedClient>>, TransportError> {
+    pub async fn clients(
+        &self,
+        expected: usize,
+    ) -> Result<BTreeMap<String, Vec<ProbedClient>>, TransportError> {
         #[derive(Deserialize)]
         struct Connz {
             connections: Option<Vec<ProbedClient>>,
@@ -203,7 +209,8 @@ impl NatsProbe {
         let mut offset = 0;
         loop {
             let request = json!({ "auth": true, "offset": offset, "limit": CLIENTS_PER_PAGE });
-            for Answer { server, data } in self.ask_members::<Connz>("CONNZ", request).await? {
+            let answers = self.ask_members::<Connz>("CONNZ", request, expected).await?;
+            for Answer { server, data } in answers {
                 let on_member = clients.entry(sanitize(&server.name)).or_default();
                 on_member.extend(data.connections.unwrap_or_default());
             }
@@ -316,26 +323,39 @@ impl NatsProbe {
         &self,
         kind: &str,
         request: Value,
+        expected: usize,
     ) -> Result<Vec<Answer<T>>, TransportError> {
         let subject = format!("$SYS.REQ.ACCOUNT.PING.{kind}");
         let (inbox, mut replies) = self.new_inbox().await?;
-        let body = request.to_string().into();
-        self.client.publish_with_reply(subject.clone(), inbox, body).await.map_err(failed)?;
-
         let own = self.client.server_info();
-        let mut answers = Vec::<Answer<T>>::new();
+        // By server ID. A busy member's late answer to an earlier attempt counts too.
+        let mut answers = BTreeMap::new();
         let mut deadline = Instant::now() + TIMEOUT;
-        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
-            let Ok(answer) = serde_json::from_slice::<Answer<T>>(&reply.payload) else { continue };
-            if own.cluster.is_none() && answer.server.id == own.server_id {
-                return Ok(vec![answer]);
+        for _ in 0..ATTEMPTS {
+            let body = request.to_string().into();
+            let sent = self.client.publish_with_reply(subject.clone(), inbox.clone(), body);
+            sent.await.map_err(failed)?;
+            while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+                let Ok(answer) = serde_json::from_slice::<Answer<T>>(&reply.payload) else {
+                    continue;
+                };
+                if own.cluster.is_none() && answer.server.id == own.server_id {
+                    return Ok(vec![answer]);
+                }
+                if own.cluster.is_some() && answer.server.cluster == own.cluster {
+                    answers.insert(answer.server.id.clone(), answer);
+                    deadline = Instant::now() + QUIET_PERIOD;
+                }
             }
-            if own.cluster.is_some() && answer.server.cluster == own.cluster {
-                answers.push(answer);
-                deadline = Instant::now() + QUIET_PERIOD;
+            if answers.is_empty() {
+                return Err(no_answer(&subject));
             }
+            if answers.len() >= expected {
+                break;
+            }
+            deadline = Instant::now() + QUIET_PERIOD;
         }
-        if answers.is_empty() { Err(no_answer(&subject)) } else { Ok(answers) }
+        Ok(answers.into_values().collect())
     }
 
     /// Subscribes to an echo subject, because a user must be allowed to publish to the destination of
@@ -382,14 +402,19 @@ mod tests {
         FakeNats::start(FakeConfig::new().info("server_name", name)).await.unwrap()
     }
 
-    /// Announces `addresses` as late as a server can: just before it answers the first message.
-    async fn announce_late(server: &FakeNats, addresses: &[SocketAddr]) {
-        let subscription = loop {
+    /// Returns the line `SUB <subject> <sid>`.
+    async fn next_subscription(server: &FakeNats) -> String {
+        loop {
             match server.next_event().await.unwrap() {
-                ClientActivity::Line(line) if line.starts_with("SUB ") => break line,
+                ClientActivity::Line(line) if line.starts_with("SUB ") => return line,
                 _ => {}
             }
-        };
+        }
+    }
+
+    /// Announces `addresses` as late as a server can: just before it answers the first message.
+    async fn announce_late(server: &FakeNats, addresses: &[SocketAddr]) {
+        let subscription = next_subscription(server).await;
         let info = json!({ "connect_urls": addresses });
         let echo = subscription.replacen("SUB", "MSG", 1);
         assert_eq!(server.broadcast(format!("INFO {info}\r\n{echo} 0\r\n\r\n")), 1);
@@ -402,6 +427,24 @@ mod tests {
         let (members, ()) =
             tokio::join!(probe.connect_to_members(&endpoint, 2), announce_late(first, announced));
         members.unwrap().into_keys().collect()
+    }
+
+    #[tokio::test]
+    async fn member_that_misses_a_request_is_asked_again() {
+        let server = FakeNats::start(FakeConfig::new().info("cluster", "c")).await.unwrap();
+        let endpoint = format!("nats://{}", server.address()).parse().unwrap();
+        let probe = NatsProbe::connect(&endpoint).await.unwrap();
+        let answer_one_request_each = async {
+            let prefix = next_subscription(&server).await.replacen("SUB", "MSG", 1);
+            for name in ["n1", "n2"] {
+                while !matches!(server.next_event().await.unwrap(), ClientActivity::Publish(_)) {}
+                let member = json!({ "id": name, "name": name, "cluster": "c" });
+                let body = json!({ "server": member, "data": {} }).to_string();
+                assert_eq!(server.broadcast(format!("{prefix} {}\r\n{body}\r\n", body.len())), 1);
+            }
+        };
+        let (members, ()) = tokio::join!(probe.members(2), answer_one_request_each);
+        assert_eq!(Vec::from_iter(members.unwrap().into_keys()), ["n1", "n2"]);
     }
 
     #[tokio::test]

@@ -56,7 +56,7 @@ impl Adopted<'_> {
         let Some(probe) = probe::log_in(&credential).await? else {
             return Ok(Progress::Waiting(step));
         };
-        let members = probe.members().await.map_err(probe::failed)?;
+        let members = probe.members(self.expected_members()).await.map_err(probe::failed)?;
         let behind = members.iter().filter(|(_, has_revision)| !**has_revision);
         let behind = Vec::from_iter(behind.map(|(name, _)| name.as_str()));
         if !behind.is_empty() {

@@ -95,7 +95,7 @@ impl Adopted<'_> {
                 return waiting(format!("revoke {}, and push the account", user.name));
             }
         }
-        let clients = edge.clients().await.map_err(probe::failed)?;
+        let clients = edge.clients(self.expected_members()).await.map_err(probe::failed)?;
         Ok(Progress::Done(self.activation(&edge, clients.keys())))
     }
 

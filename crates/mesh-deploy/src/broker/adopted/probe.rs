@@ -227,7 +227,7 @@ impl Adopted<'_> {
     /// controller. Fails while a member is silent, because that member may still have clients.
     pub(crate) async fn clients(&self) -> Result<BTreeMap<Principal, usize>> {
         let probe = self.require_login(&self.edge_credential()).await?;
-        let clients = probe.clients().await.map_err(failed)?;
+        let clients = probe.clients(self.expected_members()).await.map_err(failed)?;
         if let [silent, ..] = self.activation(&probe, clients.keys()).unconfirmed() {
             return Err(Error::unavailable(silent, "ask the server's owner to check the cluster"));
         }
