@@ -1,10 +1,10 @@
 //! The methods that the module calls.
 
 use std::fmt::Display;
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{env, fs};
 
 use futures_util::future::BoxFuture;
 use mesh_core::event::EventId;
@@ -127,7 +127,9 @@ impl Session {
 
     async fn start(&self, params: protocol::Initialize) -> Result<Module, Error> {
         *self.peer.process_id.lock() = params.process_id;
-        let path = params.manifest;
+        // A host provides the manifest as it was applied. The module's own copy may be missing on
+        // this node, or belong to another release.
+        let path = env::var("MESH_MANIFEST").unwrap_or(params.manifest);
         let text = fs::read_to_string(&path)
             .map_err(|error| Error::invalid(format!("cannot read the manifest {path}: {error}")))?;
         let manifest = ModuleManifest::parse(&path, &text).map_err(Error::invalid)?;

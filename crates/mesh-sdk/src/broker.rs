@@ -20,10 +20,14 @@ use crate::dedup::MemoryDedupStore;
 use crate::dispatch::Dispatcher;
 use crate::error::BuildError;
 use crate::observe::{HandlerWrapper, Observer, Propagator, describe_metrics, operation_span};
+use crate::ready::ReadySignal;
 use crate::retry::TIMEOUT_MARGIN;
 use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
 use crate::worker::{Status, Worker};
+
+/// The longest wait for the broker to confirm that it sends no further calls.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A client of the mesh. Clones are cheap and share one connection.
 ///
@@ -69,6 +73,8 @@ pub(crate) struct Inner {
     pub(crate) consumer: OnceCell<(Arc<Dispatcher>, Arc<Status>)>,
     pub(crate) tools: ServedTools,
     pub(crate) state: Mutex<State>,
+    /// Present until the module has told its host that it is ready.
+    pub(crate) ready_signal: Mutex<Option<ReadySignal>>,
 }
 
 pub(crate) enum State {
@@ -171,7 +177,7 @@ impl<S: Scope> Broker<S> {
     /// running, and closes the connection. Events whose handler has not started are requeued
     /// immediately. Neither they nor the aborted ones use an attempt.
     ///
-    /// Calls that have arrived are still answered. One that is in transit at that instant times out.
+    /// Calls that have arrived or are in transit are still answered.
     ///
     /// Closing completes even if this future is dropped. A handler that closes its own broker is
     /// aborted at the timeout. Later calls on any clone return an empty report.
@@ -228,7 +234,17 @@ impl Inner {
         Ok(status)
     }
 
+    /// Leaves new calls to the other replicas, and waits for those that are in transit.
+    async fn drain_calls(&self, deadline: Duration) {
+        let is_serving = self.tools.lock().values().flatten().any(|it| it.state().is_active());
+        if let Some(requests) = self.connection.requests().ok().filter(|_| is_serving) {
+            let remaining = deadline.saturating_sub(self.connection.clock().monotonic());
+            requests.drain(DRAIN_TIMEOUT.min(remaining / 2)).await;
+        }
+    }
+
     async fn close(self: Arc<Self>, workers: Vec<Worker>, deadline: Duration) -> ShutdownReport {
+        self.drain_calls(deadline).await;
         let mut shutdown = ShutdownReport::default();
         for report in join_all(workers.into_iter().map(|worker| worker.stop(deadline))).await {
             shutdown.finished += report.finished;
@@ -419,6 +435,7 @@ impl BrokerBuilder {
             Observer::new(&self.connection, self.emits, self.calls, self.propagator, self.seed);
         observer.handler_wrapper = self.handler_wrapper;
         let inner = Inner {
+            ready_signal: Mutex::new(ReadySignal::from_env(self.connection.principal())),
             connection: self.connection,
             settings: self.settings,
             observer: Arc::new(observer),
@@ -427,6 +444,7 @@ impl BrokerBuilder {
             tools: Mutex::default(),
             state: Mutex::new(State::Open(Vec::new())),
         };
+        inner.signal_if_ready();
         Ok(Broker(Arc::new(inner), scope))
     }
 }

@@ -16,6 +16,7 @@ mod pointer;
 mod pool;
 pub mod provision;
 mod publish;
+mod ready;
 mod registry;
 mod request;
 mod retry;

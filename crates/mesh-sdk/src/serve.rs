@@ -127,6 +127,7 @@ impl<S: Has<Tools>> Broker<S> {
         for (reservation, worker) in started {
             reservation.commit(self.0.add_worker(worker, Operation::Serve)?)?;
         }
+        self.0.signal_if_ready();
         Ok(())
     }
 

@@ -134,6 +134,7 @@ impl<S: Has<Events>> Broker<S> {
         }
         dispatcher.registry.register(handlers)?;
         dispatcher.pool.open();
+        self.0.signal_if_ready();
         Ok(())
     }
 

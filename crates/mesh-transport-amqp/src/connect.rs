@@ -245,6 +245,10 @@ impl Requests for Ports {
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
         request::serve(&self.handle, &self.subscriptions, filter, options).await
     }
+
+    async fn drain(&self, timeout: Duration) {
+        let _ = tokio::time::timeout(timeout, self.subscriptions.drain_calls()).await;
+    }
 }
 
 /// Requeues unsettled deliveries, waits for outstanding confirms and acknowledgements, and closes

@@ -49,6 +49,8 @@ pub(crate) struct Shared {
     pub(crate) known_streams: Mutex<BTreeSet<StreamName>>,
     /// Whether consumer info is imported from another account, once a request has shown it.
     pub(crate) imports_info: OnceLock<bool>,
+    /// Becomes `true` to drain the served requests. Each has a receiver until it has done so.
+    pub(crate) drain_calls: tokio::sync::watch::Sender<bool>,
     pub(crate) counters: Arc<Counters>,
 }
 
@@ -140,6 +142,7 @@ impl Handle {
             append_window: Semaphore::new(options.append_window.get()),
             known_streams: Mutex::default(),
             imports_info: OnceLock::new(),
+            drain_calls: tokio::sync::watch::Sender::new(false),
             options,
             counters,
         });

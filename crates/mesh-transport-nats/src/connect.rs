@@ -184,4 +184,9 @@ impl Requests for Ports {
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
         request::serve(&self.handle, &filter, &options).await
     }
+
+    async fn drain(&self, timeout: Duration) {
+        self.handle.drain_calls.send_replace(true);
+        let _ = timeout_at(deadline(timeout), self.handle.drain_calls.closed()).await;
+    }
 }

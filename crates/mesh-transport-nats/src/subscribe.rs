@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_nats::StatusCode;
+use futures_util::future::OptionFuture;
 use futures_util::{FutureExt, Stream, StreamExt};
 use mesh_core::message::{Message, MessageParts};
 use mesh_core::port::{
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::client::{Handle, Shared};
 use crate::convert::Decoder;
+use crate::relay::DRAIN_LIMIT;
 use crate::session::{Session, Subscription};
 
 pub(crate) async fn subscribe(
@@ -104,6 +106,7 @@ pub(crate) async fn start<T: Send + 'static>(
         queue: Arc::clone(&queue),
         decode: Box::new(decode),
         receiver_dropped,
+        drain_request: (operation == Operation::Serve).then(|| handle.drain_calls.subscribe()),
         error: Some(runtime_shutdown_error(operation)),
     };
     handle.slot.runtime().spawn(task.run(active));
@@ -141,6 +144,8 @@ struct Task<T> {
     queue: Arc<Queue<T>>,
     decode: Box<Decode<T>>,
     receiver_dropped: watch::Receiver<()>,
+    /// Present while this task serves requests and has not drained them.
+    drain_request: Option<watch::Receiver<bool>>,
     /// The error that the subscriber receives when this task is dropped. The initial value is the
     /// error for a runtime that has shut down.
     error: Option<TransportError>,
@@ -176,6 +181,7 @@ impl<T: Send + 'static> Task<T> {
         let shared = Arc::clone(&self.shared);
         let mut draining = pin!(shared.slot.wait_for_stage(CloseStage::Draining));
         loop {
+            let drain_request = self.drain_request.as_mut().map(watch::Receiver::changed);
             tokio::select! {
                 biased;
                 // The client reads more messages in one poll than tokio's budget would let through.
@@ -183,10 +189,16 @@ impl<T: Send + 'static> Task<T> {
                 Err(error) = &mut *ended => return Err(error),
                 _ = self.receiver_dropped.changed() => break,
                 () = &mut draining => {
-                    while let Some(Some(message)) = unconstrained(messages.next()).now_or_never() {
-                        self.push(message);
-                    }
+                    self.push_arrived(messages);
                     break;
+                }
+                Some(_) = OptionFuture::from(drain_request) => {
+                    // Both fail only if the session has ended, and then nothing is in transit.
+                    let _ = messages.unsubscribe_after(*DRAIN_LIMIT).await;
+                    let deadline = deadline(shared.options.connect_timeout);
+                    let _ = active.session.barrier(Operation::Serve, deadline).await;
+                    self.push_arrived(messages);
+                    self.drain_request = None;
                 }
                 // The client does not report how many messages it dropped.
                 Ok(()) = active.overflows.changed() => self.queue.interrupt(),
@@ -195,6 +207,12 @@ impl<T: Send + 'static> Task<T> {
         // This fails only if the session has ended, which also removes the subscription.
         let _ = messages.unsubscribe().await;
         Ok(())
+    }
+
+    fn push_arrived(&mut self, messages: &mut async_nats::Subscriber) {
+        while let Some(Some(message)) = unconstrained(messages.next()).now_or_never() {
+            self.push(message);
+        }
     }
 
     fn push(&mut self, message: async_nats::Message) {

@@ -309,7 +309,8 @@ diagnostic_kinds! {
     /// An invalid or reserved name of an environment variable.
     #[error("cannot set the environment variable {}", quoted(.0))]
     Variable(String) => "bad-variable",
-        "use letters, digits and `_`; the host sets MESH_CREDENTIAL, MESH_PROVISIONS and MESH_STATE";
+        "use letters, digits and `_`; the host sets MESH_CREDENTIAL, MESH_MANIFEST, \
+         MESH_PROVISIONS, MESH_READY_FILE and MESH_STATE";
     /// An invalid address for clients.
     #[error("{} is not a host name or IP address", quoted(.0))]
     Host(String) => "bad-host", "write it as `bus.example` or `10.0.0.1`, without a port";

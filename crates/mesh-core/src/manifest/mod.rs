@@ -67,7 +67,7 @@ pub use module::{
 };
 pub use pattern::{EventPattern, PatternError};
 pub use realms::{Component, Realm};
-pub use run::{Artefact, ArtefactError, Run};
+pub use run::{Artefact, ArtefactError, Readiness, Run, SecretSource};
 pub use sdk::{BUILT_IN_SDK, BrokerKind, Sdk, SdkCapability};
 pub use servers::ClusterMember;
 

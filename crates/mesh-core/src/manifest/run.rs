@@ -1,6 +1,7 @@
 //! The `[run]` table: how a host starts a module.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -22,17 +23,73 @@ pub struct Run {
     /// The program and its arguments, which no shell interprets. [`Artefact::PLACEHOLDER`] stands
     /// for the path of the installed artefact. Default: only that path.
     pub command: Vec<String>,
-    /// Additional environment variables. They are not encrypted, so they must not hold secrets.
+    /// The environment variables that `env` gives as text. They are not encrypted.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
+    /// The environment variables that `env` gives as a reference. Their values travel encrypted.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, SecretSource>,
     /// The file that the host installs before it starts the command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artefact: Option<Artefact>,
+    /// How the host decides that the process works.
+    #[serde(default)]
+    pub readiness: Readiness,
 }
 
 impl Run {
     /// The environment variables that the host sets, and that `env` therefore cannot.
-    pub const RESERVED_ENV: [&str; 3] = ["MESH_CREDENTIAL", "MESH_PROVISIONS", "MESH_STATE"];
+    pub const RESERVED_ENV: [&str; 5] =
+        ["MESH_CREDENTIAL", "MESH_MANIFEST", "MESH_PROVISIONS", "MESH_READY_FILE", "MESH_STATE"];
+}
+
+/// Where `mesh apply` reads the value of a secret environment variable.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SecretSource {
+    /// `{ file = "…" }`: a file, relative to the manifest's directory.
+    File(String),
+    /// `{ variable = "…" }`: an environment variable of `mesh apply`.
+    Variable(String),
+}
+
+/// The conditions that a new process must meet before a rollout continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Readiness {
+    /// `signals_ready`: whether the process creates `MESH_READY_FILE`, as every SDK does. Otherwise
+    /// it is ready once it has started. Default: `true`.
+    pub signals: bool,
+    /// `ready_timeout`: how long the process may take to become ready. Default: 60 s.
+    #[serde(rename = "timeoutMs", with = "milliseconds")]
+    pub timeout: Duration,
+    /// `stable_for`: how long the process must then keep running. Default: 15 s.
+    #[serde(rename = "stableForMs", with = "milliseconds")]
+    pub stable_for: Duration,
+}
+
+impl Default for Readiness {
+    fn default() -> Self {
+        Self {
+            signals: true,
+            timeout: Duration::from_secs(60),
+            stable_for: Duration::from_secs(15),
+        }
+    }
+}
+
+mod milliseconds {
+    use std::time::Duration;
+
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(value: &Duration, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_u64(value.as_millis().try_into().unwrap_or(u64::MAX))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+        u64::deserialize(from).map(Duration::from_millis)
+    }
 }
 
 /// The location and digest of a single executable file.
@@ -105,11 +162,12 @@ impl TryFrom<UncheckedArtefact> for Artefact {
 
 pub(super) fn read_run(table: &Field<'_>) -> Option<Run> {
     table.table()?;
-    let (command, artefact) = (table.get("command"), table.get("artefact"));
-    match artefact.value {
-        Some(_) => table.expect_keys(&[], &["command", "env", "artefact"]),
-        None => table.expect_keys(&["command"], &["env", "artefact"]),
-    }
+    let command = table.get("command");
+    let artefact = table.get("artefact");
+    let keys = ["command", "env", "artefact", "signals_ready", "ready_timeout", "stable_for"];
+    // Without an artefact, the command is required.
+    let (required, optional) = keys.split_at(usize::from(artefact.value.is_none()));
+    table.expect_keys(required, optional);
     let items = command.items();
     let mut arguments: Vec<_> = items.iter().filter_map(read_argument).collect();
     if command.value.is_none() {
@@ -124,25 +182,58 @@ pub(super) fn read_run(table: &Field<'_>) -> Option<Run> {
     } else if arguments.first().is_none_or(String::is_empty) {
         command.error(DiagnosticKind::Empty);
     }
-    let env = read_env(&table.get("env"));
-    Some(Run { command: arguments, env, artefact: read_artefact(&artefact) })
+    let mut run = Run {
+        command: arguments,
+        artefact: read_artefact(&artefact),
+        readiness: read_readiness(table),
+        ..Run::default()
+    };
+    read_env(&table.get("env"), &mut run);
+    Some(run)
 }
 
 fn read_argument(field: &Field<'_>) -> Option<String> {
     field.convert(|text| Ok(text.to_owned()))
 }
 
-fn read_env(table: &Field<'_>) -> BTreeMap<String, String> {
-    let names = table.table().into_iter().flat_map(|table| table.keys());
-    let variables = names.filter_map(|name| {
-        let (name, field) = (name.get_ref().to_string(), table.get(name.get_ref()));
-        let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        if name.is_empty() || !is_valid || Run::RESERVED_ENV.contains(&name.as_str()) {
+fn read_readiness(table: &Field<'_>) -> Readiness {
+    let default = Readiness::default();
+    let at_least = |seconds| Duration::from_secs(seconds)..=Duration::from_secs(60 * 60);
+    Readiness {
+        signals: table.get("signals_ready").bool().unwrap_or(default.signals),
+        timeout: table.get("ready_timeout").duration(at_least(1)).unwrap_or(default.timeout),
+        stable_for: table.get("stable_for").duration(at_least(0)).unwrap_or(default.stable_for),
+    }
+}
+
+fn read_env(table: &Field<'_>, run: &mut Run) {
+    for name in table.table().into_iter().flat_map(|table| table.keys()) {
+        let name = name.get_ref().to_string();
+        let field = table.get(&name);
+        if !is_variable_name(&name) || Run::RESERVED_ENV.contains(&name.as_str()) {
             field.error(DiagnosticKind::Variable(name.clone()));
         }
-        Some((name, read_argument(&field)?))
-    });
-    variables.collect()
+        if field.value.is_some_and(|value| value.is_table()) {
+            run.secrets.extend(read_secret_source(&field).map(|source| (name, source)));
+        } else {
+            run.env.extend(read_argument(&field).map(|value| (name, value)));
+        }
+    }
+}
+
+fn is_variable_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+}
+
+fn read_secret_source(table: &Field<'_>) -> Option<SecretSource> {
+    let has_one_key = table.table()?.len() == 1;
+    let source = match (table.get("file").peek(), table.get("variable").peek()) {
+        (Some(path), _) if !path.is_empty() => Some(SecretSource::File(path.to_owned())),
+        (_, Some(name)) if is_variable_name(name) => Some(SecretSource::Variable(name.to_owned())),
+        _ => None,
+    };
+    let expected = r#"text, `{ file = "PATH" }` or `{ variable = "NAME" }`"#;
+    table.check(source.filter(|_| has_one_key).ok_or(DiagnosticKind::Expected(expected)))
 }
 
 fn read_artefact(table: &Field<'_>) -> Option<Artefact> {

@@ -64,6 +64,16 @@ pub trait Requests: Send + Sync + fmt::Debug {
     ///   and the connection remains usable.
     /// - `serve_after_close_is_closed`.
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError>;
+
+    /// Asks the broker to send this connection no further calls, and waits up to `timeout` until
+    /// those in transit are in their streams. Call it before a shutdown drops the streams.
+    ///
+    /// The default does nothing, which suits a broker that has no calls in transit, or that passes
+    /// them on to another member of the queue group.
+    ///
+    /// - `drain_loses_no_call`: while another member serves, every call is answered if this one
+    ///   drains, takes the calls that it has, and drops its stream.
+    async fn drain(&self, _timeout: Duration) {}
 }
 
 /// A received request, which can be replied to at most once.

@@ -274,4 +274,10 @@ impl Requests for Ports {
         })
         .await
     }
+
+    async fn drain(&self, timeout: Duration) {
+        let sides = self.0.route().sides();
+        let ports = sides.iter().filter_map(|side| side.connection.requests().ok());
+        join_all(ports.map(|requests| requests.drain(timeout))).await;
+    }
 }

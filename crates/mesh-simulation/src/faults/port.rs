@@ -294,6 +294,12 @@ impl Requests for Port {
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls> {
         self.open(filter.as_str(), self.inner.requests()?.serve(filter.clone(), options)).await
     }
+
+    async fn drain(&self, timeout: Duration) {
+        if let Ok(requests) = self.inner.requests() {
+            requests.drain(timeout).await;
+        }
+    }
 }
 
 /// Records the outcome of a request, even if its future is dropped.

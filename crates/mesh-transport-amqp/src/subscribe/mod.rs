@@ -6,7 +6,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures_util::future::{Fuse, FusedFuture as _, join_all};
+use futures_util::future::{Fuse, FusedFuture as _, OptionFuture, join_all};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::Channel;
 use lapin::message::Delivery;
@@ -21,7 +21,7 @@ use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{AmqpExchange, AmqpRoute};
 use mesh_transport_util::{CloseStage, Queue, deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::client::{Handle, Registration, StreamGuard, register};
@@ -61,7 +61,11 @@ pub(crate) struct Config {
 
 /// The subscriptions of a client.
 #[derive(Default)]
-pub(crate) struct Subscriptions(Mutex<Vec<mpsc::Sender<FlushRequest>>>);
+pub(crate) struct Subscriptions {
+    flushes: Mutex<Vec<mpsc::Sender<FlushRequest>>>,
+    /// Changes to drain the served requests. Each has a receiver until it has done so.
+    drain_calls: watch::Sender<()>,
+}
 
 impl Subscriptions {
     pub(crate) async fn subscribe(
@@ -100,7 +104,7 @@ impl Subscriptions {
         let (guard, registration) = register(handle, &session);
         let (flush, flush_requests) = mpsc::channel(1);
         {
-            let mut all = self.0.lock();
+            let mut all = self.flushes.lock();
             all.retain(|flush| !flush.is_closed());
             all.push(flush);
         }
@@ -110,6 +114,7 @@ impl Subscriptions {
             registration,
             flush_requests,
             pending_flush: None,
+            drain_request: (operation == Operation::Serve).then(|| self.drain_calls.subscribe()),
         };
         let (ready, subscribed) = oneshot::channel();
         handle.client.slot.runtime().spawn(task.run(session, ready));
@@ -117,9 +122,15 @@ impl Subscriptions {
         Ok(Incoming::new(Subscriber { buffer, _guard: guard }))
     }
 
+    /// Cancels the consumers of served requests, and waits until their last calls are buffered.
+    pub(crate) async fn drain_calls(&self) {
+        self.drain_calls.send_replace(());
+        self.drain_calls.closed().await;
+    }
+
     /// Waits until every subscription has either buffered the messages now in its queue or ended.
     pub(crate) async fn flush(&self) {
-        let all = self.0.lock().clone();
+        let all = self.flushes.lock().clone();
         let flush_one = |flush: mpsc::Sender<_>| async move {
             let (request, done) = oneshot::channel();
             let _ = flush.send(request).await;
@@ -212,6 +223,8 @@ struct Task<T> {
     flush_requests: mpsc::Receiver<FlushRequest>,
     /// Stays pending across a resubscribe.
     pending_flush: Option<FlushRequest>,
+    /// Present while this task serves requests and has not drained them.
+    drain_request: Option<watch::Receiver<()>>,
 }
 
 /// Why a task stopped reading its queue.
@@ -272,6 +285,7 @@ impl<T: Send> Task<T> {
                 let empty = wait_until_empty(queue.channel.clone(), queue.name.clone());
                 barrier.set(session.call(operation, client.default_deadline(), empty).fuse());
             }
+            let drain_request = self.drain_request.as_mut().map(watch::Receiver::changed);
             tokio::select! {
                 biased;
                 next = queue.deliveries.next() => match next {
@@ -287,6 +301,20 @@ impl<T: Send> Task<T> {
                 },
                 () = self.registration.stream_dropped() => break,
                 () = &mut draining => break,
+                Some(Ok(())) = OptionFuture::from(drain_request) => {
+                    queue.cancel(operation, client.default_deadline()).await;
+                    self.drain(queue);
+                    self.drain_request = None;
+                    // A flush has nothing left to wait for, but the stream must not end yet.
+                    self.flush_requests.close();
+                    while self.flush_requests.try_recv().is_ok() {}
+                    self.pending_flush = None;
+                    tokio::select! {
+                        () = self.registration.stream_dropped() => {}
+                        () = &mut draining => {}
+                    }
+                    return Exit::Stopped;
+                }
                 _ = &mut closed => {
                     self.drain(queue);
                     return Exit::Lost;

@@ -10,9 +10,11 @@ pub(crate) mod filter;
 use std::future::pending;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use memchr::memmem::Finder;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -21,6 +23,11 @@ use tokio::time::timeout;
 use self::filter::{Filter, MAX_LINE_BYTES};
 
 const BUFFER_BYTES: usize = 64 * 1024;
+
+/// A limit for `unsubscribe_after` that the relay removes from the `UNSUB` line. The server then
+/// unsubscribes at once, while async-nats still accepts the messages in transit, which its own
+/// `drain` drops. It is random, so that no payload contains it.
+pub(crate) static DRAIN_LIMIT: LazyLock<u64> = LazyLock::new(|| rand::random::<u64>() | 1 << 63);
 
 /// A plain or TLS connection to the server.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -104,7 +111,12 @@ impl<F: FnMut(&[u8]) + Send> Relay<F> {
         let outgoing = async {
             let mut buffer = login.into_bytes();
             buffer.reserve(BUFFER_BYTES);
+            let drain_limit = format!(" {}", *DRAIN_LIMIT);
+            let finder = Finder::new(&drain_limit);
             while !buffer.is_empty() {
+                while let Some(start) = finder.find(&buffer) {
+                    buffer.drain(start..start + drain_limit.len());
+                }
                 let write = async {
                     to_server.write_all(&buffer).await?;
                     to_server.flush().await

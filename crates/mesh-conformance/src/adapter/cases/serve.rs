@@ -1,6 +1,8 @@
 //! Cases for `Requests::serve`.
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::try_join_all;
 use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, Message};
 use mesh_core::permissions::{ModuleGrants, Permissions};
@@ -11,6 +13,8 @@ use mesh_testkit::fixtures::{
     controller, filter, header, host, message, module, module_name, node, permissions, subject,
     tool, tool_name,
 };
+use tokio::sync::Notify;
+use tokio::task::coop::unconstrained;
 
 use super::request::{RequestFixture, echo, send_request};
 use crate::adapter::context::{
@@ -30,6 +34,7 @@ pub(super) const CASES: &[Case] = &[
     case!(serve_without_permission_is_denied, Permissions),
     case!(serve_ends_when_dropped),
     case!(serve_after_close_is_closed),
+    case!(drain_loses_no_call),
 ];
 
 const RANDOM: &str = "00112233445566778899aabbccddeeff";
@@ -369,4 +374,45 @@ async fn serve_after_close_is_closed(context: &Context<'_>) -> CaseResult {
     let mail = fixture.connect_module("mail").await?;
     fixture.close(&mail).await?;
     ensure_closed(fixture.try_serve(&mail, tool("mail", "send").into()).await?, "serve")
+}
+
+async fn drain_loses_no_call(context: &Context<'_>) -> CaseResult {
+    let RequestFixture { fixture, mail, mut calls, crm } = RequestFixture::start(context).await?;
+    let staying = fixture.connect_module("mail").await?;
+    let mut other_calls = fixture.serve(&staying).await?;
+    let under_way = Notify::new();
+    let caller = || async {
+        for number in 0..20 {
+            fixture.request(&crm, send_request("1"), fixture.timeout).await??;
+            if number == 5 {
+                under_way.notify_one();
+            }
+        }
+        Ok::<_, Failure>(())
+    };
+    let leave = async {
+        loop {
+            tokio::select! {
+                biased;
+                () = under_way.notified() => break,
+                Some(Ok(call)) = calls.next() => echo(call).await?,
+            }
+        }
+        mail.requests()?.drain(fixture.timeout).await;
+        let arrived = std::iter::from_fn(|| unconstrained(calls.next()).now_or_never()?);
+        let arrived = Vec::from_iter(arrived.flatten());
+        drop(calls);
+        try_join_all(arrived.into_iter().map(echo)).await
+    };
+    let stay = async {
+        while let Some(Ok(call)) = other_calls.next().await {
+            echo(call).await?;
+        }
+        Err(Failure::new("the other member's stream of calls has ended"))
+    };
+    let callers = try_join_all((0..16).map(|_| caller()));
+    tokio::select! {
+        result = async { tokio::try_join!(callers, leave) } => result.map(drop),
+        result = stay => result,
+    }
 }

@@ -49,4 +49,5 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("serve_is_cancel_safe", "leaks cancelled subscriptions"),
     ("serve_is_cancel_safe", "hangs after a cancelled operation"),
     ("serve_after_close_is_closed", "serves after close"),
+    ("drain_loses_no_call", "keeps dropped subscriptions"),
 ];

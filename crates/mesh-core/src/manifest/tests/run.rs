@@ -18,6 +18,24 @@ fn command_defaults_to_the_artefact() {
 }
 
 #[test]
+fn env_separates_text_from_references_to_secrets() {
+    let table = "command = ['m']\nenv = { A = 'a', B = { file = 'b' }, C = { variable = 'D' } }";
+    let run = module(&manifest(table)).run.unwrap();
+    assert_eq!(Vec::from_iter(run.env.keys()), ["A"]);
+    assert_eq!(run.secrets["B"], SecretSource::File("b".into()));
+    assert_eq!(run.secrets["C"], SecretSource::Variable("D".into()));
+}
+
+#[test]
+fn readiness_is_declared_in_milliseconds() {
+    let table = "command = ['m']\nsignals_ready = false\nstable_for = '0s'";
+    let readiness = module(&manifest(table)).run.unwrap().readiness;
+    let json = serde_json::to_string(&readiness).unwrap();
+    assert_eq!(json, r#"{"signals":false,"timeoutMs":60000,"stableForMs":0}"#);
+    assert_eq!(serde_json::from_str::<Readiness>(&json).unwrap(), readiness);
+}
+
+#[test]
 fn invalid_run_tables_have_one_error() {
     for (run, field, code) in [
         ("", "run.command", "missing-key"),
@@ -29,6 +47,9 @@ fn invalid_run_tables_have_one_error() {
         ("command = ['m']\nARTEFACT", "run.command", "artefact-placeholder"),
         ("command = ['m']\nenv = { MESH_STATE = '/' }", "run.env.MESH_STATE", "bad-variable"),
         ("command = ['m']\nenv = { A-B = '' }", "run.env.A-B", "bad-variable"),
+        ("command = ['m']\nenv.A = { value = 'x' }", "run.env.A", "bad-value"),
+        ("command = ['m']\nenv.A = { file = 'a', variable = 'B' }", "run.env.A", "bad-value"),
+        ("command = ['m']\nenv.A = { variable = 'sk-1' }", "run.env.A", "bad-value"),
         ("artefact = { url = 'ftp://m', sha256 = 'a' }", "run.artefact", "bad-artefact"),
         ("artefact = { url = 'file:///m', sha256 = 'a' }", "run.artefact", "bad-artefact"),
     ] {
