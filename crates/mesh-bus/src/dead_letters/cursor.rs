@@ -196,7 +196,7 @@ impl Queue {
             Some((deliveries, limit)) if self.held.len() < limit => (deliveries, limit),
             _ => (self.subscribe(controller).await?, self.held.len() + WINDOW.get()),
         };
-        let delivery = match timeout(&**controller.clock(), TIMEOUT, deliveries.next()).await {
+        let mut delivery = match timeout(&**controller.clock(), TIMEOUT, deliveries.next()).await {
             Some(Some(Ok(delivery))) => delivery,
             Some(Some(Err(ReceiveError::Ended(error)))) => return Err(error.into()),
             _ => return Err(ScanError::Incomplete { received, expected }),
@@ -205,7 +205,8 @@ impl Queue {
         if let Some(oldest) = self.held.first() {
             oldest.progress().await?;
         }
-        let message = delivery.message().clone();
+        // Without their messages, the held deliveries need little memory however large the events.
+        let message = delivery.take_message();
         self.held.push(delivery);
         self.received += 1;
         self.subscription = Some((deliveries, limit));

@@ -1,4 +1,4 @@
-//! Lists, replays and removes dead letters on the controller's connection (protocol §2).
+//! Lists, groups, replays and removes dead letters on the controller's connection (protocol §2).
 //!
 //! Each function visits the dead letters that exist when it starts, oldest first, so a replayed
 //! event that fails again is not replayed twice. Cancelling a call loses no dead letter.
@@ -7,20 +7,25 @@
 //! until it returns, and a concurrent call waits for it.
 
 mod cursor;
+mod group;
+mod preview;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, ReplayError};
+use mesh_core::manifest::EventPattern;
 use mesh_core::message::{Message, PublishId};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{AppendOptions, Capability, Connection, DriftMode, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerSpec, StreamName, Topology};
+use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
 
 pub use self::cursor::{Cursor, content_id};
+pub use self::group::{Group, Groups, group};
+pub use self::preview::{Preview, Sample, preview};
 
 /// A stored dead letter.
 #[derive(Debug, Clone)]
@@ -35,15 +40,49 @@ pub struct Entry {
     pub message: Message,
 }
 
+impl Entry {
+    /// Returns the event's name, such as `shop.order.placed`, if it is known.
+    #[must_use]
+    pub fn event(&self) -> Option<&str> {
+        let subject = self.letter.as_ref().ok()?.subject.as_ref()?.as_str();
+        Some(subject.strip_prefix("mesh.events.").unwrap_or(subject))
+    }
+
+    /// Returns the reason, such as `max-attempts`, or `unreadable`.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        self.letter.as_ref().map_or("unreadable", |letter| letter.reason.as_str())
+    }
+
+    /// Returns the handler's error if the broker recorded it, or why the dead letter is unreadable.
+    /// The text is untrusted, so escape it for display.
+    #[must_use]
+    pub fn error(&self) -> Option<String> {
+        match &self.letter {
+            Ok(letter) => {
+                let text = letter.error.as_ref()?.as_str();
+                Some(text.strip_prefix(&format!("{}: ", letter.reason)).unwrap_or(text).to_owned())
+            }
+            Err(error) => Some(error.to_string()),
+        }
+    }
+}
+
 /// Selects the dead letters that meet all of its conditions. The default selects all.
 ///
-/// An unreadable dead letter can meet only the condition on IDs.
+/// An unreadable dead letter can meet only the conditions on IDs, the group and the error.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selection {
     /// The [IDs](Entry::id), or an empty set for any ID.
     pub ids: BTreeSet<String>,
     /// A consumer such as `n1_stock`, or a module such as `stock` for its consumers on all nodes.
     pub consumer: Option<ConsumerName>,
+    /// The [ID of a group](Group::id).
+    pub group: Option<String>,
+    /// The events, such as `shop.order.placed` or `shop.>`.
+    pub event: Option<EventPattern>,
+    /// A part of the [error](Entry::error), or of the [error of its group](Group::error).
+    pub error: Option<String>,
     /// The reason for dead-lettering.
     pub reason: Option<DeadLetterReason>,
     /// The earliest time of dead-lettering, inclusive.
@@ -59,7 +98,20 @@ impl Selection {
             let module = consumer.module().map(|(_, module)| module);
             name == consumer || module.is_some_and(|module| module.as_str() == name.as_str())
         };
+        let is_event = |pattern: &EventPattern| {
+            let subject = letter.ok().and_then(|letter| letter.subject.as_ref());
+            matches!(
+                subject.map(MeshSubject::parse),
+                Some(Ok(MeshSubject::Event { module, event })) if pattern.matches(&module, &event)
+            )
+        };
+        let has_error = |part: &str| {
+            entry.error().is_some_and(|it| it.contains(part) || group::mask_ids(&it).contains(part))
+        };
         (self.ids.is_empty() || self.ids.contains(&entry.id))
+            && self.group.as_ref().is_none_or(|id| *id == Group::empty(entry).id)
+            && self.event.as_ref().is_none_or(is_event)
+            && self.error.as_deref().is_none_or(has_error)
             && self.consumer.as_ref().is_none_or(|name| {
                 letter.is_ok_and(|letter| is_consumer(name, &letter.consumer.consumer))
             })

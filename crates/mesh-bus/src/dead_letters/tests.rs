@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{ErrorKind, Limits, Position};
+use mesh_core::port::{ErrorKind, Limits, Position, Reason};
 use mesh_core::topology::ConsumerRef;
 use mesh_testkit::fixtures::{self, consumer_spec, header, message};
 use mesh_transport_mem::InMemoryDurableBroker;
@@ -81,6 +81,53 @@ async fn selection_limits_listing_and_removal() {
     assert_eq!(ids(&controller, &all()).await, "34");
     remove(&controller, &all(), drop).await.unwrap();
     assert_eq!(ids(&controller, &all()).await, "");
+}
+
+fn failed(name: &str, subject: &str, millis: i64, error: &str) -> Message {
+    let error = Some(Reason::max_attempts(error));
+    with_event(&DeadLetter { error, ..letter(name, subject, millis) })
+}
+
+#[tokio::test]
+async fn each_group_is_selected_by_its_id() {
+    let letters = [
+        failed("n1_stock", PLACED, 20, "no order 17"),
+        failed("n1_stock", PLACED, 10, "no order 550e8400-e29b-abcd"),
+        failed("n1_stock", PLACED, 30, "no order 17: é"),
+        failed("n1_stock", "mesh.events.shop.paid", 40, "no order 17"),
+        failed("stock", PLACED, 50, "no order 17"),
+    ];
+    let controller = start(&Topology::new(), letters).await;
+    let all = Selection::default;
+    let groups = group(&controller, &all()).await.unwrap();
+    let mut members = Vec::new();
+    for group in groups.largest_first() {
+        members.push(ids(&controller, &Selection { group: Some(group.id.clone()), ..all() }).await);
+    }
+    assert_eq!(members, ["12", "6", "3", "4", "5"]);
+    let largest = groups.largest_first()[0];
+    assert_eq!((largest.count, largest.error.as_deref()), (2, Some("no order *")));
+    assert_eq!([largest.first, largest.last], [10, 20].map(Timestamp::from_millis).map(Some));
+
+    for (selection, expected) in [
+        (Selection { event: "shop.paid".parse().ok(), ..all() }, "4"),
+        (Selection { event: "shop.>".parse().ok(), ..all() }, "12345"),
+        (Selection { error: Some("e29b".into()), ..all() }, "2"),
+        (Selection { error: Some("order *: é".into()), ..all() }, "3"),
+    ] {
+        assert_eq!(ids(&controller, &selection).await, expected, "{selection:?}");
+    }
+}
+
+#[test]
+fn number_of_groups_is_bounded() {
+    let mut groups = Groups::default();
+    for number in (0..=Groups::MAX).chain([0]) {
+        let message = failed(&format!("n{number}_stock"), PLACED, 0, "down");
+        groups.add(&Entry { id: String::new(), letter: DeadLetter::parse(&message), message });
+    }
+    let kept = groups.largest_first();
+    assert_eq!((kept.len(), kept[0].count, groups.ungrouped()), (Groups::MAX, 2, 1));
 }
 
 #[tokio::test]

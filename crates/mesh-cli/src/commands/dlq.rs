@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
-use mesh_bus::dead_letters::{self, Entry, Refusal, ScanError, Selection};
+use mesh_bus::dead_letters::{self, Entry, Group, Groups, Refusal, ScanError, Selection};
 use mesh_bus::standalone;
 use mesh_core::dead_letter::DeadLetterReason;
+use mesh_core::manifest::EventPattern;
 use mesh_core::name::{ConsumerName, NameError};
 use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;
 use mesh_core::time::{Timestamp, parse_duration};
-use mesh_core::topology::Topology;
+use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_deploy::{MeshFiles, error_chain};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
@@ -28,6 +29,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The number of characters of an error that fit into the table.
 const MAX_ERROR_CHARS: usize = 60;
+
+const FILTERS: [&str; 8] =
+    ["ids", "consumer", "group", "event", "error", "reason", "since", "before"];
 
 const AFTER_HELP: &str = "\
 Exit codes:
@@ -45,6 +49,11 @@ pub(crate) struct Dlq {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Count dead letters by consumer, event and error, largest group first.
+    ///
+    /// In an error, each word that contains a digit is shown as `*`, so that errors which differ
+    /// only in numbers or IDs form one group. Pass a group's ID to --group of the other commands.
+    Groups(SelectArgs),
     /// List dead letters, oldest first.
     List(SelectArgs),
     /// Print the headers and bodies of dead letters.
@@ -63,6 +72,16 @@ struct SelectArgs {
     /// Only those of this module on one node (n1.stock) or on any node (stock).
     #[arg(long, value_name = "NAME", value_parser = parse_consumer)]
     consumer: Option<ConsumerName>,
+    /// Only those in this group, whose ID `mesh dlq groups` prints.
+    #[arg(long, value_name = "ID")]
+    group: Option<String>,
+    /// Only those of this event (shop.order.placed) or of these events ('shop.>').
+    #[arg(long, value_name = "PATTERN")]
+    event: Option<EventPattern>,
+    /// Only those whose error contains this text. With a mesh file, RabbitMQ records no errors.
+    // An empty text, such as an unset shell variable, would select every dead letter with an error.
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
+    error: Option<String>,
     /// Only those with this reason. With a mesh file, RabbitMQ records only terminated,
     /// max-deliver or aged-out.
     #[arg(long, value_parser = PossibleValuesParser::new(DeadLetterReason::ALL.map(DeadLetterReason::as_str))
@@ -83,7 +102,7 @@ struct ChangeArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// Select all dead letters. Required if there is no ID and no filter.
-    #[arg(long, conflicts_with_all = ["ids", "consumer", "reason", "since", "before"])]
+    #[arg(long, conflicts_with_all = FILTERS)]
     all: bool,
 }
 
@@ -117,12 +136,15 @@ fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
 
 pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Failure> {
     let (args, needs_selection) = match command {
-        Command::List(args) | Command::Show(args) => (args, false),
+        Command::Groups(args) | Command::List(args) | Command::Show(args) => (args, false),
         Command::Replay(args) | Command::Drop(args) => (&args.select, !args.all),
     };
     let mut selection = Selection {
         ids: args.ids.iter().cloned().collect(),
         consumer: args.consumer.clone(),
+        group: args.group.clone(),
+        event: args.event.clone(),
+        error: args.error.clone(),
         reason: args.reason,
         since: args.since,
         before: args.before,
@@ -180,6 +202,17 @@ async fn execute(
     let mut printer = Printer { shell, unseen: selection.ids.clone(), count: 0, result: Ok(()) };
     let mut exit = Exit::Success;
     match command {
+        Command::Groups(_) => {
+            let mut groups = Groups::default();
+            let visit = |entry| {
+                printer.record(&entry);
+                groups.add(&entry);
+            };
+            dead_letters::list(controller, selection, visit).await?;
+            if printer.count > 0 || printer.shell.is_json() {
+                printer.print(&Grouping::new(&groups));
+            }
+        }
         Command::List(_) => {
             let mut rows = Vec::new();
             let visit = |entry| rows.push(printer.record(&entry));
@@ -299,21 +332,14 @@ struct Summary {
 impl Summary {
     fn new(entry: &Entry) -> Self {
         let letter = entry.letter.as_ref().ok();
-        let reason = letter.map_or("unreadable", |letter| letter.reason.as_str());
-        let subject = letter.and_then(|letter| letter.subject.as_ref());
-        let error = letter.and_then(|letter| letter.error.as_ref());
-        let without = |prefix: &str, text: &str| text.strip_prefix(prefix).unwrap_or(text).into();
         Self {
             id: entry.id.clone(),
             time: letter.map(|letter| letter.time.to_string()),
             consumer: letter.map(|letter| consumer_name(&letter.consumer)),
-            event: subject.map(|subject| without("mesh.events.", subject.as_str())),
-            reason,
-            attempts: error.and_then(Reason::attempts),
-            error: match &entry.letter {
-                Ok(_) => error.map(|error| without(&format!("{reason}: "), error.as_str())),
-                Err(error) => Some(error.to_string()),
-            },
+            event: entry.event().map(str::to_owned),
+            reason: entry.reason(),
+            attempts: letter.and_then(|letter| letter.error.as_ref()).and_then(Reason::attempts),
+            error: entry.error(),
         }
     }
 
@@ -347,14 +373,78 @@ impl CommandOutput for Listing {
 
 impl fmt::Display for Listing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let rows = self.dead_letters.iter().map(Summary::cells).map(|mut cells| {
-            let [.., error] = &mut cells;
-            if error.chars().count() > MAX_ERROR_CHARS {
-                *error = format!("{error:.MAX_ERROR_CHARS$}…");
-            }
-            cells
+        table::write(f, COLUMNS, self.dead_letters.iter().map(Summary::cells).map(shorten_error))
+    }
+}
+
+/// Shortens the last cell of a row.
+fn shorten_error<const N: usize>(mut cells: [String; N]) -> [String; N] {
+    if let Some(error) = cells.last_mut().filter(|it| it.chars().count() > MAX_ERROR_CHARS) {
+        *error = format!("{error:.MAX_ERROR_CHARS$}…");
+    }
+    cells
+}
+
+#[derive(Debug, Serialize)]
+struct Grouping {
+    groups: Vec<GroupRow>,
+    ungrouped: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct GroupRow {
+    id: String,
+    count: u64,
+    first: Option<String>,
+    last: Option<String>,
+    consumer: Option<String>,
+    event: Option<String>,
+    reason: &'static str,
+    error: Option<String>,
+}
+
+impl Grouping {
+    fn new(groups: &Groups) -> Self {
+        let display_name = |name| consumer_name(&ConsumerRef::new(StreamName::Events, name));
+        let row = |group: &Group| GroupRow {
+            id: group.id.clone(),
+            count: group.count,
+            first: group.first.map(|time| time.to_string()),
+            last: group.last.map(|time| time.to_string()),
+            consumer: group.consumer.clone().map(display_name),
+            event: group.event.clone(),
+            reason: group.reason,
+            error: group.error.clone(),
+        };
+        let rows = groups.largest_first().into_iter().map(row).collect();
+        Self { groups: rows, ungrouped: groups.ungrouped() }
+    }
+}
+
+impl CommandOutput for Grouping {
+    const SCHEMA: &'static str = "mesh.dlq.groups/1";
+}
+
+impl fmt::Display for Grouping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rows = self.groups.iter().map(|group| {
+            let count = group.count.to_string();
+            let cells = [
+                Some(group.id.as_str()),
+                Some(count.as_str()),
+                group.last.as_deref(),
+                group.consumer.as_deref(),
+                group.event.as_deref(),
+                Some(group.reason),
+                group.error.as_deref(),
+            ];
+            shorten_error(cells.map(|cell| Printable(cell.unwrap_or("-")).to_string()))
         });
-        table::write(f, COLUMNS, rows)
+        table::write(f, ["GROUP", "COUNT", "LAST", "CONSUMER", "EVENT", "REASON", "ERROR"], rows)?;
+        if self.ungrouped > 0 {
+            writeln!(f, "{} more are in other groups; add a filter to see them", self.ungrouped)?;
+        }
+        Ok(())
     }
 }
 

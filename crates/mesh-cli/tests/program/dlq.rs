@@ -192,7 +192,12 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
     assert_ne!(project.wait_for("stock"), first);
     assert!(project.dlq(2, &format!("replay {first}")).contains("no dead letter with ID"));
-    project.dlq(0, "replay --consumer dlq.stock");
+    assert!(project.list("--event shop.paid").is_empty() && project.list("--error x").is_empty());
+    assert_eq!(project.dlq(0, "groups --event shop.*").lines().count(), 3);
+    let groups = project.dlq(0, "groups --consumer dlq.stock");
+    let cells: Vec<_> = groups.lines().nth(1).unwrap().split_whitespace().collect();
+    assert_eq!([cells[1], cells[3], cells[6]], ["1", "dlq.stock", columns[2]], "{groups}");
+    assert_eq!(project.dlq(0, &format!("replay --group {}", cells[0])).lines().count(), 1);
     expect_runs(&mut stock_runs, &[(7, 1)]).await;
     place(8).await;
     expect_runs(&mut audit_runs, &[(7, 1), (8, 1)]).await;

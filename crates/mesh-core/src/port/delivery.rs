@@ -128,6 +128,14 @@ impl Delivery {
         &self.message
     }
 
+    /// Takes the message, and leaves one with only its subject. This frees the body of a delivery
+    /// that stays unsettled for a long time.
+    #[must_use]
+    pub fn take_message(&mut self) -> Message {
+        let empty = Message::new(self.message.subject().clone(), bytes::Bytes::new());
+        std::mem::replace(&mut self.message, empty)
+    }
+
     /// Returns the broker's delivery metadata.
     #[must_use]
     pub fn info(&self) -> &DeliveryInfo {
