@@ -80,6 +80,10 @@ pub struct Status {
     pub users: Vec<UserStatus>,
     /// The event consumers.
     pub consumers: Vec<ConsumerStatus>,
+    /// The totals of the source. `None` if it is unreachable or no longer read.
+    pub source: Option<Load>,
+    /// The totals of the target. `None` if it is unreachable.
+    pub target: Option<Load>,
     /// What must happen before `next` can complete.
     pub waiting_for: Vec<Waiting>,
     /// The risks, such as a backlog that will expire.
@@ -88,6 +92,16 @@ pub struct Status {
     pub errors: Vec<Finding>,
     /// The command to run next.
     pub next: Option<Command>,
+}
+
+/// The totals of the event consumers on one broker. A shared consumer counts once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Load {
+    /// The number of events that wait for the consumers.
+    pub backlog: u64,
+    /// The number of deliveries so far, if the broker reports it. Two readings give a rate.
+    pub deliveries: Option<u64>,
 }
 
 /// The state of one user.

@@ -1,5 +1,6 @@
 //! Reading the state of a cutover from the brokers.
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use mesh_core::topology::{ConsumerRef, StreamName};
 
 use crate::observation::Observation;
 use crate::{
-    ACCOUNTS, Command, ConsumerStatus, Cutover, CutoverError, Finding, Phase, Record, Result,
+    ACCOUNTS, Command, ConsumerStatus, Cutover, CutoverError, Finding, Load, Phase, Record, Result,
     SOURCE, Status, TARGET, User, UserState, UserStatus, Waiting, WaitingKind, all, blocked,
     broker,
 };
@@ -303,6 +304,7 @@ impl Cutover {
             pending: 0,
             in_flight: None,
             redelivered: None,
+            deliveries: None,
             has_subscriber: None,
             paused: false,
         })
@@ -342,12 +344,27 @@ fn unread(stream: StreamName, messages: u64, side: &str) -> Option<Waiting> {
     (messages > 0).then_some(Waiting { kind: WaitingKind::Backlog, user: None, message })
 }
 
+/// Adds up the consumers of one broker, unless none of them could be read.
+fn load(
+    users: &[Observation<'_>],
+    state: fn(&Observation<'_>) -> Option<ConsumerState>,
+) -> Option<Load> {
+    let states = users.iter().filter_map(|seen| Some((seen.user.consumer.as_ref()?, state(seen)?)));
+    let states: BTreeMap<&ConsumerRef, ConsumerState> = states.collect();
+    (!states.is_empty()).then(|| Load {
+        backlog: states.values().map(ConsumerState::backlog).sum(),
+        deliveries: states.values().map(|state| state.deliveries).sum(),
+    })
+}
+
 fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
     let mut status = Status {
         complete: false,
         phase: record.phase,
         users: Vec::new(),
         consumers: Vec::new(),
+        source: load(users, |seen| seen.source),
+        target: load(users, |seen| seen.target),
         waiting_for: Vec::new(),
         warnings: Vec::new(),
         errors: Vec::new(),

@@ -72,7 +72,14 @@ impl Cutover {
     /// Returns the phase, and what the cutover is waiting for.
     pub async fn status(&self) -> Result<Status> {
         let session = self.open(self.read_journal()).await?;
-        session.close(session.orchestrator.status().await).await
+        let mut status = session.close(session.orchestrator.status().await).await?;
+        // AMQP does not count deliveries, but the management API does.
+        if let Some(source) = &mut status.source {
+            let deployment = self.project.applied_deployment()?;
+            let counts = Amqp::new(&deployment)?.deliveries().await.unwrap_or_default();
+            source.deliveries = counts.into_values().reduce(u64::saturating_add);
+        }
+        Ok(status)
     }
 
     /// Closes NATS for events, and writes a NATS credential beside each RabbitMQ credential. It

@@ -236,6 +236,7 @@ impl Administration for Admin {
             pending,
             in_flight: None,
             redelivered: None,
+            deliveries: None,
             has_subscriber: Some(queues.iter().any(|queue| queue.consumer_count() > 0)),
             paused: false,
         }))

@@ -399,6 +399,7 @@ mod tests {
                 pending: Some(pending),
                 in_flight: Some(in_flight),
                 redelivered: Some(redelivered),
+                deliveries: None,
                 oldest_event: Some("e1".to_owned()),
                 has_subscriber: Some(has_subscriber),
                 paused: false,

@@ -81,6 +81,8 @@ pub struct ConsumerStatus {
     pub in_flight: Option<u64>,
     /// The number of messages that were delivered more than once.
     pub redelivered: Option<u64>,
+    /// The number of deliveries so far, including redeliveries. Two readings give a rate.
+    pub deliveries: Option<u64>,
     /// Whether the consumer has a subscriber and is not paused.
     pub has_subscriber: Option<bool>,
     /// Whether the consumer is paused.
@@ -128,6 +130,7 @@ impl ConsumerStatus {
             pending: state.map(|state| state.backlog()),
             in_flight: state.and_then(|state| state.in_flight),
             redelivered: state.and_then(|state| state.redelivered),
+            deliveries: state.and_then(|state| state.deliveries),
             has_subscriber: state.and_then(|state| state.has_subscriber),
             paused: state.is_some_and(|state| state.paused),
             dead_letters: None,

@@ -329,6 +329,9 @@ pub struct ConsumerState {
     pub in_flight: Option<u64>,
     /// The number of unsettled deliveries that are redeliveries, if the broker reports it.
     pub redelivered: Option<u64>,
+    /// The number of deliveries so far, including redeliveries, if the broker reports it. The
+    /// count starts again when the consumer is recreated or reset.
+    pub deliveries: Option<u64>,
     /// Whether a subscriber is currently receiving from the consumer, if the broker reports it.
     /// This is `false` for a paused consumer, even if a subscriber is connected.
     pub has_subscriber: Option<bool>,

@@ -3,7 +3,7 @@
 //! User names are global to a broker, and an import replaces passwords. A user is therefore changed
 //! only if it is known to be this mesh's, or after its credential file has proved that.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::port::{BrokerAccounts as _, TransportError};
+use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_cutover::FileJournal;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_transport_amqp::management::ManagementApi;
@@ -154,6 +155,21 @@ impl<'a> Amqp<'a> {
             vhost,
             api: api.with_controller(deployment.bus().controller_amqp_user()),
         })
+    }
+
+    /// Returns the number of deliveries to each event consumer so far. The result is empty if the
+    /// broker has no statistics.
+    pub(crate) async fn deliveries(&self) -> Result<BTreeMap<ConsumerRef, u64>> {
+        let by_queue = self.api.deliveries().await.map_err(api_error)?;
+        if by_queue.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let count = |consumer: &ConsumerRef| -> u64 {
+            consumer.amqp_queues().iter().filter_map(|queue| by_queue.get(queue)).sum()
+        };
+        let specs = self.deployment.files.composition().topology().consumers().iter();
+        let events = specs.map(|spec| &spec.reference).filter(|it| it.stream == StreamName::Events);
+        Ok(events.map(|consumer| (consumer.clone(), count(consumer))).collect())
     }
 
     pub(crate) async fn export(&self) -> Result<Export> {

@@ -127,6 +127,20 @@ impl ManagementApi {
         self.http.put(&["permissions", &self.vhost, &text(&row["user"])], &body).await
     }
 
+    /// Returns the number of deliveries from each queue so far, by the queue's name. The broker
+    /// updates these statistics every 5 s by default, and omits a queue that it has not used.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn deliveries(&self) -> Result<BTreeMap<String, u64>, TransportError> {
+        let columns = Some("columns=name,message_stats");
+        let queues: Vec<Value> = self.http.get(&["queues", &self.vhost], columns).await?;
+        let count = |queue: &Value| {
+            Some((text(&queue["name"]), queue["message_stats"]["deliver_get"].as_u64()?))
+        };
+        Ok(queues.iter().filter_map(count).collect())
+    }
+
     /// Deletes a queue with its messages, if it exists.
     ///
     /// # Errors

@@ -87,6 +87,8 @@ pub(crate) struct Consumer {
     unacked: BTreeMap<u64, Unacked>,
     /// The unacknowledged messages that can be redelivered now.
     ready: BTreeSet<u64>,
+    /// The number of deliveries so far.
+    deliveries: u64,
     readers: BTreeMap<u64, Reader>,
     last_reader: Option<u64>,
     /// The earliest deadline that is registered with the timer.
@@ -153,6 +155,7 @@ impl Consumer {
             backlog,
             unacked: BTreeMap::new(),
             ready: BTreeSet::new(),
+            deliveries: 0,
             readers: BTreeMap::new(),
             last_reader: None,
             scheduled: None,
@@ -178,6 +181,7 @@ impl Consumer {
             pending: undelivered.filter(|message| self.matches(message.subject())).count() as u64,
             in_flight: Some(self.unacked.len() as u64),
             redelivered: Some(redelivered.count() as u64),
+            deliveries: Some(self.deliveries),
             has_subscriber: Some(
                 !self.paused && self.readers.values().any(|reader| !reader.suspended),
             ),
@@ -324,6 +328,7 @@ impl Consumer {
         reader.yielded = false;
         reader.in_flight += 1;
         self.last_reader = Some(id);
+        self.deliveries += 1;
         let unacked = self.unacked.entry(sequence).or_default();
         unacked.deliveries += 1;
         let (delivery_count, config) = (unacked.deliveries, self.spec.config);

@@ -148,6 +148,8 @@ impl ConsumerInfo {
 #[derive(Default, Deserialize)]
 pub(super) struct ConsumerPosition {
     pub(super) stream_seq: u64,
+    #[serde(default)]
+    pub(super) consumer_seq: u64,
     /// An RFC 3339 timestamp. The server forgets it on a restart.
     pub(super) last_active: Option<String>,
 }

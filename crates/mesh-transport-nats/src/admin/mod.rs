@@ -188,6 +188,7 @@ impl<R: Requester> Administration for Admin<R> {
             pending,
             in_flight: Some(info.num_ack_pending),
             redelivered: Some(info.num_redelivered),
+            deliveries: Some(info.delivered.consumer_seq),
             has_subscriber: Some(info.has_subscriber() && !info.paused),
             paused: info.paused,
         }))

@@ -211,6 +211,7 @@ impl Administration for Client {
             pending,
             in_flight: Some(in_flight),
             redelivered: None,
+            deliveries: None,
             has_subscriber: Some(has_subscriber),
         }))
     }

@@ -451,7 +451,7 @@ async fn restored_deliver_group_receives_messages() {
         // A subscriber outside the group receives nothing.
         let mut ungrouped = raw.0.subscribe(subject).await.unwrap();
         raw.append_all("mesh.build.request", &["3"]).await;
-        let expected = Some(pending(1));
+        let expected = Some(ConsumerState { deliveries: Some(1), ..pending(1) });
         eventually(async || admin.inspect_consumer(&builder).await.unwrap(), &expected).await;
         ungrouped.unsubscribe().await.unwrap();
         let mut group = raw.0.queue_subscribe(subject, "builder".into()).await.unwrap();

@@ -64,6 +64,7 @@ fn pending(pending: u64) -> ConsumerState {
         pending,
         in_flight: Some(0),
         redelivered: Some(0),
+        deliveries: Some(0),
         has_subscriber: Some(false),
         paused: false,
     }
