@@ -15,7 +15,7 @@ use crate::broker::activation::Activation;
 use crate::broker::adopted::Adopted;
 use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
 use crate::broker::config::amqp_layout;
-use crate::broker::queues;
+use crate::broker::{cluster, growth, queues};
 use crate::change::{self, Approval, Change};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -33,6 +33,8 @@ pub enum Outcome {
     Live,
     /// The mesh's own server is not running, and loads the changes when it starts.
     Saved,
+    /// The single server has been given up, and `up` waits for the members of the new cluster.
+    AwaitingMembers,
     /// The changes are saved, and take effect when `up` or the cluster's members are restarted.
     NeedsRestart,
     /// The owner of the adopted server has not acted in time. Apply the files again.
@@ -46,10 +48,11 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Returns `true` for [`Live`](Self::Live) and [`Saved`](Self::Saved).
+    /// Returns `true` for [`Live`](Self::Live), [`Saved`](Self::Saved) and
+    /// [`AwaitingMembers`](Self::AwaitingMembers).
     #[must_use]
     pub fn is_success(self) -> bool {
-        matches!(self, Self::Live | Self::Saved)
+        matches!(self, Self::Live | Self::Saved | Self::AwaitingMembers)
     }
 }
 
@@ -87,7 +90,9 @@ impl Project {
             plan.new.has_hosts() || plan.old.as_ref().is_some_and(Deployment::has_hosts);
         // A change of the servers needs `up` to be stopped, so there is no controller to wait for.
         if plan.old.as_ref().is_some_and(|old| changes_servers(old, &plan.new)) {
-            self.note("the next `mesh up` uses the new NATS settings");
+            if plan.outgrown().is_none() {
+                self.note("the next `mesh up` uses the new NATS settings");
+            }
         } else if has_hosts && matches!(applied.outcome, Outcome::Live | Outcome::Drifted) {
             self.emit(Event::Step(Step::RollOut));
             if !rollout::follow(self).await {
@@ -138,7 +143,9 @@ fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
     }
     if approvals.contains(&Approval::Prune) {
         plan.new.project.refuse_during_cutover("delete consumers")?;
-        if !plan.new.is_on_amqp() && plan.facts.may_hold_events && !plan.facts.is_nats_running {
+        // A new cluster has no consumers to delete.
+        let is_stopped = !plan.facts.is_nats_running && plan.outgrown().is_none();
+        if !plan.new.is_on_amqp() && plan.facts.may_hold_events && is_stopped {
             return Err(plan::not_running("consumers"));
         }
     }
@@ -178,6 +185,7 @@ impl Run<'_> {
             self.update_streams().await?;
         }
         self.prune().await?;
+        self.announce_members()?;
         Ok(self.applied)
     }
 
@@ -208,7 +216,10 @@ impl Run<'_> {
     async fn prepare_state_dir(&mut self) -> Result<()> {
         let project = &self.new.project;
         let Some(old) = &self.plan.old else { return Ok(()) };
-        if changes_servers(old, self.new) {
+        cluster::check_members(self.new).await?;
+        if self.plan.outgrown().is_some() {
+            growth::leave_server(old, self.new).await?;
+        } else if changes_servers(old, self.new) {
             let is_up =
                 project.bus_dir().is_supervised()? || project.controller().is_running().await;
             if is_up && old.has_nats() {
@@ -227,6 +238,22 @@ impl Run<'_> {
             }
         }
         issued::relocate(old, self.new)
+    }
+
+    /// Tells the operator which members to start.
+    fn announce_members(&mut self) -> Result<()> {
+        let Some(old) = &self.plan.old else { return Ok(()) };
+        let project = &self.new.project;
+        let Some(cluster) = cluster::open(self.new)? else { return Ok(()) };
+        let mut members = cluster::member_dirs(&cluster);
+        if self.plan.outgrown().is_some() {
+            self.applied.outcome = Outcome::AwaitingMembers;
+        } else {
+            let Some(moved) = plan::moved_member(old, self.new) else { return Ok(()) };
+            members.retain(|member| member.name == moved.name);
+        }
+        project.emit(Event::WaitingForMembers { needed: 3, members });
+        Ok(())
     }
 
     fn forget_target(&mut self, old: &Deployment) -> Result<()> {

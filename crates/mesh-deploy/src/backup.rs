@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use mesh_bus::cluster::term_file;
 use mesh_bus::dir::BusDir;
 use mesh_bus::secrets::prepare_dir;
 use mesh_control::controller::SqliteStore;
@@ -20,7 +21,8 @@ const EXCLUDED: [&str; 4] = ["controller", "floors.json", "host/artefacts", "hos
 
 impl Project {
     /// Copies the state directory to the new directory `dir`, also while the mesh runs. The copy has
-    /// the secrets, but neither the streams nor the modules' data.
+    /// the secrets, but neither the streams nor the modules' data. Once the copy is restored and has
+    /// reached a cluster's members, they refuse this directory.
     ///
     /// # Errors
     /// Fails if `dir` exists, or a file cannot be copied.
@@ -37,6 +39,8 @@ impl Project {
         let partial = dir.with_added_extension(format!("partial-{}", std::process::id()));
         let mut excluded = EXCLUDED.map(|path| self.state_dir().join(path)).to_vec();
         excluded.push(partial.clone());
+        // Without a term, the restored copy supersedes this controller on a cluster's members.
+        excluded.push(term_file(&self.bus_dir()));
         // A cluster's members may run in place.
         let bus = self.bus_dir().path().to_owned();
         let members = fs::read_dir(bus.join("members")).into_iter().flatten().flatten();

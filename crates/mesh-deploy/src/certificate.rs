@@ -53,7 +53,8 @@ impl Project {
     ///
     /// # Errors
     /// Fails during a cutover, if the step is out of order, or if the server does not present the
-    /// certificate. For a broker that someone else runs, change `fingerprint` in the mesh file instead.
+    /// certificate. `Switch` also fails unless every enrolled node receives the staged fingerprint in
+    /// time. For a broker that someone else runs, change `fingerprint` in the mesh file instead.
     pub async fn rotate_certificate(&self, step: CertificateStep) -> Result<CertificateReport> {
         self.refuse_during_cutover("rotate the certificate")?;
         // The lock keeps other operations from issuing credentials with outdated pins.
@@ -124,8 +125,7 @@ impl Rotation {
             }
             _ => next.write(&tls::next_file(&self.bus))?,
         }
-        let message = "replace every copy of these credentials, and wait until `mesh node list` \
-                       shows each enrolled node as complete; then run `switch`";
+        let message = "replace every copy of these credentials, then run `switch`";
         self.pin(tls::pins(&self.bus, paths)?, message)
     }
 
@@ -145,6 +145,7 @@ impl Rotation {
             }
         }
         if self.active.fingerprint != next.fingerprint {
+            self.deployment.wait_for_nodes("the staged certificate").await?;
             self.active.write(&tls::previous_file(&self.bus))?;
         }
         if let Err(error) = self.confirm(next).await {
@@ -241,7 +242,7 @@ impl Rotation {
     /// server.
     async fn sync_members(&self) -> Result<bool> {
         let Some(cluster) = cluster::open(&self.deployment)? else { return Ok(false) };
-        cluster::sync(&cluster, self.deployment.project.timeout).await.require_all().map(|_| true)
+        cluster::sync(&cluster, self.deployment.project.timeout).await?.require_all().map(|_| true)
     }
 
     /// Logs in as the controller, accepting only this certificate.

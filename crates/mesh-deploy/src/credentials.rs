@@ -446,7 +446,17 @@ impl Session {
             self.report.users.retain(|change| change.user != account.name);
             self.report.push(account.name, true, Some(target.file));
         }
-        Ok(rotation.finish(store)?)
+        rotation.finish(store)?;
+
+        // The members of a cluster run maintenance with the controller's credential.
+        let controller = deployment.project.controller_credential(BrokerKind::Nats);
+        if self.report.users.iter().any(|change| change.file.as_ref() == Some(&controller))
+            && let Some(cluster) = broker::cluster::open(deployment)?
+        {
+            let activation = broker::cluster::sync(&cluster, deployment.project.timeout).await?;
+            self.report.activation.merge(activation);
+        }
+        Ok(())
     }
 
     /// Makes the target of a cutover, if there is one, admit the same users as the source.

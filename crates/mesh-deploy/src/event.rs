@@ -15,11 +15,11 @@ pub enum Event {
     Note(String),
     /// The rollout has ended on a node.
     Node(NodeOutcome),
-    /// `up` waits until the operator has started enough members of the cluster.
+    /// The operator must start members of the cluster, for `up` or after `apply` has added them.
     WaitingForMembers {
         /// How many members must be running.
         needed: usize,
-        /// All members.
+        /// The members that may need to be started.
         members: Vec<MemberDir>,
     },
     /// A cutover has completed a step.

@@ -27,6 +27,8 @@ mod credentials;
 #[cfg(unix)]
 mod cutover;
 #[cfg(unix)]
+mod delivery;
+#[cfg(unix)]
 mod deployment;
 #[cfg(unix)]
 mod event;

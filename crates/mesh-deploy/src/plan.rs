@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_bus::secrets::read_credential;
-use mesh_core::manifest::{AssignedModule, Bus, Isolation, Mesh};
+use mesh_core::manifest::{AssignedModule, Bus, ClusterMember, Isolation, Mesh};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::topology::StreamName;
@@ -16,7 +16,7 @@ use mesh_policy::perm::Diff;
 use crate::accounts::Stores;
 use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
-use crate::broker::{own, queues};
+use crate::broker::{growth, own, queues};
 use crate::change::{Approval, Change};
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
@@ -83,6 +83,12 @@ impl Plan {
         needed.extend(self.permissions().filter(Diff::widens).map(|_| Approval::Widen));
         let all = [Approval::Prune, Approval::TakeOver, Approval::Widen];
         all.into_iter().filter(|approval| needed.contains(approval)).collect()
+    }
+
+    /// Returns the old deployment if a cluster replaces its server, which has carried events.
+    pub(crate) fn outgrown(&self) -> Option<&Deployment> {
+        let old = self.old.as_ref()?;
+        (self.facts.may_hold_events && growth::is_growth(old, &self.new)).then_some(old)
     }
 
     /// Creates a plan with everything that follows from the files alone.
@@ -277,7 +283,12 @@ impl Project {
         }
         // A cluster without a leader takes long to answer, and must not delay a revocation.
         drop(stores);
-        if facts.is_nats_running {
+        if let Some(old) = plan.outgrown() {
+            growth::check(old).await?;
+            let note = "the cluster starts without the history of handled events, and the bus is \
+                unavailable until all three members are running";
+            plan.notes.push(note.to_owned());
+        } else if facts.is_nats_running {
             plan.compare_with_nats().await?;
         } else {
             plan.check_address(false)?;
@@ -316,7 +327,20 @@ pub(crate) fn changes_servers(old: &Deployment, new: &Deployment) -> bool {
         (Some(old), Some(new)) => old.creds.is_some() != new.creds.is_some(),
         (old, new) => old.is_some() != new.is_some(),
     };
-    is_other_server || old.has_nats() != new.has_nats() || old.bus().servers != new.bus().servers
+    let has_other_members =
+        old.bus().servers != new.bus().servers && moved_member(old, new).is_none();
+    is_other_server || old.has_nats() != new.has_nats() || has_other_members
+}
+
+/// Returns the member that has new addresses, if the cluster is otherwise the same. The other two
+/// then keep the streams. The name must stay, because it identifies the member's replicas.
+pub(crate) fn moved_member<'a>(old: &Deployment, new: &'a Deployment) -> Option<&'a ClusterMember> {
+    let before = &old.bus().servers;
+    let changed: Vec<_> = new.bus().servers.iter().filter(|it| !before.contains(it)).collect();
+    match changed[..] {
+        [member] if before.iter().any(|it| it.name == member.name) => Some(member),
+        _ => None,
+    }
 }
 
 pub(crate) fn changes_vhost(old: &Deployment, new: &Deployment) -> bool {
@@ -324,7 +348,7 @@ pub(crate) fn changes_vhost(old: &Deployment, new: &Deployment) -> bool {
     old.is_on_amqp() && vhost(old.bus()) != vhost(new.bus())
 }
 
-/// Describes what a mesh on AMQP loses with its virtual host, or with a target that it has used.
+/// Describes what a mesh loses with its virtual host, or with a NATS server that it has used.
 fn left_behind(
     old: &Deployment,
     new: &Deployment,
@@ -332,10 +356,13 @@ fn left_behind(
 ) -> impl Iterator<Item = &'static str> {
     let source =
         changes_vhost(old, new).then_some("all queued events stay behind in the old virtual host");
-    let leaves_target = facts.may_hold_events && changes_servers(old, new);
+    let leaves_target = old.is_on_amqp() && facts.may_hold_events && changes_servers(old, new);
+    let has_realms = old.files.composition().users().iter().any(|it| it.account().is_federation());
+    let leaves_realms = has_realms && facts.may_hold_events && growth::is_growth(old, new);
     source
         .into_iter()
         .chain(leaves_target.then_some("any dead letters stay behind on the former target"))
+        .chain(leaves_realms.then_some("any state that gateways keep on the bus stays behind"))
 }
 
 /// Refuses the edits that no approval makes safe.
@@ -378,13 +405,16 @@ fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) ->
         return Ok(());
     }
     let changes_account = old.bus().account_prefix != new.bus().account_prefix;
+    // `growth::check` decides whether the bus is drained.
+    if growth::is_growth(old, new) && !changes_account {
+        return Ok(());
+    }
     if changes_servers(old, new) || changes_account {
         let message = "cannot change the servers or `account_prefix` of an existing bus, because its \
             stored events would stay behind";
-        return Err(Error::refused(
-            message,
-            "restore `[bus]`, or start a new mesh in another directory",
-        ));
+        let hint = "restore `[bus]`; one server can grow to three, and one member at a time can get \
+            new addresses if it keeps its name";
+        return Err(Error::refused(message, hint));
     }
     // At the next start, publishers could reconnect before these consumers are updated.
     let consumers = new.files.changed_consumers(&old.files);
@@ -471,6 +501,24 @@ mod tests {
             let error = check_transition(Some(&mesh(old, "")), &mesh(new, ""), facts).err();
             assert_eq!(error.is_some(), refusal.is_some(), "{old} to {new}: {error:?}");
             assert!(error.zip(refusal).is_none_or(|(error, text)| error.message.contains(text)));
+        }
+    }
+
+    #[test]
+    fn bus_can_grow_and_move_one_member_but_not_shrink_or_rename_one() {
+        let cluster = "servers = [{ name = 'a', client = 'a:1', route = 'a:2' }, \
+            { name = 'b', client = 'b:1', route = 'b:2' }, { name = 'c', client = 'c:1', route = 'c:2' }]";
+        let moved = &*cluster.replace("c:", "d:");
+        for (old, new, is_allowed) in [
+            ("", cluster, true),
+            (cluster, moved, true),
+            (cluster, &*moved.replace("b:", "e:"), false),
+            (cluster, &*cluster.replace("'c'", "'d'"), false),
+            (cluster, "", false),
+            (ADOPTED, cluster, false),
+        ] {
+            let result = check_transition(Some(&mesh(old, "")), &mesh(new, ""), RUNNING);
+            assert_eq!(result.is_ok(), is_allowed, "{old} to {new}");
         }
     }
 

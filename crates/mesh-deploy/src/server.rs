@@ -1,16 +1,24 @@
 //! Running a nats-server from a bus directory, without the mesh files.
 
+use std::convert::Infallible;
+use std::future;
 use std::path::Path;
+use std::time::Duration;
 
-use mesh_bus::cluster::Cluster;
+use mesh_bus::cluster::{self, Cluster};
 use mesh_bus::conf::Conf;
 use mesh_bus::dir::{BusDir, Outcome};
+use mesh_bus::maintenance::Maintenance;
 use mesh_bus::secrets::read_credential;
 use mesh_bus::supervisor::{Event, Program, Settings};
 use mesh_core::text::Printable;
+use tokio::time::sleep;
 
 use crate::error::{Error, Result};
-use crate::tls;
+use crate::{connect, tls};
+
+/// How often a member reads its topology, and tries to start maintenance.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the default settings for a [`Supervisor`](mesh_bus::supervisor::Supervisor) in `dir`.
 /// Without `program`, the executable is the one in `MESH_NATS_SERVER`, or else in `PATH`.
@@ -30,6 +38,49 @@ pub fn settings(dir: BusDir, program: Option<&Path>) -> Result<Settings> {
         return Err(tls::not_pinned().at(dir.path()));
     }
     Ok(Settings::new(dir, program))
+}
+
+/// Runs maintenance for the cluster member in `dir` until the future is dropped, so that trimming and
+/// dead letters do not depend on the controller's machine. For a single server, it does nothing.
+///
+/// It follows the credential and the topology that the member receives. Errors are logged and retried.
+pub async fn maintain(dir: &BusDir) -> Infallible {
+    if !matches!(cluster::read_member(dir), Ok(Some(_))) {
+        return future::pending().await;
+    }
+    let mut last_error = None;
+    loop {
+        let error = try_maintain(dir).await.err();
+        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            tracing::warn!("cannot start maintenance; retrying: {}", Printable(&error.message));
+        }
+        last_error = error;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns when the connection has been closed, or at once if the member has not received its files.
+async fn try_maintain(dir: &BusDir) -> Result<()> {
+    let credential = cluster::credential_file(dir);
+    let Some(topology) = cluster::read_topology(dir)?.filter(|_| credential.exists()) else {
+        return Ok(());
+    };
+    let maintenance = Maintenance::new(connect::once(&credential).await?, topology)
+        .map_err(|error| Error::invalid(error, "check the controller's credential"))?;
+    let follow_topology = async {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            // The controller replaces a damaged file.
+            if let Ok(Some(topology)) = cluster::read_topology(dir) {
+                maintenance.set_topology(topology);
+            }
+        }
+    };
+    tokio::select! {
+        () = maintenance.run() => {}
+        () = follow_topology => {}
+    }
+    Ok(())
 }
 
 pub(crate) fn find(path: Option<&Path>) -> Result<Program> {

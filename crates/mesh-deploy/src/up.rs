@@ -6,12 +6,13 @@
 mod service;
 
 use std::convert::Infallible;
-use std::fs;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{fs, future};
 
 use mesh_bus::genesis::ONE_ACCOUNT_WARNING;
 use mesh_bus::supervisor::{Command, LogSink, Shutdown, Supervisor};
@@ -31,10 +32,10 @@ pub use self::service::{Launcher, Service};
 use crate::accounts::{self, Stores};
 use crate::apply::{self, Outcome};
 use crate::broker::adopted::Adopted;
-use crate::broker::{cluster, own};
+use crate::broker::{cluster, growth, own};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::{BrokerKind, Project, lock_process};
+use crate::project::{BrokerKind, Project, lock_process, remove};
 use crate::{server, tls};
 
 /// The options of [`Project::up`].
@@ -148,6 +149,7 @@ impl Project {
             project: self.clone(),
             options,
             announce,
+            has_grown: AtomicBool::new(false),
         };
         let task = tokio::spawn(async move {
             let result = up.run(receiver).await;
@@ -163,6 +165,8 @@ struct Up {
     controller: Supervised,
     host: Supervised,
     announce: watch::Sender<Option<Result<Ready>>>,
+    /// Whether a cluster has replaced the server that this started.
+    has_grown: AtomicBool,
 }
 
 impl Up {
@@ -190,11 +194,17 @@ impl Up {
 
         let has_server = supervisor.is_some();
         let server = async { Some(supervisor?.run(server_commands).await) };
+        let server_exit = async {
+            to_server.closed().await;
+            if self.has_grown.load(Ordering::Relaxed) {
+                future::pending::<()>().await;
+            }
+        };
         let services = async {
             let result = tokio::select! {
-                Err(error) = Box::pin(self.serve(&deployment, stores)) => Err(error),
+                Err(error) = Box::pin(self.serve(&deployment, stores, &to_server)) => Err(error),
                 () = until_stop(&mut commands, &to_server) => Ok(()),
-                () = to_server.closed(), if has_server => Ok(()),
+                () = server_exit, if has_server => Ok(()),
             };
             self.stop_services(&mut commands).await;
             let _ = to_server.send(Command::Stop).await;
@@ -262,7 +272,12 @@ impl Up {
         Ok((deployment, stores))
     }
 
-    async fn serve(&self, deployment: &Deployment, stores: Stores) -> Result<Infallible> {
+    async fn serve(
+        &self,
+        deployment: &Deployment,
+        stores: Stores,
+        server: &mpsc::Sender<Command>,
+    ) -> Result<Infallible> {
         if deployment.runs_nats() {
             self.create_streams(deployment, stores).await?;
         } else {
@@ -274,20 +289,51 @@ impl Up {
             None
         });
         let has_host = node.is_some();
-        let _ = self.announce.send(Some(Ok(describe(deployment, node)?)));
+        let _ = self.announce.send(Some(Ok(describe(deployment, node.clone())?)));
+        let control = async {
+            tokio::select! {
+                never = self.controller.supervise() => match never {},
+                () = growth::until_applied(&self.project), if runs_server(deployment) => {}
+            }
+            Box::pin(self.move_to_cluster(server, node)).await?;
+            Ok::<_, Error>(self.controller.supervise().await)
+        };
         tokio::select! {
-            never = self.controller.supervise() => Ok(never),
+            result = control => result,
             never = self.host.supervise(), if has_host => Ok(never),
+            error = cluster::until_superseded(&self.project) => Err(error),
         }
+    }
+
+    /// Replaces the single server by the cluster that has been applied. The host keeps running.
+    async fn move_to_cluster(
+        &self,
+        server: &mpsc::Sender<Command>,
+        node: Option<NodeName>,
+    ) -> Result<()> {
+        tracing::info!("stopping the single server, because a cluster replaces it");
+        self.has_grown.store(true, Ordering::Relaxed);
+        self.controller.stop().await;
+        let _ = server.send(Command::Stop).await;
+        server.closed().await;
+
+        let (deployment, stores) = self.prepare().await?;
+        self.create_streams(&deployment, stores).await?;
+        self.start_controller().await?;
+        let ready = describe(&deployment, node)?;
+        tracing::info!("the cluster is running at {}", ready.url);
+        let _ = self.announce.send(Some(Ok(ready)));
+        Ok(())
     }
 
     async fn create_streams(&self, deployment: &Deployment, mut stores: Stores) -> Result<()> {
         if let Some(cluster) = cluster::open(deployment)? {
+            growth::forget_server(&self.project)?;
             // Users can still be revoked while the members are being started.
             drop(stores);
             // A new cluster cannot create its streams until every member has joined.
             let needed = if deployment.has_streams() { 2 } else { 3 };
-            cluster::wait_for_members(&self.project, &cluster, needed).await;
+            cluster::wait_for_members(&self.project, &cluster, needed).await?;
             stores = Stores::lock(&self.project, "mesh up").await?;
             if self.project.applied_sources()?.as_ref() != Some(&deployment.files.sources) {
                 return Err(Error::refused(
@@ -303,6 +349,7 @@ impl Up {
                 drift.field
             );
         }
+        remove(&growth::marker(&self.project))?;
         apply::record_seat(None, deployment).await?;
         drop(stores);
         Ok(())

@@ -2,8 +2,8 @@
 //!
 //! | Request | Effect |
 //! |---|---|
-//! | `GET /status` | Returns the file digests and the reload report. |
-//! | `PUT /config`, `PUT /certificate` | Replaces the file if `If-Match` is its digest, or else returns 412. |
+//! | `GET /status` | Returns the file digests, the term and the reload report. |
+//! | `PUT /config`, `/certificate`, `/credential`, `/topology` | Replaces the file if `If-Match` is its digest and `Mesh-Term` is not [superseded](super::term), or else returns 412. |
 //! | `GET /monitor/…` | Relays the request to the monitoring port. |
 
 use std::collections::VecDeque;
@@ -29,6 +29,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::certificates;
 use super::files::MemberFile;
+use super::term::{self, Term};
 use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, ReloadReport};
 use crate::http::{BoxError, MAX_BODY_BYTES};
@@ -45,7 +46,21 @@ pub(super) const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct AdminStatus {
     pub(super) config: Option<Digest>,
     pub(super) certificate: Option<Digest>,
+    credential: Option<Digest>,
+    topology: Option<Digest>,
+    pub(super) term: Option<Term>,
     pub(super) report: Option<ReloadReport>,
+}
+
+impl AdminStatus {
+    pub(super) fn digest(&self, file: MemberFile) -> Option<Digest> {
+        match file {
+            MemberFile::Config => self.config,
+            MemberFile::Certificate => self.certificate,
+            MemberFile::Credential => self.credential,
+            MemberFile::Topology => self.topology,
+        }
+    }
 }
 
 /// An admin endpoint that is bound but does not accept connections yet.
@@ -130,6 +145,9 @@ impl Handler {
                 let status = AdminStatus {
                     config: MemberFile::Config.digest(&self.dir)?,
                     certificate: MemberFile::Certificate.digest(&self.dir)?,
+                    credential: MemberFile::Credential.digest(&self.dir)?,
+                    topology: MemberFile::Topology.digest(&self.dir)?,
+                    term: term::read(&self.dir)?,
                     report: self.dir.report()?,
                 };
                 Ok((StatusCode::OK, serde_json::to_vec(&status)?.into()))
@@ -148,8 +166,10 @@ impl Handler {
             Some(digest) => Some(digest.to_str()?.parse()?),
             None => None,
         };
+        let term = request.headers().get(term::HEADER).ok_or("the request has no term")?;
+        let term: Term = term.to_str()?.parse()?;
         let body = Limited::new(request.into_body(), MAX_BODY_BYTES).collect().await?.to_bytes();
-        let is_replaced = file.replace(&self.dir, expected, &body)?;
+        let is_replaced = file.replace(&self.dir, Some(term), expected, &body)?;
         Ok(if is_replaced { StatusCode::OK } else { StatusCode::PRECONDITION_FAILED })
     }
 }

@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::admin::{AdminStatus, CONNECTION_TIMEOUT};
 use super::files::MemberFile;
+use super::term::{self, Term};
 use crate::digest::Digest;
 use crate::http::{BoxError, HttpsClient};
 
@@ -28,14 +29,16 @@ impl AdminClient {
         }
     }
 
-    /// Replaces a file if it has the digest `expected`. Another digest is not an error.
+    /// Replaces a file if it has the digest `expected`. Another digest is not an error, and neither
+    /// is a later term. The next status shows both.
     pub(super) async fn replace(
         &self,
         file: MemberFile,
+        term: Term,
         expected: Option<Digest>,
         bytes: Vec<u8>,
     ) -> Result<(), BoxError> {
-        let mut request = Request::put(file.url_path());
+        let mut request = Request::put(file.url_path()).header(term::HEADER, term.to_string());
         if let Some(digest) = expected {
             request = request.header(IF_MATCH, digest.to_string());
         }

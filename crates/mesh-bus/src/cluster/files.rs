@@ -1,4 +1,4 @@
-//! The two files that the operator distributes, and their conditional replacement.
+//! The files that the operator distributes, and their conditional replacement.
 //!
 //! A writer reads the member's digest first and the operator's file second, and replaces the
 //! member's file only if that digest is still current. A slow writer therefore cannot overwrite a
@@ -12,12 +12,13 @@ use mesh_core::manifest::ClusterMember;
 use mesh_policy::compose::ROUTE_DENY;
 
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
+use super::term::{self, Term};
 use super::{Cluster, read_member};
 use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, read_file, read_required, try_lock, write_private};
 
 /// Locked in a member's directory while a file is compared and replaced.
-const UPDATE_LOCK: &str = ".update.lock";
+pub(super) const UPDATE_LOCK: &str = ".update.lock";
 /// Each attempt waits about 50 ms for the lock.
 const UPDATE_ATTEMPTS: usize = 40;
 
@@ -25,22 +26,30 @@ const UPDATE_ATTEMPTS: usize = 40;
 pub(super) enum MemberFile {
     Config,
     Certificate,
+    Credential,
+    Topology,
 }
 
 impl MemberFile {
-    pub(super) const ALL: [Self; 2] = [Self::Certificate, Self::Config];
+    /// The order of an update. A revocation does not wait for the files of maintenance.
+    pub(super) const ALL: [Self; 4] =
+        [Self::Certificate, Self::Config, Self::Credential, Self::Topology];
 
     pub(super) fn url_path(self) -> &'static str {
         match self {
             Self::Config => "/config",
             Self::Certificate => "/certificate",
+            Self::Credential => "/credential",
+            Self::Topology => "/topology",
         }
     }
 
-    fn path(self, dir: &BusDir) -> PathBuf {
+    pub(super) fn path(self, dir: &BusDir) -> PathBuf {
         match self {
             Self::Config => dir.composed_file(),
             Self::Certificate => dir.certificate_file(),
+            Self::Credential => dir.path().join("controller.json"),
+            Self::Topology => dir.path().join("topology.json"),
         }
     }
 
@@ -48,16 +57,18 @@ impl MemberFile {
         Ok(read_file(&self.path(dir))?.map(Digest::compute))
     }
 
-    /// Replaces the file if it has the digest `expected` and no other writer is active. Returns
-    /// whether it did.
+    /// Replaces the file if it has the digest `expected`, no other writer is active, and `term` has
+    /// not been superseded. Returns whether it did. Only the operator's own copies take no term.
     pub(super) fn replace(
         self,
         dir: &BusDir,
+        term: Option<Term>,
         expected: Option<Digest>,
         bytes: &[u8],
     ) -> Result<bool, FileError> {
         let Some(_lock) = try_lock(&dir.path().join(UPDATE_LOCK))? else { return Ok(false) };
-        if self.digest(dir)? != expected {
+        let is_current = term.map_or(Ok(true), |term| term::accept(dir, term))?;
+        if !is_current || self.digest(dir)? != expected {
             return Ok(false);
         }
         write_private(&self.path(dir), bytes).map(|()| true)
@@ -65,20 +76,34 @@ impl MemberFile {
 }
 
 impl Cluster {
-    /// Returns the content that a member's file should have.
+    /// Returns the content that a member's file should have, or `None` to leave it as it is.
     pub(super) fn content(
         &self,
         member: &ClusterMember,
         file: MemberFile,
-    ) -> Result<Vec<u8>, FileError> {
-        let path = file.path(&self.dir);
+    ) -> Result<Option<Vec<u8>>, FileError> {
+        match file {
+            MemberFile::Config => self.config(member).map(Some),
+            MemberFile::Certificate => read_required(&file.path(&self.dir)).map(Some),
+            // A problem with these two must not block a revocation. The controller reports it.
+            MemberFile::Credential => {
+                Ok(self.credential.as_deref().and_then(|path| read_file(path).ok()?))
+            }
+            MemberFile::Topology => Ok(read_file(&file.path(&self.dir)).ok().flatten()),
+        }
+    }
+
+    fn config(&self, member: &ClusterMember) -> Result<Vec<u8>, FileError> {
+        let path = self.dir.composed_file();
         let shared = read_required(&path)?;
-        let MemberFile::Config = file else { return Ok(shared) };
         // Without a revision, adding and then revoking a user would lead back to an earlier digest,
         // for which a slow writer may still hold the file with that user.
         let metadata = fs::metadata(&path).map_err(FileError::with_path(&path))?;
-        let revision = format!("# Revision {}.{:09}\n", metadata.mtime(), metadata.mtime_nsec());
-        Ok([revision.into_bytes(), self.header(member).into_bytes(), shared].concat())
+        let revision = format!("{}.{:09}", metadata.mtime(), metadata.mtime_nsec());
+        // A new term changes the file, so that there is always a write to carry it.
+        let term = term::read(&self.dir)?.map_or(0, Term::as_millis);
+        let header = format!("# Term {term}, revision {revision}\n{}", self.header(member));
+        Ok([header.into_bytes(), shared].concat())
     }
 
     /// Renders a member's own settings. Names and addresses contain nothing that needs escaping.
@@ -118,8 +143,12 @@ cluster {{
         let dir = self.member_dir(member);
         for _ in 0..UPDATE_ATTEMPTS {
             let current = file.digest(&dir)?;
-            let bytes = self.content(member, file)?;
-            if current == Some(Digest::compute(&bytes)) || file.replace(&dir, current, &bytes)? {
+            let Some(bytes) = self.content(member, file)? else { return Ok(()) };
+            let term = term::read(&self.dir)?;
+            // A member that runs in this directory may follow another controller.
+            let is_superseded = term.is_some() && term::read(&dir)? > term;
+            let is_current = current == Some(Digest::compute(&bytes));
+            if is_superseded || is_current || file.replace(&dir, term, current, &bytes)? {
                 return Ok(());
             }
         }

@@ -12,19 +12,23 @@ mod admin;
 mod certificates;
 mod client;
 mod files;
+mod maintenance;
 mod sync;
+mod term;
 #[cfg(test)]
 mod tests;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mesh_core::manifest::{Bus, ClusterMember};
 use serde::Serialize;
 
 pub(crate) use self::admin::AdminListener;
 use self::client::AdminClient;
+pub use self::maintenance::{credential_file, read_topology};
 pub use self::sync::{MemberState, MemberStatus};
+pub use self::term::term_file;
 use crate::conf::Conf;
 use crate::dir::{
     BusDir, FileError, certificate, create_dir, read_json, read_required, write_private,
@@ -44,9 +48,14 @@ const MEMBER_FILE: &str = "member.json";
 pub struct Cluster {
     dir: BusDir,
     members: Vec<ClusterMember>,
+    credential: Option<PathBuf>,
 }
 
 impl Cluster {
+    fn new(dir: &BusDir, members: Vec<ClusterMember>) -> Self {
+        Self { dir: dir.clone(), members, credential: None }
+    }
+
     /// Records the members of `bus`, and creates any missing certificates and member directories.
     /// Returns `None` for a single server. The composed file and its certificate must exist.
     ///
@@ -66,7 +75,7 @@ impl Cluster {
         }
         activate_first_certificate(dir)?;
         let is_new = certificates::create_authorities(dir)?;
-        let cluster = Self { dir: dir.clone(), members: bus.servers.clone() };
+        let cluster = Self::new(dir, bus.servers.clone());
         for member in &cluster.members {
             let member_dir = cluster.member_dir(member);
             if is_new || read_member(&member_dir)?.as_ref() != Some(member) {
@@ -96,13 +105,13 @@ impl Cluster {
             )));
         }
         let members = members.filter(|members| !members.is_empty());
-        Ok(members.map(|members| Self { dir: dir.clone(), members }))
+        Ok(members.map(|members| Self::new(dir, members)))
     }
 
     /// Returns whether `bus` is a cluster whose members all have a matching directory in `dir`.
     #[must_use]
     pub fn has_member_dirs(bus: &Bus, dir: &BusDir) -> bool {
-        let cluster = Self { dir: dir.clone(), members: bus.servers.clone() };
+        let cluster = Self::new(dir, bus.servers.clone());
         let matches = |member| {
             read_member(&cluster.member_dir(member))
                 .is_ok_and(|found| found.as_ref() == Some(member))

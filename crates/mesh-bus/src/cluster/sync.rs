@@ -13,9 +13,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::Cluster;
+use super::admin::AdminStatus;
 use super::files::MemberFile;
+use super::term::{self, Term};
 use crate::digest::Digest;
-use crate::dir::{Outcome, ReloadReport};
+use crate::dir::{FileError, Outcome, ReloadReport};
 use crate::http::BoxError;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,6 +38,8 @@ pub enum MemberState {
     Failed,
     /// The admin endpoint did not respond. The server may still be running.
     Unreachable,
+    /// The member follows a controller that was restored from a backup, and refuses this one.
+    Superseded,
 }
 
 /// One member's result of [`Cluster::sync`] or [`Cluster::status`].
@@ -46,8 +50,7 @@ pub struct MemberStatus {
     pub name: InstanceName,
     /// Unless this is `Confirmed`, the member may still admit revoked users.
     pub state: MemberState,
-    /// Why the member needs a restart, has failed or is unreachable. It may contain unescaped
-    /// remote text.
+    /// Why the member is neither confirmed nor pending. It may contain unescaped remote text.
     pub error: Option<String>,
     /// Why the local directory `members/<name>` could not be updated.
     pub warning: Option<String>,
@@ -75,6 +78,10 @@ impl MemberStatus {
         Self { name: member.name.clone(), state, error, warning: None, report: None }
     }
 
+    fn failed(member: &ClusterMember, error: &FileError) -> Self {
+        Self::new(member, MemberState::Failed, Some(error.to_string()))
+    }
+
     fn unreachable(member: &ClusterMember, error: &BoxError) -> Self {
         Self::new(member, MemberState::Unreachable, Some(format!("{}: {error}", member.admin)))
     }
@@ -88,6 +95,7 @@ impl fmt::Display for MemberStatus {
             MemberState::NeedsRestart => "needs a restart",
             MemberState::Failed => "cannot load the configuration",
             MemberState::Unreachable => "is unreachable",
+            MemberState::Superseded => "follows another controller",
         };
         write!(f, "member {} {state}", self.name)?;
         self.error.iter().chain(&self.warning).try_for_each(|it| write!(f, " ({})", Printable(it)))
@@ -97,6 +105,7 @@ impl fmt::Display for MemberStatus {
 /// A member's file that differs from the operator's.
 struct Update {
     file: MemberFile,
+    term: Term,
     expected: Option<Digest>,
     bytes: Vec<u8>,
 }
@@ -141,9 +150,12 @@ impl Cluster {
         timeout: Duration,
     ) -> MemberStatus {
         loop {
+            if let Err(error) = self.claim_term().await {
+                return MemberStatus::failed(member, &error);
+            }
             let (status, updates) = self.compare(member).await;
-            for Update { file, expected, bytes } in updates {
-                if let Err(error) = self.client(member).replace(file, expected, bytes).await {
+            for Update { file, term, expected, bytes } in updates {
+                if let Err(error) = self.client(member).replace(file, term, expected, bytes).await {
                     return MemberStatus::unreachable(member, &error);
                 }
             }
@@ -157,21 +169,33 @@ impl Cluster {
     /// Reads the member's digests and then the operator's files. See [`files`](super::files) for
     /// why the order matters.
     async fn compare(&self, member: &ClusterMember) -> (MemberStatus, Vec<Update>) {
-        let remote = match self.client(member).status().await {
-            Ok(remote) => remote,
-            Err(error) => return (MemberStatus::unreachable(member, &error), Vec::new()),
+        match self.client(member).status().await {
+            Ok(remote) => self
+                .compare_with(member, remote)
+                .unwrap_or_else(|error| (MemberStatus::failed(member, &error), Vec::new())),
+            Err(error) => (MemberStatus::unreachable(member, &error), Vec::new()),
+        }
+    }
+
+    fn compare_with(
+        &self,
+        member: &ClusterMember,
+        remote: AdminStatus,
+    ) -> Result<(MemberStatus, Vec<Update>), FileError> {
+        let Some(term) = term::read(&self.dir)? else {
+            return Ok((MemberStatus::new(member, MemberState::Pending, None), Vec::new()));
         };
+        if let Some(later) = remote.term.filter(|remote| *remote > term) {
+            let detail = Some(format!("restored from a backup at {later}"));
+            return Ok((MemberStatus::new(member, MemberState::Superseded, detail), Vec::new()));
+        }
         let mut updates = Vec::new();
-        for (file, expected) in
-            [(MemberFile::Certificate, remote.certificate), (MemberFile::Config, remote.config)]
-        {
-            match self.content(member, file) {
-                Ok(bytes) if expected == Some(Digest::compute(&bytes)) => {}
-                Ok(bytes) => updates.push(Update { file, expected, bytes }),
-                Err(error) => {
-                    let error = Some(error.to_string());
-                    return (MemberStatus::new(member, MemberState::Failed, error), Vec::new());
-                }
+        for file in MemberFile::ALL {
+            let expected = remote.digest(file);
+            if let Some(bytes) = self.content(member, file)?
+                && expected != Some(Digest::compute(&bytes))
+            {
+                updates.push(Update { file, term, expected, bytes });
             }
         }
         let current = remote.report.as_ref().filter(|report| {
@@ -184,6 +208,7 @@ impl Cluster {
             Some((Outcome::NeedsRestart, error)) => (MemberState::NeedsRestart, error.clone()),
             Some((_, error)) => (MemberState::Failed, error.clone()),
         };
-        (MemberStatus { report: remote.report, ..MemberStatus::new(member, state, error) }, updates)
+        let status = MemberStatus::new(member, state, error);
+        Ok((MemberStatus { report: remote.report, ..status }, updates))
     }
 }

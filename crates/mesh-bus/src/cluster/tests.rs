@@ -4,7 +4,7 @@ use mesh_core::manifest::MeshFile;
 use mesh_core::time::Timestamp;
 use tokio::time::Duration;
 
-use super::MemberState::{Confirmed, Failed, NeedsRestart, Pending, Unreachable};
+use super::MemberState::{Confirmed, Failed, NeedsRestart, Pending, Superseded, Unreachable};
 use super::files::MemberFile::{Certificate, Config};
 use super::*;
 use crate::dir::{Outcome, ReloadReport};
@@ -26,7 +26,9 @@ async fn start(root: &Path) -> (Cluster, BusDir) {
     fs::rename(dir.path().join("members/a"), remote.path()).unwrap();
     let member = read_member(&remote).unwrap().unwrap();
     tokio::spawn(AdminListener::new(listener, &remote, &member).unwrap().serve());
-    (Cluster::open(&dir).unwrap().unwrap(), remote)
+    let cluster = Cluster::open(&dir).unwrap().unwrap();
+    cluster.sync(Duration::ZERO).await;
+    (cluster, remote)
 }
 
 #[tokio::test]
@@ -67,6 +69,29 @@ async fn slow_writer_cannot_restore_an_earlier_file() {
     shared.set_modified(std::time::UNIX_EPOCH).unwrap();
     cluster.sync(Duration::ZERO).await;
     let current = remote.read().unwrap();
-    client.replace(Config, stale, b"stale".into()).await.unwrap();
+    let term = term::read(&cluster.dir).unwrap().unwrap();
+    client.replace(Config, term, stale, b"stale".into()).await.unwrap();
     assert_eq!(remote.read().unwrap(), current);
+}
+
+#[tokio::test]
+async fn member_refuses_the_term_that_a_restored_controller_has_superseded() {
+    let root = tempfile::tempdir().unwrap();
+    let (cluster, remote) = start(root.path()).await;
+    // The old controller's clock was ahead of the new one's.
+    let old = Timestamp::MAX.saturating_sub(Duration::from_secs(1));
+    write_json(&term_file(&cluster.dir), &old).unwrap();
+    cluster.sync(Duration::ZERO).await;
+
+    fs::remove_file(term_file(&cluster.dir)).unwrap();
+    cluster.dir.write("restored").unwrap();
+    cluster.sync(Duration::ZERO).await;
+
+    write_json(&term_file(&cluster.dir), &old).unwrap();
+    cluster.dir.write("user: revoked").unwrap();
+    assert_eq!(cluster.sync(Duration::ZERO).await[0].state, Superseded);
+    // The member itself refuses, for example a write that was already under way.
+    let client = cluster.client(&cluster.members[0]);
+    client.replace(Config, old, Config.digest(&remote).unwrap(), "stale".into()).await.unwrap();
+    assert!(remote.read().unwrap().unwrap().ends_with(b"restored"));
 }

@@ -294,13 +294,12 @@ fn jetstream_accounts(root: &Map) -> BTreeSet<&str> {
 
 /// Describes the changes that a reload would reject, or that would stop streams.
 pub(super) fn changes_needing_restart(old: &Map, new: &Map) -> Vec<String> {
-    const FIXED: [&str; 12] = [
+    const FIXED: [&str; 11] = [
         "server_name",
         "name",
         "listen",
         "http",
         "system_account",
-        "cluster",
         "gateway",
         "leafnodes",
         "leafnode",
@@ -327,13 +326,16 @@ pub(super) fn changes_needing_restart(old: &Map, new: &Map) -> Vec<String> {
     };
     let mut changes: Vec<String> =
         FIXED.iter().filter_map(|key| change("", key, old, new)).collect();
-    if let Some((old, new)) = block(old, "jetstream").zip(block(new, "jetstream")) {
-        let keys: BTreeSet<String> =
-            old.iter().chain(new.iter()).map(|(key, _)| key.to_ascii_lowercase()).collect();
-        let keys = keys.iter().filter(|key| !RELOADABLE_LIMITS.contains(&key.as_str()));
-        changes.extend(keys.filter_map(|key| change("jetstream.", key, old, new)));
-    } else {
-        changes.extend(change("", "jetstream", old, new));
+    for (name, reloadable) in [("jetstream", &RELOADABLE_LIMITS[..]), ("cluster", &["routes"][..])]
+    {
+        if let Some((old, new)) = block(old, name).zip(block(new, name)) {
+            let keys: BTreeSet<String> =
+                old.iter().chain(new.iter()).map(|(key, _)| key.to_ascii_lowercase()).collect();
+            let keys = keys.iter().filter(|key| !reloadable.contains(&key.as_str()));
+            changes.extend(keys.filter_map(|key| change(&format!("{name}."), key, old, new)));
+        } else {
+            changes.extend(change("", name, old, new));
+        }
     }
     let (before, after) = (jetstream_accounts(old), jetstream_accounts(new));
     changes.extend(

@@ -183,6 +183,9 @@ impl fmt::Display for Output<'_> {
                 (GOOD, "applied", "existing queues keep their arguments; --json lists them")
             }
             Outcome::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
+            Outcome::AwaitingMembers => {
+                (WARNING, "saved", "`mesh up` continues when the three members are running")
+            }
             Outcome::NeedsRestart => (
                 WARNING,
                 "saved",

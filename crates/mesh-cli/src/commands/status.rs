@@ -249,6 +249,7 @@ fn member_row(member: &Member, replication: Option<&Replication>) -> [String; 6]
         MemberState::NeedsRestart => "needs restart",
         MemberState::Failed => "failed",
         MemberState::Unreachable => "unreachable",
+        MemberState::Superseded => "other controller",
     };
     [
         name.to_owned(),

@@ -1,17 +1,16 @@
 //! The members of a three-server bus.
 
-use std::convert::Infallible;
 use std::future;
 use std::time::Duration;
 
-use mesh_bus::cluster::{Cluster, MemberStatus};
+use mesh_bus::cluster::{Cluster, MemberState, MemberStatus};
 use tokio::time::sleep;
 
 use super::activation::Activation;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::{Event, MemberDir};
-use crate::project::Project;
+use crate::project::{BrokerKind, Project};
 
 /// The pause between two synchronisations in a long-running task.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,33 +23,79 @@ pub(crate) fn open(deployment: &Deployment) -> Result<Option<Cluster>> {
         return Ok(None);
     }
     let dir = deployment.project.bus_dir();
-    Cluster::open(&dir)?.map(Some).ok_or_else(|| {
+    recorded(&deployment.project)?.map(Some).ok_or_else(|| {
         let hint = "run `mesh up` on this machine first, or restore the directory from a backup";
         Error::new(ErrorKind::Storage, "is not the bus directory of a cluster", hint).at(dir.path())
     })
 }
 
-/// Sends the members their files, and waits for up to `timeout` until they have loaded them.
-pub(crate) async fn sync(cluster: &Cluster, timeout: Duration) -> Activation {
-    let mut members = cluster.sync(timeout).await;
-    members.retain(|member| !member.is_confirmed());
-    if members.is_empty() { Activation::Live } else { Activation::Unconfirmed(members) }
+/// Returns the cluster that the bus directory records, without reading the mesh files.
+pub(crate) fn recorded(project: &Project) -> Result<Option<Cluster>> {
+    let credential = project.controller_credential(BrokerKind::Nats);
+    Ok(Cluster::open(&project.bus_dir())?.map(|cluster| cluster.with_credential(credential)))
 }
 
-/// Waits until `needed` members run with the current configuration. If they do not at once, tells
-/// the operator how to start them.
-pub(crate) async fn wait_for_members(project: &Project, cluster: &Cluster, needed: usize) {
+/// Sends the members their files, and waits for up to `timeout` until they have loaded them.
+pub(crate) async fn sync(cluster: &Cluster, timeout: Duration) -> Result<Activation> {
+    let mut members = cluster.sync(timeout).await;
+    refuse_if_superseded(&members)?;
+    members.retain(|member| !member.is_confirmed());
+    Ok(if members.is_empty() { Activation::Live } else { Activation::Unconfirmed(members) })
+}
+
+/// The next step for a controller that members refuse.
+pub(crate) const SUPERSEDED_HINT: &str = "use that controller's machine; to move control back here, \
+    run `mesh controller backup` there and restore it here";
+
+fn refuse_if_superseded(members: &[MemberStatus]) -> Result<()> {
+    match members.iter().find(|member| member.state == MemberState::Superseded) {
+        Some(member) => {
+            let message = format!("this controller has been superseded: {member}");
+            Err(Error::refused(message, SUPERSEDED_HINT))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Checks, before `apply` changes anything, that the members will accept the `new` files.
+pub(crate) async fn check_members(new: &Deployment) -> Result<()> {
+    // `apply` recreates a lost list of members.
+    let Ok(Some(cluster)) = recorded(&new.project) else { return Ok(()) };
+    let statuses = cluster.status().await;
+    refuse_if_superseded(&statuses)?;
+    for (member, status) in cluster.members().iter().zip(statuses) {
+        // It would stay in the cluster, but no revocation would reach it.
+        if status.state != MemberState::Unreachable && !new.bus().servers.contains(member) {
+            let message = format!("member {} is still running at {}", member.name, member.admin);
+            return Err(Error::refused(message, "stop it for good, then run this command again"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the directories of the members, for the operator to copy.
+pub(crate) fn member_dirs(cluster: &Cluster) -> Vec<MemberDir> {
     let dirs = cluster.members().iter().map(|member| MemberDir {
         name: member.name.clone(),
         host: member.route.host.to_string(),
         dir: cluster.member_dir(member).path().to_owned(),
     });
-    let mut instructions = Some(Event::WaitingForMembers { needed, members: dirs.collect() });
+    dirs.collect()
+}
+
+/// Waits until `needed` members run with the current configuration. If they do not at once, tells
+/// the operator how to start them.
+pub(crate) async fn wait_for_members(
+    project: &Project,
+    cluster: &Cluster,
+    needed: usize,
+) -> Result<()> {
+    let mut instructions = Some(Event::WaitingForMembers { needed, members: member_dirs(cluster) });
     let mut members = Vec::new();
     loop {
-        sync_and_log(cluster, &mut members).await;
+        sync_and_log(cluster, &mut members).await?;
         if members.iter().filter(|member| member.is_confirmed()).count() >= needed {
-            return;
+            return Ok(());
         }
         if let Some(event) = instructions.take() {
             project.emit(event);
@@ -59,9 +104,22 @@ pub(crate) async fn wait_for_members(project: &Project, cluster: &Cluster, neede
     }
 }
 
+/// Waits until two members accept this controller. One of them would know of a later one.
+pub(crate) async fn wait_for_acceptance(cluster: &Cluster) -> Result<()> {
+    let mut members = Vec::new();
+    loop {
+        sync_and_log(cluster, &mut members).await?;
+        if members.iter().filter(|member| member.state != MemberState::Unreachable).count() >= 2 {
+            return Ok(());
+        }
+        sleep(SYNC_INTERVAL).await;
+    }
+}
+
 /// Synchronises the members once, and logs those that differ from the `previous` result.
-async fn sync_and_log(cluster: &Cluster, previous: &mut Vec<MemberStatus>) {
+async fn sync_and_log(cluster: &Cluster, previous: &mut Vec<MemberStatus>) -> Result<()> {
     let members = cluster.sync(SYNC_TIMEOUT).await;
+    refuse_if_superseded(&members)?;
     for (index, member) in members.iter().enumerate() {
         match previous.get(index) {
             Some(old) if (old.state, &old.warning) == (member.state, &member.warning) => {}
@@ -70,14 +128,32 @@ async fn sync_and_log(cluster: &Cluster, previous: &mut Vec<MemberStatus>) {
         }
     }
     *previous = members;
+    Ok(())
 }
 
-/// Keeps the members up to date, including one that was down during a change.
-pub(crate) async fn keep_synchronised(cluster: Option<Cluster>) -> Infallible {
-    let Some(cluster) = cluster else { return future::pending().await };
+/// Keeps the members up to date, including one that was down during a change. Returns only when
+/// this controller has been superseded.
+pub(crate) async fn keep_synchronised(project: &Project, cluster: Option<Cluster>) -> Error {
+    let Some(mut cluster) = cluster else { return future::pending().await };
     let mut members = Vec::new();
     loop {
-        sync_and_log(&cluster, &mut members).await;
+        // `apply` may have moved a member.
+        cluster = recorded(project).ok().flatten().unwrap_or(cluster);
+        if let Err(error) = sync_and_log(&cluster, &mut members).await {
+            return error;
+        }
         sleep(SYNC_INTERVAL).await;
+    }
+}
+
+/// Returns when this controller has been superseded, which never happens on a single server.
+pub(crate) async fn until_superseded(project: &Project) -> Error {
+    loop {
+        sleep(SYNC_INTERVAL * 2).await;
+        if let Ok(Some(cluster)) = recorded(project)
+            && let Err(error) = refuse_if_superseded(&cluster.status().await)
+        {
+            return error;
+        }
     }
 }

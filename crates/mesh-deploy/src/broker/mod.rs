@@ -11,6 +11,7 @@ pub(crate) mod adopted;
 pub(crate) mod amqp;
 pub(crate) mod cluster;
 pub(crate) mod config;
+pub(crate) mod growth;
 pub(crate) mod own;
 pub(crate) mod queues;
 

@@ -48,7 +48,9 @@ pub(crate) fn write(
     dir.write(&text)?;
     // A supervisor starts with the fallback if the new file is invalid. It must have no old secret.
     dir.remove_from_fallback(&store.inactive().chain(changed).cloned().collect())?;
-    Cluster::create(deployment.bus(), &dir)?;
+    if let Some(cluster) = Cluster::create(deployment.bus(), &dir)? {
+        cluster.set_topology(deployment.files.composition().topology())?;
+    }
     Ok(Digest::compute(text))
 }
 
@@ -87,8 +89,8 @@ pub(crate) async fn remove_users(
 async fn wait_for_reload(project: &Project, file: Option<Digest>) -> Result<Activation> {
     let dir = project.bus_dir();
     let timeout = project.timeout;
-    if let Some(cluster) = Cluster::open(&dir)? {
-        return Ok(cluster::sync(&cluster, timeout).await);
+    if let Some(cluster) = cluster::recorded(project)? {
+        return cluster::sync(&cluster, timeout).await;
     }
     let Some(file) = file else { return Ok(Activation::NoServer) };
 

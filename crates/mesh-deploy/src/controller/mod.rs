@@ -34,6 +34,7 @@ impl Project {
     ///
     /// # Errors
     /// Fails if the mesh has never been applied, another controller is running, or a login is refused.
+    /// On a cluster, it also fails as soon as a restored backup has superseded this controller.
     pub async fn run_controller(
         &self,
         set_ready: impl Fn(bool) + Send + Sync,
@@ -41,6 +42,10 @@ impl Project {
         let deployment = self.applied_deployment()?;
         let _lock = lock_process(&self.controller_dir(), "a controller")?;
         let cluster = cluster::open(&deployment)?;
+        if let Some(cluster) = &cluster {
+            // A superseded controller would send the nodes outdated declarations.
+            cluster::wait_for_acceptance(cluster).await?;
+        }
         let run = async {
             if !deployment.has_nats() {
                 let amqp = link(&deployment, BrokerKind::Amqp).await?;
@@ -61,7 +66,7 @@ impl Project {
         tokio::select! {
             result = Box::pin(run) => result,
             // Independent of the broker connection, which may need the members to be updated.
-            never = cluster::keep_synchronised(cluster) => Ok(never),
+            error = cluster::keep_synchronised(self, cluster) => Err(error),
         }
     }
 }

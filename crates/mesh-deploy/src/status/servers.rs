@@ -13,6 +13,7 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::broker::activation::Activation;
+use crate::broker::cluster::SUPERSEDED_HINT;
 use crate::deployment::Deployment;
 use crate::error::Result;
 
@@ -177,6 +178,9 @@ impl Member {
             MemberState::NeedsRestart => Activation::RESTART_HINT,
             MemberState::Failed => "fix the mesh files and run `mesh apply`, or restart the member",
             MemberState::Unreachable => "check that `mesh bus run` is running on its machine",
+            MemberState::Superseded => {
+                return Some(Alarm::new(self.status.to_string(), SUPERSEDED_HINT));
+            }
         };
         Some(Alarm::new(format!("{}; it may admit revoked users", self.status), hint))
     }

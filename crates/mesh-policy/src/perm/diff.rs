@@ -350,8 +350,10 @@ fn assess(field: &str, old: &Bus, new: &Bus) -> (bool, Option<&'static str>) {
         "listen" if exposes(old.listen.ip(), new.listen.ip()) => {
             (true, Some("more hosts may reach the server"))
         }
+        // On a cluster, these only follow `servers`.
+        "listen" | "monitor" if !new.servers.is_empty() => (false, None),
         "listen" => (false, Some("needs a restart, and existing credentials have the old address")),
-        "servers" => (false, Some("stored messages cannot be moved to other servers")),
+        "servers" => (false, Some("a drained server can grow to three, and one member can move")),
         "monitor" => (false, Some("needs a restart")),
         "tls.cert" | "tls.key" => {
             (false, Some("clients that pin only the old certificate cannot connect"))

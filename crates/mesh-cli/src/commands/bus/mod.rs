@@ -10,7 +10,7 @@ use mesh_core::text::Printable;
 use mesh_deploy::{CertificateReport, CertificateStep, IssuedFile};
 use serde::Serialize;
 
-use crate::args::MeshArgs;
+use crate::args::{MeshArgs, TimeoutArgs};
 use crate::runtime::block_on;
 use crate::shell::style::{HINT, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
@@ -45,6 +45,8 @@ enum Command {
         step: Step,
         #[command(flatten)]
         mesh: MeshArgs,
+        #[command(flatten)]
+        wait: TimeoutArgs,
     },
     Run(run::Run),
 }
@@ -57,7 +59,7 @@ enum Step {
         #[arg(long)]
         generate: bool,
     },
-    /// Make the server present the staged certificate.
+    /// Make the server present the staged certificate, once every enrolled node has received it.
     Switch,
     /// Remove the old fingerprint from the issued credentials.
     Finish,
@@ -72,7 +74,7 @@ pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
             let issued = block_on(mesh.project(shell)?.export(file))?;
             shell.print(&Exported { file, issued })?;
         }
-        Command::Certificate { step, mesh } => {
+        Command::Certificate { step, mesh, wait } => {
             let step = match step {
                 Step::Stage { generate: false } => CertificateStep::Stage,
                 Step::Stage { generate: true } => CertificateStep::StageGenerated,
@@ -80,7 +82,8 @@ pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
                 Step::Finish => CertificateStep::Finish,
                 Step::Rollback => CertificateStep::Rollback,
             };
-            let report = block_on(mesh.project(shell)?.rotate_certificate(step))?;
+            let project = mesh.project(shell)?.with_timeout(wait.timeout);
+            let report = block_on(project.rotate_certificate(step))?;
             shell.print(&Rotation(report))?;
         }
     }

@@ -14,6 +14,7 @@ use mesh_transport_util::SystemClock;
 use serde::Serialize;
 use tokio::sync::mpsc;
 
+use crate::log;
 use crate::shell::signals::ServerSignals;
 use crate::shell::style::{ERROR, FAINT, GOOD, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
@@ -38,7 +39,8 @@ Exit codes:
 ///
 /// This command watches nats-server.conf, which `mesh apply` writes. A change that is
 /// invalid or needs a restart is reported and not applied. The server is never restarted.
-/// Unlike `mesh up`, this needs neither the mesh files nor any credential.
+/// Unlike `mesh up`, this needs only the directory. A cluster's member also trims the events and
+/// stores dead letters, so that both continue without the controller.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct Run {
@@ -64,8 +66,9 @@ pub(super) async fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> 
             "use a value such as 1s",
         ));
     }
-    let mut settings =
-        mesh_deploy::server::settings(BusDir::new(&args.dir), args.server.as_deref())?;
+    log::enable_warnings_by_default();
+    let dir = BusDir::new(&args.dir);
+    let mut settings = mesh_deploy::server::settings(dir.clone(), args.server.as_deref())?;
     settings.interval = args.interval;
     settings.lame_duck = args.lame_duck;
     let mut printer = Shell::new(shell.options());
@@ -91,7 +94,10 @@ pub(super) async fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> 
         started => started.map_err(mesh_deploy::Error::from)?,
     };
     let (commands, receiver) = mpsc::channel(8);
-    let shutdown = signals.forward(&commands, supervisor.run(receiver)).await;
+    let shutdown = tokio::select! {
+        shutdown = signals.forward(&commands, supervisor.run(receiver)) => shutdown,
+        never = Box::pin(mesh_deploy::server::maintain(&dir)) => match never {},
+    };
     let Shutdown { status, requested, killed, .. } = shutdown;
     shell.print(&Output::Exited { status: status.to_string(), requested, killed })?;
     Ok(signals.exit(Some(shutdown)))

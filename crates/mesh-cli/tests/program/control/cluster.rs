@@ -8,20 +8,26 @@ use super::*;
 const GUIDE: &str = include_str!("../../../../../docs/cluster.md");
 
 /// Returns the guide with free ports and faster reloads.
-fn guide_with(ports: &[Port; 12]) -> String {
+fn guide_with(ports: &[Port; 13]) -> String {
     let originals = [42, 62, 72, 82].into_iter().flat_map(|kind| (1..=3).map(move |n| (kind, n)));
     let guide = GUIDE.replace("bus run --dir", "bus run --interval 50ms --dir");
-    originals.zip(ports).fold(guide, |guide, ((kind, member), port)| {
-        guide.replace(&format!("\"127.0.0.1:{kind}0{member}\""), &format!("\"{}\"", port.address()))
+    let moved_route = (62, 4);
+    originals.chain([moved_route]).zip(ports).fold(guide, |guide, ((kind, member), port)| {
+        let original = format!("127.0.0.1:{kind}0{member}");
+        // Without its delimiter, an original could match the start of a free port.
+        ['"', '/'].into_iter().fold(guide, |guide, end| {
+            guide.replace(&format!("{original}{end}"), &format!("{}{end}", port.address()))
+        })
     })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn guide_works_as_written() {
-    let (project, ports) = (Project::empty(), [(); 12].map(|()| Port::reserve().unwrap()));
+    let (project, ports) = (Project::empty(), [(); 13].map(|()| Port::reserve().unwrap()));
     let guide = guide_with(&ports);
-    let [_, start, revoke, restart, replace, _, _] = guide.split("\n## ").collect::<Vec<_>>()[..]
+    let [_, start, revoke, restart, replace, _, _, _] =
+        guide.split("\n## ").collect::<Vec<_>>()[..]
     else {
         panic!("the guide has other sections");
     };
@@ -54,7 +60,7 @@ async fn guide_works_as_written() {
 
 #[test]
 fn revocation_fails_until_a_lost_member_list_is_recreated() {
-    let (project, ports) = (Project::new(""), [(); 12].map(|()| Port::reserve().unwrap()));
+    let (project, ports) = (Project::new(""), [(); 13].map(|()| Port::reserve().unwrap()));
     let guide = guide_with(&ports);
     let mesh = guide.split("```").find_map(|block| block.strip_prefix("toml mesh.toml"));
     project.write("mesh.toml", mesh.unwrap());

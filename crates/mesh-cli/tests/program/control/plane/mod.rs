@@ -1,6 +1,7 @@
 //! The control plane end to end, with real brokers, hosts and modules.
 
 mod both_brokers;
+mod cluster;
 mod cutover;
 mod enrolment;
 mod fixture;
