@@ -396,8 +396,19 @@ pub async fn status(
     controller: &Connection,
     ignore_dead_letters_before: Option<Timestamp>,
 ) -> Result<Status, Error> {
-    let topology = topology(controller).await?;
-    let genesis = Genesis::new(&topology);
+    status_of(controller, &topology(controller).await?, ignore_dead_letters_before).await
+}
+
+/// Like [`status`], for a caller that has already read the [`topology`].
+///
+/// # Errors
+/// Fails if a request fails.
+pub async fn status_of(
+    controller: &Connection,
+    topology: &Topology,
+    ignore_dead_letters_before: Option<Timestamp>,
+) -> Result<Status, Error> {
+    let genesis = Genesis::new(topology);
     let mut status = Status::inspect(&genesis, controller, ignore_dead_letters_before).await?;
 
     // The settings and the other streams are the concern of the broker's operator.

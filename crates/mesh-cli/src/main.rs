@@ -5,6 +5,7 @@ mod cli;
 #[cfg(unix)]
 mod client;
 mod commands;
+mod console;
 mod gateway_config;
 mod log;
 mod runtime;

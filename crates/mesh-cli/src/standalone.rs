@@ -79,6 +79,21 @@ impl BusArgs {
             None => self.mesh.project(shell).map(Bus::Managed),
         }
     }
+
+    /// Returns the option that selects `bus` in any directory, quoted for a POSIX shell.
+    pub(crate) fn to_shell_words(&self, bus: &Bus) -> String {
+        let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+        match (bus, &self.url.url) {
+            (Bus::Managed(project), _) => {
+                let file = project.mesh_file();
+                let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+                format!("--mesh {}", quote(&file.to_string_lossy()))
+            }
+            // A URL with a login must not be shown.
+            (_, Some(url)) if !url.contains(['@', '?']) => format!("--url {}", quote(url)),
+            _ => r#"--url "$MESH_URL""#.to_owned(),
+        }
+    }
 }
 
 pub(crate) struct Standalone(Endpoint);

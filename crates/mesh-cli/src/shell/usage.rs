@@ -27,7 +27,7 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
 }
 
 /// The commands whose `--url` accepts a login, and never prints it.
-const URL_COMMANDS: [&str; 5] = ["consumer", "dlq", "event", "status", "tool"];
+const URL_COMMANDS: [&str; 6] = ["console", "consumer", "dlq", "event", "status", "tool"];
 
 /// Reports any other argument that is a URL with a login. The password would otherwise appear in
 /// error messages, logs or file names.

@@ -12,6 +12,8 @@ mod conformance;
 #[cfg(unix)]
 mod conformance_brokers;
 #[cfg(unix)]
+mod console;
+#[cfg(unix)]
 mod control;
 #[cfg(unix)]
 mod cutover;

@@ -49,9 +49,9 @@ fn sort_key(link: &Link) -> (usize, LinkKind, &str) {
     (link.provider.unwrap_or(usize::MAX), link.kind, &link.name)
 }
 
-struct GraphBuilder<'m> {
+pub(super) struct GraphBuilder<'m> {
     groups: Vec<Group>,
-    rows: Vec<Row>,
+    pub(super) rows: Vec<Row>,
     modules: HashMap<&'m ModuleName, usize>,
     /// The row of each person and the tools that the person may call.
     callers: Vec<(usize, &'m [ToolRef])>,
@@ -59,7 +59,7 @@ struct GraphBuilder<'m> {
 }
 
 impl<'m> GraphBuilder<'m> {
-    fn new(mesh: &'m Mesh) -> Self {
+    pub(super) fn new(mesh: &'m Mesh) -> Self {
         // Single-node groups come first, then multi-node groups, then unassigned modules.
         let mut modules_by_group: BTreeMap<(bool, usize, Vec<&NodeName>), Vec<&ModuleName>> =
             BTreeMap::new();
@@ -109,7 +109,7 @@ impl<'m> GraphBuilder<'m> {
         self.rows.push(Row { name, group: self.groups.len() - 1, note });
     }
 
-    fn events(&mut self, mesh: &'m Mesh) -> Vec<Link> {
+    pub(super) fn events(&mut self, mesh: &'m Mesh) -> Vec<Link> {
         // Exact patterns are looked up by event name. Wildcard patterns are matched against every
         // event.
         let (mut exact, mut wildcards) = (HashMap::<String, Vec<usize>>::new(), Vec::new());
@@ -119,7 +119,7 @@ impl<'m> GraphBuilder<'m> {
             for pattern in &module.manifest.consumes {
                 let text = pattern.to_string();
                 consumers_by_pattern.entry(text.clone()).or_default().push(row);
-                if text.contains(['*', '>']) {
+                if text.contains(['*', '>', '#']) {
                     wildcards.push((pattern, row));
                 } else {
                     exact.entry(text).or_default().push(row);
@@ -151,7 +151,7 @@ impl<'m> GraphBuilder<'m> {
         links
     }
 
-    fn tools(&mut self, mesh: &'m Mesh) -> Vec<Link> {
+    pub(super) fn tools(&mut self, mesh: &'m Mesh) -> Vec<Link> {
         let mut callers: BTreeMap<&ToolRef, Vec<usize>> = BTreeMap::new();
         for module in mesh.modules() {
             let row = self.modules[&module.manifest.name];
