@@ -1,11 +1,11 @@
-//! `mesh graph`: renders a mesh as SVG, Mermaid or Graphviz DOT.
+//! `mesh graph`: renders a mesh as SVG, Mermaid, Graphviz DOT or AsyncAPI.
 
 use std::fs;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use mesh_deploy::MeshFiles;
-use mesh_policy::graph::Graph;
+use mesh_policy::graph::{Graph, to_asyncapi};
 
 use crate::args::MeshArgs;
 use crate::shell::{Exit, Failure, Shell, input};
@@ -46,6 +46,8 @@ enum Format {
     Mermaid,
     /// A Graphviz graph
     Dot,
+    /// An AsyncAPI 3 document in JSON, with the schemas of the manifests
+    Asyncapi,
 }
 
 pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -57,6 +59,7 @@ pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> 
         Format::Svg => graph.to_svg(),
         Format::Mermaid => graph.to_mermaid(),
         Format::Dot => graph.to_dot(),
+        Format::Asyncapi => to_asyncapi(loaded.composition(), &title),
     };
     match &args.out {
         None => drop(shell.print_raw(text.as_bytes())?),

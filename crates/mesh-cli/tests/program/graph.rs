@@ -71,3 +71,37 @@ fn invalid_module_is_reported_and_omitted() {
     assert!(graph.contains(">ledger.entry.posted"), "{graph}");
     assert!(stderr.contains("modules/mail.toml:3"), "{stderr}");
 }
+
+#[cfg(unix)]
+#[test]
+#[ignore = "full tier"]
+fn full_tier_official_parser_accepts_asyncapi() {
+    use crate::sdks::{npm, run};
+
+    let dir = TestDir::new("graph-asyncapi");
+    let tools = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/tools/asyncapi");
+    for name in ["package.json", "package-lock.json", "check.cjs"] {
+        dir.write(name, fs::read(format!("{tools}/{name}")).unwrap());
+    }
+    run(npm("ci --ignore-scripts --no-audit --no-fund").current_dir(&dir.0));
+    let parse = |mesh: &str| {
+        dir.write("mesh.toml", mesh);
+        let (code, _, stderr) = dir.run("graph --format asyncapi --out api.json");
+        assert_eq!(code, 0, "{stderr}");
+        run(npm("run --silent check api.json").current_dir(&dir.0))
+    };
+    assert_eq!(parse("nodes = []"), "");
+
+    dir.write("shop.toml", fs::read(format!("{tools}/shop.toml")).unwrap());
+    let audit = "consumes = ['shop.order.#', 'bank.*.>', 'till.#']\ncalls = ['shop.price']";
+    dir.write("audit.toml", format!("name = 'audit'\nversion = '1'\n{audit}"));
+    let parsed = parse(
+        "nodes = [{ name = 'n1' }]
+        people = [{ name = 'audit', tools = ['shop.price', 'shop.absent'] }]
+        assignments = [
+            { module = 'shop', manifest = 'shop.toml', nodes = ['n1'] },
+            { module = 'audit', manifest = 'audit.toml', nodes = ['n1'] },
+        ]",
+    );
+    insta::assert_snapshot!(parsed);
+}

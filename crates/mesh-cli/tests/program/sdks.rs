@@ -90,7 +90,7 @@ fn path_with(directory: &Path) -> OsString {
     env::join_paths([directory.to_owned()].into_iter().chain(env::split_paths(&rest))).unwrap()
 }
 
-fn npm(arguments: &str) -> Command {
+pub(crate) fn npm(arguments: &str) -> Command {
     let mut npm = Command::new("npm");
     npm.args(arguments.split(' ')).env("PATH", path_with(&find_node().unwrap()));
     npm
@@ -98,7 +98,7 @@ fn npm(arguments: &str) -> Command {
 
 /// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
-fn run(command: &mut Command) -> String {
+pub(crate) fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let stdout = text(&output.stdout);
     assert!(output.status.success(), "{command:?}\n{stdout}{}", text(&output.stderr));

@@ -3,7 +3,7 @@
 //!
 //! [`Graph::new`] builds the graph from a [`Composition`](crate::compose::Composition) without
 //! contacting a server. It can be rendered as [SVG](Graph::to_svg), [Mermaid](Graph::to_mermaid) or
-//! [Graphviz](Graph::to_dot).
+//! [Graphviz](Graph::to_dot). [`to_asyncapi`] exports the events and tools with their schemas.
 //!
 //! The SVG is a matrix. Each module or person is a row, and modules are grouped by the nodes that
 //! run them. Each event, tool or provision is a *link*, drawn as one vertical line. The line has a
@@ -33,8 +33,10 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod asyncapi;
 mod build;
 mod dot;
+mod flows;
 mod font;
 mod layout;
 mod mermaid;
@@ -46,5 +48,7 @@ mod svg;
 #[cfg(test)]
 mod tests;
 
+pub use asyncapi::to_asyncapi;
+pub use flows::{Flow, Flows};
 pub use model::Graph;
 pub use picture::{Label, Picture};
