@@ -4,18 +4,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use mesh_core::name::ConsumerName;
-use mesh_core::port::Connection;
 use mesh_core::time::Timestamp;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 
-use super::{Entry, ScanError, Selection, list};
+use super::Entry;
 
 /// Dead letters with the same consumer, event, reason and error.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Group {
-    /// Twelve hexadecimal digits that [select](Selection::group) exactly this group. They are the
+    /// Twelve hexadecimal digits that [select](super::Selection::group) exactly this group. They are the
     /// same on every read and, unlike the error, are safe to paste into a shell.
     pub id: String,
     /// The consumer that failed, unless the dead letters are unreadable.
@@ -68,6 +67,8 @@ pub(super) fn mask_ids(error: &str) -> String {
 }
 
 /// The groups of some dead letters. It holds no bodies and at most [`MAX`](Self::MAX) groups.
+///
+/// Pass it the entries of [`list`](super::list).
 #[derive(Debug, Clone, Default)]
 pub struct Groups {
     by_id: BTreeMap<String, Group>,
@@ -106,15 +107,4 @@ impl Groups {
     pub fn ungrouped(&self) -> u64 {
         self.ungrouped
     }
-}
-
-/// Groups the selected dead letters. To stop early or to keep some bodies, pass the entries of a
-/// [`Cursor`](super::Cursor) to [`Groups::add`] instead.
-///
-/// # Errors
-/// Returns [`ScanError`] if not every dead letter could be read.
-pub async fn group(controller: &Connection, selection: &Selection) -> Result<Groups, ScanError> {
-    let mut groups = Groups::default();
-    list(controller, selection, |entry| _ = groups.add(&entry)).await?;
-    Ok(groups)
 }

@@ -24,7 +24,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
 
 pub use self::cursor::{Cursor, content_id};
-pub use self::group::{Group, Groups, group};
+pub use self::group::{Group, Groups};
 pub use self::preview::{Preview, Sample, preview};
 
 /// A stored dead letter.

@@ -99,7 +99,8 @@ async fn each_group_is_selected_by_its_id() {
     ];
     let controller = start(&Topology::new(), letters).await;
     let all = Selection::default;
-    let groups = group(&controller, &all()).await.unwrap();
+    let mut groups = Groups::default();
+    list(&controller, &all(), |entry| _ = groups.add(&entry)).await.unwrap();
     let mut members = Vec::new();
     for group in groups.largest_first() {
         members.push(ids(&controller, &Selection { group: Some(group.id.clone()), ..all() }).await);
