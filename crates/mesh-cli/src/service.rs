@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::Args;
 use mesh_service::Endpoints;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::log;
@@ -22,6 +23,8 @@ pub(crate) struct ServiceArgs {
 /// The health endpoints of a long-running command. Dropping it closes the listener.
 pub(crate) struct Service {
     ready: Arc<AtomicBool>,
+    #[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has `mesh status`"))]
+    status_metrics: watch::Sender<String>,
     _tasks: JoinSet<()>,
 }
 
@@ -32,16 +35,25 @@ impl Service {
     pub(crate) async fn start(args: &ServiceArgs) -> Result<Self, Failure> {
         log::enable_by_default();
         let ready = Arc::new(AtomicBool::new(false));
+        let status_metrics = watch::Sender::default();
         let mut tasks = JoinSet::new();
         if let Some(address) = args.http {
             let endpoints = Endpoints::bind(&address.to_string()).await.map_err(|error| {
                 let hint = "give --http a free port on an address of this machine";
                 Failure::new(error.to_string(), hint)
             })?;
+            let endpoints = endpoints.with_extra_metrics(status_metrics.subscribe());
             let ready = Arc::clone(&ready);
             tasks.spawn(endpoints.serve(move || ready.load(Ordering::SeqCst)));
         }
-        Ok(Self { ready, _tasks: tasks })
+        Ok(Self { ready, status_metrics, _tasks: tasks })
+    }
+
+    /// Returns a function that replaces the status of the bus in `/metrics`.
+    #[cfg(unix)]
+    pub(crate) fn status_publisher(&self) -> impl Fn(String) + Send + use<> {
+        let sender = self.status_metrics.clone();
+        move |text| drop(sender.send_replace(text))
     }
 
     /// Sets the result of `/readyz`.

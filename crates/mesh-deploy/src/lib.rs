@@ -43,6 +43,8 @@ mod plan;
 #[cfg(unix)]
 mod project;
 #[cfg(unix)]
+mod releases;
+#[cfg(unix)]
 mod rollout;
 #[cfg(unix)]
 pub mod server;
@@ -69,6 +71,6 @@ pub use self::{
     nodes::{Admission, IfEnrolled},
     plan::Plan,
     project::{BrokerKind, Project},
-    status::{Member, Server, Status},
+    status::{Member, Server, Status, export_status},
     up::{Launcher, LocalHost, Ready, Running, Service, UpOptions},
 };

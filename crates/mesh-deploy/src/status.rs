@@ -1,6 +1,9 @@
 //! The health of a mesh, as observed on the broker in use.
 
+mod metrics;
 mod servers;
+
+use std::collections::HashSet;
 
 use mesh_bus::adoption::{ManagedAccounts, check_idle};
 use mesh_bus::genesis::{self, Alarm, ONE_ACCOUNT_WARNING, Report};
@@ -11,6 +14,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName, is_lavinmq};
 use serde::Serialize;
 
+pub use self::metrics::export_status;
 pub use self::servers::{Member, Server};
 use crate::broker::adopted::{Adopted, Progress};
 use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
@@ -75,6 +79,16 @@ impl From<genesis::Status> for Status {
     }
 }
 
+/// How much an inspection checks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// The servers, streams, consumers and nodes.
+    Live,
+    /// Also the accounts, permissions and bindings. This may log in as every user of an adopted
+    /// server, and exports RabbitMQ's definitions, so it must not be repeated every few seconds.
+    Audit,
+}
+
 impl Project {
     /// Inspects the broker that carries the events, and the controller. Dead letters from before
     /// `ignore_dead_letters_before` raise no alarm.
@@ -82,6 +96,19 @@ impl Project {
     /// # Errors
     /// Fails if that broker cannot be inspected. Any alarms about its servers are then sent as notes.
     pub async fn status(&self, ignore_dead_letters_before: Option<Timestamp>) -> Result<Status> {
+        self.inspect(Scope::Audit, ignore_dead_letters_before).await
+    }
+
+    /// Like [`status`](Self::status), but cheap enough to poll: it does not compare the broker's
+    /// accounts, permissions and bindings with the mesh files.
+    ///
+    /// # Errors
+    /// Fails if the broker that carries the events cannot be inspected.
+    pub async fn live_status(&self) -> Result<Status> {
+        self.inspect(Scope::Live, None).await
+    }
+
+    async fn inspect(&self, scope: Scope, ignore_before: Option<Timestamp>) -> Result<Status> {
         let deployment = self.deployment()?;
         let broker = deployment.active_broker()?;
         if !self.default_credentials_dir().exists() {
@@ -91,7 +118,7 @@ impl Project {
         let mut alarms = Vec::new();
         let mut server = None;
         let mut members = Vec::new();
-        if broker == BrokerKind::Amqp {
+        if broker == BrokerKind::Amqp && scope == Scope::Audit {
             alarms = target_alarms(&deployment).await.unwrap_or_default();
         }
         let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
@@ -104,15 +131,17 @@ impl Project {
             }
             _ => {}
         }
-        alarms.extend(rotation_alarms(&deployment)?);
+        if scope == Scope::Audit {
+            alarms.extend(rotation_alarms(&deployment)?);
+        }
         let mut unverified = None;
-        if let Some(server) = Adopted::new(&deployment) {
+        if let Some(server) = Adopted::new(&deployment).filter(|_| scope == Scope::Audit) {
             alarms.extend(adoption_alarm(&server).await);
             // A failure to connect has just become an alarm.
             unverified = server.unreached_members().await.unwrap_or_default();
         }
 
-        let inspected = inspect_broker(&deployment, broker, ignore_dead_letters_before).await;
+        let inspected = inspect_broker(&deployment, broker, scope, ignore_before).await;
         let (mut bus, leftovers) = inspected.map_err(|error| {
             let is_own = server.is_some() && deployment.runs_nats();
             if is_own && self.bus_dir().has_server().is_ok_and(|runs| !runs) {
@@ -129,7 +158,7 @@ impl Project {
         // The operator needs this to restart the members of a target one at a time.
         if broker == BrokerKind::Amqp && members.iter().filter(|member| member.healthy).count() > 1
         {
-            let target = inspect_broker(&deployment, BrokerKind::Nats, None).await;
+            let target = inspect_broker(&deployment, BrokerKind::Nats, scope, None).await;
             bus.replication = target.ok().and_then(|(status, _)| status.replication);
         }
 
@@ -162,6 +191,7 @@ impl Project {
 async fn inspect_broker(
     deployment: &Deployment,
     broker: BrokerKind,
+    scope: Scope,
     ignore_before: Option<Timestamp>,
 ) -> Result<(genesis::Status, Vec<Change>)> {
     let controller = deployment.project.connect_to(broker).await?;
@@ -170,7 +200,7 @@ async fn inspect_broker(
     status.broker.get_or_insert_with(|| controller.system().to_owned());
     let mut leftovers = Vec::new();
     if broker == BrokerKind::Amqp && deployment.project.management_file().exists() {
-        match inspect_queues(deployment, &controller, &mut status).await {
+        match inspect_queues(deployment, &controller, scope, &mut status).await {
             Ok(found) => leftovers = found,
             Err(error) => status.alarms.push(Alarm::new(error.message, error.hint)),
         }
@@ -183,12 +213,25 @@ async fn inspect_broker(
 async fn inspect_queues(
     deployment: &Deployment,
     controller: &Connection,
+    scope: Scope,
     status: &mut genesis::Status,
 ) -> Result<Vec<Change>> {
     let amqp = Amqp::new(deployment)?;
     if amqp.api.has_resource_alarm().await.map_err(api_error)? {
         let message = "the broker blocks publishers because of a memory or disk alarm";
         status.alarms.push(Alarm::new(message, "see `rabbitmq-diagnostics alarms`"));
+    }
+    let deliveries = amqp.deliveries().await?;
+    for consumer in &mut status.consumers {
+        consumer.deliveries = deliveries.get(&consumer.consumer).copied();
+    }
+    if scope == Scope::Live {
+        // Only the audit reads the policies, which give most queues their dead-letter exchange.
+        let consumers = status.consumers.iter().map(|it| it.consumer.to_string());
+        let doubts = consumers.map(|name| Alarm::no_dead_letter_argument(&name).message);
+        let doubts: HashSet<String> = doubts.collect();
+        status.alarms.retain(|alarm| !doubts.contains(&alarm.message));
+        return Ok(Vec::new());
     }
     for spec in deployment.files.composition().topology().consumers() {
         let doubt = Alarm::no_dead_letter_argument(&spec.reference.to_string());

@@ -7,6 +7,7 @@ use axum::http::{StatusCode, header};
 use axum::routing::get;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use crate::error::Error;
 
@@ -38,6 +39,7 @@ static RECORDER: LazyLock<Option<PrometheusHandle>> = LazyLock::new(|| {
 pub struct Endpoints {
     listener: TcpListener,
     metrics: Option<&'static PrometheusHandle>,
+    extra_metrics: Option<watch::Receiver<String>>,
 }
 
 impl Endpoints {
@@ -50,7 +52,14 @@ impl Endpoints {
         let listener = TcpListener::bind(address).await.map_err(cannot_listen())?;
         let address = listener.local_addr().map_err(cannot_listen())?;
         tracing::info!(%address, "serving /livez, /readyz and /metrics");
-        Ok(Self { listener, metrics: RECORDER.as_ref() })
+        Ok(Self { listener, metrics: RECORDER.as_ref(), extra_metrics: None })
+    }
+
+    /// Appends the latest `text`, in the Prometheus format, to `/metrics`. This suits series that
+    /// must be able to disappear, which those of the recorder cannot.
+    #[must_use]
+    pub fn with_extra_metrics(self, text: watch::Receiver<String>) -> Self {
+        Self { extra_metrics: Some(text), ..self }
     }
 
     /// Serves requests until the future is dropped. `is_ready` decides the result of `/readyz`.
@@ -59,9 +68,14 @@ impl Endpoints {
         let mut routes = Router::new().route("/livez", get("live\n"));
         if let Some(metrics) = self.metrics {
             let is_ready = Arc::clone(&is_ready);
+            let extra_metrics = self.extra_metrics.clone();
             let render = move || {
                 metrics::gauge!(READY_GAUGE).set(u8::from(is_ready()));
-                ready(([(header::CONTENT_TYPE, METRICS_TYPE)], metrics.render()))
+                let mut text = metrics.render();
+                if let Some(extra) = &extra_metrics {
+                    text.push_str(&extra.borrow());
+                }
+                ready(([(header::CONTENT_TYPE, METRICS_TYPE)], text))
             };
             routes = routes.route("/metrics", get(render));
         }

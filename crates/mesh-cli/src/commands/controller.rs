@@ -47,6 +47,12 @@ pub(crate) fn run(args: &Controller, shell: &mut Shell) -> Result<Exit, Failure>
         Command::Run(args) => block_on(async {
             let mut signals = Signals::new()?;
             let service = Service::start(args).await?;
+            if args.http.is_some() {
+                // A task of its own, so that inspecting a large mesh does not delay the controller.
+                let project = project.clone();
+                let publish = service.status_publisher();
+                tokio::spawn(async move { project.export_status(publish).await });
+            }
             tokio::select! {
                 Err(error) = project.run_controller(|ready| service.set_ready(ready)) => Err(Failure::from(error)),
                 exit = signals.any() => Ok(exit),

@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::TryFutureExt as _;
 use mesh_bus::cluster::MemberState;
 use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, StreamStatus};
 use mesh_bus::monitor::Varz;
@@ -15,7 +17,9 @@ use mesh_core::topology::StreamName;
 use mesh_deploy::{Member, Server};
 use serde::Serialize;
 
-use crate::runtime::until_interrupted;
+use crate::runtime::{block_on, until_interrupted};
+use crate::service::{Service, ServiceArgs};
+use crate::shell::signals::Signals;
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG, WARNING};
 use crate::shell::table::cell;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
@@ -46,10 +50,17 @@ pub(crate) struct StatusArgs {
     /// Do not warn about dead letters from before this RFC 3339 time.
     #[arg(long, value_name = "TIME")]
     ignore_dead_letters_before: Option<Timestamp>,
+    /// Print nothing, and keep serving the figures as Prometheus /metrics on this address, such as
+    /// 127.0.0.1:9464. `mesh up --http` includes them.
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["watch", "ignore_dead_letters_before"])]
+    http: Option<SocketAddr>,
 }
 
 pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let bus = args.bus.select(shell)?;
+    if args.http.is_some() {
+        return block_on(serve_metrics(&bus, &ServiceArgs { http: args.http }));
+    }
     until_interrupted(async {
         loop {
             let result = inspect(&bus, args.ignore_dead_letters_before).await.map(Output);
@@ -72,6 +83,26 @@ pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure>
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
     })
+}
+
+async fn serve_metrics(bus: &Bus, args: &ServiceArgs) -> Result<Exit, Failure> {
+    let mut signals = Signals::new()?;
+    let service = Service::start(args).await?;
+    service.set_ready(true);
+    let publish = service.status_publisher();
+    let export = async {
+        match bus {
+            Bus::Managed(project) => project.export_status(publish).await,
+            Bus::Standalone(_) => {
+                let status = || inspect(bus, None).map_err(|failure| failure.message());
+                mesh_deploy::export_status(status, || None, publish).await
+            }
+        }
+    };
+    tokio::select! {
+        never = export => match never {},
+        exit = signals.any() => Ok(exit),
+    }
 }
 
 async fn inspect(

@@ -8,6 +8,7 @@ use mesh_core::manifest::ModuleManifest;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
 use mesh_sdk::Broker;
+use mesh_tests::servers::install::ensure_promtool;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 
 use super::*;
@@ -59,6 +60,14 @@ impl Project {
         self.read("up.log")
     }
 
+    /// Returns the metrics of `mesh status --http`, once it has inspected the bus.
+    pub(super) fn metrics(&self) -> String {
+        let http = Port::reserve().unwrap();
+        let address = http.address().to_string();
+        let _exporter = Supervisor::spawn(self.command(&["status --http", &address]));
+        scrape_until(&http, "mesh_broker_up 1")
+    }
+
     pub(super) fn up_server_pid(&self) -> u32 {
         BusDir::new(self.path(".mesh/bus")).report().unwrap().unwrap().pid.unwrap()
     }
@@ -78,6 +87,16 @@ fn get(port: &Port, path: &str) -> String {
         stream.read_to_string(&mut response).map(|_| response)
     };
     TcpStream::connect(port.address()).and_then(request).unwrap_or_default()
+}
+
+/// Returns the first response of `/metrics` that has this line.
+fn scrape_until(port: &Port, line: &str) -> String {
+    let mut metrics = String::new();
+    wait_until(|| {
+        metrics = get(port, "/metrics");
+        metrics.lines().any(|it| it == line)
+    });
+    metrics
 }
 
 fn is_ready(port: &Port) -> bool {
@@ -395,10 +414,54 @@ fn controller_waits_for_the_broker_and_stops_on_sigterm() {
     let controller = Supervisor::spawn(project.command(&["controller run", &flags]));
     wait_until(|| TcpStream::connect(http.address()).is_ok());
     assert!(!is_ready(&http));
-    let _supervisor = project.start();
+    let supervisor = project.start();
     project.ok(&[APPLY]);
     wait_until(|| is_ready(&http));
     assert!(project.path(".mesh/floors.json").exists());
+    scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1_mail\"} 0");
+    drop(supervisor);
+    assert!(!scrape_until(&http, "mesh_broker_up 0").contains("mesh_consumer"));
     signal(controller.child.id(), Signal::TERM);
     assert_eq!(controller.wait().0, Some(0));
+}
+
+/// Returns the name and the label names of a series such as `a{b="c"} 1`, without the labels that
+/// Prometheus adds.
+fn series_shape(series: &str) -> Vec<&str> {
+    let parts = series.split(' ').next().unwrap().split(['{', ',', '}']);
+    let names = parts.map(|part| part.split('=').next().unwrap());
+    names.filter(|name| !["", "job", "instance"].contains(name)).collect()
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn full_tier_alert_rules_match_a_real_scrape() {
+    let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/prometheus");
+    let promtool = ensure_promtool().unwrap();
+    for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
+        crate::sdks::run(Command::new(&promtool).args(arguments).current_dir(rules));
+    }
+
+    let project = Project::initialised();
+    let http = Port::reserve().unwrap();
+    let mut up = Supervisor::spawn(project.up_command(&format!("--http {}", http.address())));
+    up.wait_for_line("ready");
+    project.place_order().await;
+    scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1_stock\"} 1");
+    let metrics = scrape_until(&http, "mesh_node_state{node=\"n1\",state=\"complete\"} 1");
+    assert_contains!(&metrics, "subscribed{consumer=\"n1_stock\"} 0", "mesh_status_warnings 1");
+
+    // Every rule fires on these series in promtool's test, so each must have a real counterpart.
+    let real = Vec::from_iter(metrics.lines().map(series_shape));
+    let tests = fs::read_to_string(format!("{rules}/alerts.test.yml")).unwrap();
+    let inputs = tests.split("series: '").skip(1).map(|rest| rest.split('\'').next().unwrap());
+    let inputs = Vec::from_iter(inputs.filter(|series| series.starts_with("mesh_")));
+    assert!(inputs.len() > 10);
+    for series in inputs {
+        assert!(real.contains(&series_shape(series)), "no {series} in:\n{metrics}");
+    }
+
+    project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
+    project.ok(&["apply --yes --prune"]);
+    assert!(!scrape_until(&http, "mesh_status_warnings 0").contains("n1_stock"));
 }

@@ -1,0 +1,162 @@
+//! The status of a mesh as Prometheus metrics.
+//!
+//! One task inspects the bus and renders the whole text, which every scrape then copies. Scrapes
+//! therefore never reach the broker, and a series disappears with the first inspection that lacks
+//! it. A `metrics` recorder would keep it for ever.
+
+use std::convert::Infallible;
+use std::fmt::{Display, Write as _};
+use std::time::Duration;
+
+use mesh_bus::genesis::ConsumerStatus;
+use mesh_control::controller::NodeStatus;
+use mesh_core::text::Printable;
+use mesh_core::topology::StreamName;
+use mesh_cutover::Phase;
+use serde::Serialize;
+use tokio::time::{sleep, timeout};
+
+use super::Status;
+use crate::project::Project;
+
+/// The pause between inspections.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// An inspection that takes longer counts as an outage, which bounds the age of the figures.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+impl Project {
+    /// Runs [`export_status`] with the [live status](Self::live_status) and the cutover's phase.
+    pub async fn export_status(&self, publish: impl Fn(String) + Send) -> Infallible {
+        // A failed inspection would repeat its notes every time.
+        let project = self.clone().with_observer(drop);
+        let phase = || project.cutover_phase().ok();
+        export_status(|| project.live_status(), phase, publish).await
+    }
+}
+
+/// Calls `inspect` with pauses of 10 s, and passes each result to `publish` in the Prometheus text
+/// format. If it fails or takes 20 s, the text has `mesh_broker_up 0` and no figures of the bus.
+pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
+    inspect: impl Fn() -> F,
+    cutover_phase: impl Fn() -> Option<Phase>,
+    publish: impl Fn(String),
+) -> Infallible {
+    let mut last_error = None;
+    loop {
+        let result = match timeout(TIMEOUT, inspect()).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no answer within {TIMEOUT:?}")),
+        };
+        publish(render(result.as_ref().ok(), cutover_phase()));
+
+        let error = result.err();
+        if let Some(error) = error.as_ref().filter(|_| error != last_error) {
+            tracing::warn!(error = %Printable(error), "cannot inspect the bus for /metrics");
+        }
+        last_error = error;
+        sleep(INTERVAL).await;
+    }
+}
+
+fn render(status: Option<&Status>, phase: Option<Phase>) -> String {
+    let mut text = Text::default();
+    let is_up = f64::from(status.is_some());
+    text.gauge("broker_up", "1 if the bus could be inspected", [(String::new(), is_up)]);
+    // The phase comes from the journal, so it is also known during an outage.
+    let phase = phase.map(|phase| (label("phase", json_name(phase)), 1.0));
+    text.gauge("cutover_phase", "1 for the current phase of the cutover", phase);
+    if let Some(status) = status {
+        text.consumers(&status.bus.consumers);
+        text.streams(status);
+        let nodes = status.controller.iter().flat_map(|controller| &controller.nodes);
+        text.gauge("node_state", "1 for the current state of a node", nodes.map(node_state));
+        let warnings = [(String::new(), status.bus.alarms.len() as f64)];
+        text.gauge("status_warnings", "Warnings that `mesh status` explains", warnings);
+    }
+    text.0
+}
+
+#[derive(Default)]
+struct Text(String);
+
+impl Text {
+    /// Writes a gauge. Each sample has its labels and a value.
+    fn gauge(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (String, f64)>) {
+        _ = writeln!(self.0, "# HELP mesh_{name} {help}\n# TYPE mesh_{name} gauge");
+        for (labels, value) in samples {
+            let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
+            _ = writeln!(self.0, "mesh_{name}{labels} {value}");
+        }
+    }
+
+    fn consumers(&mut self, consumers: &[ConsumerStatus]) {
+        // What the broker does not report has no series, because zero would look healthy.
+        let mut gauge = |name: &str, help: &str, value: fn(&ConsumerStatus) -> Option<u64>| {
+            let consumers = consumers.iter().filter(|it| it.consumer.stream == StreamName::Events);
+            let samples = consumers.filter_map(|it| {
+                Some((label("consumer", &it.consumer.consumer), value(it)? as f64))
+            });
+            self.gauge(name, help, samples);
+        };
+        gauge("consumer_backlog", "Undelivered or unacknowledged events", |it| it.pending);
+        gauge("consumer_in_flight", "Delivered but unacknowledged events", |it| it.in_flight);
+        gauge(
+            "consumer_oldest_event_age_seconds",
+            "Age of the oldest event in the backlog",
+            |it| it.oldest_unsettled_seconds.or(it.pending.filter(|backlog| *backlog == 0)),
+        );
+        gauge("consumer_subscribed", "1 if there is a subscriber and no pause", |it| {
+            it.has_subscriber.map(u64::from)
+        });
+        gauge("consumer_dead_letters", "Dead letters among the newest 10,000", |it| {
+            it.dead_letters
+        });
+    }
+
+    fn streams(&mut self, status: &Status) {
+        let streams = || status.bus.streams.iter().map(|it| (label("stream", it.stream), it));
+        let messages = streams().filter_map(|(labels, it)| Some((labels, it.messages? as f64)));
+        self.gauge("stream_messages", "Stored messages", messages);
+        let bytes = streams().filter_map(|(labels, it)| Some((labels, it.bytes? as f64)));
+        self.gauge("stream_bytes", "Stored bytes", bytes);
+        let usage =
+            streams().filter_map(|(labels, it)| Some((labels, it.bytes_percent? as f64 / 100.0)));
+        self.gauge("stream_usage_ratio", "Stored bytes as a fraction of the limit", usage);
+        let total = status.bus.dead_letters.count.map(|count| (String::new(), count as f64));
+        self.gauge("dead_letters", "Stored dead letters of all consumers", total);
+    }
+}
+
+fn node_state(node: &NodeStatus) -> (String, f64) {
+    let state = if node.is_quiet { "quiet".to_owned() } else { json_name(node.rollout) };
+    (format!("{},{}", label("node", &node.name), label("state", state)), 1.0)
+}
+
+/// Values are validated names or constants, so they need no escaping.
+fn label(name: &str, value: impl Display) -> String {
+    format!("{name}=\"{value}\"")
+}
+
+fn json_name(state: impl Serialize) -> String {
+    serde_json::json!(state).as_str().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_broker_is_reported_as_down() {
+        let (sender, mut texts) = tokio::sync::mpsc::unbounded_channel();
+        let inspect = pending::<Result<Status, String>>;
+        let export = export_status(inspect, || Some(Phase::RollingBack), |it| _ = sender.send(it));
+        let text = tokio::select! {
+            never = export => match never {},
+            text = texts.recv() => text.unwrap(),
+        };
+        let series = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
+        assert_eq!(series, ["mesh_broker_up 0", "mesh_cutover_phase{phase=\"rolling-back\"} 1"]);
+    }
+}
