@@ -3,7 +3,7 @@
 //! The hosts run in this process. Each has its own connection and one module, which a no-op runtime
 //! starts.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::io::{BufReader, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -13,7 +13,7 @@ use std::{fs, future, io, thread};
 
 use async_trait::async_trait;
 use mesh_control::controller::{NodeStatus, Rollout, Status};
-use mesh_control::host::{Host, HostDir, Process, Runtime, RuntimeError};
+use mesh_control::host::{Host, HostDir, Process, ProcessState, Runtime, RuntimeError};
 use mesh_core::name::ModuleName;
 use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
@@ -26,12 +26,12 @@ use crate::project::Project;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
-struct NoOpRuntime(Mutex<BTreeMap<ModuleName, std::result::Result<(), String>>>);
+struct NoOpRuntime(Mutex<BTreeSet<ModuleName>>);
 
 #[async_trait]
 impl Runtime for NoOpRuntime {
     async fn start(&self, process: &Process) -> std::result::Result<(), RuntimeError> {
-        self.0.lock().insert(process.name.clone(), Ok(()));
+        self.0.lock().insert(process.name.clone());
         Ok(())
     }
 
@@ -39,8 +39,12 @@ impl Runtime for NoOpRuntime {
         self.0.lock().remove(module);
     }
 
-    async fn list(&self) -> BTreeMap<ModuleName, std::result::Result<(), String>> {
-        self.0.lock().clone()
+    fn list(&self) -> Vec<ModuleName> {
+        self.0.lock().iter().cloned().collect()
+    }
+
+    async fn state(&self, module: &ModuleName) -> Option<ProcessState> {
+        self.0.lock().contains(module).then_some(ProcessState::Ready)
     }
 }
 
@@ -64,7 +68,7 @@ pub(crate) fn run(runtime: &tokio::runtime::Runtime, count: usize) -> Result {
         wait_for_rollout(dir, "1")
     })?;
     write_manifest(dir, "2")?;
-    timed("upgrade (target: 30 s)", || {
+    timed("upgrade (target: 60 s)", || {
         project.mesh("apply")?;
         wait_for_rollout(dir, "2")
     })?;
@@ -88,7 +92,8 @@ fn mesh_file(nodes: &[String]) -> String {
 }
 
 fn write_manifest(dir: &Path, version: &str) -> io::Result<()> {
-    let text = format!("name = 'web'\nversion = '{version}'\nrun.command = ['web-{version}']");
+    let run = format!("run = {{ command = ['web-{version}'], stable_for = '1s' }}");
+    let text = format!("name = 'web'\nversion = '{version}'\n{run}");
     fs::write(dir.join("web.toml"), text)
 }
 

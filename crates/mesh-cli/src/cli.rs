@@ -10,7 +10,18 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Getting started", &["demo", "init", "check"]),
     (
         "Running a mesh",
-        &["up", "apply", "status", "dlq", "consumer", "credential", "node", "cutover"],
+        &[
+            "up",
+            "apply",
+            "status",
+            "console",
+            "logs",
+            "dlq",
+            "consumer",
+            "credential",
+            "node",
+            "cutover",
+        ],
     ),
     ("Using a mesh", &["tool", "event", "mcp", "context"]),
     ("Inspecting files and messages", &["perm", "graph", "explain"]),
@@ -20,6 +31,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 
 /// Each example appears in the help of its command and of its subcommand.
 const EXAMPLES: &[&str] = &[
+    "demo --console",
     "init shop",
     "check",
     "check modules/shop.toml",
@@ -29,11 +41,14 @@ const EXAMPLES: &[&str] = &[
     "apply --yes --prune",
     "status --watch",
     "status --url nats://localhost:4222",
+    "console",
+    "console --url nats://localhost:4222",
     "consumer remove stock --pattern shop.order.placed --url nats://localhost:4222",
     "dlq list --since 2h",
     "dlq replay --consumer stock",
     "credential rotate n1.shop",
     "credential revoke person.ada",
+    "logs shop --node n2",
     "node token n2",
     "node list",
     "cutover plan",

@@ -31,6 +31,8 @@ pub const MAX_BODY_BYTES: usize = 120 * 1024;
 pub const MAX_LOG_BYTES: usize = 8 * 1024;
 /// The maximum size of each error in a report.
 pub const MAX_ERROR_BYTES: usize = 512;
+/// The maximum size of a module's recent output.
+pub const MAX_OUTPUT_BYTES: usize = 16 * 1024;
 /// The command in `mesh.ask.<node>.declare`, which asks the controller to publish the node's
 /// declaration again. The request and the reply are `{}`.
 pub const ASK_DECLARE: &str = "declare";
@@ -164,6 +166,9 @@ pub struct NodeSpec {
     /// The builder's credentials, on a node with `builder = true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub builder: Option<UserCredentials>,
+    /// The modules whose recent output the node's reports must include.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub logs: BTreeSet<ModuleName>,
 }
 
 /// The desired state of one module on a node.
@@ -176,6 +181,16 @@ pub struct ModuleSpec {
     /// The process. If it is absent, the host only writes the credentials and grants.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<Run>,
+    /// Identifies `run` together with the values of its secrets. Only a change of it restarts the
+    /// module. Default: the [`run_digest`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub digest: Option<Digest>,
+    /// The text of the manifest that has this `run`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub manifest: Option<String>,
+    /// The value of each of the [secrets](Run::secrets) in `run`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, Sealed>,
     /// The module's credentials.
     #[serde(flatten)]
     pub credentials: UserCredentials,
@@ -184,7 +199,7 @@ pub struct ModuleSpec {
     pub grants: BTreeMap<ProvisionName, Sealed>,
 }
 
-/// Returns the digest of the JSON form of `run`. Only a change of it restarts a module.
+/// Returns the digest of the JSON form of `run`.
 #[must_use]
 pub fn run_digest(run: &Run) -> Digest {
     Digest::compute(serde_json::to_vec(run).unwrap_or_default())
@@ -206,6 +221,9 @@ pub struct Report {
     /// Why the declaration was refused, or why its files could not be written.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The recent output of the modules in [`NodeSpec::logs`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub logs: BTreeMap<ModuleName, String>,
 }
 
 impl Signed for Report {
@@ -231,28 +249,35 @@ pub enum DeclarationResult {
 pub struct ModuleReport {
     /// The module's name.
     pub name: ModuleName,
-    /// The [`run_digest`] that `state` refers to.
+    /// The [digest](ModuleSpec::digest) that `state` refers to.
     pub digest: Digest,
     /// The state of the process.
     pub state: ModuleState,
+    /// Whether the process has been ready for the `stable_for` of its `[run]` table.
+    #[serde(default)]
+    pub stable: bool,
     /// The number of restarts since `digest` changed or the host started.
     pub restarts: u32,
     /// The latest failure, in at most [`MAX_ERROR_BYTES`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The last lines that the process wrote before that failure, while it is the state.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub output: String,
 }
 
 /// The state of a module's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ModuleState {
-    /// The artefact is being installed, or the process has only just started.
+    /// The artefact is being installed, or the process is not ready yet.
     Starting,
-    /// The process is running.
+    /// The process is ready.
     Running,
     /// The host has shut down.
     Stopped,
-    /// The process has exited or could not be started. The host retries with backoff.
+    /// The process has exited, could not be started, or was not ready in time. The state ends when a
+    /// process has become stable.
     Failed,
 }
 
@@ -264,6 +289,8 @@ pub struct Heartbeat {
     pub counter: u64,
     /// The revision of the stored declaration.
     pub applied: Option<DeclarationRevision>,
+    /// A random number that the host chooses when it starts. It reveals a copy of the machine.
+    pub process: u32,
 }
 
 /// A node's request to join, signed with the signing key that it contains.

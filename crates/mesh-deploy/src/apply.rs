@@ -1,10 +1,14 @@
 //! Carries out a plan.
+//!
+//! If hosts replace a module, the brokers are updated twice. Before the rollout, they get everything
+//! but that module's removals. Afterwards, they get those too, or else its previous manifest.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_bus::adoption::Claim;
 use mesh_bus::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
-use mesh_core::name::SeatName;
+use mesh_core::name::{ModuleName, SeatName};
 use mesh_core::port::Resource;
 use mesh_policy::perm::Diff;
 use mesh_transport_nats::{CredentialProvider, NatsOptions, NatsSeats};
@@ -20,9 +24,11 @@ use crate::change::{self, Approval, Change};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::{Event, Step};
+use crate::files::MeshFiles;
 use crate::plan::{self, Facts, Plan, changes_servers};
 use crate::project::{BrokerKind, Project, now, remove};
-use crate::{issued, rollout};
+use crate::rollout::Follower;
+use crate::{issued, releases};
 
 /// How far a plan has been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -45,6 +51,8 @@ pub enum Outcome {
     Unconfirmed,
     /// The broker is updated, but not every node.
     Incomplete,
+    /// The modules in [`Applied::rolled_back`] have returned to their previous releases.
+    RolledBack,
 }
 
 impl Outcome {
@@ -68,6 +76,8 @@ pub struct Applied {
     pub deactivated: Vec<String>,
     /// The [deletions](Change::Delete), each with the backlog that was actually discarded.
     pub pruned: Vec<Change>,
+    /// The modules whose new releases have failed. Applying the files again tries them again.
+    pub rolled_back: Vec<ModuleName>,
     /// The settings that could not be updated.
     pub drift: Vec<DriftReport>,
     /// Whether every server has loaded the accounts.
@@ -84,22 +94,107 @@ impl Project {
     /// approval](Plan::required_approvals) is missing or the plan is out of date. After any other
     /// error, planning and applying again completes the work.
     pub async fn apply(&self, plan: &Plan, approvals: &[Approval]) -> Result<Applied> {
-        let mut applied = self.apply_to_brokers(plan, approvals).await?;
+        check_approvals(plan, approvals)?;
+        let interim = Box::pin(self.plan_rollout(plan)).await?;
+        let first = interim.as_ref().unwrap_or(plan);
+        let mut applied = self.apply_to_brokers(first, approvals).await?;
         // The stores are unlocked by now, because the controller may need them.
-        let has_hosts =
-            plan.new.has_hosts() || plan.old.as_ref().is_some_and(Deployment::has_hosts);
+        let mut has_deferred = interim.is_some();
+        if self.can_roll_out(plan, applied.outcome) {
+            self.emit(Event::Step(Step::RollOut));
+            let mut follower = Follower::new(self, plan.new_files().mesh());
+            let failed = follower.releases().await;
+            let is_finished = failed.is_some();
+            applied.rolled_back = failed.unwrap_or_default();
+            if is_finished && (has_deferred || !applied.rolled_back.is_empty()) {
+                Box::pin(self.conclude_rollout(first, plan, approvals, &mut applied)).await?;
+                has_deferred = false;
+            }
+            if !applied.rolled_back.is_empty() {
+                applied.outcome = Outcome::RolledBack;
+            } else if !is_finished || !follower.nodes().await {
+                applied.outcome = Outcome::Incomplete;
+            }
+        }
+        if has_deferred {
+            self.note(
+                "what the new releases remove stays until `mesh apply` has seen them succeed",
+            );
+        }
+        Ok(applied)
+    }
+
+    /// Plans the files that are in effect during the rollout, unless they are those of `plan`.
+    async fn plan_rollout(&self, plan: &Plan) -> Result<Option<Plan>> {
+        let old = plan.old.as_ref().filter(|old| !changes_servers(old, &plan.new));
+        let Some(old) = old.filter(|_| self.controller_dir().exists()) else { return Ok(None) };
+        let Some(files) = releases::during_rollout(&old.files, plan.new_files())? else {
+            return Ok(None);
+        };
+        self.plan_from(&old.files, files).await.map(Some)
+    }
+
+    fn can_roll_out(&self, plan: &Plan, outcome: Outcome) -> bool {
         // A change of the servers needs `up` to be stopped, so there is no controller to wait for.
         if plan.old.as_ref().is_some_and(|old| changes_servers(old, &plan.new)) {
             if plan.outgrown().is_none() {
                 self.note("the next `mesh up` uses the new NATS settings");
             }
-        } else if has_hosts && matches!(applied.outcome, Outcome::Live | Outcome::Drifted) {
-            self.emit(Event::Step(Step::RollOut));
-            if !rollout::follow(self).await {
-                applied.outcome = Outcome::Incomplete;
-            }
+            return false;
         }
-        Ok(applied)
+        let has_hosts = plan.old.iter().chain([&plan.new]).any(Deployment::has_hosts);
+        let is_live = matches!(outcome, Outcome::Live | Outcome::Drifted | Outcome::Unconfirmed);
+        let has_controller = self.controller_dir().exists();
+        if has_hosts && is_live && !has_controller {
+            self.note("hosts start their modules once `mesh up` runs the controller");
+        }
+        has_hosts && is_live && has_controller
+    }
+
+    /// Applies the removals of the releases that have succeeded, and reverts the other manifests.
+    async fn conclude_rollout(
+        &self,
+        current: &Plan,
+        plan: &Plan,
+        approvals: &[Approval],
+        applied: &mut Applied,
+    ) -> Result<()> {
+        let mut restored = BTreeMap::new();
+        for module in &applied.rolled_back {
+            let release = self.controller().accepted_release(module.clone()).await?;
+            restored.extend(release.map(|release| (module.clone(), release)));
+        }
+        let files = releases::after_rollout(current.new_files(), plan.new_files(), restored)?;
+        let mut last = self.plan_from(current.new_files(), files).await?;
+
+        // A pattern that goes now has collected events since it was approved, and no release handles
+        // them. That takes `Prune`, which must not extend to anything else.
+        if !approvals.contains(&Approval::Prune) {
+            last.changes.retain(|it| matches!(it, Change::Update(_)) || it.is_approved(approvals));
+        }
+        // Only a previous manifest can widen anything.
+        let approvals = [approvals, &[Approval::Prune, Approval::Widen]].concat();
+        let second = self.apply_to_brokers(&last, &approvals).await?;
+        applied.outcome = second.outcome;
+        applied.drift = second.drift;
+        applied.activation = second.activation;
+        applied.pruned.extend(second.pruned);
+        Ok(())
+    }
+
+    /// Plans `files`, provided that `expected` is still what has been applied.
+    async fn plan_from(&self, expected: &MeshFiles, files: MeshFiles) -> Result<Plan> {
+        let stores = Stores::lock(self, "mesh apply").await?;
+        self.check_applied(Some(expected))?;
+        self.plan_files(files, stores).await
+    }
+
+    fn check_applied(&self, expected: Option<&MeshFiles>) -> Result<()> {
+        match (self.applied_sources()?, expected) {
+            (None, None) => Ok(()),
+            (Some(applied), Some(files)) if applied.is_identical(&files.sources) => Ok(()),
+            _ => Err(superseded()),
+        }
     }
 
     pub(crate) async fn apply_to_brokers(
@@ -116,13 +211,16 @@ impl Project {
     }
 
     async fn check_current(&self, plan: &Plan) -> Result<()> {
+        self.check_applied(plan.old_files())?;
         let is_current = plan.new.project.mesh_file() == self.mesh_file()
-            && self.applied_sources()?.as_ref() == plan.old_files().map(|old| &old.sources)
             && Deployment::new(self, plan.new.files.clone())?.primary == plan.new.primary
             && Facts::gather(plan.old.as_ref(), &plan.new).await? == plan.facts;
-        let message = "another command has changed the bus in the meantime";
-        is_current.then_some(()).ok_or_else(|| Error::refused(message, "run this command again"))
+        is_current.then_some(()).ok_or_else(superseded)
     }
+}
+
+fn superseded() -> Error {
+    Error::refused("another command has changed the bus in the meantime", "run this command again")
 }
 
 fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {

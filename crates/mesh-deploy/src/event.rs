@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use mesh_control::controller::ReleaseStatus;
 use mesh_core::name::{InstanceName, NodeName};
 use serde::Serialize;
 
@@ -13,6 +14,10 @@ pub enum Event {
     Step(Step),
     /// Something that the operator should know or do, such as reloading an adopted server.
     Note(String),
+    /// A module's rollout has made progress.
+    Release(ReleaseStatus),
+    /// A module's rollout has been halted. The status has the failure.
+    ReleaseFailed(ReleaseStatus),
     /// The rollout has ended on a node.
     Node(NodeOutcome),
     /// The operator must start members of the cluster, for `up` or after `apply` has added them.
@@ -40,7 +45,7 @@ pub enum Step {
     UpdateStreams,
     /// Deleting the consumers that the mesh files do not define.
     Prune,
-    /// Waiting for the hosts.
+    /// Waiting for the hosts. The earlier steps then run again if there is anything to remove.
     RollOut,
 }
 
@@ -56,6 +61,9 @@ pub struct NodeOutcome {
     pub ok: bool,
     /// The cause or the next step.
     pub detail: Option<String>,
+    /// The last lines of the module that has failed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub output: String,
 }
 
 /// The directory from which a member of a cluster runs.

@@ -19,10 +19,15 @@ pub const MESH_FILE: &str = "mesh.toml";
 const CHECK_HINT: &str = "run `mesh check` to see the errors in context";
 
 /// The names and contents of a mesh file and its manifests.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Sources {
     pub(crate) mesh: (String, String),
+    /// During a rollout, a manifest also has the entries that the new release removes.
     pub(crate) manifests: Vec<(String, String)>,
+    /// What the hosts run. It is empty until the files have been planned.
+    #[cfg(unix)]
+    #[serde(default)]
+    pub(crate) releases: mesh_control::controller::Releases,
 }
 
 impl Sources {
@@ -30,7 +35,7 @@ impl Sources {
         [&self.mesh].into_iter().chain(&self.manifests)
     }
 
-    fn texts(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &String> {
         self.iter().map(|(_, text)| text)
     }
 
@@ -47,7 +52,7 @@ impl Sources {
     }
 }
 
-/// Compares the contents. The names depend on the current directory.
+/// Compares the contents of the files. The names depend on the current directory.
 impl PartialEq for Sources {
     fn eq(&self, other: &Self) -> bool {
         self.texts().eq(other.texts())
@@ -98,7 +103,8 @@ impl MeshFiles {
                 }
             }
         }
-        Ok(Self { unreadable, ..Sources { mesh: (name, text), manifests }.parse()? })
+        let sources = Sources { mesh: (name, text), manifests, ..Sources::default() };
+        Ok(Self { unreadable, ..sources.parse()? })
     }
 
     /// Returns the parsed mesh file.
@@ -268,7 +274,7 @@ impl MeshFiles {
     }
 }
 
-fn read_text(path: &Path) -> Result<String, String> {
+pub(crate) fn read_text(path: &Path) -> Result<String, String> {
     let bytes = read::regular(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
     if bytes.len() > MAX_FILE_BYTES {
         return Err(format!("file is larger than {MAX_FILE_BYTES} bytes"));

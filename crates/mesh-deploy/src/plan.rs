@@ -22,7 +22,7 @@ use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, frozen};
-use crate::{issued, rollout, tls};
+use crate::{issued, releases, rollout, tls};
 
 /// The changes that would make the brokers match the current mesh files.
 #[derive(Debug, Clone)]
@@ -30,7 +30,7 @@ pub struct Plan {
     pub(crate) old: Option<Deployment>,
     pub(crate) new: Deployment,
     pub(crate) facts: Facts,
-    changes: Vec<Change>,
+    pub(crate) changes: Vec<Change>,
     notes: Vec<String>,
 }
 
@@ -258,16 +258,24 @@ impl Project {
     /// neither a broker nor a credential.
     ///
     /// # Errors
-    /// - [`Invalid`](ErrorKind::Invalid) if `mesh check` would reject the files.
+    /// - [`Invalid`](ErrorKind::Invalid) if `mesh check` would reject the files, or a secret in
+    ///   `[run]` cannot be read.
     /// - [`Refused`](ErrorKind::Refused) if the change would strand events, disturb a cutover, or
     ///   harm another user of a shared broker.
     /// - [`NotRunning`](ErrorKind::NotRunning) if consumers change while the mesh's server is stopped.
     /// - [`Unavailable`](ErrorKind::Unavailable) if a broker cannot be inspected.
     pub async fn plan(&self) -> Result<Plan> {
-        let files = MeshFiles::read(self.mesh_file())?;
+        let mut files = MeshFiles::read(self.mesh_file())?;
         files.require_valid()?;
         // This also waits for an `up` that is starting.
-        let mut stores = Stores::lock(self, "mesh apply").await?;
+        let stores = Stores::lock(self, "mesh apply").await?;
+        let notes = releases::resolve(self, &mut files)?;
+        let mut plan = self.plan_files(files, stores).await?;
+        plan.notes.extend(notes);
+        Ok(plan)
+    }
+
+    pub(crate) async fn plan_files(&self, files: MeshFiles, mut stores: Stores) -> Result<Plan> {
         let new = Deployment::new(self, files)?;
         let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
 
@@ -477,6 +485,7 @@ mod tests {
         let sources = Sources {
             mesh: ("mesh.toml".into(), mesh),
             manifests: vec![("a.toml".into(), manifest)],
+            ..Sources::default()
         };
         Deployment::new(&Project::open("missing/mesh.toml").unwrap(), sources.parse().unwrap())
             .unwrap()

@@ -5,7 +5,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mesh_bus::dir::BusDir;
@@ -19,7 +19,7 @@ use mesh_transport_util::SystemClock;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::Event;
-use crate::files::{MeshFiles, Sources, find_mesh_file};
+use crate::files::{MeshFiles, Sources, find_mesh_file, read_text};
 
 /// A mesh file and the state directory beside it. Clones are cheap, and other processes may use the
 /// same directory concurrently.
@@ -35,13 +35,15 @@ use crate::files::{MeshFiles, Sources, find_mesh_file};
 ///   floors.json       the acknowledgement floors of the NATS consumers
 ///   host/             the state of this machine's host
 ///   management.json   the login of RabbitMQ's administrator, which the operator writes
-///   secrets/          the password hashes, in amqp/ and nats/
+///   secrets/          the password hashes, in amqp/ and nats/, and the key for modules' secrets
 /// ```
 #[derive(Clone)]
 pub struct Project {
     mesh_file: PathBuf,
     pub(crate) timeout: Duration,
     observer: Arc<dyn Fn(Event) + Send + Sync>,
+    /// The last result of [`files`](Self::files). Parsing is half the cost of a large mesh's status.
+    parsed: Arc<Mutex<Option<Arc<MeshFiles>>>>,
 }
 
 impl Project {
@@ -51,7 +53,8 @@ impl Project {
     /// Fails if `path` is a directory without exactly one mesh file.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let mesh_file = find_mesh_file(Some(path.as_ref()))?;
-        Ok(Self { mesh_file, timeout: Duration::from_secs(120), observer: Arc::new(drop) })
+        let timeout = Duration::from_secs(120);
+        Ok(Self { mesh_file, timeout, observer: Arc::new(drop), parsed: Arc::default() })
     }
 
     /// Calls `observer` with the progress of every operation. Default: events are dropped.
@@ -140,6 +143,11 @@ impl Project {
             BrokerKind::Amqp => "secrets/amqp",
             BrokerKind::Nats => "secrets/nats",
         })
+    }
+
+    /// Returns the path of the key that encrypts the secrets in `[run]` on this machine.
+    pub(crate) fn secrets_key_file(&self) -> PathBuf {
+        self.state_dir().join("secrets/run.key")
     }
 
     pub(crate) fn cutover_dir(&self) -> PathBuf {
@@ -235,13 +243,25 @@ impl Project {
     ///
     /// # Errors
     /// Fails if those files are unreadable or invalid.
-    pub fn files(&self) -> Result<MeshFiles> {
-        self.applied()?.map_or_else(|| MeshFiles::read(&self.mesh_file), Ok)
+    pub fn files(&self) -> Result<Arc<MeshFiles>> {
+        let Some(sources) = self.applied_sources()? else {
+            return MeshFiles::read(&self.mesh_file).map(Arc::new);
+        };
+        let mut parsed = self.parsed.lock().unwrap_or_else(PoisonError::into_inner);
+        let files = match parsed.take().filter(|files| files.sources == sources) {
+            Some(unchanged) => unchanged,
+            None => Arc::new(sources.parse().map_err(|_| self.invalid_snapshot())?),
+        };
+        Ok(Arc::clone(parsed.insert(files)))
     }
 
     /// Returns whether the current files are unreadable or have other contents.
     pub(crate) fn differs_from(&self, files: &MeshFiles) -> bool {
-        !MeshFiles::read(&self.mesh_file).is_ok_and(|current| current.sources == files.sources)
+        // An unchanged mesh file names the same manifests, so nothing needs to be parsed.
+        let manifests = files.file().assignments.iter().map(|it| self.resolve(&it.manifest));
+        let paths = [self.mesh_file.clone()].into_iter().chain(manifests);
+        let current = paths.filter_map(|path| read_text(&path).ok());
+        !current.eq(files.sources.texts().map(String::as_str))
     }
 }
 

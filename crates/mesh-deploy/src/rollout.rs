@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use mesh_control::controller::{NodeStatus, Rollout};
+use mesh_control::controller::{NodeStatus, ReleaseStatus, Rollout, Status};
 use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::name::{ModuleName, NodeName};
 
 use crate::event::{Event, NodeOutcome};
 use crate::project::Project;
@@ -14,16 +15,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 impl NodeOutcome {
     /// Returns `None` if the node is worth waiting for.
     fn of(node: &NodeStatus, is_late: bool) -> Option<Self> {
+        let is_stable = node.modules.iter().all(|module| module.is_stable || !module.is_managed);
         let (state, ok, detail) = match node.rollout {
             Rollout::NotEnrolled => ("not enrolled", true, Some("see `mesh node token`".into())),
+            _ if node.is_quiet => ("quiet", true, Some("it catches up when it returns".into())),
             Rollout::Failed => ("failed", false, node.detail.clone()),
-            _ if node.is_quiet && node.is_current => ("quiet", true, None),
-            _ if node.is_quiet => ("quiet", false, Some("it has a pending change".into())),
-            Rollout::Complete => ("complete", true, None),
-            Rollout::Pending if is_late => ("timed out", false, node.detail.clone()),
-            Rollout::Pending => return None,
+            Rollout::Complete if is_stable => ("complete", true, None),
+            _ if is_late => ("timed out", false, node.detail.clone()),
+            Rollout::Complete | Rollout::Pending => return None,
         };
-        Some(Self { node: node.name.clone(), state, ok, detail })
+        // The detail is about the first module that has failed.
+        let failed = node.modules.iter().find(|module| !ok && !module.output.is_empty());
+        let output = failed.map(|module| module.output.clone()).unwrap_or_default();
+        Some(Self { node: node.name.clone(), state, ok, detail, output })
     }
 }
 
@@ -32,39 +36,128 @@ pub(crate) fn needs_host(node: &NodeStatus) -> bool {
     node.rollout != Rollout::NotEnrolled || node.modules.iter().any(|module| module.is_managed)
 }
 
-/// Reports each node's outcome as it becomes known, and returns whether the rollout has succeeded.
-pub(crate) async fn follow(project: &Project) -> bool {
-    if !project.controller_dir().exists() {
-        project.note("hosts start their modules once `mesh up` runs the controller");
-        return true;
-    }
-    let started = Instant::now();
-    let mut reported = BTreeMap::new();
-    let mut waiting = Some("the bus is updated; waiting for the controller");
-    loop {
-        let is_late = started.elapsed() >= project.timeout;
-        match project.controller().status().await {
-            Ok(status) => {
-                let nodes = status.nodes.iter().filter(|node| needs_host(node));
-                let outcomes: Vec<_> = nodes.map(|node| NodeOutcome::of(node, is_late)).collect();
-                for outcome in outcomes.iter().flatten() {
-                    if reported.insert(outcome.node.clone(), outcome.state) != Some(outcome.state) {
-                        project.emit(Event::Node(outcome.clone()));
-                    }
-                }
-                if outcomes.iter().all(Option::is_some) {
-                    return outcomes.iter().flatten().all(|outcome| outcome.ok);
-                }
-            }
-            Err(error) if is_late => {
-                project.note(error.to_string());
-                return false;
-            }
-            // `up` restarts the controller, which resumes the rollout.
-            Err(_) => waiting.take().into_iter().for_each(|note| project.note(note)),
+/// Follows the controller, and reports its progress as events.
+pub(crate) struct Follower<'a> {
+    project: &'a Project,
+    /// How long a batch may take: the project's timeout, plus the time that its modules may need.
+    patience: Duration,
+    progressed_at: Instant,
+    releases: BTreeMap<ModuleName, ReleaseStatus>,
+    has_noted_absence: bool,
+}
+
+impl<'a> Follower<'a> {
+    pub(crate) fn new(project: &'a Project, mesh: &Mesh) -> Self {
+        let runs = mesh.modules().filter_map(|module| module.manifest.run.as_ref());
+        let slowest = runs.map(|run| run.readiness.timeout + run.readiness.stable_for).max();
+        Self {
+            project,
+            patience: project.timeout.saturating_add(slowest.unwrap_or_default()),
+            progressed_at: Instant::now(),
+            releases: BTreeMap::new(),
+            has_noted_absence: false,
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
+
+    /// Waits until each module's rollout has succeeded or been undone. Returns the modules whose
+    /// rollouts have failed, or `None` if one is still unfinished.
+    pub(crate) async fn releases(&mut self) -> Option<Vec<ModuleName>> {
+        self.progressed_at = Instant::now();
+        loop {
+            let status = self.next_status().await?;
+            status.releases.iter().for_each(|release| self.report(release));
+            let active = Vec::from_iter(status.releases.iter().filter(|release| release.is_active));
+            if active.is_empty() {
+                return Some(status.releases.into_iter().map(|release| release.module).collect());
+            }
+            if !self.is_late()
+                && !active.iter().all(|release| has_only_quiet_nodes(&status, release))
+            {
+                continue;
+            }
+            for ReleaseStatus { module, online, .. } in active {
+                let reason = if *online == 0 { "has no node that is online" } else { "is stalled" };
+                self.project.note(format!(
+                    "the rollout of {module} {reason}; the controller continues it, and \
+                     `mesh apply` follows it again"
+                ));
+            }
+            self.report_nodes(&status, &mut BTreeMap::new());
+            return None;
+        }
+    }
+
+    /// Reports each node's outcome as it becomes known, and returns whether all are acceptable.
+    pub(crate) async fn nodes(&mut self) -> bool {
+        self.progressed_at = Instant::now();
+        let mut reported = BTreeMap::new();
+        while let Some(status) = self.next_status().await {
+            if let Some(is_ok) = self.report_nodes(&status, &mut reported) {
+                return is_ok;
+            }
+        }
+        false
+    }
+
+    /// Returns `None` while a node is worth waiting for.
+    fn report_nodes(
+        &self,
+        status: &Status,
+        reported: &mut BTreeMap<NodeName, &'static str>,
+    ) -> Option<bool> {
+        let nodes = status.nodes.iter().filter(|node| needs_host(node));
+        let outcomes = Vec::from_iter(nodes.map(|node| NodeOutcome::of(node, self.is_late())));
+        for outcome in outcomes.iter().flatten() {
+            if reported.insert(outcome.node.clone(), outcome.state) != Some(outcome.state) {
+                self.project.emit(Event::Node(outcome.clone()));
+            }
+        }
+        outcomes.into_iter().try_fold(true, |is_ok, outcome| Some(outcome?.ok && is_ok))
+    }
+
+    fn report(&mut self, release: &ReleaseStatus) {
+        let previous = self.releases.insert(release.module.clone(), release.clone());
+        if previous.as_ref() == Some(release) {
+            return;
+        }
+        self.progressed_at = Instant::now();
+        if release.failure.is_some() && previous.is_none_or(|it| it.failure.is_none()) {
+            self.project.emit(Event::ReleaseFailed(release.clone()));
+        }
+        self.project.emit(Event::Release(release.clone()));
+    }
+
+    /// Returns `None` if the controller does not answer within the project's timeout.
+    async fn next_status(&mut self) -> Option<Status> {
+        let started = Instant::now();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            match self.project.controller().status().await {
+                Ok(status) => return Some(status),
+                Err(error) if started.elapsed() >= self.project.timeout => {
+                    self.project.note(error.to_string());
+                    return None;
+                }
+                // `up` restarts the controller, which resumes the rollout.
+                Err(_) if self.has_noted_absence => {}
+                Err(_) => {
+                    self.has_noted_absence = true;
+                    self.project.note("the bus is updated; waiting for the controller");
+                }
+            }
+        }
+    }
+
+    fn is_late(&self) -> bool {
+        self.progressed_at.elapsed() >= self.patience
+    }
+}
+
+fn has_only_quiet_nodes(status: &Status, release: &ReleaseStatus) -> bool {
+    let has_module = |node: &&NodeStatus| node.modules.iter().any(|it| it.name == release.module);
+    let mut nodes = status.nodes.iter().filter(has_module);
+    let is_absent = |node: &NodeStatus| node.is_quiet || node.rollout == Rollout::NotEnrolled;
+    nodes.clone().any(|node| node.is_quiet) && nodes.all(is_absent)
 }
 
 /// Describes the changes of version, `[run]` and requirements, and the restarts that are needed.
@@ -141,8 +234,8 @@ mod tests {
     fn only_pending_nodes_that_send_heartbeats_are_awaited() {
         for (rollout, is_quiet, is_current, expected) in [
             ("pending", false, true, [None, Some(false)]),
-            ("pending", true, false, [Some(false); 2]),
-            ("pending", true, true, [Some(true); 2]),
+            ("pending", true, false, [Some(true); 2]),
+            ("failed", true, true, [Some(true); 2]),
             ("failed", false, true, [Some(false); 2]),
             ("not-enrolled", false, false, [Some(true); 2]),
         ] {

@@ -20,14 +20,16 @@ const AFTER_HELP: &str = "\
 Exit codes:
   0  the changes are live, or take effect at the next `mesh up`; with --dry-run, they were shown
   1  an approval is missing, the server needs a restart or a reload, a setting could not be updated,
-     a cluster member may still allow what was removed, or a node failed or did not complete in time
+     a cluster member may still allow what was removed, a release failed and was rolled back, or
+     a node failed or did not complete in time
   2  a file is invalid, or the command failed; running it again resumes it";
 
 /// Show the changes to the mesh files and make them live.
 ///
 /// Compares the files with those last applied and with the broker, and asks before widening any
-/// permission. Then updates the broker, issues credentials for new modules, and waits for the
-/// enrolled nodes. If no file has changed, it reports the state of the last rollout.
+/// permission. Then updates the broker, issues credentials for new modules, and follows the rollout:
+/// hosts replace a changed module on one node first, and then in batches. If it fails, they return
+/// to its previous release, and the next `mesh apply` tries again.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Apply {
@@ -196,6 +198,13 @@ impl fmt::Display for Output<'_> {
             }
             Outcome::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
             Outcome::Unconfirmed => (ERROR, "partly applied", "not every member has confirmed"),
+            Outcome::RolledBack => {
+                let modules = Vec::from_iter(applied.rolled_back.iter().map(ToString::to_string));
+                let modules = modules.join(", ");
+                let detail =
+                    format!("the new release of {modules} is not applied; see `mesh logs`");
+                return writeln!(f, "{ERROR}rolled back{ERROR:#}: {detail}");
+            }
             Outcome::Incomplete => (
                 ERROR,
                 "partly applied",

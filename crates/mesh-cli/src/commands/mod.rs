@@ -10,6 +10,8 @@ mod check;
 #[cfg(unix)]
 mod conformance;
 #[cfg(unix)]
+mod console;
+#[cfg(unix)]
 mod consumer;
 #[cfg(unix)]
 mod context;
@@ -28,6 +30,8 @@ mod explain;
 mod federation;
 mod graph;
 mod init;
+#[cfg(unix)]
+mod logs;
 mod manual;
 #[cfg(unix)]
 mod mcp;
@@ -61,6 +65,8 @@ pub(crate) enum Command {
     #[cfg(unix)]
     Conformance(conformance::ConformanceArgs),
     #[cfg(unix)]
+    Console(console::ConsoleArgs),
+    #[cfg(unix)]
     Consumer(consumer::ConsumerArgs),
     #[cfg(unix)]
     Context(context::ContextArgs),
@@ -79,6 +85,8 @@ pub(crate) enum Command {
     Federation(federation::Federation),
     Graph(graph::GraphArgs),
     Init(init::Init),
+    #[cfg(unix)]
+    Logs(logs::LogsArgs),
     #[cfg(unix)]
     Mcp(mcp::McpArgs),
     #[cfg(unix)]
@@ -115,6 +123,8 @@ impl Command {
             #[cfg(unix)]
             Self::Conformance(args) => conformance::run(args, shell),
             #[cfg(unix)]
+            Self::Console(args) => console::run(args, shell),
+            #[cfg(unix)]
             Self::Consumer(args) => consumer::run(args, shell),
             #[cfg(unix)]
             Self::Context(args) => context::run(args, shell),
@@ -133,6 +143,8 @@ impl Command {
             Self::Federation(args) => federation::run(args, shell),
             Self::Graph(args) => graph::run(args, shell),
             Self::Init(args) => init::run(args, shell),
+            #[cfg(unix)]
+            Self::Logs(args) => logs::run(args, shell),
             #[cfg(unix)]
             Self::Mcp(args) => mcp::run(args, shell),
             #[cfg(unix)]

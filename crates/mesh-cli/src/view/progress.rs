@@ -3,12 +3,14 @@
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use mesh_control::controller::{ReleaseFailure, ReleaseStatus};
+use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::text::Printable;
 use mesh_cutover::Progress;
 use mesh_deploy::{Event, MemberDir, NodeOutcome};
 use serde::Serialize;
 
-use crate::shell::style::{GOOD, HINT, STRONG};
+use crate::shell::style::{ERROR, GOOD, HINT, STRONG};
 use crate::shell::{CommandOutput, OutputOptions, Shell};
 
 /// The number of successful nodes that the text form lists.
@@ -21,11 +23,19 @@ pub(crate) fn printer(options: OutputOptions) -> impl Fn(Event) + Send + Sync {
         let mut shell = Shell::new(options);
         match event {
             Event::Note(note) => shell.print_note(&note),
-            Event::Node(node) if !node.ok || shell.is_json() => drop(shell.print(&Node(node))),
+            Event::Release(release) => drop(shell.print(&ReleaseProgress(release))),
+            Event::ReleaseFailed(ReleaseStatus { module, failure: Some(failure), .. }) => {
+                drop(shell.print(&FailedRelease { module, failure }));
+            }
+            Event::Node(node) if node.state != "complete" || shell.is_json() => {
+                drop(shell.print(&Node(node)));
+            }
             Event::Node(node) => match successful_nodes.fetch_add(1, Ordering::Relaxed) {
                 ..LISTED_NODES => drop(shell.print(&Node(node))),
                 LISTED_NODES => {
-                    shell.print_note("listing only failures from here; see `mesh node list`");
+                    shell.print_note(
+                        "listing only incomplete nodes from here; see `mesh node list`",
+                    );
                 }
                 _ => {}
             },
@@ -47,9 +57,54 @@ impl CommandOutput for Node {
 
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let NodeOutcome { node, state, detail, .. } = &self.0;
+        let NodeOutcome { node, state, detail, output, .. } = &self.0;
         let detail = detail.as_ref().map(|detail| format!(": {}", Printable(detail)));
-        writeln!(f, "node {node}: {state}{}", detail.unwrap_or_default())
+        writeln!(f, "node {node}: {state}{}", detail.unwrap_or_default())?;
+        write_output(f, node, output)
+    }
+}
+
+/// Writes a module's output, with the node before each line.
+pub(crate) fn write_output(
+    f: &mut fmt::Formatter<'_>,
+    node: &NodeName,
+    output: &str,
+) -> fmt::Result {
+    output.lines().try_for_each(|line| writeln!(f, "{HINT}{node} |{HINT:#} {}", Printable(line)))
+}
+
+#[derive(Debug, Serialize)]
+struct ReleaseProgress(ReleaseStatus);
+
+impl CommandOutput for ReleaseProgress {
+    const SCHEMA: &'static str = "mesh.apply.release/1";
+}
+
+impl fmt::Display for ReleaseProgress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ReleaseStatus { module, version, updated, online, failure, .. } = &self.0;
+        let action = if failure.is_some() { "restoring" } else { "rolling out" };
+        writeln!(f, "{action} {module} {}: {updated} of {online} nodes", Printable(version))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct FailedRelease {
+    module: ModuleName,
+    #[serde(flatten)]
+    failure: ReleaseFailure,
+}
+
+impl CommandOutput for FailedRelease {
+    const SCHEMA: &'static str = "mesh.apply.failure/1";
+}
+
+impl fmt::Display for FailedRelease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ReleaseFailure { version, node, reason, output } = &self.failure;
+        let failure = format!("{} {version} on {node}: {reason}", self.module);
+        writeln!(f, "{ERROR}failed{ERROR:#}: {}", Printable(&failure))?;
+        write_output(f, node, output)
     }
 }
 

@@ -1,5 +1,7 @@
 //! The arguments and results of an operator's requests.
 
+use std::collections::BTreeMap;
+
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::{ModuleName, NodeName, TokenId};
 use mesh_core::time::Timestamp;
@@ -73,10 +75,55 @@ pub struct Build {
 pub struct Status {
     /// Every node in the mesh, in file order.
     pub nodes: Vec<NodeStatus>,
+    /// The releases that are being rolled out, or have failed.
+    #[serde(default)]
+    pub releases: Vec<ReleaseStatus>,
     /// Current problems, such as an unavailable store or a grant that cannot be withdrawn.
     pub warnings: Vec<String>,
     /// The most recently refused messages and the reasons, oldest first.
     pub refusals: Vec<String>,
+}
+
+/// The progress of a module's rollout.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseStatus {
+    /// The module.
+    pub module: ModuleName,
+    /// The version that the nodes are moving to. After a failure, it is the previous one.
+    pub version: String,
+    /// The number of online nodes on which that version has started and passed its checks.
+    pub updated: usize,
+    /// The number of the module's nodes that are online.
+    pub online: usize,
+    /// Whether the controller has more nodes to update or to wait for.
+    pub is_active: bool,
+    /// Why the rollout was halted.
+    pub failure: Option<ReleaseFailure>,
+}
+
+/// The failure that has halted a rollout.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReleaseFailure {
+    /// The version that has failed.
+    pub version: String,
+    /// The node on which it has failed.
+    pub node: NodeName,
+    /// The cause.
+    pub reason: String,
+    /// The last lines that the process wrote.
+    pub output: String,
+}
+
+/// The recent output of a module.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Logs {
+    /// The last lines from each node that has answered, up to
+    /// [`MAX_OUTPUT_BYTES`](crate::messages::MAX_OUTPUT_BYTES). They are untrusted.
+    pub nodes: BTreeMap<NodeName, String>,
+    /// The nodes that are offline or have not answered in time.
+    pub unreachable: Vec<NodeName>,
+    /// The number of further nodes, which were not asked.
+    pub omitted: usize,
 }
 
 /// The state of one node.
@@ -111,11 +158,11 @@ pub struct NodeStatus {
 pub enum Rollout {
     /// The node has no host.
     NotEnrolled,
-    /// A grant, the node's report or a module's start is outstanding.
+    /// A grant, the node's report, its turn in a rollout or a module's start is outstanding.
     Pending,
-    /// The node has applied the declaration, and all its modules have started.
+    /// The node has applied the declaration, and all its modules are ready.
     Complete,
-    /// The node cannot apply the declaration, or one of its modules has failed.
+    /// The node cannot apply the declaration, has two hosts, or has a module that has failed.
     Failed,
 }
 
@@ -132,8 +179,14 @@ pub struct ModuleStatus {
     pub is_managed: bool,
     /// The reported state of the process.
     pub state: Option<ModuleState>,
+    /// Whether the process has been ready for its `stable_for`.
+    #[serde(default)]
+    pub is_stable: bool,
     /// The reported number of restarts.
     pub restarts: u32,
     /// The reported failure.
     pub error: Option<String>,
+    /// The last lines of a process that has failed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub output: String,
 }

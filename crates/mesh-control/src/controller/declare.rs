@@ -1,29 +1,43 @@
 //! The construction of a node's next declaration.
 
-use mesh_bus::secrets::CryptoError;
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesh_bus::secrets::{CryptoError, decrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
+use mesh_core::name::ModuleName;
 
-use super::plan::NodePlan;
+use super::plan::{ModulePlan, NodePlan};
 use super::records::{Declared, HostRecord, NodeRecord};
-use crate::messages::{ModuleSpec, NodeSpec, Sealed, UserCredentials};
+use super::state::State;
+use super::{Release, rollout};
+use crate::messages::{ModuleSpec, NodeKeys, NodeSpec, Sealed, UserCredentials};
 
-/// Declares `plan` with a revision of at least `fresh`, which no earlier declaration has had.
+/// What a declaration is made from, apart from the node's record.
+pub(super) struct Inputs<'a> {
+    pub state: &'a State,
+    pub plan: &'a NodePlan,
+    /// The modules that move to their target releases. The others keep the declared ones.
+    pub moving: BTreeSet<ModuleName>,
+}
+
+/// Declares the plan with a revision of at least `fresh`, which no earlier declaration has had.
 /// If the content exceeds `max_bytes`, records the failure and keeps the previous declaration.
 pub(super) fn declare(
     node: &mut NodeRecord,
-    plan: &NodePlan,
+    inputs: &Inputs<'_>,
     fresh: DeclarationRevision,
     max_bytes: usize,
 ) {
     let Some(mut host) = node.host.take() else { return };
-    let spec = seal(node, &host, plan).map_err(|error| error.to_string()).and_then(|spec| {
+    let spec = seal(node, &host, inputs).map_err(|error| error.to_string()).and_then(|spec| {
         match serde_json::to_vec(&spec).map_err(|error| error.to_string())?.len() {
             size if size <= max_bytes => Ok(spec),
             size => Err(format!("the declaration has {size} bytes; the limit is {max_bytes}")),
         }
     });
-    (host.inputs, host.failure) = (Some(plan.digest), spec.as_ref().err().cloned());
+    host.inputs = Some(inputs.plan.digest);
+    host.failure = spec.as_ref().err().cloned();
     if let Ok(spec) = spec {
         let revision = next_revision(&host, fresh);
         host.declared = Some(Declared { revision, spec, is_reported: false });
@@ -41,40 +55,87 @@ fn next_revision(host: &HostRecord, fresh: DeclarationRevision) -> DeclarationRe
     }
 }
 
-fn seal(node: &NodeRecord, host: &HostRecord, plan: &NodePlan) -> Result<NodeSpec, CryptoError> {
-    let seal_user = |user: &UserCredentials<Secret>| {
-        let staged = user.staged.as_ref().map(|staged| Sealed::new(staged, &host.keys));
-        let credential = Sealed::new(&user.credential, &host.keys)?;
-        Ok::<_, CryptoError>(UserCredentials { credential, staged: staged.transpose()? })
-    };
-    let previous = host.declared.as_ref().map_or(&[][..], |declared| &declared.spec.modules);
+fn seal(
+    node: &NodeRecord,
+    host: &HostRecord,
+    inputs: &Inputs<'_>,
+) -> Result<NodeSpec, CryptoError> {
     let mut modules = Vec::new();
-    for (module, user) in &plan.modules {
-        let previous = previous.iter().find(|spec| spec.name == module.name).cloned();
-        let Some(user) = user else {
-            modules.extend(previous);
-            continue;
-        };
-        let grants = module
-            .grants
-            .iter()
-            .filter_map(|grant| Some((grant.key.provision.clone(), grant.handover(node)?.clone())));
-        let mut spec = ModuleSpec {
-            name: module.name.clone(),
-            version: module.version.clone(),
-            run: module.run.clone(),
-            credentials: seal_user(user)?,
-            grants: grants.collect(),
-        };
-        if spec.grants.len() < module.grants.len() {
-            spec.run = None;
-            if let Some(previous) = previous {
-                (spec.version, spec.run) = (previous.version, previous.run);
-                spec.grants = previous.grants.into_iter().chain(spec.grants).collect();
-            }
-        }
-        modules.push(spec);
+    for (module, user) in &inputs.plan.modules {
+        modules.extend(match user {
+            Some(user) => Some(seal_module(node, host, inputs, module, user)?),
+            None => host.spec(&module.name).cloned(),
+        });
     }
-    let host = plan.host.as_ref().map(seal_user).transpose()?;
-    Ok(NodeSpec { modules, host, builder: plan.builder.as_ref().map(seal_user).transpose()? })
+    let seal_optional = |user: Option<_>| user.map(|it| seal_user(it, &host.keys)).transpose();
+    Ok(NodeSpec {
+        modules,
+        host: seal_optional(inputs.plan.host.as_ref())?,
+        builder: seal_optional(inputs.plan.builder.as_ref())?,
+        logs: host.logs.clone(),
+    })
+}
+
+fn seal_user(
+    user: &UserCredentials<Secret>,
+    keys: &NodeKeys,
+) -> Result<UserCredentials, CryptoError> {
+    let staged = user.staged.as_ref().map(|staged| Sealed::new(staged, keys)).transpose()?;
+    Ok(UserCredentials { credential: Sealed::new(&user.credential, keys)?, staged })
+}
+
+fn seal_module(
+    node: &NodeRecord,
+    host: &HostRecord,
+    inputs: &Inputs<'_>,
+    module: &ModulePlan,
+    user: &UserCredentials<Secret>,
+) -> Result<ModuleSpec, CryptoError> {
+    let name = &module.name;
+    let previous = host.spec(name);
+    let grants = module.grants.iter();
+    let grants =
+        grants.filter_map(|it| Some((it.key.provision.clone(), it.handover(node)?.clone())));
+    let mut grants = BTreeMap::from_iter(grants);
+    // Until a new grant exists, the running process needs its old ones.
+    if let Some(previous) = previous.filter(|_| grants.len() < module.grants.len()) {
+        grants = previous.grants.clone().into_iter().chain(grants).collect();
+    }
+
+    let without_process = ModuleSpec {
+        name: name.clone(),
+        version: module.version.clone(),
+        run: None,
+        digest: None,
+        manifest: None,
+        secrets: BTreeMap::new(),
+        credentials: seal_user(user, &host.keys)?,
+        grants,
+    };
+    let Some(target) = rollout::target(inputs.state, name) else { return Ok(without_process) };
+    if inputs.moving.contains(name) || rollout::has_release(host, name, target) {
+        return Ok(ModuleSpec {
+            version: target.version.clone(),
+            run: Some(target.run.clone()),
+            digest: Some(target.digest),
+            manifest: Some(target.manifest.clone()),
+            secrets: seal_secrets(target, inputs.state, &host.keys)?,
+            ..without_process
+        });
+    }
+    let Some(previous) = previous.cloned() else { return Ok(without_process) };
+    let ModuleSpec { credentials, grants, .. } = without_process;
+    Ok(ModuleSpec { credentials, grants, ..previous })
+}
+
+fn seal_secrets(
+    release: &Release,
+    state: &State,
+    keys: &NodeKeys,
+) -> Result<BTreeMap<String, Sealed>, CryptoError> {
+    let secrets = release.secrets.iter().map(|(name, encrypted)| {
+        let key = state.desired.secrets_key.as_ref().ok_or(CryptoError::WrongKey)?;
+        Ok((name.clone(), Sealed::new(&decrypt(encrypted.as_bytes(), key)?, keys)?))
+    });
+    secrets.collect()
 }

@@ -15,13 +15,13 @@ use mesh_core::time::Backoff;
 use metrics::{counter, gauge};
 use tokio::sync::Semaphore;
 
-use super::declare::declare;
-use super::reconcile::{Change, reconcile};
+use super::declare::{Inputs, declare};
+use super::reconcile::{Actions, Change, reconcile};
 use super::records::{Side, Write};
 use super::state::{State, Task};
 use super::{Controller, ERRORS, GrantDisposal, POLL_INTERVAL, QUIET};
 
-/// The maximum number of nodes in one commit.
+/// The maximum number of nodes in one commit, unless a rollout's batch is larger.
 const BATCH: usize = 64;
 /// The maximum size of a declaration's content, unless a broker's limit is lower.
 const MAX_DECLARATION_BYTES: usize = 512 * 1024;
@@ -71,8 +71,13 @@ impl Controller {
 
     /// Returns the writes for some of the nodes that need a change, and whether there are more.
     fn next_batch(&self, state: &State) -> (Vec<Write>, bool) {
-        let changes = reconcile(state, self.now()).changes;
-        let is_busy = changes.len() > BATCH;
+        let Actions { changes, outcomes, .. } = reconcile(state, self.now());
+        // A rollout's batch is committed whole, because its first part would count as under way.
+        let is_moving = |change: &Change| matches!(change, Change::Declare(it) if !it.is_empty());
+        let (mut changes, others): (Vec<_>, Vec<_>) =
+            changes.into_iter().partition(|(_, changes)| changes.iter().any(is_moving));
+        let is_busy = others.len() > BATCH;
+        changes.extend(others.into_iter().take(BATCH));
         // All nodes share the counter, so a node that is removed and added repeats no revision.
         let version = self.version.fetch_add(u64::from(!changes.is_empty()), Ordering::Relaxed);
         let fresh = DeclarationRevision { epoch: self.epoch, version };
@@ -81,19 +86,21 @@ impl Controller {
         // The revision and the node's name are outside the content.
         let max_bytes =
             payloads.map(|it| it.saturating_sub(256)).fold(MAX_DECLARATION_BYTES, Ord::min);
-        let writes = changes.into_iter().take(BATCH).map(|(name, changes)| {
+        let writes = changes.into_iter().map(|(name, changes)| {
             state.edit(&name, |node| {
                 for change in changes {
                     match (change, state.plans.get(&name)) {
-                        (Change::Declare, Some(plan)) => declare(node, plan, fresh, max_bytes),
+                        (Change::Declare(moving), Some(plan)) => {
+                            declare(node, &Inputs { state, plan, moving }, fresh, max_bytes);
+                        }
                         (Change::SetGrant(key, grant), _) => node.set_grant(&key, Some(grant)),
                         (Change::Forget, _) => node.forget(GrantDisposal::Withdraw),
-                        (Change::Declare, None) => {}
+                        (Change::Declare(_), None) => {}
                     }
                 }
             })
         });
-        (writes.collect(), is_busy)
+        (writes.chain(outcomes).collect(), is_busy)
     }
 
     /// Returns the tasks that are neither running nor waiting for a retry, and marks them running.

@@ -17,12 +17,14 @@ mod api;
 mod catalog;
 mod declare;
 mod drive;
+mod logs;
 mod memory;
 mod plan;
 mod ports;
 mod receive;
 mod reconcile;
 mod records;
+mod rollout;
 mod sqlite;
 mod state;
 mod status;
@@ -36,7 +38,7 @@ use std::future::pending;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use mesh_core::name::NodeName;
+use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Clock, Connection};
 use metrics::{Unit, describe_counter, describe_gauge};
 use parking_lot::Mutex;
@@ -156,6 +158,11 @@ impl Controller {
     pub async fn status(&self) -> Result<Status, ControllerError> {
         self.refresh().await?;
         Ok(status::status(&self.state.lock(), self.now()))
+    }
+
+    /// Returns the release that a module's nodes return to if a rollout fails.
+    pub fn accepted_release(&self, module: &ModuleName) -> Option<Release> {
+        self.state.lock().releases.get(module).map(|record| record.accepted.clone())
     }
 
     /// Records a token, and returns the key that goes into it.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{Mesh, ModuleManifest, Run};
+use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::{ModuleName, NodeName};
 use serde_json::json;
 
@@ -27,7 +27,8 @@ pub(super) struct NodePlan {
 pub(super) struct ModulePlan {
     pub name: ModuleName,
     pub version: String,
-    pub run: Option<Run>,
+    /// Covers the desired release with its manifest. `None` if hosts do not run the module.
+    pub release: Option<Digest>,
     pub grants: Vec<GrantPlan>,
 }
 
@@ -44,7 +45,7 @@ pub(super) fn plan_nodes(desired: &Desired) -> BTreeMap<NodeName, NodePlan> {
     let credentials = |principal| desired.credentials.get(&principal).cloned();
     let mut assigned: BTreeMap<&NodeName, Vec<_>> = BTreeMap::new();
     for module in desired.mesh.modules() {
-        let plan = Arc::new(plan_module(&desired.mesh, &module.manifest));
+        let plan = Arc::new(plan_module(desired, &module.manifest));
         for node in &module.nodes {
             let principal = Principal::Module { node: node.clone(), module: plan.name.clone() };
             assigned.entry(node).or_default().push((Arc::clone(&plan), credentials(principal)));
@@ -59,8 +60,8 @@ pub(super) fn plan_nodes(desired: &Desired) -> BTreeMap<NodeName, NodePlan> {
         let mut inputs = json!([is_switched, expose(&host), expose(&builder)]).to_string();
         for (module, user) in &modules {
             let grants: Vec<_> = module.grants.iter().map(|grant| grant.digest).collect();
-            inputs +=
-                &json!([module.name, module.version, module.run, grants, expose(user)]).to_string();
+            inputs += &json!([module.name, module.version, module.release, grants, expose(user)])
+                .to_string();
         }
         (node.clone(), NodePlan { digest: Digest::compute(inputs), host, builder, modules })
     });
@@ -71,9 +72,9 @@ fn expose(user: &Option<UserCredentials<Secret>>) -> Option<(&str, Option<&str>)
     user.as_ref().map(|user| (user.credential.expose(), user.staged.as_ref().map(Secret::expose)))
 }
 
-fn plan_module(mesh: &Mesh, manifest: &ModuleManifest) -> ModulePlan {
+fn plan_module(desired: &Desired, manifest: &ModuleManifest) -> ModulePlan {
     let grants = manifest.requires.iter().filter_map(|required| {
-        let (provider, provision) = mesh.provider_of(required)?;
+        let (provider, provision) = desired.mesh.provider_of(required)?;
         let key = GrantKey {
             module: manifest.name.clone(),
             provision: provision.name.clone(),
@@ -83,13 +84,22 @@ fn plan_module(mesh: &Mesh, manifest: &ModuleManifest) -> ModulePlan {
         let digest = Digest::compute(json!([key, contributes.as_str(), fields]).to_string());
         Some(GrantPlan { key, contributes, fields, digest })
     });
-    let ModuleManifest { name, version, run, .. } = manifest.clone();
-    ModulePlan { name, version, run, grants: grants.collect() }
+    let release = desired.releases.modules.get(&manifest.name);
+    ModulePlan {
+        name: manifest.name.clone(),
+        version: manifest.version.clone(),
+        release: release.map(|it| Digest::compute(format!("{}{}", it.digest, it.manifest))),
+        grants: grants.collect(),
+    }
 }
 
 impl NodePlan {
     pub(super) fn grants(&self) -> impl Iterator<Item = &GrantPlan> {
         self.modules.iter().flat_map(|(module, _)| &module.grants)
+    }
+
+    pub(super) fn has_credential(&self, module: &ModuleName) -> bool {
+        self.modules.iter().any(|(plan, user)| plan.name == *module && user.is_some())
     }
 
     pub(super) fn missing_grants(&self, node: &NodeRecord) -> impl Iterator<Item = &GrantKey> {

@@ -5,13 +5,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use mesh_bus::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Mesh;
-use mesh_core::name::TokenId;
+use mesh_core::manifest::{Mesh, Run};
+use mesh_core::name::{ModuleName, TokenId};
 use mesh_core::port::Connection;
+use serde::{Deserialize, Serialize};
 
-use crate::messages::UserCredentials;
+use crate::messages::{Digest, UserCredentials, run_digest};
 
 /// The error of a [`ControlStore`] or a [`Deployment`]. The controller retries the operation.
 pub type PortError = Box<dyn std::error::Error + Send + Sync>;
@@ -66,10 +68,55 @@ pub struct Desired {
     pub mesh: Mesh,
     /// The credentials of the hosts, builders and modules.
     pub credentials: BTreeMap<Principal, UserCredentials<Secret>>,
+    /// What the hosts run.
+    pub releases: Releases,
+    /// The key that decrypts the [secrets](Release::secrets), if any release has had one.
+    pub secrets_key: Option<Identity>,
     /// The brokers in use.
     pub routing: Routing,
     /// Whether a cutover is under way, during which enrolments and new builds are refused.
     pub frozen: bool,
+}
+
+/// The releases that were applied together.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Releases {
+    /// Differs for each `mesh apply`. A release that has failed is tried again when it changes.
+    pub attempt: u64,
+    /// The release of each module that has a `[run]` table.
+    pub modules: BTreeMap<ModuleName, Release>,
+}
+
+/// One version of a module, with everything that a host needs to run it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Release {
+    /// Covers `run` and `secrets`. Only a change of it causes a rollout.
+    pub digest: Digest,
+    /// The version in the manifest.
+    pub version: String,
+    /// The text of the manifest.
+    pub manifest: String,
+    /// The manifest's `[run]` table.
+    pub run: Run,
+    /// The values of the secrets in `run`, encrypted to [`Desired::secrets_key`].
+    pub secrets: BTreeMap<String, String>,
+}
+
+impl Release {
+    /// Computes the digest. It covers the encrypted form of the secrets, so that it reveals nothing
+    /// about them. Therefore, encrypt a secret again only if its value has changed.
+    #[must_use]
+    pub fn new(
+        version: String,
+        manifest: String,
+        run: Run,
+        secrets: BTreeMap<String, String>,
+    ) -> Self {
+        let chain = |digest, secret| Digest::compute(format!("{digest}{secret}"));
+        let digest = secrets.values().fold(run_digest(&run), chain);
+        Self { digest, version, manifest, run, secrets }
+    }
 }
 
 /// The brokers that the controller uses.

@@ -133,7 +133,7 @@ impl Controller {
                     .await?;
                 counter!(REPORTS).increment(1);
                 if let Some(observed) = self.state.lock().observed.get_mut(&node) {
-                    observed.last_seen = Some(self.now().monotonic);
+                    observed.see(self.now().monotonic);
                 }
                 Ok(())
             }

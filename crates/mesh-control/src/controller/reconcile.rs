@@ -1,12 +1,14 @@
 //! The reconciliation function, which performs no I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use mesh_core::name::NodeName;
+use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::time::Timestamp;
 
 use super::plan::NodePlan;
-use super::records::{Grant, GrantKey, NodeRecord};
+use super::records::{Grant, GrantKey, NodeRecord, Write};
+use super::rollout;
 use super::state::{Now, State, Task};
 
 /// The next steps towards the desired state.
@@ -14,6 +16,8 @@ use super::state::{Now, State, Task};
 pub(super) struct Actions {
     /// Changes to commit. Each removes its own cause.
     pub changes: Vec<(NodeName, Vec<Change>)>,
+    /// The outcomes of rollouts, to commit.
+    pub outcomes: Vec<Write>,
     /// Side effects. They follow only from committed records, so a restart resumes them.
     pub tasks: Vec<Task>,
 }
@@ -21,15 +25,29 @@ pub(super) struct Actions {
 /// A change to a node's record.
 pub(super) enum Change {
     Forget,
-    Declare,
+    /// Makes a new declaration, in which these modules move to their target releases.
+    Declare(BTreeSet<ModuleName>),
     SetGrant(GrantKey, Grant),
 }
 
 pub(super) fn reconcile(state: &State, now: Now) -> Actions {
     let mut actions = Actions::default();
+    let mut moving: BTreeMap<NodeName, BTreeSet<ModuleName>> = BTreeMap::new();
+    for step in rollout::steps(state, now) {
+        let module = step.status.module;
+        for node in step.batch {
+            moving.entry(node).or_default().insert(module.clone());
+        }
+        actions.outcomes.extend(step.record.map(|it| Write::Release(module, Some(Box::new(it)))));
+    }
+    let removed =
+        state.releases.keys().filter(|it| !state.desired.releases.modules.contains_key(*it));
+    actions.outcomes.extend(removed.map(|module| Write::Release(module.clone(), None)));
+
     for (name, node) in &state.nodes {
+        let moving = moving.remove(name).unwrap_or_default();
         let changes = match state.plans.get(name) {
-            Some(plan) => changes(plan, node, state.is_quiet(name, now)),
+            Some(plan) => changes(plan, node, moving, state.is_quiet(name, now)),
             None if is_forgotten(node) => Vec::new(),
             None => vec![Change::Forget],
         };
@@ -58,13 +76,18 @@ fn is_forgotten(node: &NodeRecord) -> bool {
         && node.grants.iter().all(|(_, grant)| *grant == Grant::Withdrawing)
 }
 
-fn changes(plan: &NodePlan, node: &NodeRecord, is_quiet: bool) -> Vec<Change> {
+fn changes(
+    plan: &NodePlan,
+    node: &NodeRecord,
+    moving: BTreeSet<ModuleName>,
+    is_quiet: bool,
+) -> Vec<Change> {
     let mut changes = Vec::new();
     if let Some(host) = &node.host {
         let new = plan.grants().filter(|grant| node.grant(&grant.key).is_none());
         changes.extend(new.map(|grant| Change::SetGrant(grant.key.clone(), Grant::Requested)));
-        if host.inputs != Some(plan.digest) {
-            changes.push(Change::Declare);
+        if host.inputs != Some(plan.digest) || !moving.is_empty() {
+            changes.push(Change::Declare(moving));
         }
     }
     for (key, grant) in &node.grants {

@@ -1,14 +1,16 @@
-//! The stored records: `controller`, `node/<name>` and `build/<number>`.
+//! The stored records: `controller`, `node/<name>`, `release/<module>` and `build/<number>`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::{ModuleName, NodeName, ProvisionName, TokenId};
 use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{Build, GrantDisposal, NewToken, PortError};
-use crate::messages::{Digest, Membership, NodeKeys, NodeSpec, Report, Sealed};
+use super::{Build, GrantDisposal, NewToken, PortError, Release, ReleaseFailure};
+use crate::messages::{
+    Digest, Membership, ModuleReport, ModuleSpec, NodeKeys, NodeSpec, Report, Sealed,
+};
 
 /// The signing key's seed, and the epoch of the latest start.
 #[derive(Serialize, Deserialize)]
@@ -39,6 +41,24 @@ pub(super) struct HostRecord {
     pub broker: Option<String>,
     /// The modules' versions in the last declaration that was reported as applied.
     pub versions: BTreeMap<ModuleName, String>,
+    /// The modules whose output has been requested and has not arrived.
+    #[serde(default)]
+    pub logs: BTreeSet<ModuleName>,
+}
+
+/// The outcomes of a module's rollouts. The progress of one follows from the nodes' records.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReleaseRecord {
+    /// The release of the last successful rollout, or else the module's first one.
+    pub accepted: Release,
+    pub halted: Option<Halted>,
+}
+
+/// The latest rollout, if it has failed.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Halted {
+    pub attempt: u64,
+    pub failure: ReleaseFailure,
 }
 
 /// A declaration. It is stored sealed, so that a revision always has the same bytes.
@@ -90,9 +110,10 @@ pub(super) enum Side {
     Source,
 }
 
-/// The replacement of one record. An empty node or a missing build is deleted.
+/// The replacement of one record. An empty node, or a missing release or build, is deleted.
 pub(super) enum Write {
     Node(NodeName, Box<NodeRecord>),
+    Release(ModuleName, Option<Box<ReleaseRecord>>),
     Build(u64, Option<Box<BuildRecord>>),
 }
 
@@ -101,6 +122,9 @@ impl Write {
         let (key, value) = match self {
             Self::Node(name, node) => {
                 (format!("node/{name}"), (!node.is_empty()).then(|| serde_json::to_string(node)))
+            }
+            Self::Release(module, record) => {
+                (format!("release/{module}"), record.as_ref().map(serde_json::to_string))
             }
             Self::Build(number, build) => {
                 (format!("build/{number}"), build.as_ref().map(serde_json::to_string))
@@ -112,6 +136,9 @@ impl Write {
     pub(super) fn decode(key: &str, value: &str) -> Option<Self> {
         Some(match key.split_once('/')? {
             ("node", name) => Self::Node(name.parse().ok()?, serde_json::from_str(value).ok()?),
+            ("release", module) => {
+                Self::Release(module.parse().ok()?, serde_json::from_str(value).ok()?)
+            }
             ("build", number) => {
                 Self::Build(number.parse().ok()?, serde_json::from_str(value).ok()?)
             }
@@ -144,6 +171,7 @@ impl NodeRecord {
             report: None,
             broker: None,
             versions: BTreeMap::new(),
+            logs: BTreeSet::new(),
         });
     }
 
@@ -172,6 +200,17 @@ impl HostRecord {
 
     pub(super) fn applied(&self) -> Option<DeclarationRevision> {
         self.report.as_ref()?.applied
+    }
+
+    pub(super) fn spec(&self, module: &ModuleName) -> Option<&ModuleSpec> {
+        self.declared.as_ref()?.spec.modules.iter().find(|spec| spec.name == *module)
+    }
+
+    /// Returns the module's state in the last report, unless that is about another release than the
+    /// declared one.
+    pub(super) fn module_report(&self, module: &ModuleName) -> Option<&ModuleReport> {
+        let digest = self.spec(module)?.digest?;
+        self.report.as_ref()?.modules.iter().find(|it| it.name == *module && it.digest == digest)
     }
 
     /// Returns `true` if the plan with this digest is declared, whether or not it is applied.

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::declaration::DeclarationRevision;
-use mesh_core::name::{NodeName, TokenId};
+use mesh_core::name::{ModuleName, NodeName, TokenId};
 use mesh_core::port::Clock;
 use mesh_core::time::{Backoff, Timestamp};
 
 use super::plan::{NodePlan, plan_nodes};
-use super::records::{BuildRecord, GrantKey, HostRecord, NodeRecord, Side, Write};
+use super::records::{BuildRecord, GrantKey, HostRecord, NodeRecord, ReleaseRecord, Side, Write};
 use super::{Desired, Routing};
-use crate::messages::{Heartbeat, QUIET_AFTER};
+use crate::messages::{Heartbeat, ModuleState, QUIET_AFTER};
 
 const RESEND: Backoff = Backoff { min: Duration::from_secs(15), max: Duration::from_secs(300) };
 /// The time without a delivery after which CONTROL is taken to be empty.
@@ -45,6 +45,7 @@ pub(super) struct State {
     pub plans: BTreeMap<NodeName, NodePlan>,
     pub has_source: bool,
     pub nodes: BTreeMap<NodeName, NodeRecord>,
+    pub releases: BTreeMap<ModuleName, ReleaseRecord>,
     pub builds: BTreeMap<u64, BuildRecord>,
     /// One entry per enrolled node.
     pub observed: BTreeMap<NodeName, Observed>,
@@ -82,7 +83,7 @@ impl LogLimit {
 /// What the controller knows about a host without storing it. Times are monotonic.
 #[derive(Default)]
 pub(super) struct Observed {
-    /// The controller's start or the node's enrolment.
+    /// The controller's start, the node's enrolment, or its return after being quiet.
     since: Duration,
     pub last_seen: Option<Duration>,
     /// The revision in the last heartbeat.
@@ -93,6 +94,43 @@ pub(super) struct Observed {
     pub published: BTreeMap<Side, (DeclarationRevision, u64)>,
     /// The time and attempt number of the next resend, while heartbeats show a difference.
     next_resend: Option<(Duration, u32)>,
+    /// The last few distinct processes that have sent heartbeats, oldest first.
+    processes: VecDeque<u32>,
+    /// When a process was last heard again after another one, which a restart cannot explain.
+    duplicated_at: Option<Duration>,
+}
+
+impl Observed {
+    const REMEMBERED_PROCESSES: usize = 8;
+
+    pub(super) fn see(&mut self, now: Duration) {
+        if self.is_quiet(now) {
+            self.since = now;
+        }
+        self.last_seen = Some(now);
+    }
+
+    fn is_quiet(&self, now: Duration) -> bool {
+        now.saturating_sub(self.last_seen.unwrap_or(self.since)) >= QUIET_AFTER
+    }
+
+    fn see_process(&mut self, process: u32, now: Duration) {
+        if self.processes.back() == Some(&process) {
+            return;
+        }
+        if self.processes.contains(&process) {
+            self.duplicated_at = Some(now);
+        }
+        if self.processes.len() == Self::REMEMBERED_PROCESSES {
+            self.processes.pop_front();
+        }
+        self.processes.push_back(process);
+    }
+
+    /// Returns whether several hosts use the node's keys, as after a machine was cloned.
+    pub(super) fn is_duplicated(&self, now: Duration) -> bool {
+        self.duplicated_at.is_some_and(|time| now.saturating_sub(time) < QUIET_AFTER)
+    }
 }
 
 #[derive(Default)]
@@ -110,6 +148,7 @@ impl State {
             desired,
             has_source,
             nodes: BTreeMap::new(),
+            releases: BTreeMap::new(),
             builds: BTreeMap::new(),
             observed: BTreeMap::new(),
             attempts: BTreeMap::new(),
@@ -142,6 +181,8 @@ impl State {
                     self.nodes.insert(name, *node);
                 }
             }
+            Write::Release(module, Some(record)) => _ = self.releases.insert(module, *record),
+            Write::Release(module, None) => _ = self.releases.remove(&module),
             Write::Build(number, Some(build)) => _ = self.builds.insert(number, *build),
             Write::Build(number, None) => _ = self.builds.remove(&number),
         }
@@ -165,8 +206,24 @@ impl State {
     }
 
     pub(super) fn is_quiet(&self, name: &NodeName, now: Now) -> bool {
-        let seen = self.observed.get(name).map(|host| host.last_seen.unwrap_or(host.since));
-        seen.is_some_and(|seen| now.monotonic.saturating_sub(seen) >= QUIET_AFTER)
+        self.observed.get(name).is_some_and(|host| host.is_quiet(now.monotonic))
+    }
+
+    /// Returns whether an enrolled node is quiet, or has reported that its host has shut down.
+    pub(super) fn is_offline(&self, name: &NodeName, now: Now) -> bool {
+        let report = self.host(name).and_then(|host| host.report.as_ref());
+        let mut modules = report.into_iter().flat_map(|report| &report.modules);
+        self.is_quiet(name, now) || modules.any(|module| module.state == ModuleState::Stopped)
+    }
+
+    /// Returns whether some node is being heard, and has been for long enough to hear every node.
+    /// Otherwise, silence may only mean that the controller is cut off, or was until just now.
+    pub(super) fn hears_heartbeats(&self, now: Now) -> bool {
+        let age = |time| now.monotonic.saturating_sub(time);
+        self.observed.values().any(|host| {
+            age(host.since) >= QUIET_AFTER
+                && host.last_seen.is_some_and(|seen| age(seen) < QUIET_AFTER / 2)
+        })
     }
 
     /// Records a heartbeat, and requests a resend if a declaration or a report seems to be lost.
@@ -179,7 +236,9 @@ impl State {
         let is_idle = now >= self.last_delivery + IDLE_AFTER;
         let grace = if is_idle { Duration::ZERO } else { RESEND.max };
         let Some(observed) = self.observed.get_mut(name) else { return };
-        (observed.last_seen, observed.applied) = (Some(now), heartbeat.applied);
+        observed.see(now);
+        observed.see_process(heartbeat.process, now);
+        observed.applied = heartbeat.applied;
         observed.next_resend = match observed.next_resend {
             _ if !differs => None,
             None => Some((now + RESEND.min, 1)),

@@ -5,8 +5,8 @@ use mesh_core::name::NodeName;
 use super::plan::NodePlan;
 use super::records::{Grant, GrantKey, HostRecord, NodeRecord};
 use super::state::{Now, State, Task};
-use super::{ModuleStatus, NodeStatus, Rollout, Status};
-use crate::messages::{DeclarationResult, ModuleState, run_digest};
+use super::{ModuleStatus, NodeStatus, ReleaseFailure, ReleaseStatus, Rollout, Status, rollout};
+use crate::messages::{DeclarationResult, ModuleState};
 
 const MAX_WARNINGS: usize = 20;
 
@@ -24,12 +24,22 @@ pub(super) fn status(state: &State, now: Now) -> Status {
         }
         _ => true,
     });
-    let warnings = errors.chain(tasks.filter_map(|task| task_error(state, task)));
+    let mut releases = Vec::from_iter(rollout::steps(state, now).map(|step| step.status));
+    releases.retain(|release| release.is_active || release.failure.is_some());
+    let warnings = errors
+        .chain(releases.iter().filter_map(release_warning))
+        .chain(tasks.filter_map(|task| task_error(state, task)));
     Status {
         nodes: nodes.collect(),
         warnings: warnings.take(MAX_WARNINGS).collect(),
+        releases,
         refusals: state.refusals.iter().cloned().collect(),
     }
+}
+
+fn release_warning(release: &ReleaseStatus) -> Option<String> {
+    let ReleaseFailure { version, node, reason, .. } = release.failure.as_ref()?;
+    Some(format!("the rollout of {} {version} has failed on {node}: {reason}", release.module))
 }
 
 fn task_error(state: &State, task: &Task) -> Option<String> {
@@ -43,9 +53,11 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
         let applied = check_declaration(plan, host).and(check_secrets(state, name, plan, record));
         is_current = applied.is_ok();
         // A failed module takes precedence, because it may be the provider of a missing grant.
-        let modules = check_declaration(plan, host).and_then(|()| check_modules(plan, host));
+        let modules = check_node(state, name, now).and_then(|()| check_modules(state, plan, host));
         (rollout, detail) = match (modules, applied.and(check_heartbeat(state, name, host))) {
-            (Err(obstacle), _) | (_, Err(obstacle)) => (obstacle.0, Some(obstacle.1)),
+            (Err(obstacle @ (Rollout::Failed, _)), _) | (_, Err(obstacle)) | (Err(obstacle), _) => {
+                (obstacle.0, Some(obstacle.1))
+            }
             _ => (Rollout::Complete, None),
         };
     }
@@ -56,10 +68,12 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
             name: module.name.clone(),
             desired_version: module.version.clone(),
             version: host.and_then(|host| host.versions.get(&module.name).cloned()),
-            is_managed: module.run.is_some(),
+            is_managed: module.release.is_some(),
             state: report.map(|report| report.state),
+            is_stable: report.is_some_and(|report| report.stable),
             restarts: report.map_or(0, |report| report.restarts),
             error: report.and_then(|report| report.error.clone()),
+            output: report.map(|report| report.output.clone()).unwrap_or_default(),
         }
     });
     let last_seen = state.observed.get(name).and_then(|observed| observed.last_seen);
@@ -75,6 +89,19 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
         tunnel: host.and_then(|host| host.tunnel.clone()),
         modules: modules.collect(),
     }
+}
+
+/// Checks that a node has one host, which has applied its declaration.
+pub(super) fn check_node(state: &State, name: &NodeName, now: Now) -> Result<(), Obstacle> {
+    if state.observed.get(name).is_some_and(|host| host.is_duplicated(now.monotonic)) {
+        let reason = format!(
+            "several hosts use its keys, as after a machine was cloned; stop the copy and delete \
+             its host directory, or lock out both with `mesh node token {name} --replace`"
+        );
+        return Err((Rollout::Failed, reason));
+    }
+    let node = state.plans.get(name).zip(state.host(name));
+    node.map_or(Ok(()), |(plan, host)| check_declaration(plan, host))
 }
 
 fn check_declaration(plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle> {
@@ -118,12 +145,13 @@ fn check_secrets(
     node: &NodeRecord,
 ) -> Result<(), Obstacle> {
     if let Some((module, _)) =
-        plan.modules.iter().find(|(it, user)| it.run.is_some() && user.is_none())
+        plan.modules.iter().find(|(it, user)| it.release.is_some() && user.is_none())
     {
         return Err((Rollout::Failed, format!("module {} has no valid credential", module.name)));
     }
     for key @ GrantKey { module, provision, .. } in plan.missing_grants(node) {
-        let is_managed = plan.modules.iter().any(|(it, _)| it.name == *module && it.run.is_some());
+        let is_managed =
+            plan.modules.iter().any(|(it, _)| it.name == *module && it.release.is_some());
         let detail = match task_error(state, &Task::CallProvider(name.clone(), key.clone())) {
             // The operator starts this module, and may start its provider after the rollout.
             Some(_) if !is_managed => continue,
@@ -135,24 +163,26 @@ fn check_secrets(
     Ok(())
 }
 
-/// Checks the processes whose desired version is declared. A failure precedes a pending start.
-fn check_modules(plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle> {
-    let specs = host.declared.as_ref().map_or(&[][..], |declared| &declared.spec.modules);
-    let reports = host.report.as_ref().map_or(&[][..], |report| &report.modules);
+/// Checks that each module runs its target release. A failure precedes a pending start.
+fn check_modules(state: &State, plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle> {
     let mut result = Ok(());
-    for (module, _) in &plan.modules {
-        let (name, Some(run)) = (&module.name, &module.run) else { continue };
-        if !specs.iter().any(|spec| spec.name == *name && spec.run == module.run) {
+    for (module, user) in &plan.modules {
+        let name = &module.name;
+        let Some(target) = rollout::target(state, name).filter(|_| user.is_some()) else {
+            continue;
+        };
+        let pending = |detail| Err((Rollout::Pending, detail));
+        if !rollout::has_release(host, name, target) {
+            result = pending(format!("waiting for its turn to run {name} {}", target.version));
             continue;
         }
-        let report = reports.iter().find(|it| it.name == *name && it.digest == run_digest(run));
-        match report.map(|report| (report.state, report.error.as_deref())) {
+        match host.module_report(name).map(|report| (report.state, report.error.as_deref())) {
             Some((ModuleState::Running, _)) => {}
             Some((ModuleState::Failed, error)) => {
                 let error = error.unwrap_or("no reason reported");
                 return Err((Rollout::Failed, format!("module {name} failed: {error}")));
             }
-            _ => result = Err((Rollout::Pending, format!("waiting for {name} to start"))),
+            _ => result = pending(format!("waiting for {name} to be ready")),
         }
     }
     result

@@ -52,6 +52,10 @@ pub(super) fn report(
         if report.applied == Some(declared.revision) {
             let modules = declared.spec.modules.iter();
             host.versions = modules.map(|it| (it.name.clone(), it.version.clone())).collect();
+            // A request that has not been declared yet needs newer output.
+            if host.inputs.is_some() {
+                host.logs.clear();
+            }
         }
     }
     (host.report, host.broker) = (Some(report), Some(broker.to_owned()));

@@ -17,7 +17,8 @@ use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use super::dir::Declared;
 use super::{Host, HostDir, HostError, LastError, RETRY_DELAY, Status};
 use crate::messages::{
-    ASK_DECLARE, DeclarationResult, HEARTBEAT_INTERVAL, Heartbeat, ModuleState, Report, Signed,
+    ASK_DECLARE, DeclarationResult, HEARTBEAT_INTERVAL, Heartbeat, MAX_BODY_BYTES, ModuleState,
+    Report, Signed,
 };
 use crate::signed::Declaration;
 
@@ -26,7 +27,9 @@ const RECONNECT: Backoff = Backoff { min: Duration::from_secs(1), max: Duration:
 const ASK_INTERVAL: Duration = Duration::from_secs(30);
 /// The time between reports. It grows while the modules keep changing without a declaration, so
 /// that a crash loop takes hours to fill the node's 250 slots in `CONTROL`.
-const REPORTS: Backoff = Backoff { min: Duration::from_secs(5), max: Duration::from_secs(120) };
+const REPORTS: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(120) };
+/// How long a report waits for modules that are starting.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of reports before that time starts to grow.
 const REPORT_BURST: u32 = 5;
 
@@ -134,11 +137,12 @@ impl Host {
                 status.applied.is_some_and(|applied| Some(applied) == self.stored_revision())
                     && status.modules.values().all(|module| module.state != ModuleState::Starting)
             };
-            timeout(&*self.clock, REPORTS.min, self.wait_until(is_settled)).await;
+            timeout(&*self.clock, SETTLE_TIMEOUT, self.wait_until(is_settled)).await;
             let sent = self.status.borrow().clone();
             let result = self.report(connection, sent.clone()).await;
             self.clock.sleep(REPORTS.min).await;
             if last_error.log(&result, "cannot send the report; retrying") {
+                self.clock.sleep(RETRY_DELAY).await;
                 continue;
             }
             streak = streak.saturating_add(1);
@@ -161,14 +165,20 @@ impl Host {
             let _ = dir.update(|record| record.counter = record.counter.max(counter));
             Ok(counter)
         });
-        let report = Report {
+        let logs = status.logs.into_iter().map(|module| {
+            let output = self.runtime.output(&module);
+            (module, output.earlier + &output.latest)
+        });
+        let mut report = Report {
             node: node.clone(),
             counter: counter.await?,
             applied: status.applied,
             result: status.result.unwrap_or(DeclarationResult::AlreadyApplied),
             modules: status.modules.into_values().collect(),
             error: status.file_error.or(status.refusal).map(|it| Reason::new(it).to_string()),
+            logs: logs.collect(),
         };
+        shorten_to_fit(&mut report);
         append(&self.dir, to, &MeshSubject::Report { node }, &report).await?;
         self.confirmed.send_replace(Some(report));
         Ok(())
@@ -183,7 +193,8 @@ impl Host {
                 return Ok(());
             }
             let counter = self.confirmed.borrow().as_ref().map_or(0, |report| report.counter);
-            let body = serde_json::to_vec(&Heartbeat { counter, applied: self.stored_revision() });
+            let applied = self.stored_revision();
+            let body = serde_json::to_vec(&Heartbeat { counter, applied, process: self.process });
             let message = Message::new(subject.clone(), body.map_err(HostError::invalid)?);
             let _ = connection.transport().publish(message, <_>::default()).await;
         }
@@ -204,6 +215,16 @@ impl Host {
         }
         Ok(())
     }
+}
+
+/// Leaves out output until the controller would accept the report's size.
+fn shorten_to_fit(report: &mut Report) {
+    let is_too_large =
+        |report: &Report| serde_json::to_vec(report).is_ok_and(|body| body.len() > MAX_BODY_BYTES);
+    if is_too_large(report) {
+        report.modules.iter_mut().for_each(|module| module.output.clear());
+    }
+    while is_too_large(report) && report.logs.pop_last().is_some() {}
 }
 
 /// Signs and appends a message. Its ID is random, so no other node can suppress it as a duplicate.

@@ -1,5 +1,6 @@
-//! The credentials and grants that a declaration puts in the state directory.
+//! The credentials, grants and manifests that a declaration puts in the state directory.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -9,9 +10,12 @@ use mesh_core::name::NodeName;
 
 use super::dir::{Declared, create_dir, open_credential, write};
 use super::{HostDir, HostError};
+use crate::messages::ModuleSpec;
 
 pub(super) const MODULES: &str = "modules";
 pub(super) const CREDENTIAL: &str = "credential.json";
+pub(super) const MANIFEST: &str = "manifest.toml";
+pub(super) const READY_FILE: &str = "ready";
 pub(super) const PROVISIONS: &str = "provisions";
 pub(super) const STATE: &str = "state";
 
@@ -33,6 +37,10 @@ impl Declared {
                 let grant = grant.open(&dir.sealing).map_err(HostError::invalid)?;
                 files.push((root.join(PROVISIONS).join(format!("{provision}.json")), grant));
             }
+            files
+                .extend(module.manifest.iter().map(|it| (root.join(MANIFEST), Secret::new(&**it))));
+            // Secrets are only checked here. They stay sealed on the disk.
+            open_secrets(module, dir)?;
             users.push((user, root.join(CREDENTIAL), Some(&module.credentials)));
         }
         for (user, path, credentials) in users {
@@ -64,6 +72,16 @@ impl Declared {
         existing.retain(|path| path.is_file() && files.iter().all(|(kept, _)| kept != path));
         existing.iter().try_for_each(|path| fs::remove_file(path).map_err(HostError::io(path)))
     }
+}
+
+pub(super) fn open_secrets(
+    module: &ModuleSpec,
+    dir: &HostDir,
+) -> Result<BTreeMap<String, Secret>, HostError> {
+    let secrets = module.secrets.iter().map(|(name, sealed)| {
+        Ok((name.clone(), sealed.open(&dir.sealing).map_err(HostError::invalid)?))
+    });
+    secrets.collect()
 }
 
 fn staged_path(credential: &Path) -> PathBuf {

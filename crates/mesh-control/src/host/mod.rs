@@ -26,7 +26,7 @@ mod runtime;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Clock, Connection, TransportError, timeout};
 use mesh_core::subject::SubjectError;
 use parking_lot::Mutex;
-pub use runtime::{Process, Runtime, RuntimeError};
+pub use runtime::{Output, Process, ProcessState, Runtime, RuntimeError};
 use tokio::sync::watch;
 
 use crate::messages::{DeclarationResult, ModuleReport, ModuleState, Report};
@@ -98,6 +98,8 @@ pub struct Host {
     clock: Arc<dyn Clock>,
     node: NodeName,
     controller_key: VerifyingKey,
+    /// See [`Heartbeat::process`](crate::messages::Heartbeat::process).
+    process: u32,
     connection: Mutex<Option<Connection>>,
     declared: watch::Sender<Option<dir::Declared>>,
     status: watch::Sender<Status>,
@@ -111,6 +113,7 @@ struct Status {
     applied: Option<DeclarationRevision>,
     result: Option<DeclarationResult>,
     modules: BTreeMap<ModuleName, ModuleReport>,
+    logs: BTreeSet<ModuleName>,
     refusal: Option<String>,
     file_error: Option<String>,
     /// The number of declarations received, each of which needs a report.
@@ -135,6 +138,7 @@ impl Host {
             status: watch::Sender::default(),
             confirmed: watch::Sender::default(),
             connection: Mutex::new(None),
+            process: rand::random(),
             dir: Arc::new(dir),
             runtime,
             clock,
@@ -157,7 +161,7 @@ impl Host {
             () = self.converge() => {}
             () = self.stay_connected(connect) => {}
         }
-        join_all(self.runtime.list().await.keys().map(|name| self.runtime.stop(name))).await;
+        join_all(self.runtime.list().iter().map(|name| self.runtime.stop(name))).await;
         let mut status = self.status.borrow().clone();
         status.modules.values_mut().for_each(|module| module.state = ModuleState::Stopped);
         let Some(connection) = self.connection.lock().take() else { return };

@@ -7,19 +7,19 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use mesh_core::manifest::Run;
+use mesh_core::manifest::{Readiness, Run};
 use mesh_core::name::ModuleName;
 use mesh_core::port::Reason;
 use mesh_core::time::Backoff;
 
 use super::dir::Declared;
-use super::files::{CREDENTIAL, MODULES, PROVISIONS, STATE};
-use super::{Host, LastError, Process, RETRY_DELAY};
-use crate::messages::{ModuleReport, ModuleState, run_digest};
+use super::files::{CREDENTIAL, MANIFEST, MODULES, PROVISIONS, READY_FILE, STATE, open_secrets};
+use super::{Host, LastError, Process, ProcessState, RETRY_DELAY};
+use crate::messages::{ModuleReport, ModuleSpec, ModuleState, run_digest};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a process must run to count as running.
-const STARTUP: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How much of a failed process's output is reported.
+const FAILURE_OUTPUT_BYTES: usize = 2048;
 /// The delay before a restart. A run that lasts for `max` resets it.
 const RESTART: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(60) };
 
@@ -56,62 +56,135 @@ impl Host {
         let mut previous = std::mem::take(&mut status.modules);
         for module in &new.spec.modules {
             let Some(run) = &module.run else { continue };
-            let (name, digest) = (module.name.clone(), run_digest(run));
+            let name = module.name.clone();
+            let digest = module.digest.unwrap_or_else(|| run_digest(run));
             let unchanged = previous.remove(&name).filter(|report| report.digest == digest);
             let report = unchanged.unwrap_or_else(|| {
-                tasks.insert(name.clone(), self.supervise(name.clone(), run.clone()).boxed());
-                let state = ModuleState::Starting;
-                ModuleReport { name, digest, state, restarts: 0, error: None }
+                tasks.insert(name.clone(), self.supervise(self.process(module, run)).boxed());
+                ModuleReport {
+                    name,
+                    digest,
+                    state: ModuleState::Starting,
+                    stable: false,
+                    restarts: 0,
+                    error: None,
+                    output: String::new(),
+                }
             });
             status.modules.insert(report.name.clone(), report);
         }
         for name in previous.into_keys() {
             tasks.insert(name.clone(), async move { self.runtime.stop(&name).await }.boxed());
         }
-        (status.applied, status.file_error) = (Some(new.revision), error);
+        status.applied = Some(new.revision);
+        status.file_error = error;
+        status.logs.clone_from(&new.spec.logs);
         self.status.send_replace(status);
     }
 
-    /// Keeps a module running. After a failure, it stays `Failed` until a restart has succeeded.
-    async fn supervise(&self, name: ModuleName, run: Run) {
-        let root = self.dir.root.join(MODULES).join(name.as_str());
-        let [credential, provisions, state] =
-            [CREDENTIAL, PROVISIONS, STATE].map(|it| root.join(it));
-        let process = Process { name, run, credential, provisions, state };
-        let (name, mut failures) = (&process.name, 0_u32);
+    fn process(&self, module: &ModuleSpec, run: &Run) -> Process {
+        let root = self.dir.root.join(MODULES).join(module.name.as_str());
+        Process {
+            name: module.name.clone(),
+            run: run.clone(),
+            // A declaration whose secrets cannot be opened is never stored.
+            secrets: open_secrets(module, &self.dir).unwrap_or_default(),
+            manifest: root.join(MANIFEST),
+            ready_file: root.join(READY_FILE),
+            credential: root.join(CREDENTIAL),
+            provisions: root.join(PROVISIONS),
+            state: root.join(STATE),
+        }
+    }
+
+    /// Keeps a module running.
+    async fn supervise(&self, process: Process) {
+        let name = &process.name;
+        let mut failures = 0_u32;
         loop {
             tracing::info!(module = %name, "starting the module");
-            let (error, uptime) = match self.runtime.start(&process).await {
-                Ok(()) => self.wait_for_exit(name).await,
-                Err(error) => (error.to_string(), Duration::ZERO),
-            };
+            let mut uptime = Duration::ZERO;
+            match self.runtime.start(&process).await {
+                Ok(()) => {
+                    let started = self.clock.monotonic();
+                    let exit = self.watch(name, process.run.readiness).await;
+                    uptime = self.clock.monotonic().saturating_sub(started);
+                    self.fail(name, &exit, &self.runtime.output(name).latest);
+                }
+                Err(error) => self.fail(name, &error.to_string(), ""),
+            }
             failures = if uptime < RESTART.max { failures.saturating_add(1) } else { 1 };
-            let (error, delay) = (Reason::new(error), RESTART.max_delay(failures - 1));
-            tracing::warn!(module = %name, %error, ?delay, "the module failed; restarting");
-            self.update_module(name, |report| {
-                (report.state, report.error) = (ModuleState::Failed, Some(error.to_string()));
-            });
-            self.clock.sleep(delay).await;
+            self.clock.sleep(RESTART.max_delay(failures - 1)).await;
             self.update_module(name, |report| report.restarts = report.restarts.saturating_add(1));
         }
     }
 
-    /// Returns a description of the exit, and how long the process ran.
-    async fn wait_for_exit(&self, name: &ModuleName) -> (String, Duration) {
-        let started = self.clock.monotonic();
+    /// Reports a process as it becomes ready and then stable, and describes its exit.
+    ///
+    /// A process that is not ready in time is reported as failed, but keeps running: it may only be
+    /// waiting for the broker.
+    async fn watch(&self, name: &ModuleName, readiness: Readiness) -> String {
+        let mut ready_deadline = Some(self.clock.monotonic().saturating_add(readiness.timeout));
+        let mut ready_since = None;
         loop {
             self.clock.sleep(POLL_INTERVAL).await;
-            let uptime = self.clock.monotonic().saturating_sub(started);
-            match self.runtime.list().await.remove(name) {
-                Some(Ok(())) if uptime < STARTUP => {}
-                Some(Ok(())) => self.update_module(name, |it| it.state = ModuleState::Running),
-                Some(Err(exit)) => return (exit, uptime),
-                None => return ("the process has disappeared".to_owned(), uptime),
+            let now = self.clock.monotonic();
+            match self.runtime.state(name).await {
+                None => return "the process has disappeared".to_owned(),
+                Some(ProcessState::Exited(exit)) => return exit,
+                Some(ProcessState::Starting) if readiness.signals && ready_since.is_none() => {
+                    if ready_deadline.take_if(|deadline| now >= *deadline).is_some() {
+                        self.fail(name, &not_ready(readiness), &self.runtime.output(name).latest);
+                    }
+                }
+                Some(ProcessState::Starting | ProcessState::Ready) => {
+                    let ready_for = now.saturating_sub(*ready_since.get_or_insert(now));
+                    self.update_module(name, |report| {
+                        report.stable = ready_for >= readiness.stable_for;
+                        // A module that keeps crashing must not look healthy in between.
+                        if report.stable || report.state == ModuleState::Starting {
+                            report.state = ModuleState::Running;
+                            report.output.clear();
+                        }
+                    });
+                }
             }
         }
     }
 
-    fn update_module(&self, name: &ModuleName, change: impl FnOnce(&mut ModuleReport)) {
-        self.status.send_modify(|status| status.modules.get_mut(name).map_or((), change));
+    fn fail(&self, name: &ModuleName, error: &str, output: &str) {
+        let error = Reason::new(error);
+        tracing::warn!(module = %name, %error, "the module has failed");
+        self.update_module(name, |report| {
+            report.state = ModuleState::Failed;
+            report.stable = false;
+            report.error = Some(error.to_string());
+            last_lines(output, FAILURE_OUTPUT_BYTES).clone_into(&mut report.output);
+        });
     }
+
+    fn update_module(&self, name: &ModuleName, change: impl FnOnce(&mut ModuleReport)) {
+        self.status.send_if_modified(|status| {
+            let Some(report) = status.modules.get_mut(name) else { return false };
+            let before = report.clone();
+            change(report);
+            *report != before
+        });
+    }
+}
+
+fn not_ready(readiness: Readiness) -> String {
+    format!(
+        "it was not ready after {:?}; it must connect and handle every tool and the events in its \
+         manifest, and a program without an SDK needs `signals_ready = false` under `[run]`",
+        readiness.timeout
+    )
+}
+
+/// Returns as many of the last lines of `text` as fit in `max_bytes`.
+fn last_lines(mut text: &str, max_bytes: usize) -> &str {
+    while text.len() > max_bytes {
+        text = text.split_once('\n').map_or("", |(_, rest)| rest);
+    }
+    text
 }

@@ -18,7 +18,8 @@ use crate::messages::{
 };
 use crate::signed::{Declaration, SigningKey};
 
-/// Holds the program of each process. `slow` never starts, and `crash` exits at once.
+/// Holds the program of each process. `slow` never starts, `crash` exits at once, and `silent`
+/// never signals readiness.
 #[derive(Debug, Default)]
 struct FakeRuntime(Mutex<BTreeMap<ModuleName, String>>);
 
@@ -36,9 +37,20 @@ impl Runtime for FakeRuntime {
         self.0.lock().remove(module);
     }
 
-    async fn list(&self) -> BTreeMap<ModuleName, Result<(), String>> {
-        let state = |program| if program == "crash" { Err("exit code 1".into()) } else { Ok(()) };
-        self.0.lock().clone().into_iter().map(|(name, program)| (name, state(program))).collect()
+    fn list(&self) -> Vec<ModuleName> {
+        self.0.lock().keys().cloned().collect()
+    }
+
+    async fn state(&self, module: &ModuleName) -> Option<ProcessState> {
+        Some(match self.0.lock().get(module)?.as_str() {
+            "crash" => ProcessState::Exited("exit code 1".into()),
+            "silent" => ProcessState::Starting,
+            _ => ProcessState::Ready,
+        })
+    }
+
+    fn output(&self, module: &ModuleName) -> Output {
+        Output { earlier: String::new(), latest: format!("{module} says hello\n").repeat(500) }
     }
 }
 
@@ -74,7 +86,9 @@ impl Fixture {
 
     fn module(&self, name: &str, program: &str) -> Value {
         let credential = credential(&self.host.dir, "module", name);
-        json!({"name": name, "version": "1", "run": {"command": [program]}, "credential": credential})
+        let readiness = json!({"signals": true, "timeoutMs": 60_000, "stableForMs": 0});
+        let run = json!({"command": [program], "readiness": readiness});
+        json!({"name": name, "version": "1", "run": run, "credential": credential})
     }
 
     async fn declare(&self, version: u64, modules: &[Value], key: &SigningKey) {
@@ -140,7 +154,39 @@ async fn slow_and_crashing_modules_delay_nothing_and_cause_few_reports() {
         fixture.reports_after(11).await.pop().unwrap().modules[0].state,
         ModuleState::Running
     );
-    assert_eq!(fixture.host.runtime.list().await.len(), 1);
+    assert_eq!(fixture.host.runtime.list().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn module_is_stable_after_it_is_ready_and_fails_if_it_never_is() {
+    use ModuleState::{Failed, Running, Starting};
+    let fixture = Fixture::start().await;
+    let mut modules = [
+        fixture.module("a", "serve"),
+        fixture.module("b", "silent"),
+        fixture.module("c", "silent"),
+    ];
+    modules[0]["run"]["readiness"]["stableForMs"] = 30_000.into();
+    modules[2]["run"]["readiness"]["signals"] = false.into();
+    fixture.declare(1, &modules, &fixture.key).await;
+    for (seconds, expected) in [
+        (20, [(Running, false), (Starting, false), (Running, true)]),
+        (20, [(Running, true), (Starting, false), (Running, true)]),
+        (30, [(Running, true), (Failed, false), (Running, true)]),
+    ] {
+        let modules = fixture.reports_after(seconds).await.pop().unwrap().modules;
+        assert_eq!(Vec::from_iter(modules.iter().map(|it| (it.state, it.stable))), expected);
+        assert_eq!(modules[1].output.starts_with("b says"), modules[1].state == Failed);
+    }
+    assert_eq!(fixture.host.runtime.list().len(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn output_never_makes_a_report_too_large() {
+    let fixture = Fixture::start().await;
+    let modules = Vec::from_iter((0..70).map(|it| fixture.module(&format!("m{it}"), "crash")));
+    fixture.declare(1, &modules, &fixture.key).await;
+    assert_eq!(fixture.reports_after(6).await.pop().unwrap().modules.len(), 70);
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,12 +264,12 @@ async fn boot_converges_without_broker_and_shutdown_reports() {
     };
     let shutdown = async {
         sleep(Duration::from_secs(30)).await;
-        assert!(!second.is_connected() && second.runtime.list().await.len() == 1);
+        assert!(!second.is_connected() && second.runtime.list().len() == 1);
         sleep(Duration::from_secs(60)).await;
         assert!(second.is_connected());
     };
     second.run(connect, shutdown).await;
-    assert!(second.runtime.list().await.is_empty());
+    assert!(second.runtime.list().is_empty());
     let reports = fixture.reports_after(0).await;
     let states = Vec::from_iter(reports.iter().map(|report| report.modules[0].state));
     assert_eq!(states, [ModuleState::Running, ModuleState::Stopped]);
@@ -283,7 +329,7 @@ async fn modules_keep_running_after_refused_login() {
     assert_eq!(fixture.reports_after(20).await.len(), 1);
     fixture.mesh.revoke(&host("n1"));
     assert!(fixture.reports_after(100).await.is_empty() && !fixture.host.is_connected());
-    assert_eq!(fixture.host.runtime.list().await.len(), 1);
+    assert_eq!(fixture.host.runtime.list().len(), 1);
 }
 
 fn token(fixture: &Fixture, name: &str, key: &SigningKey) -> (EnrolmentToken, Connection) {

@@ -60,9 +60,13 @@ async fn download(url: &Url, file: &mut File) -> Result<(), RuntimeError> {
         }
         result => result,
     }?;
-    let client = reqwest::Client::builder()
+    // reqwest follows `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, but no proxy can reach loopback.
+    let mut client = reqwest::Client::builder();
+    if matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]")) {
+        client = client.no_proxy();
+    }
+    let client = client
         .tls_backend_preconfigured(tls.as_ref().clone())
-        .no_proxy()
         .referer(false)
         .read_timeout(IDLE_TIMEOUT)
         .timeout(DOWNLOAD_TIMEOUT)

@@ -1,15 +1,15 @@
 //! A child process that cannot outlive its parent.
 
-use std::fmt;
-use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
+use std::{fmt, fs, io};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// Kills its own process group when its standard input is closed.
 const WATCHDOG: &str = "trap '' HUP INT TERM; read _; kill -KILL 0";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A child in its own process group. The group is killed when the child exits, when this value is
 /// dropped, and when the parent dies, even by SIGKILL: a `/bin/sh` watches a pipe from the parent.
@@ -77,13 +77,20 @@ impl Child {
         Exit(status)
     }
 
-    /// Sends SIGTERM to the group, and SIGKILL if the child is still running after `grace`.
+    /// Sends SIGTERM to the group, and SIGKILL to whatever is still running after `grace`.
     pub async fn stop(&mut self, grace: Duration) -> Exit {
         self.signal(Signal::TERM);
-        if let Ok(exit) = tokio::time::timeout(grace, self.wait()).await {
-            return exit;
+        let group = self.watchdog.as_ref().and_then(pid);
+        let group_exit = async {
+            let _ = self.process.wait().await;
+            // A shell script dies at once, while the program that it started is still shutting down.
+            while group.is_some_and(has_members) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(grace, group_exit).await.is_err() {
+            let _ = self.process.start_kill();
         }
-        let _ = self.process.start_kill();
         self.wait().await
     }
 
@@ -97,6 +104,25 @@ impl Child {
 
 fn pid(process: &tokio::process::Child) -> Option<Pid> {
     Pid::from_raw(process.id()?.try_into().ok()?)
+}
+
+/// Returns whether a group has a running process other than its leader, the watchdog.
+fn has_members(group: Pid) -> bool {
+    let group = group.as_raw_pid().to_string();
+    if !cfg!(target_os = "linux") {
+        let output = Command::new("pgrep").args(["-g", &group]).output();
+        return output
+            .is_ok_and(|it| String::from_utf8_lossy(&it.stdout).lines().any(|id| id != group));
+    }
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.filter(|process| process.file_name() != *group).any(|process| {
+        // The format is `PID (NAME) STATE PARENT GROUP …`, and the name can contain anything.
+        let stat = fs::read(process.path().join("stat")).unwrap_or_default();
+        let stat = String::from_utf8_lossy(&stat);
+        let mut fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
+        let is_zombie = fields.next() == Some("Z");
+        !is_zombie && fields.nth(1) == Some(&group)
+    })
 }
 
 #[cfg(test)]
@@ -136,10 +162,25 @@ mod tests {
 
     #[tokio::test]
     async fn stop_sends_sigterm_then_sigkill() {
-        let (mut graceful, _) = start("trap 'exit 7' TERM; echo; wait").await;
-        assert_eq!(graceful.stop(Duration::from_secs(60)).await.to_string(), "exit code 7");
+        let (mut graceful, output) = start("trap 'exit 7' TERM; echo; wait").await;
+        assert_eq!(graceful.stop(Duration::from_secs(2)).await.to_string(), "exit code 7");
+        assert_group_exits(output).await;
         let (mut unresponsive, output) = start("echo; wait").await;
         assert_eq!(unresponsive.stop(Duration::ZERO).await.to_string(), "signal: 9 (SIGKILL)");
         assert_group_exits(output).await;
+    }
+
+    #[tokio::test]
+    async fn program_of_a_script_without_exec_finishes_its_shutdown() {
+        let program = "trap 'sleep 0.3; echo finished; exit' TERM; sleep 3600 & echo; wait";
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"sh -c "$0"; true"#, program]).stdout(Stdio::piped());
+        let mut child = Child::spawn(command).unwrap();
+        let mut output = child.process.stdout.take().unwrap();
+        output.read_u8().await.unwrap();
+        child.stop(Duration::from_secs(60)).await;
+        let mut rest = String::new();
+        output.read_to_string(&mut rest).await.unwrap();
+        assert_eq!(rest, "finished\n");
     }
 }

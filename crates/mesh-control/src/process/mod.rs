@@ -2,6 +2,7 @@
 
 mod artefacts;
 mod child;
+mod output;
 mod program;
 mod runtime;
 #[cfg(test)]
@@ -10,6 +11,3 @@ mod tests;
 pub use child::{Child, Exit};
 pub use program::BuildProgram;
 pub use runtime::ProcessRuntime;
-
-/// The variable for an enrolment token, which modules and builds do not inherit.
-const TOKEN_VARIABLE: &str = "MESH_TOKEN";

@@ -10,10 +10,12 @@ use mesh_core::manifest::Artefact;
 use reqwest::Url;
 use tokio::io::AsyncReadExt as _;
 
-use super::{Child, TOKEN_VARIABLE};
+use super::Child;
 use crate::builder::{BuildCommand, BuildLog};
 use crate::messages::BuildRequest;
 
+/// The variable for an enrolment token, which builds do not inherit.
+const TOKEN_VARIABLE: &str = "MESH_TOKEN";
 /// Limits reading after the exit, because a daemon outside the group can keep the pipes open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 

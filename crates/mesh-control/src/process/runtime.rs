@@ -1,10 +1,12 @@
 //! Modules as child processes.
 
 use std::collections::BTreeMap;
-use std::path::{self, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+use std::{env, fs, io};
 
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, OptionFuture};
@@ -13,13 +15,33 @@ use mesh_core::manifest::Artefact;
 use mesh_core::name::ModuleName;
 use parking_lot::Mutex;
 
-use super::{Child, TOKEN_VARIABLE, artefacts};
-use crate::host::{Process, Runtime, RuntimeError};
+use super::output::{self, RecentOutput};
+use super::{Child, artefacts};
+use crate::host::{Output, Process, ProcessState, Runtime, RuntimeError};
 
 /// The time for a host to start its modules after a reboot, during which no artefact is removed.
 const BOOT_PERIOD: Duration = Duration::from_secs(10 * 60);
+/// Limits the wait for a process's last output, because a daemon can keep the pipe open.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The host's environment variables that modules inherit, apart from those that start with `LC_`.
+const INHERITED: [&str; 10] = [
+    "HOME",
+    "LANG",
+    "LOGNAME",
+    "MESH_BIN",
+    "PATH",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
+    "TMPDIR",
+    "TZ",
+    "USER",
+];
 
-/// Runs each module as a [`Child`] with the host's working directory, output and environment.
+/// Runs each module as a [`Child`] in the host's working directory.
+///
+/// Of the host's environment, a module inherits only `PATH`, the user, the locale, the time zone and
+/// the locations of temporary files, CA certificates and `mesh`. Its output goes to the host's
+/// standard error, with its name before each line.
 ///
 /// An artefact is a file of at most 1 GiB, whose digest is verified before every start. After a
 /// download, the artefacts that no module uses and that were not started for a day are removed.
@@ -27,14 +49,18 @@ const BOOT_PERIOD: Duration = Duration::from_secs(10 * 60);
 pub struct ProcessRuntime {
     artefacts_dir: PathBuf,
     pub(super) boot_ends: Instant,
-    modules: Mutex<BTreeMap<ModuleName, Module>>,
+    modules: Mutex<BTreeMap<ModuleName, Arc<Module>>>,
 }
 
 #[derive(Debug)]
 struct Module {
     /// Stays in the map while it is stopping, so that a cancelled call does not kill it.
-    child: Arc<tokio::sync::Mutex<Child>>,
+    child: tokio::sync::Mutex<Child>,
     artefact: Option<PathBuf>,
+    ready_file: PathBuf,
+    /// Passed on to the module's next process.
+    output: Arc<Mutex<RecentOutput>>,
+    reader: JoinHandle<()>,
 }
 
 impl ProcessRuntime {
@@ -61,6 +87,46 @@ impl ProcessRuntime {
         }
         Ok(path)
     }
+
+    fn module(&self, name: &ModuleName) -> Option<Arc<Module>> {
+        self.modules.lock().get(name).cloned()
+    }
+}
+
+impl Module {
+    /// Waits until the output of a process that has exited is complete.
+    async fn finish_reading(&self) {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while !self.reader.is_finished() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+}
+
+fn command(process: &Process, artefact: Option<&Path>) -> Result<Command, RuntimeError> {
+    let mut arguments = process.run.command.iter().map(|argument| match artefact {
+        Some(path) => argument.replace(Artefact::PLACEHOLDER, &path.to_string_lossy()),
+        None => argument.clone(),
+    });
+    let mut command = Command::new(arguments.next().ok_or("the command is empty")?);
+    command.args(arguments);
+
+    let is_inherited = |name: &str| INHERITED.contains(&name) || name.starts_with("LC_");
+    let inherited = env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_inherited));
+    command.env_clear().envs(inherited);
+    // Python holds back what it writes to a pipe, and loses it if the process is killed.
+    command.env("PYTHONUNBUFFERED", "1").envs(&process.run.env);
+    command.envs(process.secrets.iter().map(|(name, value)| (name, value.expose())));
+    for (name, path) in [
+        ("MESH_CREDENTIAL", &process.credential),
+        ("MESH_MANIFEST", &process.manifest),
+        ("MESH_PROVISIONS", &process.provisions),
+        ("MESH_READY_FILE", &process.ready_file),
+        ("MESH_STATE", &process.state),
+    ] {
+        command.env(name, path::absolute(path)?);
+    }
+    Ok(command)
 }
 
 #[async_trait]
@@ -68,37 +134,54 @@ impl Runtime for ProcessRuntime {
     async fn start(&self, process: &Process) -> Result<(), RuntimeError> {
         let install = process.run.artefact.as_ref().map(|artefact| self.install(artefact));
         let artefact = OptionFuture::from(install).await.transpose()?;
-        let mut arguments = process.run.command.iter().map(|argument| match &artefact {
-            Some(path) => argument.replace(Artefact::PLACEHOLDER, &path.to_string_lossy()),
-            None => argument.clone(),
-        });
-        let program = arguments.next().ok_or("the command is empty")?;
-        let mut command = Command::new(&program);
-        command.args(arguments).env_remove(TOKEN_VARIABLE).envs(&process.run.env);
-        command.env("MESH_CREDENTIAL", path::absolute(&process.credential)?);
-        command.env("MESH_PROVISIONS", path::absolute(&process.provisions)?);
-        command.env("MESH_STATE", path::absolute(&process.state)?);
+        let mut command = command(process, artefact.as_deref())?;
+        let output = self.module(&process.name).map(|old| Arc::clone(&old.output));
+        let output = output.unwrap_or_default();
 
         self.stop(&process.name).await;
+        // Only now can the old process no longer create the file.
+        match fs::remove_file(&process.ready_file) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(format!("cannot remove MESH_READY_FILE: {error}").into());
+            }
+            _ => {}
+        }
+        let (pipe, reader) = output::capture(process, Arc::clone(&output))?;
+        command.stdout(pipe.try_clone()?).stderr(pipe);
+        let program = command.get_program().display().to_string();
         let child = Child::spawn(command).map_err(|e| format!("cannot start {program}: {e}"))?;
-        let module = Module { child: Arc::new(child.into()), artefact };
-        self.modules.lock().insert(process.name.clone(), module);
+        let ready_file = process.ready_file.clone();
+        let module = Module { child: child.into(), artefact, ready_file, output, reader };
+        self.modules.lock().insert(process.name.clone(), Arc::new(module));
         Ok(())
     }
 
-    async fn stop(&self, module: &ModuleName) {
-        let child = self.modules.lock().get(module).map(|module| Arc::clone(&module.child));
-        if let Some(child) = child {
-            child.lock().await.stop(Self::STOP_GRACE).await;
-            self.modules.lock().remove(module);
+    async fn stop(&self, name: &ModuleName) {
+        if let Some(module) = self.module(name) {
+            module.child.lock().await.stop(Self::STOP_GRACE).await;
+            module.finish_reading().await;
+            self.modules.lock().remove(name);
         }
     }
 
-    async fn list(&self) -> BTreeMap<ModuleName, Result<(), String>> {
-        let state = |module: &Module| {
-            let exit = module.child.try_lock().ok().and_then(|mut it| it.wait().now_or_never());
-            exit.map_or(Ok(()), |exit| Err(format!("the process ended with {exit}")))
-        };
-        self.modules.lock().iter().map(|(name, module)| (name.clone(), state(module))).collect()
+    fn list(&self) -> Vec<ModuleName> {
+        self.modules.lock().keys().cloned().collect()
+    }
+
+    async fn state(&self, name: &ModuleName) -> Option<ProcessState> {
+        let module = self.module(name)?;
+        let exit = module.child.try_lock().ok().and_then(|mut child| child.wait().now_or_never());
+        Some(match exit {
+            Some(exit) => {
+                module.finish_reading().await;
+                ProcessState::Exited(format!("the process ended with {exit}"))
+            }
+            None if module.ready_file.exists() => ProcessState::Ready,
+            None => ProcessState::Starting,
+        })
+    }
+
+    fn output(&self, name: &ModuleName) -> Output {
+        self.module(name).map(|module| module.output.lock().read()).unwrap_or_default()
     }
 }

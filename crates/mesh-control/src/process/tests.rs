@@ -2,13 +2,14 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use mesh_core::credential::Secret;
 use mesh_core::manifest::{Artefact, Run};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::builder::{BuildCommand as _, BuildLog};
-use crate::host::{Process, Runtime as _};
+use crate::host::{Process, ProcessState, Runtime as _};
 use crate::messages::BuildRequest;
 
 const SCRIPT: &str = "#!/bin/sh\ntrap 'echo stop >> $MESH_STATE/log; exit' TERM
@@ -17,8 +18,16 @@ const SCRIPT: &str = "#!/bin/sh\ntrap 'echo stop >> $MESH_STATE/log; exit' TERM
 fn process(dir: &Path, url: &str, content: &str) -> Process {
     let artefact = Artefact::new(url, format!("{:x}", Sha256::digest(content))).ok();
     let run = Run { command: vec![Artefact::PLACEHOLDER.into()], artefact, ..Run::default() };
-    let name = "mail".parse().unwrap();
-    Process { name, run, credential: dir.into(), provisions: dir.into(), state: dir.into() }
+    Process {
+        name: "mail".parse().unwrap(),
+        run,
+        secrets: [("KEY".to_owned(), Secret::new("s3cr3t"))].into(),
+        manifest: dir.into(),
+        ready_file: dir.join("ready"),
+        credential: dir.into(),
+        provisions: dir.into(),
+        state: dir.into(),
+    }
 }
 
 async fn until(condition: impl AsyncFn() -> bool) {
@@ -51,7 +60,7 @@ async fn wrong_digest_keeps_old_process_and_installed_artefact_needs_no_network(
         let error = runtime.start(&process(dir.path(), &url, "v2")).await.unwrap_err().to_string();
         assert!(error.contains(cause) && !error.contains("secret"), "{error}");
     }
-    assert_eq!(Vec::from_iter(runtime.list().await.into_values()), [Ok(())]);
+    assert_eq!(runtime.state(&runtime.list()[0]).await, Some(ProcessState::Starting));
     assert_eq!(fs::read_dir(dir.path().join("artefacts")).unwrap().count(), 1);
 
     runtime.start(&process(dir.path(), &url, SCRIPT)).await.unwrap();
@@ -70,12 +79,34 @@ async fn corrupt_artefact_is_replaced_and_unused_one_is_removed_after_boot() {
     for is_booting in [true, false] {
         fs::write(&installed, "corrupt").unwrap();
         runtime.start(&process).await.unwrap();
-        let exit = Err("the process ended with exit code 3".to_owned());
-        until(async || runtime.list().await[&process.name] == exit).await;
+        let exit = Some(ProcessState::Exited("the process ended with exit code 3".to_owned()));
+        until(async || runtime.state(&process.name).await == exit).await;
         assert_eq!(unused.exists(), is_booting);
         fs::remove_file(&installed).unwrap();
         runtime.boot_ends = Instant::now();
     }
+}
+
+#[tokio::test]
+async fn each_process_signals_anew_and_has_output_without_secrets() {
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = ProcessRuntime::new(dir.path());
+    let mut process = process(dir.path(), "", "");
+    let name = process.name.clone();
+    let mut run = async |script: &str| {
+        process.run.command = ["sh", "-c", script].map(String::from).into();
+        runtime.start(&process).await.unwrap();
+    };
+    run("echo first; touch $MESH_READY_FILE; sleep 3600").await;
+    until(async || runtime.state(&name).await == Some(ProcessState::Ready)).await;
+
+    // Cargo sets this variable for the test, which stands for the host.
+    run(r#"printf '%s %s\n' "$KEY" "${CARGO_PKG_NAME-unset}" >&2; sleep 3600"#).await;
+    until(async || !runtime.output(&name).latest.is_empty()).await;
+    assert_eq!(runtime.state(&name).await, Some(ProcessState::Starting));
+    let output = runtime.output(&name);
+    assert_eq!(output.latest, "[redacted] unset\n");
+    assert!(output.earlier.contains("\nfirst\n"), "{output:?}");
 }
 
 #[tokio::test]

@@ -12,12 +12,12 @@ use std::{env, fs, path};
 
 use async_trait::async_trait;
 use mesh_control::controller::{
-    Build, Controller, ControllerError, GrantDisposal, NewBuild, NewToken, NodeStatus, Rollout,
-    Status,
+    Build, Controller, ControllerError, GrantDisposal, Logs, NewBuild, NewToken, NodeStatus,
+    Release, Rollout, Status,
 };
 use mesh_control::messages::{Membership, NodeKeys};
 use mesh_control::signed::VerifyingKey;
-use mesh_core::name::NodeName;
+use mesh_core::name::{ModuleName, NodeName};
 use mesh_cutover::{Hosts, StorageError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -40,6 +40,8 @@ const MAX_CONNECTIONS: usize = 32;
 #[serde(rename_all = "kebab-case")]
 enum Request {
     Status,
+    Logs(ModuleName, Option<NodeName>),
+    AcceptedRelease(ModuleName),
     AddToken(NewToken),
     AddNode(NodeName, Box<NodeKeys>),
     RemoveNode(NodeName, GrantDisposal),
@@ -96,6 +98,15 @@ impl ControllerClient {
     /// Returns the nodes and their modules.
     pub async fn status(&self) -> Result<Status> {
         self.call(Request::Status).await
+    }
+
+    /// Returns a module's recent output on `node`, or else on up to 10 of its nodes.
+    pub async fn logs(&self, module: ModuleName, node: Option<NodeName>) -> Result<Logs> {
+        self.call(Request::Logs(module, node)).await
+    }
+
+    pub(crate) async fn accepted_release(&self, module: ModuleName) -> Result<Option<Release>> {
+        self.call(Request::AcceptedRelease(module)).await
     }
 
     /// Requests a build. Its outcome later appears in [`builds`](Self::builds).
@@ -204,6 +215,8 @@ async fn reply(mut stream: tokio::net::UnixStream, controller: Arc<Controller>) 
     timeout(TIMEOUT, reader.read_until(b'\n', &mut line)).await??;
     let reply = match serde_json::from_slice(&line) {
         Ok(Request::Status) => encode(controller.status().await),
+        Ok(Request::Logs(module, node)) => encode(controller.logs(&module, node.as_ref()).await),
+        Ok(Request::AcceptedRelease(module)) => encode(Ok(controller.accepted_release(&module))),
         Ok(Request::AddToken(token)) => {
             encode(controller.add_token(token).await.map(|key| key.to_string()))
         }

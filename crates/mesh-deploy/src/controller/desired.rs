@@ -22,6 +22,7 @@ use crate::deployment::Deployment;
 use crate::error::{Error, Result};
 use crate::files::MeshFiles;
 use crate::project::{Project, never_applied};
+use crate::releases;
 
 /// The coarsest resolution of file times. A file this recent can change again without a new time.
 const TIME_RESOLUTION: Duration = Duration::from_secs(2);
@@ -79,7 +80,7 @@ fn refresh(project: &Project, cache: &mut Option<Snapshot>) -> Result<Arc<Desire
 
     // Credentials are written before the applied files, so this order finds those of new users.
     let sources = project.applied_sources()?.ok_or_else(never_applied)?;
-    let unchanged = cache.as_ref().filter(|old| old.applied.sources == sources);
+    let unchanged = cache.as_ref().filter(|old| old.applied.sources.is_identical(&sources));
     let applied = match unchanged {
         Some(old) => Arc::clone(&old.applied),
         None => {
@@ -112,6 +113,8 @@ fn refresh(project: &Project, cache: &mut Option<Snapshot>) -> Result<Arc<Desire
         _ => Arc::new(Desired {
             mesh: applied.mesh().clone(),
             credentials,
+            releases: releases::applied(&applied),
+            secrets_key: releases::read_key(project)?,
             routing,
             frozen: phase.is_active(),
         }),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::SubscriptionState;
+use crate::ready::ReadySignal;
 
 /// Describes the first subscription or tool.
 fn describe_state(broker: &Broker) -> String {
@@ -138,4 +139,34 @@ async fn refusals_are_counted_and_unhealthy_only_until_a_valid_event_or_a_timeou
     drop(spawn_request(&audit, "send", (), SECOND));
     fixture.run_until_idle().await;
     assert_eq!(state(&mail), (1, true));
+}
+
+#[tokio::test]
+async fn standby_with_a_backlog_is_ready_once_it_has_every_handler_of_its_manifest() {
+    let fixture = Fixture::new().await;
+    fixture.make_ordered().await;
+    let active = fixture.audit().build().unwrap();
+    active.subscribe("mail.sent", |_| pending::<HandlerResult>()).await.unwrap();
+    fixture.publish(1).await;
+    fixture.run_until_idle().await;
+
+    let manifest = "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']
+        tools = [{ name = 'count', description = 'Counts.' }]";
+    let manifest = mesh_core::manifest::ModuleManifest::parse("audit.toml", manifest).unwrap();
+    for is_tool_first in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ready");
+        let audit = Broker::builder(fixture.connect("audit")).manifest(&manifest).build().unwrap();
+        *audit.0.ready_signal.lock() = Some(ReadySignal::new(file.clone(), &manifest));
+        for is_tool in [is_tool_first, !is_tool_first] {
+            assert!(!file.exists());
+            if is_tool {
+                audit.handle("count", |_| ready(Ok::<_, ToolFailure>(0))).await.unwrap();
+            } else {
+                audit.subscribe("mail.sent", |_| pending::<HandlerResult>()).await.unwrap();
+            }
+        }
+        fixture.run_until_idle().await;
+        assert!(file.exists() && audit.health().standby);
+    }
 }

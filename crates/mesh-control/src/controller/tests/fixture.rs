@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use async_trait::async_trait;
 use mesh_bus::secrets::Identity;
 use mesh_core::credential::Secret;
+use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::name::TokenId;
 use mesh_core::port::Deliveries;
@@ -33,7 +34,32 @@ pub(super) fn desired(version: &str, extra: &str) -> Desired {
     let users = [fixtures::host("n1"), fixtures::host("n2"), fixtures::module("n1", "web")];
     let user = UserCredentials { credential: Secret::new("s3cr3t"), staged: None };
     let credentials = users.map(|principal| (principal, user.clone())).into();
-    Desired { mesh, credentials, routing: Routing::Target, frozen: false }
+    with_releases(mesh, credentials)
+}
+
+pub(super) fn with_releases(
+    mesh: Mesh,
+    credentials: BTreeMap<Principal, UserCredentials<Secret>>,
+) -> Desired {
+    let modules = mesh.modules().filter_map(|module| {
+        let ModuleManifest { name, version, run, .. } = module.manifest.clone();
+        Some((name, Release::new(version, String::new(), run?, BTreeMap::new())))
+    });
+    let releases = Releases { attempt: 1, modules: modules.collect() };
+    let routing = Routing::Target;
+    Desired { mesh, credentials, releases, secrets_key: None, routing, frozen: false }
+}
+
+pub(super) fn module_report(spec: &ModuleSpec, state: ModuleState) -> Option<ModuleReport> {
+    Some(ModuleReport {
+        name: spec.name.clone(),
+        digest: spec.digest?,
+        state,
+        stable: state == ModuleState::Running,
+        restarts: 0,
+        error: (state == ModuleState::Failed).then(|| "exit code 1".to_owned()),
+        output: String::new(),
+    })
 }
 
 #[derive(Debug)]
@@ -194,17 +220,15 @@ impl Fixture {
     /// Returns the host's next report.
     pub(super) fn report(&mut self) -> Report {
         self.counter += 1;
-        let modules = self.web().and_then(|web| {
-            let (digest, state) = (run_digest(&web.run?), ModuleState::Running);
-            Some(vec![ModuleReport { name: web.name, digest, state, restarts: 0, error: None }])
-        });
+        let web = self.web().and_then(|web| module_report(&web, ModuleState::Running));
         Report {
             node: node("n1"),
             counter: self.counter,
             applied: self.received.iter().map(|it| it.revision).max(),
             result: DeclarationResult::Applied,
-            modules: modules.unwrap_or_default(),
+            modules: Vec::from_iter(web),
             error: None,
+            logs: BTreeMap::new(),
         }
     }
 
@@ -231,7 +255,8 @@ impl Fixture {
                 self.send(signed(REPORT, &report, &self.key)).await;
             }
             let applied = self.received.iter().map(|it| it.revision).max();
-            let body = serde_json::to_string(&Heartbeat { counter: self.counter, applied });
+            let heartbeat = Heartbeat { counter: self.counter, applied, process: 0 };
+            let body = serde_json::to_string(&heartbeat);
             let heartbeat = message("mesh.control.n1.alive", &body.unwrap());
             self.client.transport().publish(heartbeat, <_>::default()).await.unwrap();
         }

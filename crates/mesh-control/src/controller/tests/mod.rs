@@ -1,5 +1,6 @@
 mod catalog;
 mod fixture;
+mod rollout;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -109,6 +110,21 @@ async fn declaration_changes_only_with_its_inputs() {
     assert_eq!(f.received[1], f.received[2]);
     sleep(QUIET_AFTER).await;
     assert!(f.n1().await.is_quiet);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cloned_host_fails_its_node_but_a_restarted_one_does_not() {
+    let f = Fixture::joined().await;
+    for (process, expected) in
+        [(1, Rollout::Complete), (2, Rollout::Complete), (1, Rollout::Failed)]
+    {
+        let heartbeat = message("mesh.control.n1.alive", &format!(r#"{{"process":{process}}}"#));
+        f.client.transport().publish(heartbeat, <_>::default()).await.unwrap();
+        sleep(HEARTBEAT_INTERVAL / 2).await;
+        assert_eq!(f.n1().await.rollout, expected);
+    }
+    sleep(QUIET_AFTER).await;
+    assert_eq!(f.n1().await.rollout, Rollout::Complete);
 }
 
 #[tokio::test(start_paused = true)]

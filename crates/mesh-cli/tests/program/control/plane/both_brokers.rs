@@ -28,6 +28,7 @@ macro_rules! on_both_brokers {
 // Starting RabbitMQ is slow, and the cutover test also has declarations and reports on it.
 on_both_brokers!(
     source_change_is_built_as_requested => rabbitmq,
+    no_call_fails_during_a_good_or_a_stuck_rollout => full_tier_rabbitmq,
     installation_completes_only_with_the_right_digest => full_tier_rabbitmq,
     unreachable_node_keeps_its_modules_and_catches_up_on_its_reports => full_tier_rabbitmq,
     full_tier_request_of_a_killed_builder_is_redelivered => rabbitmq
@@ -114,15 +115,14 @@ async fn installation_completes_only_with_the_right_digest(mut plane: Plane) {
     plane.start();
 
     assign(&mut plane, "2", &new_url, &"0".repeat(64));
-    assert_contains!(plane.project.run(1, &["apply"]), "n1", "n2", &new_digest);
+    assert_contains!(plane.project.run(1, &["apply"]), "n1", &new_digest, "rolled back");
     plane.expect_next("n1.web", "handled n2");
     assert_eq!(plane.starts("n2.web"), ["old"]);
 
     assign(&mut plane, "2", &new_url, &new_digest);
     plane.apply();
-    for module in ["n1.web", "n2.web"] {
-        plane.expect_starts(module, &["old", "new"]);
-    }
+    plane.expect_starts("n1.web", &["old", "old", "new"]);
+    plane.expect_starts("n2.web", &["old", "new"]);
     plane.expect_next("n1.web", "handled n2");
 }
 
@@ -155,4 +155,41 @@ async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut pl
     });
     plane.expect_next("n1.web", "handled n2");
     assert_eq!(plane.starts("n1.web"), ["1"]);
+}
+
+async fn no_call_fails_during_a_good_or_a_stuck_rollout(mut plane: Plane) {
+    const THREE: &[&str] = &["n1", "n2", "n3"];
+    plane.assign("web", "1", THREE, WEB);
+    plane.assign("client", "1", &["n1"], "calls = ['web.node']");
+    // The test itself is this module.
+    plane.project.write("client.toml", "name = 'client'\nversion = '1'\ncalls = ['web.node']");
+    plane.up();
+    THREE.iter().for_each(|node| plane.join(node));
+    plane.apply();
+
+    let credential = plane.project.path(".mesh/credentials/n1.client.json");
+    let connection = mesh_sdk::connect_without_store(credential).await.unwrap();
+    let client = mesh_sdk::Broker::builder(connection).build().unwrap();
+    let mut callers = tokio::task::JoinSet::new();
+    let (stop, stopped) = tokio::sync::watch::channel(false);
+    for _ in 0..4 {
+        let client = client.clone();
+        let stopped = stopped.clone();
+        callers.spawn(async move {
+            while !*stopped.borrow() {
+                client.request::<_, _, String>(("web", "node"), &()).await.unwrap();
+            }
+        });
+    }
+
+    plane.assign("web", "2", THREE, WEB);
+    plane.apply();
+    plane.assign("web", "stuck", THREE, WEB);
+    plane.project.edit("web.toml", "[run]", "[run]\nready_timeout = '2s'");
+    let output = plane.project.run(1, &["apply"]);
+    assert_contains!(output, "not ready after 2s", "n1 | this is version stuck", "rolled back");
+    stop.send_replace(true);
+    callers.join_all().await;
+    assert_eq!(plane.starts("n1.web"), ["1", "2", "stuck", "2"]);
+    assert_eq!(plane.starts("n3.web"), ["1", "2"]);
 }

@@ -15,7 +15,8 @@ pub(super) const WEB: &str = "emits = ['tick']\nconsumes = ['web.tick']
 delivery.ordered = true
 tools = [{ name = 'node', description = 'Returns the name of the node.' }]";
 
-/// A mesh with the nodes `n1` and `n2`, which are both builders. Its modules are [probes](probe).
+/// A mesh with the nodes `n1` and `n2`, which are both builders, and `n3` if a module is assigned
+/// to it. Its modules are [probes](probe).
 ///
 /// Each process has a name, which is also the name of its log: `up`, a node's name, or
 /// `<node>.<module>`. Dropping the fixture stops them. After a panic, the logs are kept.
@@ -70,8 +71,10 @@ impl Plane {
             ),
             None => String::new(),
         };
+        let has_third = self.assignments.values().flatten().any(|node| node == "n3");
+        let third = if has_third { ", { name = 'n3' }" } else { "" };
         let mesh = format!(
-            "nodes = [{{ name = 'n1', builder = true }}, {{ name = 'n2', builder = true }}]\n\
+            "nodes = [{{ name = 'n1', builder = true }}, {{ name = 'n2', builder = true }}{third}]\n\
              assignments = [{}]\n[bus]\n{broker}listen = '{listen}'\nmonitor = '{monitor}'\n",
             assignments.collect::<Vec<_>>().join(", ")
         );
@@ -94,7 +97,9 @@ impl Plane {
         run: &str,
     ) {
         let manifest = format!("name = '{module}'\nversion = '{version}'\n{keys}\n");
-        let text = format!("{manifest}[run]\n{run}\nenv.PROBE_MANIFEST = {manifest:?}\n");
+        let logs = self.machines.path().join("logs").display().to_string();
+        let env = format!("env.PROBE_VERSION = '{version}'\nenv.PROBE_LOGS = '{logs}'");
+        let text = format!("{manifest}[run]\nstable_for = '0s'\n{run}\n{env}\n");
         self.project.write(&format!("{module}.toml"), text);
         self.assignments.insert(module.into(), nodes.iter().map(|&node| node.into()).collect());
         self.write_mesh_file();
@@ -148,7 +153,8 @@ impl Plane {
     fn host_command(&self, machine: &str) -> Command {
         let mut command = self.on_machine(machine, "up --join");
         command.arg("--build-command").arg(self.machines.path().join("build"));
-        command.env("PROBE_NODE", machine).env("PROBE_LOGS", self.machines.path().join("logs"));
+        // The build command inherits this variable, but modules do not.
+        command.env("PROBE_NODE", machine);
         command
     }
 

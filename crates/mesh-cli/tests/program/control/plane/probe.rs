@@ -10,7 +10,10 @@
 //! | `failed` | For each attempt at `poison`, which its emitter publishes once |
 //! | `called NODE`, `call failed: ERROR` | Every 100 ms, if its name ends in `caller` |
 //! | `granted CONSUMER`, `withdrawn CONSUMER` | If it provides `account` |
+//! | `key VALUE` | At startup, if it has the variable `API_KEY`, which it also prints |
 //! | `account USER` | At startup, if it requires `account` |
+//!
+//! The version `stuck` never connects, and `crashing` exits a second after it is ready.
 
 use std::env;
 use std::io::Write as _;
@@ -63,21 +66,34 @@ impl Provisioner for Log {
 /// The entry point of the module processes. In a normal test run, it does nothing.
 #[tokio::test]
 async fn main() {
-    let Ok(manifest) = env::var("PROBE_MANIFEST") else { return };
-    let manifest = ModuleManifest::parse("probe.toml", &manifest).unwrap();
-    let (node, mut terminate) =
-        (env::var("PROBE_NODE").unwrap(), signal(SignalKind::terminate()).unwrap());
+    let Ok(manifest) = env::var("MESH_MANIFEST").map(fs::read_to_string) else { return };
+    let manifest = ModuleManifest::parse("probe.toml", &manifest.unwrap()).unwrap();
+    assert!(env::var_os("PROBE_NODE").is_none(), "inherited the host's environment");
+    let credential = fs::read(mesh_sdk::credential_path().unwrap()).unwrap();
+    let credential: Value = serde_json::from_slice(&credential).unwrap();
+    let node = credential["node"].as_str().unwrap().to_owned();
+    let mut terminate = signal(SignalKind::terminate()).unwrap();
     let log =
         Log(Path::new(&env::var("PROBE_LOGS").unwrap()).join(format!("{node}.{}", manifest.name)));
-    // An artefact sets `PROBE_VERSION`, which shows which one was installed.
-    let version = env::var("PROBE_VERSION").unwrap_or_else(|_| manifest.version.to_string());
+    // An artefact overrides `PROBE_VERSION`, which shows which one was installed.
+    let version = env::var("PROBE_VERSION").unwrap();
     log.write(&format!("started {version} {}", std::process::id()));
+    writeln!(std::io::stdout(), "this is version {version}").unwrap();
+    if let Ok(key) = env::var("API_KEY") {
+        log.write(&format!("key {key}"));
+        writeln!(std::io::stdout(), "the key is {key}").unwrap();
+    }
+    if version == "stuck" {
+        terminate.recv().await;
+        return;
+    }
 
     let broker = tokio::select! {
         broker = start(&manifest, &node, &log) => broker,
         _ = terminate.recv() => return,
     };
     for number in 1_u64.. {
+        assert!(version != "crashing" || number < 10, "something broke");
         if emits(&manifest, "tick") && broker.publish("tick", &(&node, number)).await.is_ok() {
             log.write(&format!("published {number}"));
         }

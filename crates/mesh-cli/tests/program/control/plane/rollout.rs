@@ -64,11 +64,13 @@ async fn returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_
     plane.stop("n2", Signal::TERM);
     let mut missed = Vec::new();
     for version in ["2", "3"] {
-        let (before, _) = declaration(&controller).await;
         plane.assign("web", version, NODES, WEB);
         plane.spawn_apply();
         plane.expect("n1.web", &format!("started {version}"));
-        let published = async { while declaration(&controller).await.0 == before {} };
+        let expected = format!(r#""version":"{version}""#);
+        let published = async {
+            while !text(declaration(&controller).await.1.payload()).contains(&expected) {}
+        };
         tokio::time::timeout(TIMEOUT, published).await.unwrap();
         missed.push(declaration(&controller).await.1);
         plane.stop("apply", Signal::KILL);
@@ -104,18 +106,89 @@ fn rollout_reaches_the_nodes_after_a_restore_from_an_older_backup() {
     plane.assign("web", "3", NODES, WEB);
     plane.apply();
     for module in ["n1.web", "n2.web"] {
-        plane.expect_starts(module, &["1", "2", "3"]);
+        // Until its turn, a node may have returned to the backup's release.
+        assert_eq!(plane.starts(module).last().unwrap(), "3");
     }
     plane.expect_next("n1.web", "handled n2");
 }
 
 #[test]
-#[ignore = "full tier"]
-fn full_tier_apply_fails_for_a_quiet_node() {
+#[ignore = "requires a broker"]
+fn removals_wait_for_a_release_that_stays_up_and_a_failed_one_remains_unapplied() {
+    const PROVIDES: &str = "provides = [{ name = 'account', credential = ['user'] }]";
+    const OLD: &str = "emits = ['tick']\nrequires = [{ provision = 'account' }]";
+    let mut plane = Plane::on_nats();
+    plane.assign("db", "1", &["n2"], PROVIDES);
+    plane.assign("web", "1", NODES, OLD);
+    plane.start();
+
+    plane.assign("web", "crashing", NODES, "emits = ['tock']");
+    plane.project.edit("web.toml", "stable_for = '0s'", "stable_for = '1m'");
+    let output = plane.project.run(1, &["apply --yes --prune"]);
+    assert_contains!(output, "web crashing on n1", "something broke", "rolled back");
+    assert_eq!(plane.starts("n2.web"), ["1"]);
+    assert_eq!(plane.starts("n1.web").last().unwrap(), "1");
+    plane.expect_next("n1.web", "published");
+    assert!(plane.lines("n2.db", "withdrawn").is_empty());
+    assert_contains!(plane.project.ok(&["apply --dry-run"]), "from version 1 to crashing", "tock");
+    let logs = plane.project.ok(&["logs web"]);
+    assert_contains!(logs, "n1 | this is version crashing", "n2 | this is version 1");
+
+    plane.assign("web", "2", NODES, "emits = ['tock']");
+    plane.project.ok(&["apply --yes --prune"]);
+    wait_until(|| plane.lines("n2.db", "withdrawn").len() == 2);
+    plane.project.ok(&["status"]);
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn secret_reaches_only_its_module_and_a_new_value_is_rolled_out() {
     let mut plane = web_on_both_nodes();
-    plane.stop("n2", Signal::KILL);
+    plane.project.edit("web.toml", "[run]", "[run]\nenv.API_KEY.variable = 'WEB_KEY'");
+    assert_contains!(plane.project.run(2, &["apply"]), "WEB_KEY", "missing");
+    for key in ["s3cr3t-1", "s3cr3t-2"] {
+        let mut apply = plane.project.command(&["apply"]);
+        apply.env("WEB_KEY", key);
+        plane.spawn("apply", apply);
+        assert_eq!(plane.wait("apply"), Some(0));
+    }
+    assert_contains!(plane.apply(), "web keeps its API_KEY");
+    assert_eq!(plane.lines("n2.web", "key"), ["s3cr3t-1", "s3cr3t-2"]);
+    assert_contains!(plane.project.ok(&["logs web --node n2"]), "n2 | the key is [redacted]");
+    assert_contains!(plane.log("n2"), "web | the key is [redacted]");
+
+    let mut search = Command::new("grep");
+    search.args(["-rlD", "skip", "s3cr3t-"]).arg(plane.project.path(""));
+    search
+        .args(["n2", "logs/n2", "logs/up", "logs/apply"].map(|it| plane.machines.path().join(it)));
+    assert_eq!(text(&search.output().unwrap().stdout), "");
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn artefact_is_downloaded_through_the_proxy_of_the_host() {
+    let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut plane = Plane::on_nats();
+    let artefact =
+        format!("artefact = {{ url = 'https://files.invalid/web', sha256 = '{:064}' }}", 0);
+    plane.assign_with("web", "1", &["n1"], "", &artefact);
+    plane.up();
+    let mut host = plane.join_command("n1", &plane.token("n1"));
+    host.env("HTTPS_PROXY", format!("http://{}", proxy.local_addr().unwrap()));
+    plane.spawn("n1", host);
+
+    proxy.set_nonblocking(true).unwrap();
+    wait_until(|| proxy.accept().is_ok());
+}
+
+#[test]
+#[ignore = "full tier"]
+fn full_tier_quiet_node_is_reported_and_catches_up() {
+    let mut plane = web_on_both_nodes();
+    plane.stop("n1", Signal::KILL);
     plane.assign("web", "2", NODES, WEB);
-    assert_contains!(plane.project.run(1, &["apply"]), "n2", "quiet");
-    assert_contains!(plane.project.run(1, &["status"]), "n2", "quiet");
-    assert_eq!(plane.node("n1").rollout, Rollout::Complete);
+    assert_contains!(plane.apply(), "node n1: quiet", "node n2: complete");
+    assert_contains!(plane.project.run(1, &["status"]), "n1", "quiet");
+    plane.restart_host("n1");
+    plane.expect("n1.web", "started 2");
 }

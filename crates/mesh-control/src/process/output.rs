@@ -1,0 +1,103 @@
+//! Labels a module's output, and keeps the most recent part of it.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead as _, BufReader, PipeWriter, Read as _, Write as _};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use mesh_core::credential::Secret;
+use mesh_core::port::Clock as _;
+use mesh_transport_util::SystemClock;
+use parking_lot::Mutex;
+
+use crate::host::{Output, Process};
+use crate::messages::MAX_OUTPUT_BYTES;
+
+/// A longer line is passed on in several parts.
+const MAX_LINE_BYTES: u64 = 64 * 1024;
+/// Only the start of a longer line is kept, so that it does not displace all others.
+const MAX_KEPT_LINE_BYTES: usize = 1024;
+/// Hiding a shorter text would mostly hide other things.
+const MIN_SECRET_BYTES: usize = 4;
+
+/// The last [`MAX_OUTPUT_BYTES`] that a module's processes have written.
+#[derive(Debug, Default)]
+pub(super) struct RecentOutput {
+    lines: VecDeque<String>,
+    bytes: usize,
+    /// The number of lines since the latest start, including those that have been discarded.
+    since_start: usize,
+}
+
+impl RecentOutput {
+    fn push(&mut self, line: &str) {
+        let line = anstream::adapter::strip_str(line).to_string();
+        let kept = &line[..line.floor_char_boundary(MAX_KEPT_LINE_BYTES)];
+        let line = kept.replace(char::is_control, " ") + "\n";
+        self.bytes += line.len();
+        self.lines.push_back(line);
+        self.since_start = self.since_start.saturating_add(1);
+        while self.bytes > MAX_OUTPUT_BYTES {
+            self.bytes -= self.lines.pop_front().map_or(0, |oldest| oldest.len());
+        }
+    }
+
+    pub(super) fn read(&self) -> Output {
+        let start = self.lines.len().saturating_sub(self.since_start);
+        Output {
+            earlier: self.lines.range(..start).map(String::as_str).collect(),
+            latest: self.lines.range(start..).map(String::as_str).collect(),
+        }
+    }
+}
+
+/// Returns a pipe for a new process, and the thread that copies its lines to `recent` and, labelled,
+/// to the host's standard error. The thread ends when every writer has closed the pipe.
+///
+/// It is a thread because the host's standard error can block, which must delay only the module.
+pub(super) fn capture(
+    process: &Process,
+    recent: Arc<Mutex<RecentOutput>>,
+) -> io::Result<(PipeWriter, JoinHandle<()>)> {
+    let (reader, writer) = io::pipe()?;
+    let name = process.name.clone();
+    let secrets = Vec::from_iter(process.secrets.values().cloned());
+    {
+        let mut recent = recent.lock();
+        recent.push(&format!("-- started at {} --", SystemClock::new().now()));
+        recent.since_start = 0;
+    }
+    let thread = thread::Builder::new().spawn(move || {
+        let mut reader = BufReader::new(reader);
+        let mut bytes = Vec::new();
+        while let Ok(1..) = reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut bytes) {
+            let line = redact(String::from_utf8_lossy(&bytes).trim_end(), &secrets);
+            recent.lock().push(&line);
+            // A closed standard error must not stop the module.
+            let _ = io::stderr().write_all(format!("{name} | {line}\n").as_bytes());
+            bytes.clear();
+        }
+    })?;
+    Ok((writer, thread))
+}
+
+fn redact(line: &str, secrets: &[Secret]) -> String {
+    let parts = secrets.iter().flat_map(|secret| secret.expose().lines().map(str::trim));
+    let parts = parts.filter(|part| part.len() >= MIN_SECRET_BYTES);
+    parts.fold(line.to_owned(), |line, part| line.replace(part, "[redacted]"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_is_bounded_and_plain() {
+        let mut recent = RecentOutput::default();
+        (0..100).for_each(|_| recent.push(&"é".repeat(5000)));
+        recent.push("\x1b[1mlast\x1b[0m\tline");
+        let text = recent.read().latest;
+        assert!((MAX_OUTPUT_BYTES / 2..=MAX_OUTPUT_BYTES).contains(&text.len()));
+        assert!(text.ends_with("é\nlast line\n"), "{text}");
+    }
+}
