@@ -63,7 +63,7 @@ async fn read_project(project: &Project) -> Snapshot {
     if phase.is_active() {
         cutover = Some(project.cutover().status().await.map_err(Failure::from));
     }
-    let status = project.status(None).await;
+    let status = project.live_status().await;
     let path = project.mesh_file().canonicalize().unwrap_or_default();
     let directory = path.parent().and_then(|parent| parent.file_name()).unwrap_or_default();
     let flows = project.files().map(|files| Flows::declared(files.mesh())).unwrap_or_default();
