@@ -31,7 +31,7 @@ pub(super) struct RecentOutput {
 
 impl RecentOutput {
     fn push(&mut self, line: &str) {
-        let line = anstream::adapter::strip_str(line).to_string();
+        let line = without_colours(line);
         let kept = &line[..line.floor_char_boundary(MAX_KEPT_LINE_BYTES)];
         let line = kept.replace(char::is_control, " ") + "\n";
         self.bytes += line.len();
@@ -79,6 +79,15 @@ pub(super) fn capture(
         }
     })?;
     Ok((writer, thread))
+}
+
+/// Removes the `ESC [ … m` sequences that many loggers write even to a pipe.
+fn without_colours(line: &str) -> String {
+    let mut parts = line.split("\x1b[");
+    let first = parts.next().unwrap_or_default();
+    let is_parameter = |it: char| it.is_ascii_digit() || it == ';';
+    let rest = parts.map(|it| it.trim_start_matches(is_parameter).strip_prefix('m').unwrap_or(it));
+    [first].into_iter().chain(rest).collect()
 }
 
 fn redact(line: &str, secrets: &[Secret]) -> String {
