@@ -124,6 +124,18 @@ tests:
           - exp_labels: { node: n1, state: failed, severity: warning }
             exp_annotations: { summary: "n1 has failed; `mesh status` gives the cause" }
 
+  - name: one module crashes every minute, and another has crashed once
+    interval: 1m
+    input_series:
+      - { series: 'mesh_node_restarts{node="n1"}', values: 0+1x40 }
+      - { series: 'mesh_node_restarts{node="n2"}', values: 0+0x10 1+0x30 }
+    alert_rule_test:
+      - alertname: MeshModuleRestarting
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { node: n1, severity: warning }
+            exp_annotations: { summary: "A module on n1 keeps restarting; see `mesh node list`" }
+
   - name: one cutover is stuck, and another rests
     interval: 1m
     input_series:

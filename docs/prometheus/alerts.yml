@@ -69,6 +69,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has failed; `mesh status` gives the cause"
 
+      # A module that runs for a while between crashes never stays failed for long enough.
+      - alert: MeshModuleRestarting
+        expr: delta(mesh_node_restarts[15m]) >= 3
+        labels: { severity: warning }
+        annotations:
+          summary: "A module on {{ $labels.node }} keeps restarting; see `mesh node list`"
+
       # A cutover may rest in `armed` and `switched` for as long as its operator likes.
       - alert: MeshCutoverStuck
         expr: mesh_cutover_phase{phase=~"arming|switching|finishing|rolling-back"} == 1

@@ -181,7 +181,7 @@ pub struct ModuleSpec {
     /// The process. If it is absent, the host only writes the credentials and grants.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub run: Option<Run>,
-    /// Identifies `run` together with the values of its secrets. Only a change of it restarts the
+    /// Identifies `version`, `run` and the values of its secrets. Only a change of it restarts the
     /// module. Default: the [`run_digest`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<Digest>,

@@ -51,7 +51,7 @@ pub enum Outcome {
     Unconfirmed,
     /// The broker is updated, but not every node.
     Incomplete,
-    /// The modules in [`Applied::rolled_back`] have returned to their previous releases.
+    /// The modules in [`Applied::rolled_back`] are running their previous releases again.
     RolledBack,
 }
 
@@ -86,6 +86,16 @@ pub struct Applied {
     pub unverified: Vec<String>,
 }
 
+impl Applied {
+    /// Adds the result of updating the brokers a second time, after a rollout.
+    fn add(&mut self, later: Self) {
+        self.outcome = later.outcome;
+        self.drift = later.drift;
+        self.activation = later.activation;
+        self.pruned.extend(later.pruned);
+    }
+}
+
 impl Project {
     /// Makes a plan live, and reads the result back from the brokers. Check [`Applied::outcome`].
     ///
@@ -99,29 +109,47 @@ impl Project {
         let first = interim.as_ref().unwrap_or(plan);
         let mut applied = self.apply_to_brokers(first, approvals).await?;
         // The stores are unlocked by now, because the controller may need them.
-        let mut has_deferred = interim.is_some();
         if self.can_roll_out(plan, applied.outcome) {
-            self.emit(Event::Step(Step::RollOut));
-            let mut follower = Follower::new(self, plan.new_files().mesh());
-            let failed = follower.releases().await;
-            let is_finished = failed.is_some();
-            applied.rolled_back = failed.unwrap_or_default();
-            if is_finished && (has_deferred || !applied.rolled_back.is_empty()) {
-                Box::pin(self.conclude_rollout(first, plan, approvals, &mut applied)).await?;
-                has_deferred = false;
-            }
-            if !applied.rolled_back.is_empty() {
-                applied.outcome = Outcome::RolledBack;
-            } else if !is_finished || !follower.nodes().await {
-                applied.outcome = Outcome::Incomplete;
-            }
-        }
-        if has_deferred {
-            self.note(
-                "what the new releases remove stays until `mesh apply` has seen them succeed",
-            );
+            Box::pin(self.roll_out(first, plan, approvals, &mut applied)).await?;
+        } else if interim.is_some() {
+            self.note("the removals wait for the rollout; run `mesh apply` again to make them");
         }
         Ok(applied)
+    }
+
+    /// Follows the rollout of `current`, which is `plan` without the removals that have to wait.
+    async fn roll_out(
+        &self,
+        current: &Plan,
+        plan: &Plan,
+        approvals: &[Approval],
+        applied: &mut Applied,
+    ) -> Result<()> {
+        self.emit(Event::Step(Step::RollOut));
+        let current = current.new_files();
+        let mut follower = Follower::new(self, current.mesh());
+        let Some(failed) = follower.releases().await else {
+            applied.outcome = Outcome::Incomplete;
+            return Ok(());
+        };
+        // After another `apply`, the controller's results are about other releases.
+        if self.applied_sources()?.unwrap_or_default().releases.modules
+            != current.sources.releases.modules
+        {
+            return Err(superseded());
+        }
+
+        if !failed.is_empty() {
+            applied.add(self.revert(current, &failed).await?);
+            applied.outcome = Outcome::RolledBack;
+            applied.rolled_back = failed;
+        } else if current.sources != plan.new_files().sources {
+            applied.add(self.make_removals(current, plan, approvals).await?);
+        }
+        if !follower.nodes().await {
+            applied.outcome = Outcome::Incomplete;
+        }
+        Ok(())
     }
 
     /// Plans the files that are in effect during the rollout, unless they are those of `plan`.
@@ -151,35 +179,43 @@ impl Project {
         has_hosts && is_live && has_controller
     }
 
-    /// Applies the removals of the releases that have succeeded, and reverts the other manifests.
-    async fn conclude_rollout(
+    /// Applies the rest of `plan` after its releases have succeeded.
+    async fn make_removals(
         &self,
-        current: &Plan,
+        current: &MeshFiles,
         plan: &Plan,
         approvals: &[Approval],
-        applied: &mut Applied,
-    ) -> Result<()> {
+    ) -> Result<Applied> {
+        let rest = self.plan_from(current, plan.new_files().sources.clone().parse()?).await?;
+        // A removed pattern may have collected events since the plan was approved.
+        if rest.required_approvals().iter().all(|needed| approvals.contains(needed)) {
+            return self.apply_to_brokers(&rest, approvals).await;
+        }
+        self.note(
+            "the new releases are running, but removing their old patterns would now discard \
+             events; run `mesh apply --prune` to accept that",
+        );
+        let drift = rest.changes().iter().filter_map(|change| match change {
+            Change::Update(drift) => Some(drift.clone()),
+            _ => None,
+        });
+        Ok(Applied { outcome: Outcome::Drifted, drift: drift.collect(), ..Applied::default() })
+    }
+
+    /// Applies the previous manifests of the modules whose releases have failed.
+    async fn revert(&self, current: &MeshFiles, failed: &[ModuleName]) -> Result<Applied> {
         let mut restored = BTreeMap::new();
-        for module in &applied.rolled_back {
+        for module in failed {
             let release = self.controller().accepted_release(module.clone()).await?;
             restored.extend(release.map(|release| (module.clone(), release)));
         }
-        let files = releases::after_rollout(current.new_files(), plan.new_files(), restored)?;
-        let mut last = self.plan_from(current.new_files(), files).await?;
-
-        // A pattern that goes now has collected events since it was approved, and no release handles
-        // them. That takes `Prune`, which must not extend to anything else.
-        if !approvals.contains(&Approval::Prune) {
-            last.changes.retain(|it| matches!(it, Change::Update(_)) || it.is_approved(approvals));
-        }
-        // Only a previous manifest can widen anything.
-        let approvals = [approvals, &[Approval::Prune, Approval::Widen]].concat();
-        let second = self.apply_to_brokers(&last, &approvals).await?;
-        applied.outcome = second.outcome;
-        applied.drift = second.drift;
-        applied.activation = second.activation;
-        applied.pruned.extend(second.pruned);
-        Ok(())
+        let mut plan =
+            self.plan_from(current, releases::after_failure(current, &restored)?).await?;
+        // The events of a pattern that only the failed release had go with it. That takes `Prune`,
+        // which must not extend to anything else.
+        plan.changes
+            .retain(|change| matches!(change, Change::Update(_)) || change.is_approved(&[]));
+        self.apply_to_brokers(&plan, &[Approval::Prune, Approval::Widen]).await
     }
 
     /// Plans `files`, provided that `expected` is still what has been applied.

@@ -88,10 +88,24 @@ impl Cutover {
         // The journal is locked only once a running `apply` or rotation has ended.
         let journal = {
             let _stores = Stores::lock(&self.project, "mesh cutover arm").await?;
+            self.refuse_during_rollout().await?;
             self.lock_journal().await?
         };
         let session = self.open(journal).await?;
         session.close(session.orchestrator.arm().await).await
+    }
+
+    /// A cutover freezes the mesh files, so `apply` could not complete or revert the rollout.
+    async fn refuse_during_rollout(&self) -> Result<()> {
+        let releases = self.project.controller().status().await.unwrap_or_default().releases;
+        let is_starting = !self.project.cutover_phase()?.is_active();
+        match releases.iter().find(|release| release.is_active && is_starting) {
+            Some(release) => Err(Error::refused(
+                format!("cannot start a cutover during the rollout of {}", release.module),
+                "wait for it with `mesh apply`, then run this command again",
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Moves the traffic to NATS, and proves that RabbitMQ is drained. The users in `without` may be

@@ -211,36 +211,32 @@ pub(crate) fn during_rollout(old: &MeshFiles, new: &MeshFiles) -> Result<Option<
             removed.extend(Entry::removed(position, &RETAINED, applied_text, &after.manifest));
         }
     }
-    let files = with_entries(&new.sources, removed)?;
+    // An entry can have become invalid, such as a call to a module that has been removed.
+    removed.sort_by_key(|entry| RETAINED.iter().position(|list| *list == entry.list));
+    let files = with_valid_edits(&new.sources, removed.iter(), |files, entry| entry.add_to(files))?;
     Ok((files.sources != new.sources).then_some(files))
 }
 
-/// Returns the files to apply after the rollout of `new`, in which the modules in `restored` have
-/// returned to those releases. `current` is what has been applied meanwhile.
-pub(crate) fn after_rollout(
+/// Returns the `current` files with the modules in `restored` reverted to those releases.
+///
+/// The other modules keep what their new releases remove, because a restored one may need it.
+pub(crate) fn after_failure(
     current: &MeshFiles,
-    new: &MeshFiles,
-    restored: BTreeMap<ModuleName, Release>,
+    restored: &BTreeMap<ModuleName, Release>,
 ) -> Result<MeshFiles> {
-    let mut sources = new.sources.clone();
-    let mut kept = Vec::new();
-    for (module, release) in restored {
-        let Some(position) = new.position(&module) else { continue };
-        let Some((_, applied_text)) = current.manifest_source(&module) else { continue };
-        let mut reverted = sources.clone();
-        reverted.manifests[position].1.clone_from(&release.manifest);
-        reverted.releases.modules.insert(module, release.clone());
-        if parse_valid(reverted.clone()).is_ok() {
-            // Withdrawing a new grant may delete data, which nobody has approved.
-            kept.extend(Entry::removed(position, &[REQUIRES], applied_text, &release.manifest));
-            sources = reverted;
-        } else {
-            // Another module already depends on what the release adds. The controller keeps the
-            // previous release running, and reports the failure until the next attempt.
-            sources.manifests[position].1.clone_from(applied_text);
+    let revert = |sources: &mut Sources, (module, release): (&ModuleName, &Release)| {
+        let Some(position) = current.position(module) else { return };
+        let Some((_, text)) = sources.manifests.get_mut(position) else { return };
+        let applied_text = std::mem::replace(text, release.manifest.clone());
+        sources.releases.modules.insert(module.clone(), release.clone());
+        // Withdrawing a new grant may delete data, which nobody has approved.
+        for entry in Entry::removed(position, &[REQUIRES], &applied_text, &release.manifest) {
+            entry.add_to(sources);
         }
-    }
-    with_entries(&sources, kept)
+    };
+    // A manifest stays if another module already depends on what it adds. The controller then
+    // keeps the previous release running, and reports the failure until the next attempt.
+    with_valid_edits(&current.sources, restored.iter(), revert)
 }
 
 /// An entry of a list in a manifest.
@@ -278,19 +274,22 @@ impl Entry {
     }
 }
 
-/// Adds the entries that keep the files valid. A call to a module that has been removed does not.
-fn with_entries(sources: &Sources, mut entries: Vec<Entry>) -> Result<MeshFiles> {
+/// Makes all the edits if the result is valid, and otherwise each one that keeps the files valid.
+fn with_valid_edits<T>(
+    sources: &Sources,
+    edits: impl Iterator<Item = T> + Clone,
+    apply: impl Fn(&mut Sources, T),
+) -> Result<MeshFiles> {
     let mut all = sources.clone();
-    entries.iter().for_each(|entry| entry.add_to(&mut all));
+    edits.clone().for_each(|edit| apply(&mut all, edit));
     if let Ok(files) = parse_valid(all) {
         return Ok(files);
     }
-    entries.sort_by_key(|entry| RETAINED.iter().position(|list| *list == entry.list));
     let mut files = parse_valid(sources.clone())?;
-    for entry in entries {
-        let mut extended = files.sources.clone();
-        entry.add_to(&mut extended);
-        files = parse_valid(extended).unwrap_or(files);
+    for edit in edits {
+        let mut edited = files.sources.clone();
+        apply(&mut edited, edit);
+        files = parse_valid(edited).unwrap_or(files);
     }
     Ok(files)
 }
@@ -342,6 +341,12 @@ mod tests {
     }
 
     #[test]
+    fn new_version_is_a_new_release() {
+        let old = files(OLD, B).sources.releases.modules.pop_first().unwrap().1;
+        assert_ne!(Release::new("2".into(), old.manifest, old.run, old.secrets).digest, old.digest);
+    }
+
+    #[test]
     fn failed_release_is_reverted_except_for_its_grants_and_what_others_use() {
         let restored = files(OLD, B).sources.releases.modules;
         let new = "run.command = ['2']\nemits = ['x', 'y']\nrequires = [{ provision = 'sql' }]
@@ -349,8 +354,21 @@ mod tests {
         for (b, expected) in [(B, [1, 1, 1]), (&format!("{B}\ncalls = ['a.new']"), [2, 1, 1])] {
             let new = files(new, b);
             let current = during_rollout(&files(OLD, B), &new).unwrap().unwrap();
-            assert_eq!(counts(&after_rollout(&current, &new, restored.clone()).unwrap()), expected);
+            assert_eq!(counts(&after_failure(&current, &restored).unwrap()), expected);
         }
+    }
+
+    #[test]
+    fn failure_keeps_what_the_restored_module_needs_from_one_that_has_succeeded() {
+        let old = files(OLD, &format!("run.command = ['1']\nconsumes = ['a.x']\n{B}"));
+        let new =
+            files("run.command = ['2']\nemits = ['y']", "run.command = ['2']\nconsumes = ['a.y']");
+        let mut restored = old.sources.releases.modules.clone();
+        restored.pop_last();
+        let after =
+            after_failure(&during_rollout(&old, &new).unwrap().unwrap(), &restored).unwrap();
+        let b = &after.mesh().modules().last().unwrap().manifest;
+        assert_eq!((b.consumes.len(), b.tools.len()), (2, 1));
     }
 
     #[test]

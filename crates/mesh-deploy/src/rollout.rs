@@ -213,12 +213,13 @@ fn updates(old: &ModuleManifest, new: &ModuleManifest) -> Vec<String> {
         (None, Some(_)) => format!("hosts start {name}; stop any copy that you have started"),
         (Some(_), None) => format!("hosts stop {name}, because it no longer has `[run]`"),
         (before, after) if before != after => format!("hosts restart {name} with its new `[run]`"),
+        (Some(_), _) if old.version != new.version => format!("hosts restart {name}"),
         (Some(_), _)
             if !notes.is_empty()
                 || old.consumes != new.consumes
                 || old.delivery != new.delivery =>
         {
-            format!("hosts do not restart {name} until its `[run]` changes, for example in `env`")
+            format!("hosts do not restart {name} until its `version` or `[run]` changes")
         }
         _ => return notes,
     };
@@ -258,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_change_of_run_restarts_a_managed_module() {
+    fn only_a_new_release_restarts_a_managed_module() {
         let parse =
             |rest| ModuleManifest::parse("a", &format!("name = 'a'\nversion = '1'\n{rest}"));
         for (old, new, expected) in [

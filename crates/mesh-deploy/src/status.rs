@@ -7,7 +7,7 @@ use std::collections::HashSet;
 
 use mesh_bus::adoption::{ManagedAccounts, check_idle};
 use mesh_bus::genesis::{self, Alarm, ONE_ACCOUNT_WARNING, Report};
-use mesh_control::controller::{self, NodeStatus, Rollout};
+use mesh_control::controller::{self, NodeStatus, ReleaseFailure, ReleaseStatus, Rollout};
 use mesh_core::manifest::Isolation;
 use mesh_core::port::{BrokerAccounts as _, Connection, QueueInfo};
 use mesh_core::time::Timestamp;
@@ -368,10 +368,20 @@ fn controller_alarms(status: &Result<controller::Status>) -> Vec<Alarm> {
         Ok(status) => {
             let hint = "check the log of `mesh up`, which runs the controller";
             let own = status.warnings.iter().map(|warning| Alarm::new(warning, hint));
-            own.chain(status.nodes.iter().filter_map(node_alarm)).collect()
+            let releases = status.releases.iter().filter_map(release_alarm);
+            own.chain(releases).chain(status.nodes.iter().filter_map(node_alarm)).collect()
         }
         Err(error) => vec![Alarm::new(&error.message, &error.hint)],
     }
+}
+
+fn release_alarm(release: &ReleaseStatus) -> Option<Alarm> {
+    let module = &release.module;
+    let ReleaseFailure { version, node, reason, .. } = release.failure.as_ref()?;
+    Some(Alarm::new(
+        format!("the rollout of {module} {version} has failed on {node}: {reason}"),
+        format!("see `mesh logs {module}`; correct or revert the manifest, and run `mesh apply`"),
+    ))
 }
 
 fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
@@ -388,7 +398,7 @@ fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
         ),
         Rollout::Failed => Alarm::new(
             format!("node {name} has failed: {detail}"),
-            "check the log of its host; correct the manifest and run `mesh apply`",
+            "see `mesh logs MODULE` and the log of its host",
         ),
         _ => return None,
     })

@@ -186,8 +186,10 @@ impl Forwarder {
             None => is_stale || (1..=events.last).contains(&record.sequence),
         };
         if !is_genuine {
-            let description =
-                format!("event {} was not sent to {}", record.sequence, record.consumer);
+            let description = format!(
+                "event {} matches no current pattern of {}",
+                record.sequence, record.consumer
+            );
             return self.discard(task, entry.position, description).await.map(|()| true);
         }
 

@@ -29,7 +29,8 @@ Exit codes:
 /// Compares the files with those last applied and with the broker, and asks before widening any
 /// permission. Then updates the broker, issues credentials for new modules, and follows the rollout:
 /// hosts replace a changed module on one node first, and then in batches. If it fails, they return
-/// to its previous release, and the next `mesh apply` tries again.
+/// to its previous release, and the next `mesh apply` tries again. A rollout continues if this
+/// command is interrupted, and --timeout limits only the time without progress.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Apply {
@@ -205,6 +206,11 @@ impl fmt::Display for Output<'_> {
                     format!("the new release of {modules} is not applied; see `mesh logs`");
                 return writeln!(f, "{ERROR}rolled back{ERROR:#}: {detail}");
             }
+            Outcome::Incomplete if !applied.rolled_back.is_empty() => (
+                ERROR,
+                "not restored",
+                "a release has failed, and not every node works again; see `mesh status`",
+            ),
             Outcome::Incomplete => (
                 ERROR,
                 "partly applied",

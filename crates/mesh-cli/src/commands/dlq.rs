@@ -287,7 +287,8 @@ impl Printer<'_> {
         self.result?;
         if !self.unseen.is_empty() {
             let ids = Vec::from_iter(self.unseen).join(", ");
-            let hint = "`mesh dlq list` prints the IDs; a dead letter must also match the filters";
+            let hint = "`mesh dlq list` prints the IDs, which must also match the filters; a \
+                        group's ID goes after --group";
             return Err(Failure::new(format!("no dead letter with ID {ids}"), hint));
         }
         if self.count == 0 && !self.shell.is_json() {

@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::shell::style::HINT;
 use crate::shell::table::cell;
 use crate::shell::{CommandOutput, table};
+use crate::view::progress::ReleaseProgress;
 
 const LISTED_REFUSALS: usize = 5;
 
@@ -22,6 +23,8 @@ impl CommandOutput for Nodes<'_> {
 impl fmt::Display for Nodes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         table::write(f, ["NODE", "STATE", "LAST SEEN", "MODULES"], self.0.nodes.iter().map(row))?;
+        let mut rollouts = self.0.releases.iter().filter(|release| release.is_active);
+        rollouts.try_for_each(|release| write!(f, "{}", ReleaseProgress(release)))?;
         self.0.refusals.iter().rev().take(LISTED_REFUSALS).rev().try_for_each(|refusal| {
             writeln!(f, "{HINT}note{HINT:#}: refused a message on {}", Printable(refusal))
         })

@@ -23,7 +23,7 @@ pub(crate) fn printer(options: OutputOptions) -> impl Fn(Event) + Send + Sync {
         let mut shell = Shell::new(options);
         match event {
             Event::Note(note) => shell.print_note(&note),
-            Event::Release(release) => drop(shell.print(&ReleaseProgress(release))),
+            Event::Release(release) => drop(shell.print(&ReleaseProgress(&release))),
             Event::ReleaseFailed(ReleaseStatus { module, failure: Some(failure), .. }) => {
                 drop(shell.print(&FailedRelease { module, failure }));
             }
@@ -74,13 +74,13 @@ pub(crate) fn write_output(
 }
 
 #[derive(Debug, Serialize)]
-struct ReleaseProgress(ReleaseStatus);
+pub(crate) struct ReleaseProgress<'a>(pub(crate) &'a ReleaseStatus);
 
-impl CommandOutput for ReleaseProgress {
+impl CommandOutput for ReleaseProgress<'_> {
     const SCHEMA: &'static str = "mesh.apply.release/1";
 }
 
-impl fmt::Display for ReleaseProgress {
+impl fmt::Display for ReleaseProgress<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ReleaseStatus { module, version, updated, online, failure, .. } = &self.0;
         let action = if failure.is_some() { "restoring" } else { "rolling out" };

@@ -171,7 +171,7 @@ pub enum Rollout {
 pub struct ModuleStatus {
     /// The module's name.
     pub name: ModuleName,
-    /// The version in the applied manifest.
+    /// The version in the applied manifest, or the previous one if its rollout has failed.
     pub desired_version: String,
     /// The version in the declaration that the node last reported as applied.
     pub version: Option<String>,

@@ -98,7 +98,8 @@ fn seal_module(
         grants.filter_map(|it| Some((it.key.provision.clone(), it.handover(node)?.clone())));
     let mut grants = BTreeMap::from_iter(grants);
     // Until a new grant exists, the running process needs its old ones.
-    if let Some(previous) = previous.filter(|_| grants.len() < module.grants.len()) {
+    let lacks_grant = grants.len() < module.grants.len();
+    if let Some(previous) = previous.filter(|_| lacks_grant) {
         grants = previous.grants.clone().into_iter().chain(grants).collect();
     }
 
@@ -113,19 +114,24 @@ fn seal_module(
         grants,
     };
     let Some(target) = rollout::target(inputs.state, name) else { return Ok(without_process) };
-    if inputs.moving.contains(name) || rollout::has_release(host, name, target) {
-        return Ok(ModuleSpec {
-            version: target.version.clone(),
-            run: Some(target.run.clone()),
-            digest: Some(target.digest),
-            manifest: Some(target.manifest.clone()),
-            secrets: seal_secrets(target, inputs.state, &host.keys)?,
-            ..without_process
-        });
-    }
-    let Some(previous) = previous.cloned() else { return Ok(without_process) };
-    let ModuleSpec { credentials, grants, .. } = without_process;
-    Ok(ModuleSpec { credentials, grants, ..previous })
+    let release = if inputs.moving.contains(name) || rollout::has_release(host, name, target) {
+        Some(target)
+    } else if let Some(previous) = previous.filter(|spec| spec.run.is_some()) {
+        let ModuleSpec { credentials, grants, .. } = without_process;
+        return Ok(ModuleSpec { credentials, grants, ..previous.clone() });
+    } else {
+        // The module may have been moved here, and then no other node serves it meanwhile.
+        rollout::accepted(inputs.state, name).filter(|_| !lacks_grant)
+    };
+    let Some(release) = release else { return Ok(without_process) };
+    Ok(ModuleSpec {
+        version: release.version.clone(),
+        run: Some(release.run.clone()),
+        digest: Some(release.digest),
+        manifest: Some(release.manifest.clone()),
+        secrets: seal_secrets(release, inputs.state, &host.keys)?,
+        ..without_process
+    })
 }
 
 fn seal_secrets(

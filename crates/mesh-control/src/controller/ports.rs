@@ -91,7 +91,7 @@ pub struct Releases {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Release {
-    /// Covers `run` and `secrets`. Only a change of it causes a rollout.
+    /// Covers `version`, `run` and `secrets`. Only a change of it causes a rollout.
     pub digest: Digest,
     /// The version in the manifest.
     pub version: String,
@@ -113,8 +113,8 @@ impl Release {
         run: Run,
         secrets: BTreeMap<String, String>,
     ) -> Self {
-        let chain = |digest, secret| Digest::compute(format!("{digest}{secret}"));
-        let digest = secrets.values().fold(run_digest(&run), chain);
+        let chain = |digest, text| Digest::compute(format!("{digest}{text}"));
+        let digest = secrets.values().chain([&version]).fold(run_digest(&run), chain);
         Self { digest, version, manifest, run, secrets }
     }
 }

@@ -132,9 +132,7 @@ impl Controller {
                 self.commit(|state| Ok(vec![validate::report(state, &node, message, broker)?]))
                     .await?;
                 counter!(REPORTS).increment(1);
-                if let Some(observed) = self.state.lock().observed.get_mut(&node) {
-                    observed.see(self.now().monotonic);
-                }
+                self.state.lock().observe_report(&node, self.now().monotonic);
                 Ok(())
             }
             Ok(MeshSubject::Enrol) => self.enrol(message, reply).await,

@@ -65,6 +65,11 @@ pub(super) fn target<'a>(state: &'a State, module: &ModuleName) -> Option<&'a Re
     })
 }
 
+/// Returns the release for a node that has none yet and must wait for its turn.
+pub(super) fn accepted<'a>(state: &'a State, module: &ModuleName) -> Option<&'a Release> {
+    state.releases.get(module).map(|record| &record.accepted)
+}
+
 /// Returns the next step of each module that hosts run.
 pub(super) fn steps(state: &State, now: Now) -> impl Iterator<Item = Step> {
     state.desired.releases.modules.iter().map(move |(module, desired)| {
@@ -79,7 +84,9 @@ pub(super) fn steps(state: &State, now: Now) -> impl Iterator<Item = Step> {
             Phase::Trying(record) => {
                 let replicas = Replicas::new(state, module, desired, now);
                 let mut step = replicas.try_next_batch();
-                if let Some(failure) = replicas.find_failure() {
+                if let Some(failure) =
+                    replicas.find_failure().or_else(|| replicas.find_lost_nodes())
+                {
                     let halted = Some(Halted { attempt: state.desired.releases.attempt, failure });
                     step.batch.clear();
                     step.record = Some(ReleaseRecord { halted, ..record.clone() });
@@ -163,7 +170,7 @@ impl<'a> Replicas<'a> {
     /// Passing over them would have them all restart together when the bus returns.
     fn knows_who_is_offline(&self) -> bool {
         let is_any_quiet = self.all.iter().any(|it| self.state.is_quiet(it.node, self.now));
-        !is_any_quiet || self.state.hears_heartbeats(self.now)
+        !is_any_quiet || self.state.receives_heartbeats(self.now)
     }
 
     fn try_next_batch(&self) -> Step {
@@ -175,8 +182,13 @@ impl<'a> Replicas<'a> {
             _ => self.batch_size(),
         };
         let mut waiting = Vec::from_iter(self.online().filter(|it| !it.has_target && it.can_move));
-        // Trying the release where the module is down anyway costs nothing.
-        waiting.sort_by_key(|replica| replica.is(ModuleState::Running));
+        // A node that has missed a heartbeat goes last. Among the others, trying the release where
+        // the module is down anyway costs nothing.
+        waiting.sort_by_key(|replica| {
+            let observed = self.state.observed.get(replica.node);
+            let is_recent = observed.is_some_and(|host| host.is_recent(self.now.monotonic));
+            (!is_recent, replica.is(ModuleState::Running))
+        });
         waiting.truncate(size);
         Step { batch: names(waiting), record: None, status: self.status(stable) }
     }
@@ -198,10 +210,28 @@ impl<'a> Replicas<'a> {
         })
     }
 
+    /// Detects a release that takes its machines down: it is stable nowhere, and two nodes have gone
+    /// quiet while they tried it. One such node could be a coincidence.
+    fn find_lost_nodes(&self) -> Option<ReleaseFailure> {
+        let tried = || self.all.iter().filter(|replica| replica.has_target);
+        let second = tried().filter(|it| self.state.is_quiet(it.node, self.now)).nth(1)?;
+        let is_suspect = !tried().any(Replica::is_stable) && self.knows_who_is_offline();
+        is_suspect.then(|| ReleaseFailure {
+            version: self.target.version.clone(),
+            node: second.node.clone(),
+            reason: "it is the second node that has gone quiet while trying this release"
+                .to_owned(),
+            output: String::new(),
+        })
+    }
+
     /// Returns whether the target has worked wherever it can be tried. If the module has enrolled
     /// nodes, at least one of them must have tried it.
     fn has_passed(&self) -> bool {
-        let was_tried = self.online().next().is_some() || self.all.is_empty();
+        let mut nodes =
+            self.state.desired.mesh.module(self.module).into_iter().flat_map(|it| &it.nodes);
+        let has_enrolled_nodes = nodes.any(|node| self.state.host(node).is_some());
+        let was_tried = self.online().next().is_some() || !has_enrolled_nodes;
         was_tried
             && self.knows_who_is_offline()
             && self.online().all(|replica| replica.has_target && replica.is_stable())

@@ -96,14 +96,16 @@ pub(super) struct Observed {
     next_resend: Option<(Duration, u32)>,
     /// The last few distinct processes that have sent heartbeats, oldest first.
     processes: VecDeque<u32>,
-    /// When a process was last heard again after another one, which a restart cannot explain.
+    /// When a process last reappeared after another one, which a restart cannot explain.
     duplicated_at: Option<Duration>,
+    /// The host's restarts since it last had a new declaration, had only stable modules or shut down.
+    pub restarts: u32,
 }
 
 impl Observed {
     const REMEMBERED_PROCESSES: usize = 8;
 
-    pub(super) fn see(&mut self, now: Duration) {
+    fn see(&mut self, now: Duration) {
         if self.is_quiet(now) {
             self.since = now;
         }
@@ -114,6 +116,11 @@ impl Observed {
         now.saturating_sub(self.last_seen.unwrap_or(self.since)) >= QUIET_AFTER
     }
 
+    /// Returns whether the last heartbeat that was due has arrived.
+    pub(super) fn is_recent(&self, now: Duration) -> bool {
+        self.last_seen.is_some_and(|seen| now.saturating_sub(seen) < QUIET_AFTER / 2)
+    }
+
     fn see_process(&mut self, process: u32, now: Duration) {
         if self.processes.back() == Some(&process) {
             return;
@@ -121,6 +128,7 @@ impl Observed {
         if self.processes.contains(&process) {
             self.duplicated_at = Some(now);
         }
+        self.restarts = self.restarts.saturating_add((!self.processes.is_empty()).into());
         if self.processes.len() == Self::REMEMBERED_PROCESSES {
             self.processes.pop_front();
         }
@@ -216,14 +224,24 @@ impl State {
         self.is_quiet(name, now) || modules.any(|module| module.state == ModuleState::Stopped)
     }
 
-    /// Returns whether some node is being heard, and has been for long enough to hear every node.
+    /// Returns whether some node's heartbeats are arriving, and have been for [`QUIET_AFTER`].
     /// Otherwise, silence may only mean that the controller is cut off, or was until just now.
-    pub(super) fn hears_heartbeats(&self, now: Now) -> bool {
-        let age = |time| now.monotonic.saturating_sub(time);
-        self.observed.values().any(|host| {
-            age(host.since) >= QUIET_AFTER
-                && host.last_seen.is_some_and(|seen| age(seen) < QUIET_AFTER / 2)
-        })
+    pub(super) fn receives_heartbeats(&self, now: Now) -> bool {
+        let now = now.monotonic;
+        let mut hosts = self.observed.values();
+        hosts.any(|host| host.is_recent(now) && now.saturating_sub(host.since) >= QUIET_AFTER)
+    }
+
+    /// Records that a node's report has been committed.
+    pub(super) fn observe_report(&mut self, name: &NodeName, now: Duration) {
+        let report = self.host(name).and_then(|host| host.report.as_ref());
+        let mut modules = report.into_iter().flat_map(|report| &report.modules);
+        let is_settled = modules.all(|it| it.stable || it.state == ModuleState::Stopped);
+        let Some(observed) = self.observed.get_mut(name) else { return };
+        observed.see(now);
+        if is_settled {
+            observed.restarts = 0;
+        }
     }
 
     /// Records a heartbeat, and requests a resend if a declaration or a report seems to be lost.
@@ -238,7 +256,10 @@ impl State {
         let Some(observed) = self.observed.get_mut(name) else { return };
         observed.see(now);
         observed.see_process(heartbeat.process, now);
-        observed.applied = heartbeat.applied;
+        if observed.applied != heartbeat.applied {
+            observed.applied = heartbeat.applied;
+            observed.restarts = 0;
+        }
         observed.next_resend = match observed.next_resend {
             _ if !differs => None,
             None => Some((now + RESEND.min, 1)),

@@ -5,10 +5,14 @@ use mesh_core::name::NodeName;
 use super::plan::NodePlan;
 use super::records::{Grant, GrantKey, HostRecord, NodeRecord};
 use super::state::{Now, State, Task};
-use super::{ModuleStatus, NodeStatus, ReleaseFailure, ReleaseStatus, Rollout, Status, rollout};
+use super::{ModuleStatus, NodeStatus, Rollout, Status, rollout};
 use crate::messages::{DeclarationResult, ModuleState};
 
 const MAX_WARNINGS: usize = 20;
+/// The failed requests, about 15 s of them, after which a missing grant is a warning.
+const GRANT_FAILURES: u32 = 6;
+/// The restarts of a host after which a module is suspected of killing it.
+const HOST_RESTARTS: u32 = 3;
 
 /// The reason why a rollout is not complete.
 type Obstacle = (Rollout, String);
@@ -17,29 +21,24 @@ pub(super) fn status(state: &State, now: Now) -> Status {
     let names = state.desired.mesh.nodes().iter();
     let nodes = names.filter_map(|name| Some(node(state, name, state.plans.get(name)?, now)));
     let errors = state.errors.iter().map(|(action, error)| format!("cannot {action}: {error}"));
-    let tasks = state.attempts.keys().filter(|task| match task {
-        // A missing grant appears in the node's status instead.
+    let tasks = state.attempts.iter().filter(|(task, attempt)| match task {
         Task::CallProvider(name, key) => {
-            state.nodes.get(name).and_then(|node| node.grant(key)) == Some(&Grant::Withdrawing)
+            let grant = state.nodes.get(name).and_then(|node| node.grant(key));
+            // A provider may start after its consumers, so at first only the node's status says so.
+            let is_managed = state.desired.releases.modules.contains_key(&key.module);
+            grant == Some(&Grant::Withdrawing) || is_managed && attempt.failures >= GRANT_FAILURES
         }
         _ => true,
     });
     let mut releases = Vec::from_iter(rollout::steps(state, now).map(|step| step.status));
     releases.retain(|release| release.is_active || release.failure.is_some());
-    let warnings = errors
-        .chain(releases.iter().filter_map(release_warning))
-        .chain(tasks.filter_map(|task| task_error(state, task)));
+    let warnings = errors.chain(tasks.filter_map(|(task, _)| task_error(state, task)));
     Status {
         nodes: nodes.collect(),
         warnings: warnings.take(MAX_WARNINGS).collect(),
         releases,
         refusals: state.refusals.iter().cloned().collect(),
     }
-}
-
-fn release_warning(release: &ReleaseStatus) -> Option<String> {
-    let ReleaseFailure { version, node, reason, .. } = release.failure.as_ref()?;
-    Some(format!("the rollout of {} {version} has failed on {node}: {reason}", release.module))
 }
 
 fn task_error(state: &State, task: &Task) -> Option<String> {
@@ -64,9 +63,10 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
     let reports = host.and_then(|host| host.report.as_ref()).map_or(&[][..], |it| &it.modules);
     let modules = plan.modules.iter().map(|(module, _)| {
         let report = reports.iter().find(|report| report.name == module.name);
+        let target = rollout::target(state, &module.name);
         ModuleStatus {
             name: module.name.clone(),
-            desired_version: module.version.clone(),
+            desired_version: target.map_or(&module.version, |it| &it.version).clone(),
             version: host.and_then(|host| host.versions.get(&module.name).cloned()),
             is_managed: module.release.is_some(),
             state: report.map(|report| report.state),
@@ -91,13 +91,17 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
     }
 }
 
-/// Checks that a node has one host, which has applied its declaration.
+/// Checks that a node has one host, which stays up and has applied its declaration.
 pub(super) fn check_node(state: &State, name: &NodeName, now: Now) -> Result<(), Obstacle> {
     if state.observed.get(name).is_some_and(|host| host.is_duplicated(now.monotonic)) {
         let reason = format!(
             "several hosts use its keys, as after a machine was cloned; stop the copy and delete \
              its host directory, or lock out both with `mesh node token {name} --replace`"
         );
+        return Err((Rollout::Failed, reason));
+    }
+    if state.observed.get(name).is_some_and(|host| host.restarts >= HOST_RESTARTS) {
+        let reason = "its host keeps restarting before its modules are stable".to_owned();
         return Err((Rollout::Failed, reason));
     }
     let node = state.plans.get(name).zip(state.host(name));

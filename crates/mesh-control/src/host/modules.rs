@@ -86,6 +86,7 @@ impl Host {
         let root = self.dir.root.join(MODULES).join(module.name.as_str());
         Process {
             name: module.name.clone(),
+            version: module.version.clone(),
             run: run.clone(),
             // A declaration whose secrets cannot be opened is never stored.
             secrets: open_secrets(module, &self.dir).unwrap_or_default(),
@@ -121,8 +122,8 @@ impl Host {
 
     /// Reports a process as it becomes ready and then stable, and describes its exit.
     ///
-    /// A process that is not ready in time is reported as failed, but keeps running: it may only be
-    /// waiting for the broker.
+    /// A process that is not ready in time is reported as failed, but keeps running, because it
+    /// may only be slow.
     async fn watch(&self, name: &ModuleName, readiness: Readiness) -> String {
         let mut ready_deadline = Some(self.clock.monotonic().saturating_add(readiness.timeout));
         let mut ready_since = None;
@@ -133,6 +134,11 @@ impl Host {
                 None => return "the process has disappeared".to_owned(),
                 Some(ProcessState::Exited(exit)) => return exit,
                 Some(ProcessState::Starting) if readiness.signals && ready_since.is_none() => {
+                    // Without the broker, no module can become ready.
+                    if !self.is_connected() {
+                        ready_deadline =
+                            ready_deadline.map(|_| now.saturating_add(readiness.timeout));
+                    }
                     if ready_deadline.take_if(|deadline| now >= *deadline).is_some() {
                         self.fail(name, &not_ready(readiness), &self.runtime.output(name).latest);
                     }

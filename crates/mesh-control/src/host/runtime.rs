@@ -17,6 +17,8 @@ pub type RuntimeError = Box<dyn std::error::Error + Send + Sync>;
 pub struct Process {
     /// The module's name.
     pub name: ModuleName,
+    /// The version in its manifest.
+    pub version: String,
     /// The command, environment and artefact.
     pub run: Run,
     /// The values of the environment variables in [`Run::secrets`].

@@ -182,6 +182,16 @@ async fn module_is_stable_after_it_is_ready_and_fails_if_it_never_is() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn time_without_the_broker_does_not_count_against_readiness() {
+    let fixture = Fixture::start().await;
+    fixture.declare(1, &[fixture.module("mail", "silent")], &fixture.key).await;
+    fixture.reports_after(20).await;
+    fixture.mesh.revoke(&host("n1"));
+    sleep(Duration::from_secs(600)).await;
+    assert!(fixture.host.status.borrow().modules.values().all(|it| it.error.is_none()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn output_never_makes_a_report_too_large() {
     let fixture = Fixture::start().await;
     let modules = Vec::from_iter((0..70).map(|it| fixture.module(&format!("m{it}"), "crash")));

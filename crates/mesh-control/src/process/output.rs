@@ -64,7 +64,8 @@ pub(super) fn capture(
     let secrets = Vec::from_iter(process.secrets.values().cloned());
     {
         let mut recent = recent.lock();
-        recent.push(&format!("-- started at {} --", SystemClock::new().now()));
+        let now = SystemClock::new().now();
+        recent.push(&format!("-- version {} started at {now} --", process.version));
         recent.since_start = 0;
     }
     let thread = thread::Builder::new().spawn(move || {
@@ -93,12 +94,30 @@ fn without_colours(line: &str) -> String {
 fn redact(line: &str, secrets: &[Secret]) -> String {
     let parts = secrets.iter().flat_map(|secret| secret.expose().lines().map(str::trim));
     let parts = parts.filter(|part| part.len() >= MIN_SECRET_BYTES);
-    parts.fold(line.to_owned(), |line, part| line.replace(part, "[redacted]"))
+    // All are found before any is replaced, because one secret can contain or overlap another.
+    let mut found = Vec::from_iter(parts.flat_map(|part| line.match_indices(part)));
+    found.sort_unstable();
+    let mut redacted = String::new();
+    let mut position = 0;
+    for (start, part) in found {
+        if start >= position {
+            redacted.extend([&line[position..start], "[redacted]"]);
+        }
+        position = position.max(start + part.len());
+    }
+    redacted + &line[position..]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secret_that_contains_another_is_hidden_whole() {
+        let secrets = ["shop", "postgres://shop:s3cr3t@db"].map(Secret::new);
+        let line = "shop uses postgres://shop:s3cr3t@db now";
+        assert_eq!(redact(line, &secrets), "[redacted] uses [redacted] now");
+    }
 
     #[test]
     fn output_is_bounded_and_plain() {

@@ -20,6 +20,7 @@ fn process(dir: &Path, url: &str, content: &str) -> Process {
     let run = Run { command: vec![Artefact::PLACEHOLDER.into()], artefact, ..Run::default() };
     Process {
         name: "mail".parse().unwrap(),
+        version: "1".into(),
         run,
         secrets: [("KEY".to_owned(), Secret::new("s3cr3t"))].into(),
         manifest: dir.into(),

@@ -67,7 +67,10 @@ pub(crate) async fn check_members(new: &Deployment) -> Result<()> {
         // It would stay in the cluster, but no revocation would reach it.
         if status.state != MemberState::Unreachable && !new.bus().servers.contains(member) {
             let message = format!("member {} is still running at {}", member.name, member.admin);
-            return Err(Error::refused(message, "stop it for good, then run this command again"));
+            return Err(Error::refused(
+                message,
+                "stop it permanently, then run this command again",
+            ));
         }
     }
     Ok(())

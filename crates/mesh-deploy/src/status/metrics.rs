@@ -69,7 +69,12 @@ fn render(status: Option<&Status>, phase: Option<Phase>) -> String {
         text.consumers(&status.bus.consumers);
         text.streams(status);
         let nodes = status.controller.iter().flat_map(|controller| &controller.nodes);
-        text.gauge("node_state", "1 for the current state of a node", nodes.map(node_state));
+        text.gauge(
+            "node_state",
+            "1 for the current state of a node",
+            nodes.clone().map(node_state),
+        );
+        text.gauge("node_restarts", "Restarts of a node's current releases", nodes.map(restarts));
         let warnings = [(String::new(), status.bus.alarms.len() as f64)];
         text.gauge("status_warnings", "Warnings that `mesh status` explains", warnings);
     }
@@ -130,6 +135,11 @@ impl Text {
 fn node_state(node: &NodeStatus) -> (String, f64) {
     let state = if node.is_quiet { "quiet".to_owned() } else { json_name(node.rollout) };
     (format!("{},{}", label("node", &node.name), label("state", state)), 1.0)
+}
+
+fn restarts(node: &NodeStatus) -> (String, f64) {
+    let total: u64 = node.modules.iter().map(|module| u64::from(module.restarts)).sum();
+    (label("node", &node.name), total as f64)
 }
 
 /// Values are validated names or constants, so they need no escaping.

@@ -49,7 +49,8 @@ impl Document {
         for manifest in mesh.modules().map(|module| &module.manifest) {
             for event in &manifest.emits {
                 let id = format!("events.{}.{event}", manifest.name);
-                let message = self.message(&id, manifest.schemas.get(event));
+                let mut message = self.message(&id, manifest.schemas.get(event));
+                message["headers"] = event_headers();
                 let address = format!("mesh.{id}");
                 let channel = json!({ "address": address, "messages": { "event": message } });
                 self.channels.insert(id, channel);
@@ -126,6 +127,19 @@ impl Document {
             self.operations.insert(format!("{name}.{action}.{id}"), operation);
         }
     }
+}
+
+/// Returns the schema of the headers without which an event is undecodable (protocol §3).
+fn event_headers() -> Value {
+    let properties = json!({
+        "content-type": { "const": "application/json" },
+        "x-event-id": { "type": "string", "description": "A unique ID, by default a UUIDv7" },
+        "x-node": { "type": "string", "description": "The publishing node" },
+        "x-source": { "type": "string", "description": "The publishing module" },
+        "x-time": { "type": "string", "format": "date-time" },
+    });
+    let required = Vec::from_iter(properties.as_object().into_iter().flat_map(Map::keys));
+    json!({ "type": "object", "required": required, "properties": properties })
 }
 
 fn channel_ref(id: &str) -> Value {

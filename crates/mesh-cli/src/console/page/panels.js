@@ -146,7 +146,7 @@ export function nodes(state, controller) {
   const [shown, more] = fold(state, "nodes", found.map((it) => ({ ...it, tone: tone(it) })).sort(byUrgency), 10);
   const modules = (node) => {
     const byState = Map.groupBy(node.modules, (it) => it.state ?? (it.is_managed ? "not started" : "no [run]"));
-    const describe = ([name, list]) => `${list.length > 3 ? count(list.length, "module") : list.map((it) => it.name).join(", ")} (${name})`;
+    const describe = ([name, list]) => `${list.length > 3 ? count(list.length, "module") : list.map((it) => `${it.name} ${it.version ?? it.desired_version}`).join(", ")} (${name})`;
     return (node.is_quiet ? "last reported: " : "") + [...byState].map(describe).join("; ");
   };
   const row = (it) => [

@@ -184,6 +184,8 @@ async fn grants_follow_requirements_and_nodes() {
     f.run(5).await;
     assert_eq!((&*f.web().unwrap().version, f.n1().await.rollout), ("1", Rollout::Pending));
     assert!(f.n1().await.detail.unwrap().contains("no responders"));
+    f.run(30).await;
+    assert_eq!(f.controller.status().await.unwrap().warnings.len(), 1);
     let _provider = f.start_provider().await;
     f.run(20).await;
     assert_eq!(f.n1().await.rollout, Rollout::Complete);

@@ -41,12 +41,16 @@ impl Hosts {
             counter: 0,
         };
         hosts.apply("1");
-        for name in hosts.processes.keys() {
-            let keys = hosts.fixture.keys(&hosts.fixture.key);
-            hosts.fixture.controller.add_node(name.clone(), keys).await.unwrap();
-        }
+        hosts.enrol().await;
         hosts.run(40).await;
         hosts
+    }
+
+    async fn enrol(&self) {
+        for name in self.processes.keys() {
+            let keys = self.fixture.keys(&self.fixture.key);
+            self.fixture.controller.add_node(name.clone(), keys).await.unwrap();
+        }
     }
 
     fn apply(&mut self, version: &str) {
@@ -175,6 +179,57 @@ async fn offline_nodes_do_not_halt_a_rollout_and_catch_up_in_batches() {
     hosts.offline.clear();
     hosts.run(20).await;
     assert_eq!(hosts.batches, ["n3:2", "n1:2", "n2:2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_takes_two_machines_down_is_halted() {
+    let mut hosts = Hosts::start(3).await;
+    hosts.apply("2");
+    for _ in 0..100 {
+        hosts.run(1).await;
+        let victims = hosts.processes.iter().filter(|(_, (version, _))| version == "2");
+        hosts.offline = victims.map(|(name, _)| name.clone()).collect();
+    }
+    assert_eq!(hosts.batches, ["n1:2", "n2:2"]);
+    assert!(hosts.releases().await[0].failure.is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_keeps_killing_its_host_is_halted() {
+    let mut hosts = Hosts::start(2).await;
+    hosts.apply("2");
+    for process in 0..4 {
+        hosts.run(1).await;
+        let applied = hosts.fixture.n1().await.applied;
+        let heartbeat = serde_json::to_string(&Heartbeat { counter: 0, applied, process });
+        let heartbeat = message("mesh.control.n1.alive", &heartbeat.unwrap());
+        hosts.fixture.client.transport().publish(heartbeat, <_>::default()).await.unwrap();
+    }
+    hosts.run(20).await;
+    assert_eq!(hosts.batches, ["n1:2", "n1:1"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_node_runs_the_accepted_release_until_its_turn() {
+    let mut hosts = Hosts::start(1).await;
+    hosts.processes.extend(["n2", "n3"].map(|name| (node(name), Default::default())));
+    hosts.apply("2");
+    hosts.enrol().await;
+    hosts.run(30).await;
+    assert_eq!(hosts.batches, ["n1:2 n2:1 n3:1", "n2:2", "n3:2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoking_every_replica_does_not_accept_a_release() {
+    let mut hosts = Hosts::start(1).await;
+    hosts.apply("2");
+    let desired = hosts.fixture.ports.desired.lock().clone();
+    hosts
+        .fixture
+        .apply(with(&*desired, |it| _ = it.credentials.remove(&fixtures::module("n1", "web"))));
+    hosts.run(10).await;
+    let accepted = hosts.fixture.controller.accepted_release(&"web".parse().unwrap());
+    assert_eq!(accepted.unwrap().version, "1");
 }
 
 #[tokio::test(start_paused = true)]

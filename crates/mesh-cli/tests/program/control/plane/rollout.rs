@@ -142,6 +142,59 @@ fn removals_wait_for_a_release_that_stays_up_and_a_failed_one_remains_unapplied(
 
 #[test]
 #[ignore = "requires a broker"]
+fn events_that_a_removed_pattern_collects_during_a_rollout_need_prune() {
+    let mut plane = Plane::on_nats();
+    plane.assign("shop", "1", &["n2"], "emits = ['tock', 'late']");
+    plane.assign("stock", "1", &["n1"], "consumes = ['shop.tock', 'shop.late']");
+    plane.start();
+
+    // The new release is ready only once the test has published an event.
+    let gate = plane.machines.path().join("gate");
+    let script = format!(
+        "until [ -e {} ]; do sleep 0.1; done; touch $MESH_READY_FILE; sleep 3600",
+        gate.display()
+    );
+    let run = format!("command = ['sh', '-c', 'echo waiting; {script}']");
+    plane.assign_with("stock", "2", &["n1"], "consumes = ['shop.tock']", &run);
+    plane.spawn_apply();
+    plane.expect("n1", "stock | waiting");
+    plane.project.ok(&["event publish late {} --credential .mesh/credentials/n2.shop.json"]);
+    fs::write(gate, "").unwrap();
+
+    assert_eq!(plane.wait("apply"), Some(1));
+    assert_contains!(plane.log("apply"), "mesh apply --prune", "shop.late");
+    plane.project.ok(&["apply --prune"]);
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn superseded_apply_does_not_report_success() {
+    let mut plane = web_on_both_nodes();
+    plane.assign("web", "stuck", NODES, WEB);
+    plane.spawn_apply();
+    wait_until(|| (plane.log("n1.web") + &plane.log("n2.web")).contains("started stuck"));
+    plane.assign("web", "3", NODES, WEB);
+    plane.apply();
+    assert_eq!(plane.wait("apply"), Some(2), "{}", plane.log("apply"));
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn previous_release_that_no_longer_starts_is_not_reported_as_restored() {
+    let mut plane = Plane::on_nats();
+    let script = plane.machines.path().join("web.sh");
+    let run = format!("command = ['sh', '{}']", script.display());
+    fs::write(&script, "touch $MESH_READY_FILE; sleep 3600").unwrap();
+    plane.assign_with("web", "1", &["n1"], "", &run);
+    plane.start();
+
+    fs::write(&script, "echo overwritten").unwrap();
+    plane.assign_with("web", "2", &["n1"], "", &run);
+    assert_contains!(plane.project.run(1, &["apply"]), "node n1: failed", "not restored");
+}
+
+#[test]
+#[ignore = "requires a broker"]
 fn secret_reaches_only_its_module_and_a_new_value_is_rolled_out() {
     let mut plane = web_on_both_nodes();
     plane.project.edit("web.toml", "[run]", "[run]\nenv.API_KEY.variable = 'WEB_KEY'");
