@@ -64,7 +64,8 @@ fn guide_works_as_written() {
 /// Runs the blocks of a guide, and returns the terminals that are still open.
 pub(super) fn follow(project: &Project, guide: &str) -> HashMap<String, Terminal> {
     install_programs(project);
-    let guide = guide.replace("127.0.0.1:4222", &project.ports[0].address().to_string());
+    let [listen, monitor] = project.ports.each_ref().map(|port| port.address().to_string());
+    let guide = guide.replace("127.0.0.1:4222", &listen).replace("127.0.0.1:8222", &monitor);
 
     let (mut terminals, mut last_script) = (HashMap::new(), "");
     for block in guide.split("```").skip(1).step_by(2) {
