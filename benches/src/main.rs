@@ -1,4 +1,4 @@
-//! The benchmarks that `cargo xtask bench` runs. docs/benchmarks.md describes the results.
+//! The benchmarks that `cargo xtask bench` runs. docs/reference/benchmarks.md describes the results.
 //!
 //! The `mesh` binary must be in the same directory. Measurements come from `/proc`, so the program
 //! runs only on Linux.

@@ -223,7 +223,7 @@ export interface ToolCall<T = unknown> extends Received {
   readonly timeoutMs: number | null;
 }
 
-/** `docs/runtime.md` in the repository describes each field. */
+/** `docs/reference/runtime.md` in the repository describes each field. */
 export interface Health {
   healthy: boolean;
   connected: boolean;
@@ -248,7 +248,7 @@ export class RawJson {
   readonly text: string;
 }
 
-/** `runtime` means that `mesh runtime` did not start or has died. See `docs/runtime.md` for the others. */
+/** `runtime` means that `mesh runtime` did not start or has died. See `docs/reference/runtime.md` for the others. */
 export type ErrorKind =
   | "denied"
   | "no_responders"

@@ -281,7 +281,7 @@ fn overflow_alarm(dead: &QueueInfo) -> Option<Alarm> {
         format!(
             "mesh.events.dead holds {used} of {limit} bytes; LavinMQ destroys what does not fit"
         ),
-        "make room with `mesh dlq`, and remove the limit as docs/lavinmq.md describes",
+        "make room with `mesh dlq`, and remove the limit as docs/reference/lavinmq.md describes",
     ))
 }
 

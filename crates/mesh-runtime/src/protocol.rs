@@ -1,4 +1,4 @@
-//! The parameters and results of each method, as specified in `docs/runtime.md`.
+//! The parameters and results of each method, as specified in `docs/reference/runtime.md`.
 //!
 //! JSON that other modules have written is always passed as text in a string. That preserves its
 //! bytes, and keeps its line breaks from ending a message.

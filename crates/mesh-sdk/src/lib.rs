@@ -31,7 +31,7 @@ mod worker;
 mod tests;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/observability.md")]
+#[doc = include_str!("../../../docs/reference/observability.md")]
 struct Observability;
 
 pub use broker::{Broker, BrokerBuilder, ShutdownReport};

@@ -1,7 +1,7 @@
 //! A minimal custom transport that passes the conformance suite, for a toy TCP broker.
 //!
 //! `broker.rs` and `wire.rs` implement the broker and its protocol. `transport.rs` and `link.rs`
-//! implement the transport, and `harness.rs` connects it to the suite. `docs/adding-a-transport.md`
+//! implement the transport, and `harness.rs` connects it to the suite. `docs/guides/adding-a-transport.md`
 //! explains each step.
 //!
 //! Run it with `cargo run -p mesh-examples --example custom_transport`. With arguments, such as

@@ -1,4 +1,4 @@
-//! Bridges plain RabbitMQ queues and exchanges to a mesh. See `docs/from-rabbitmq.md`.
+//! Bridges plain RabbitMQ queues and exchanges to a mesh. See `docs/guides/from-rabbitmq.md`.
 //!
 //! ```sh
 //! RABBITMQ_URL=amqp://localhost MESH_URL=nats://localhost rabbitmq_bridge routes.toml

@@ -1,4 +1,4 @@
-//! The service in `docs/embedding.md`.
+//! The service in `docs/guides/rust.md`.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! The services in `docs/postgres.md`.
+//! The services in `docs/guides/postgres.md`.
 
 use mesh_postgres::{Outbox, Transaction, inbox};
 use mesh_service::{Event, Failure, Result, Service};

@@ -14,7 +14,7 @@ fn trimmed_lines(text: &str) -> Vec<&str> {
 
 #[track_caller]
 fn assert_snippets(guide: &str, sources: &[&str]) {
-    let text = read(&format!("../docs/{guide}"));
+    let text = read(&format!("../docs/guides/{guide}"));
     let sources: String = sources.iter().map(|path| read(path)).collect();
     let sources = trimmed_lines(&sources);
     let blocks = text.split("\n```rust\n").skip(1);
@@ -34,7 +34,7 @@ fn assert_shows_output(guide: &str, example: &str, marker: &str) {
     let output = read(&format!("expected/{example}.txt"));
     let (_, shown) = output.split_once(marker).unwrap();
     let block = format!("```text\n{shown}```");
-    assert!(read(&format!("../docs/{guide}")).contains(&block), "{guide} must show:\n{shown}");
+    assert!(read(&format!("../docs/guides/{guide}")).contains(&block), "{guide} must show:\n{shown}");
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn adding_a_transport() {
 #[test]
 fn embedding() {
     let sources = ["examples/embed_in_axum.rs", "tests/guides/embedding.rs"];
-    assert_snippets("embedding.md", &sources);
+    assert_snippets("rust.md", &sources);
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn testing_your_mesh() {
         "tests/guides/routing.rs",
         "tests/guides/testing.rs",
     ];
-    assert_snippets("testing-your-mesh.md", &sources);
-    assert_shows_output("testing-your-mesh.md", "property_test_routing", "the others\n");
+    assert_snippets("testing.md", &sources);
+    assert_shows_output("testing.md", "property_test_routing", "the others\n");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Code for `docs/testing-your-mesh.md` that is not part of an example.
+//! Code for `docs/guides/testing.md` that is not part of an example.
 
 use std::future::pending;
 use std::time::Duration;

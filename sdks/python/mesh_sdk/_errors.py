@@ -6,7 +6,7 @@ from typing import Any
 
 
 class MeshError(Exception):
-    """An operation of the broker has failed. `docs/runtime.md` in the repository lists each `kind`."""
+    """An operation of the broker has failed. `docs/reference/runtime.md` in the repository lists each `kind`."""
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(message)

@@ -1,4 +1,4 @@
-"""The JSON-RPC connection to `mesh runtime`, as specified in docs/runtime.md."""
+"""The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md."""
 
 import asyncio
 import itertools

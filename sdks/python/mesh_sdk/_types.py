@@ -100,7 +100,7 @@ class Published:
 
 @dataclass(frozen=True)
 class Health:
-    """The state of a broker. `docs/runtime.md` in the repository describes each field."""
+    """The state of a broker. `docs/reference/runtime.md` in the repository describes each field."""
 
     healthy: bool
     connected: bool

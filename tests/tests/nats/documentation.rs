@@ -1,4 +1,4 @@
-//! Runs the server configuration from `docs/nats.md`.
+//! Runs the server configuration from `docs/reference/nats.md`.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer, ServerPaths};
 use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 
-const CONFIG: &str = include_str!("../../../docs/nats-server.conf");
+const CONFIG: &str = include_str!("../../../docs/reference/nats-server.conf");
 
 const MAIL: &str = "name = 'mail'\nversion = '1'\nemits = ['sent']\ncalls = ['audit.count']";
 
@@ -57,7 +57,7 @@ fn documented_accounts_match_the_split_layout() {
     assert_eq!(
         normalize(accounts),
         normalize(&expected),
-        "the accounts of docs/nats-server.conf should be\n{expected}"
+        "the accounts of docs/reference/nats-server.conf should be\n{expected}"
     );
 }
 

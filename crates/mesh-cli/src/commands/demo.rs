@@ -35,7 +35,7 @@ shop publishes 50 orders a second and calls stock. billing publishes an invoice 
 order, and mail handles both kinds of event.";
 
 const NEXT_STEPS: &str = "\
-Next: `cargo xtask demo` runs a cutover on real brokers, and docs/cutover.md explains
+Next: `cargo xtask demo` runs a cutover on real brokers, and docs/guides/cutover.md explains
 how to move your own mesh.";
 
 const STEPS: [(Option<Command>, &str); 4] = [

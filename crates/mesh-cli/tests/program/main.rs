@@ -38,7 +38,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-const README: &str = include_str!("../../README.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/cli.md");
 
 /// Returns a command for the binary, without the environment variables that affect its output.
 fn program() -> Command {
@@ -73,10 +73,10 @@ impl TestDir {
         Self(path)
     }
 
-    /// Creates a directory with the TOML files that the README shows.
+    /// Creates a directory with the TOML files that the manual shows.
     fn with_readme_files(name: &str) -> Self {
         let dir = Self::new(name);
-        for block in README.split("```toml\n# ").skip(1) {
+        for block in MANUAL.split("```toml\n# ").skip(1) {
             let (name, file) = block.split("```").next().unwrap().split_once('\n').unwrap();
             dir.write(name, file);
         }

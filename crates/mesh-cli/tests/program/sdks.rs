@@ -64,7 +64,10 @@ impl Sdk {
 
     /// Returns the guide's code blocks in one language.
     fn guide(self, language: &str) -> Vec<String> {
-        let guide = fs::read_to_string(self.source().join("README.md")).unwrap();
+        let guide = match self {
+            Self::TypeScript => include_str!("../../../../docs/guides/typescript.md"),
+            Self::Python => include_str!("../../../../docs/guides/python.md"),
+        };
         let blocks = guide.split("```").filter_map(|block| block.split_once('\n'));
         blocks.filter(|(tag, _)| *tag == language).map(|(_, code)| code.to_owned()).collect()
     }

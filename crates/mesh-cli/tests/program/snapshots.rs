@@ -1,6 +1,6 @@
-//! Transcripts of commands, in snapshots and in the README.
+//! Transcripts of commands, in snapshots and in the manual.
 
-use super::{README, TestDir};
+use super::{MANUAL, TestDir};
 
 /// Runs commands and returns their output and exit codes, with escape characters made visible.
 pub(crate) fn transcript(dir: &TestDir, commands: &[impl AsRef<str>]) -> String {
@@ -23,7 +23,7 @@ pub(crate) fn in_each_form(dir: &TestDir, command: &str) -> String {
 #[test]
 fn readme_transcripts_match_the_output() {
     let dir = TestDir::with_readme_files("readme");
-    let blocks: Vec<_> = README.split("```console\n$ mesh ").skip(1).collect();
+    let blocks: Vec<_> = MANUAL.split("```console\n$ mesh ").skip(1).collect();
     assert!(blocks.len() >= 5);
     for block in blocks {
         let (command, expected) = block.split("```").next().unwrap().split_once('\n').unwrap();

@@ -1,4 +1,4 @@
-//! The cases in the `fixtures` directory. `docs/conformance.md` describes the format.
+//! The cases in the `fixtures` directory. `docs/guides/conformance.md` describes the format.
 
 use std::collections::BTreeMap;
 

@@ -29,7 +29,7 @@ use crate::project::{BrokerKind, frozen, now};
 /// The sections that are verified after an import. An existing queue keeps its arguments.
 const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "policies", "bindings"];
 
-pub(crate) const LAVINMQ_WARNING: &str = "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`; see docs/lavinmq.md";
+pub(crate) const LAVINMQ_WARNING: &str = "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`; see docs/reference/lavinmq.md";
 
 pub(crate) struct Amqp<'a> {
     deployment: &'a Deployment,

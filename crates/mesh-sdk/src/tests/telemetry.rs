@@ -125,7 +125,7 @@ async fn metrics_match_the_snapshot_and_the_documentation() {
     let lines = metric_lines(&snapshotter).join("\n");
     assert_eq!(lines.trim(), include_str!("metrics.txt").trim(), "\n{lines}\n");
     assert!(!lines.contains(SECRET));
-    let documented = include_str!("../../../../docs/observability.md");
+    let documented = include_str!("../../../../docs/reference/observability.md");
     for line in lines.lines() {
         let name = line.split(' ').next().unwrap();
         assert!(documented.contains(&format!("| `{name}` |")), "{name} is not documented");

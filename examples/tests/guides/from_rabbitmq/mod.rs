@@ -1,4 +1,4 @@
-//! Runs the bridge of `docs/from-rabbitmq.md` on three typical topologies.
+//! Runs the bridge of `docs/guides/from-rabbitmq.md` on three typical topologies.
 //!
 //! Routes keep their order, so a test proves that nothing arrived by receiving a later message.
 

@@ -51,7 +51,7 @@ enum Command {
 
 /// Run the conformance cases against a driver, on a real broker.
 ///
-/// A driver is a program that turns JSON lines into calls to an SDK; see docs/conformance.md. Prints
+/// A driver is a program that turns JSON lines into calls to an SDK; see docs/guides/conformance.md. Prints
 /// each capability as passed, failed or not claimed, and then the `sdks` entry for the mesh file.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]

@@ -24,7 +24,7 @@ Exit codes:
 /// Move a running mesh from RabbitMQ (the source) to NATS (the target).
 ///
 /// Name the NATS server under `[bus]`, run `mesh apply`, and start `mesh up`. Then run plan, arm,
-/// switch and finish. The runbook is docs/cutover.md.
+/// switch and finish. The runbook is docs/guides/cutover.md.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP, mut_subcommands = |verb| verb.after_help(AFTER_HELP))]
 pub(crate) struct CutoverArgs {

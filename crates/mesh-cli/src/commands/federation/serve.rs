@@ -288,7 +288,7 @@ impl Storage {
             Self::File(store) => {
                 &format!("check that no other gateway uses {}", store.path().display())
             }
-            _ => "enable JetStream, and let this user create and use the bucket (docs/nats.md)",
+            _ => "enable JetStream, and let this user create and use the bucket (docs/reference/nats.md)",
         };
         open.await.map_err(|error| failure(&*error, hint).with_location(format!("bucket {name}")))
     }

@@ -1,11 +1,11 @@
-//! Follows docs/cluster.md.
+//! Follows docs/guides/cluster.md.
 
 use mesh_core::credential::EnrolmentToken;
 
 use super::first_mesh::follow;
 use super::*;
 
-const GUIDE: &str = include_str!("../../../../../docs/cluster.md");
+const GUIDE: &str = include_str!("../../../../../docs/guides/cluster.md");
 
 /// Returns the guide with free ports and faster reloads.
 fn guide_with(ports: &[Port; 13]) -> String {

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::*;
 
-const GUIDE: &str = include_str!("../../../../../docs/permissions.md");
+const GUIDE: &str = include_str!("../../../../../docs/guides/permissions.md");
 
 /// Returns a project with the files from the guide.
 fn guide_project() -> Project {

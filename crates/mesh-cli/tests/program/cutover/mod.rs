@@ -11,7 +11,7 @@ use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, SourceKind, 
 
 use crate::sdks::Sdk;
 
-const RUNBOOK: &str = include_str!("../../../../../docs/cutover.md");
+const RUNBOOK: &str = include_str!("../../../../../docs/guides/cutover.md");
 
 fn setup(modules: usize, rate: u32) -> Setup {
     let module_arguments = &["--nocapture", "--exact", "cutover::module"];

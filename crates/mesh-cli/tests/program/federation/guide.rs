@@ -1,4 +1,4 @@
-//! Follows the setups in docs/federation.md.
+//! Follows the setups in docs/guides/federation.md.
 
 use std::fs;
 use std::process::Command;
@@ -15,8 +15,8 @@ use super::GONE;
 use super::fixture::Process;
 use crate::{TestDir, composed_server, text};
 
-const GUIDE: &str = include_str!("../../../../../docs/federation.md");
-const MESH: &str = include_str!("../../../../../docs/federation-mesh.toml");
+const GUIDE: &str = include_str!("../../../../../docs/guides/federation.md");
+const MESH: &str = include_str!("../../../../../docs/guides/federation-mesh.toml");
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]

@@ -8,7 +8,7 @@ use mesh_core::permissions::Rule;
 use super::*;
 use crate::compose::{Account, GrantSource, ServerOverrides, User};
 
-const FILE: &str = include_str!("../../../../../docs/federation-mesh.toml");
+const FILE: &str = include_str!("../../../../../docs/guides/federation-mesh.toml");
 
 fn allow_lists(user: &User) -> [BTreeSet<String>; 2] {
     let permissions = user.permissions();

@@ -1,4 +1,4 @@
-//! Runs `docs/first-mesh.md` in an empty directory and compares the output with the guide.
+//! Runs `docs/tutorial/first-mesh.md` in an empty directory and compares the output with the guide.
 //!
 //! A `sh NAME` block keeps running, as if in its own terminal, and `text NAME` is its output. A
 //! plain `text` block is the output of the preceding `sh` block.
@@ -28,7 +28,7 @@ mod stock {
     pub(super) const MAIN: super::Main = main;
 }
 
-const GUIDE: &str = include_str!("../../../../../../docs/first-mesh.md");
+const GUIDE: &str = include_str!("../../../../../../docs/tutorial/first-mesh.md");
 const SOURCES: [&str; 3] =
     [include_str!("lib.rs"), include_str!("stock.rs"), include_str!("shop.rs")];
 /// Makes the test binary run one of the guide's programs instead of the guide.

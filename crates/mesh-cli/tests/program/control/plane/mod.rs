@@ -90,5 +90,5 @@ impl Plane {
 #[ignore = "requires a broker"]
 fn guide_works_as_written() {
     let project = Project::empty();
-    first_mesh::follow(&project, include_str!("../../../../../../docs/control-plane.md"));
+    first_mesh::follow(&project, include_str!("../../../../../../docs/guides/control-plane.md"));
 }
