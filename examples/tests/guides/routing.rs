@@ -1,4 +1,4 @@
-//! The complete property test in `docs/guides/testing.md`.
+//! The complete property test in `docs/guides/property-testing.md`.
 
 use mesh_testkit::mesh::{TestMesh, run_case};
 use mesh_testkit::strategies::declared_event;

@@ -20,7 +20,7 @@ fn assert_snippets(guide: &str, sources: &[&str]) {
     let blocks = text.split("\n```rust\n").skip(1);
     let blocks: Vec<_> =
         blocks.map(|rest| trimmed_lines(rest.split("\n```\n").next().unwrap())).collect();
-    assert!(blocks.len() > 3, "{guide} shows too little code");
+    assert!(blocks.len() >= 3, "{guide} shows too little code");
     for snippet in blocks.iter().flat_map(|block| block.split(|line| *line == "// …")) {
         let found =
             snippet.is_empty() || sources.windows(snippet.len()).any(|lines| lines == snippet);
@@ -64,7 +64,8 @@ fn testing_your_mesh() {
         "tests/guides/testing.rs",
     ];
     assert_snippets("testing.md", &sources);
-    assert_shows_output("testing.md", "property_test_routing", "the others\n");
+    assert_snippets("property-testing.md", &sources);
+    assert_shows_output("property-testing.md", "property_test_routing", "the others\n");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-"""The conformance driver, as specified in docs/guides/conformance.md."""
+"""The conformance driver, as specified in docs/reference/conformance.md."""
 
 import asyncio
 import json

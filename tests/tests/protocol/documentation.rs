@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 #[test]
 fn federation_threat_table_names_existing_tests() {
-    assert_tests_exist("docs/guides/federation.md");
+    assert_tests_exist("docs/reference/federation.md");
 }
 
 #[test]

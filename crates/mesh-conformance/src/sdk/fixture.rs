@@ -1,4 +1,4 @@
-//! The cases in the `fixtures` directory. `docs/guides/conformance.md` describes the format.
+//! The cases in the `fixtures` directory. `docs/reference/conformance.md` describes the format.
 
 use std::collections::BTreeMap;
 
@@ -49,15 +49,25 @@ pub(crate) struct Case {
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Step {
+    /// Sends `connect` and expects `ok`.
     Connect,
+    /// Sends a command to the driver.
     Send(Value),
+    /// Compares the driver's next line. A list matches in any order, and `{}` matches any line.
     Expect(Value),
+    /// Publishes a message `from` the module `peer` or the `controller`.
     Inject(Value),
+    /// On NATS, has one of `peer`'s events delivered to this subject.
     Redirect(Value),
+    /// Compares the next message `on` `events`, `requests`, `replies` or `dead-letters`.
     Observe(Value),
+    /// Waits until this many events are unacknowledged.
     Backlog(u64),
+    /// Reconfigures the broker until the next `mode` or the end of the case.
     Mode(Mode),
+    /// Ends the driver's input.
     Stop,
+    /// Kills the driver.
     Kill,
 }
 

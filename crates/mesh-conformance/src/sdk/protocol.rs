@@ -1,4 +1,4 @@
-//! The JSON lines that the runner and a driver exchange, as specified in `docs/guides/conformance.md`.
+//! The JSON lines that the runner and a driver exchange, as specified in `docs/reference/conformance.md`.
 //!
 //! Each `body` is JSON text in a string, so that its bytes are preserved.
 
