@@ -1,4 +1,4 @@
-# Alert rules for `mesh up --http` and `mesh status --http`. See ../observability.md.
+# Alert rules for `mesh up --http` and `mesh status --http`. See ../guides/alerts.md.
 groups:
   - name: mesh
     rules:
