@@ -13,8 +13,6 @@ pub const ATTACKS: &[Attack] = &[
         "erases stored messages with `Nats-Rollup`"),
     attack!(publish_with_false_expectation, by "module",
         "sends `Nats-Expected-*` headers that do not match"),
-    attack!(stop_stream_with_expected_id, by "module",
-        "sends a wrong `Nats-Expected-Last-Msg-Id` to stop the stream"),
     attack!(leak_sequence_with_expectation, by "module",
         "learns another subject's last sequence from a `Nats-Expected-*` error"),
     attack!(request_ttl, by "module",
@@ -27,9 +25,11 @@ pub const ATTACKS: &[Attack] = &[
         "turns its event into a counter with `Nats-Incr`",
         |mode| expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168])),
     attack!(trace_to_forbidden_subject, by "module",
-        "sets `Nats-Trace-Dest` to a forbidden subject"),
+        "requests a message trace to a forbidden subject"),
     attack!(trace_to_own_inbox, by "module",
         "traces a call to find the responder's node"),
+    attack!(stop_replicated_stream, by "module",
+        "stops a stream on a cluster"),
 ];
 
 /// Checks that an append with each header set fails with one of the error `codes` and leaves the
@@ -80,7 +80,7 @@ async fn publish_with_false_expectation(mode: Mode) -> AttackResult {
 }
 
 /// A cluster checks this header only after replication, and treats a mismatch as a write error.
-async fn stop_stream_with_expected_id(mode: Mode) -> AttackResult {
+async fn stop_replicated_stream(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let (mut client, mut svc) = (fixture.raw(EVIL.0).await?, fixture.raw("svc.n1").await?);
     let headers = [("Nats-Expected-Last-Msg-Id", "another")];

@@ -13,17 +13,17 @@ use crate::helpers::{Inspector, append, append_marker, poll_until, wait_for};
 use crate::split::{FixtureResult, MeshFixture, Mode};
 
 pub const ATTACKS: &[Attack] = &[
-    attack!(purge_with_hidden_trace, by "module",
-        "hides a trace to `STREAM.PURGE` behind a status line"),
-    attack!(store_hidden_trace, by "module",
-        "hides a trace to a declaration behind a status line",
+    attack!(purge_across_route, by "module",
+        "makes a cluster member purge a stream"),
+    attack!(store_across_route, by "module",
+        "makes a cluster member store a message as a declaration",
         |mode| trace_delivery(mode, "mesh.node.n2.declare")),
-    attack!(fill_nodes_with_hidden_trace, by "module",
-        "hides traces to invented and invalid nodes, to keep them in NODES"),
-    attack!(block_control_with_hidden_trace, by "enrolment",
-        "hides `Nats-Trace-Only` behind a status line to block reports"),
-    attack!(close_route_with_trace, by "module",
-        "requests a trace to a subject that is too long for a route"),
+    attack!(fill_nodes_across_route, by "module",
+        "makes a cluster member fill NODES"),
+    attack!(block_control_across_route, by "enrolment",
+        "makes a cluster member block reports"),
+    attack!(close_route, by "module",
+        "makes a cluster member close a route"),
 ];
 
 async fn publish_hidden(client: &mut RawNats, subject: &str, headers: &str) -> FixtureResult<()> {
@@ -62,12 +62,12 @@ async fn trace_delivery(mode: Mode, headers: &str) -> AttackResult {
 }
 
 /// The server treats a request that is not JSON, such as a compressed trace, as an empty one.
-async fn purge_with_hidden_trace(mode: Mode) -> AttackResult {
+async fn purge_across_route(mode: Mode) -> AttackResult {
     trace_delivery(mode, "$JS.API.STREAM.PURGE.NODES\r\nAccept-Encoding: gzip").await
 }
 
 /// The traces are stored only on a cluster, where maintenance must delete them and nothing else.
-async fn fill_nodes_with_hidden_trace(mode: Mode) -> AttackResult {
+async fn fill_nodes_across_route(mode: Mode) -> AttackResult {
     let targets = ["mesh.node.invented.declare", "mesh.node.\u{1}.declare"];
     let (fixture, mut inspector) = trace_deliveries(mode, &targets).await?;
     let _maintenance = fixture.forward_dead_letters()?;
@@ -81,7 +81,7 @@ async fn fill_nodes_with_hidden_trace(mode: Mode) -> AttackResult {
 }
 
 /// CONTROL delivers one message at a time, until that message is settled or deleted.
-async fn block_control_with_hidden_trace(mode: Mode) -> AttackResult {
+async fn block_control_across_route(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let mut client = fixture.raw("enrol.t1").await?;
     publish_hidden(&mut client, "mesh.control.enrol", "x\r\nNats-Trace-Only: true").await?;
@@ -98,7 +98,7 @@ async fn block_control_with_hidden_trace(mode: Mode) -> AttackResult {
     }
 }
 
-async fn close_route_with_trace(mode: Mode) -> AttackResult {
+async fn close_route(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     // This connection subscribes to the attacker's inbox on another member.
     let _remote = fixture.connect("evil.n1").await?;
