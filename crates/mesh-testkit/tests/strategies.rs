@@ -1,6 +1,7 @@
 //! Generated fault plans, and the distributions that other property tests rely on.
 
 use mesh_core::manifest::Mesh;
+use mesh_core::mx::Envelope;
 use mesh_testkit::faults::Plan;
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
@@ -37,6 +38,14 @@ fn percent<S: Strategy>(strategy: S, test: impl Fn(&S::Value) -> bool) -> usize 
     (0..100).filter(|_| test(&strategy.new_tree(&mut runner).unwrap().current())).count()
 }
 
+/// Returns whether both envelopes have the same sender and the same ID for replay detection.
+fn is_duplicate(a: &Envelope<'static>, b: &Envelope<'static>) -> bool {
+    let id = |envelope: &Envelope<'static>| {
+        envelope.msg_id.as_deref().or(envelope.correlation_id.as_deref()).map(str::to_owned)
+    };
+    a.from.realm == b.from.realm && id(a) == id(b)
+}
+
 /// A property test over values that never match would pass without testing anything.
 #[test]
 fn small_alphabets_produce_both_matches_and_mismatches() {
@@ -49,7 +58,7 @@ fn small_alphabets_produce_both_matches_and_mismatches() {
         percent((few_subjects(), few_filters()), |(subject, filter)| filter.matches(subject)),
         percent((few_bindings(), few_subjects()), |(binding, subject)| binding.matches(subject)),
         percent((rules(), few_subjects()), |(rules, subject)| rules.permits(subject)),
-        percent((few_envelopes(), few_envelopes()), |(a, b)| a.replay_key() == b.replay_key()),
+        percent((few_envelopes(), few_envelopes()), |(a, b)| is_duplicate(a, b)),
         percent(mesh(), |generated| has_consumer(&generated.mesh)),
         percent(mesh(), |generated| generated.mesh.modules().any(|m| !m.manifest.calls.is_empty())),
     ];

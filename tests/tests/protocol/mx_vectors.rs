@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use mesh_core::guard::{Inbound, ReplayId};
 use mesh_core::json::RawJson;
 use mesh_core::mx::{
     Decoded, MailboxKind, MxUri, Topic, decode, decode_reply, escape, principal_key,
@@ -91,9 +92,12 @@ fn envelope(decoded: Decoded<'_>) -> Value {
         "encoded": text(&encoded),
     });
     let mailbox = RealmName::new("acme.com").expect("valid realm name");
+    let profile = decoded.profile();
     if let Some(envelope) = decoded.into_envelope(&mailbox) {
-        let key = envelope.replay_key().expect("envelope has an ID");
-        output["replay"] = json!([key.realm, key.id]);
+        let inbound = Inbound::from_envelope(&envelope, profile, None, encoded.len());
+        let (ReplayId::Message(id) | ReplayId::Reply(id)) =
+            inbound.replay_id().expect("envelope has an ID");
+        output["replay"] = json!([inbound.from_realm, id]);
     }
     output
 }

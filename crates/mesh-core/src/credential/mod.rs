@@ -359,34 +359,8 @@ impl Credential {
     /// Returns [`CredentialErrorKind::Expected`] for an enrolment principal, which uses a token
     /// instead.
     pub fn to_document(&self) -> Result<Secret, CredentialError> {
-        #[derive(Serialize, Default)]
-        struct Wire<'a> {
-            #[serde(skip_serializing_if = "Option::is_none")]
-            kind: Option<&'a str>,
-            url: String,
-            #[serde(skip_serializing_if = "<[_]>::is_empty")]
-            servers: &'a [ServerAddress],
-            #[serde(skip_serializing_if = "Option::is_none")]
-            fingerprint: Option<serde_json::Value>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            ca: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            creds: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            node: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            module: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            name: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            mesh: Option<&'a str>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            consumer: Option<&'a ConsumerName>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            legacy: Option<serde_json::Value>,
-        }
         let (kind, name) = self.principal.inbox_tokens();
-        let mut wire = Wire {
+        let mut wire = CredentialWire {
             kind: Some(kind),
             url: self.url.expose(),
             servers: &self.servers,
@@ -402,7 +376,7 @@ impl Credential {
                     Some(modules.iter().map(ModuleName::as_str).collect())
                 }
             },
-            ..Wire::default()
+            ..CredentialWire::default()
         };
         match &self.principal {
             Principal::Module { node, module } => {
@@ -427,6 +401,34 @@ impl Credential {
         // Serializing strings cannot fail.
         Ok(Secret::new(serde_json::to_string(&wire).unwrap_or_default()))
     }
+}
+
+/// The JSON document of a [`Credential`].
+#[derive(Serialize, Default)]
+struct CredentialWire<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'a str>,
+    url: String,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    servers: &'a [ServerAddress],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fingerprint: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ca: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    creds: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    module: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mesh: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer: Option<&'a ConsumerName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    legacy: Option<serde_json::Value>,
 }
 
 impl Bootstrap {
@@ -640,12 +642,6 @@ impl ControllerKey {
     #[must_use]
     pub const fn from_bytes(key: [u8; 32]) -> Self {
         Self(key)
-    }
-
-    /// Returns the raw key.
-    #[must_use]
-    pub const fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
     }
 }
 

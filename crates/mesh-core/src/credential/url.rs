@@ -318,18 +318,10 @@ fn parse_server(
         }
         Some((userinfo, _)) => (Some(parse_login(userinfo, start)?), userinfo.len() + 1),
     };
-    let host = &authority[host_offset..];
-    // A colon inside brackets belongs to the address.
-    let name_end = host.rfind(']').map_or(0, |bracket| bracket + 1);
-    let (host, port) = match host[name_end..].find(':') {
-        None => (host, None),
-        Some(colon) => {
-            host.split_at_checked(name_end + colon).map_or((host, None), |(h, p)| (h, Some(p)))
-        }
-    };
+    let (host, port) = split_port(&authority[host_offset..]);
     let parsed_host = Host::new(host).or_else(|kind| fail_at(kind, start + host_offset))?;
     let port_offset = start + host_offset + host.len() + 1;
-    let port = match port.map(|text| &text[1..]) {
+    let port = match port {
         None => default_port,
         Some(text) if text.bytes().all(|b| b.is_ascii_digit()) => {
             text.parse().or_else(|_| fail_at(UrlErrorKind::Port, port_offset))?
@@ -340,6 +332,16 @@ fn parse_server(
         Server::new(parsed_host, port, login).or_else(|kind| fail_at(kind, port_offset))?;
     let path = tail.strip_prefix('/').unwrap_or(tail);
     Ok((server, path, start + rest.len() - path.len()))
+}
+
+/// Splits `host[:port]`.
+fn split_port(address: &str) -> (&str, Option<&str>) {
+    // A colon inside brackets belongs to an IPv6 address.
+    let name_end = address.rfind(']').map_or(0, |bracket| bracket + 1);
+    match address[name_end..].find(':') {
+        Some(colon) => (&address[..name_end + colon], Some(&address[name_end + colon + 1..])),
+        None => (address, None),
+    }
 }
 
 fn parse_login(userinfo: &str, start: usize) -> Result<Login, UrlError> {

@@ -142,24 +142,30 @@ impl DeadLetter {
     /// letter is called a *reference* and cannot be replayed.
     #[must_use]
     pub fn to_message(&self, original: Option<&Message>, limits: &Limits) -> Message {
-        let reference = || self.assemble(Headers::default(), bytes::Bytes::new(), true);
+        let error = self.error.as_ref();
+        let reference = || self.assemble(Headers::default(), bytes::Bytes::new(), error);
         let Some(original) = original else {
             return reference();
         };
         let body = original.payload();
-        let complete = self.assemble(application_headers(original), body.clone(), true);
+        let complete = self.assemble(application_headers(original), body.clone(), error);
         if complete.check(limits).is_ok() {
             return complete;
         }
-        let required = self.assemble(required_headers(original), body.clone(), false);
+        let required = self.assemble(required_headers(original), body.clone(), None);
         if required.check(limits).is_ok() {
             return required;
         }
         reference()
     }
 
-    fn assemble(&self, mut headers: Headers, payload: bytes::Bytes, with_error: bool) -> Message {
-        self.write_headers(&mut headers, with_error);
+    fn assemble(
+        &self,
+        mut headers: Headers,
+        payload: bytes::Bytes,
+        error: Option<&Reason>,
+    ) -> Message {
+        self.write_headers(&mut headers, error);
         MessageParts {
             subject: Subject::from_checked("mesh.events.dead".to_owned()),
             reply: None,
@@ -201,14 +207,14 @@ fn is_control_header(name: &str) -> bool {
 }
 
 impl DeadLetter {
-    /// Sets the `x-dead-*` headers.
-    fn write_headers(&self, headers: &mut Headers, with_error: bool) {
+    /// Sets the `x-dead-*` headers. Those that describe the error are omitted without `error`.
+    fn write_headers(&self, headers: &mut Headers, error: Option<&Reason>) {
         let subject = self.subject.as_ref().map(original_subject);
         if let Some(subject) = subject {
             set_encoded(headers, names::DEAD_SUBJECT, subject.as_str());
         }
         set_encoded(headers, names::DEAD_CONSUMER, self.consumer.consumer.as_str());
-        let attempts = self.error.as_ref().and_then(Reason::attempts).filter(|_| with_error);
+        let attempts = error.and_then(Reason::attempts);
         let numbers = [
             (names::DEAD_SEQUENCE, self.sequence),
             (names::DEAD_DELIVERIES, self.deliveries),
@@ -220,7 +226,7 @@ impl DeadLetter {
             }
         }
         set_encoded(headers, names::DEAD_REASON, self.reason.as_str());
-        if let (Some(error), true) = (&self.error, with_error) {
+        if let Some(error) = error {
             set_encoded(headers, names::DEAD_ERROR, error.as_str());
         }
         set_encoded(headers, names::DEAD_TIME, &self.time.to_string());
@@ -265,51 +271,53 @@ impl DeadLetter {
     /// # Errors
     /// Returns [`DeadLetterError`] for the first missing or invalid header.
     pub fn parse(message: &Message) -> Result<Self, DeadLetterError> {
-        let text = |name: HeaderName| match message.headers().value(name.as_str()) {
-            None => Err(DeadLetterError::Missing(name)),
-            Some(value) => match percent::decode(value) {
-                Ok(text) => Ok((name, text.into_owned())),
-                Err(_) => Err(DeadLetterError::Invalid(name)),
-            },
-        };
-        let optional = |name: HeaderName| match text(name) {
-            Ok(header) => Ok(Some(header)),
-            Err(DeadLetterError::Missing(_)) => Ok(None),
-            Err(error) => Err(error),
-        };
-        let number = |name| match optional(name)? {
-            None => Ok(None),
-            Some((name, text)) => {
-                text.parse::<u64>().map(Some).map_err(|_| DeadLetterError::Invalid(name))
-            }
-        };
-        let subject = match optional(names::DEAD_SUBJECT)? {
-            None => None,
-            Some((name, text)) => {
-                Some(Subject::new(text).map_err(|_| DeadLetterError::Invalid(name))?)
-            }
-        };
-        let (name, consumer) = text(names::DEAD_CONSUMER)?;
-        let consumer = ConsumerName::new(consumer).map_err(|_| DeadLetterError::Invalid(name))?;
-        let (name, reason) = text(names::DEAD_REASON)?;
-        let reason = DeadLetterReason::ALL
-            .into_iter()
-            .find(|known| known.as_str() == reason)
-            .ok_or(DeadLetterError::Invalid(name))?;
-        let (name, time) = text(names::DEAD_TIME)?;
-        let time = time.parse().map_err(|_| DeadLetterError::Invalid(name))?;
+        let subject =
+            optional_header(message, names::DEAD_SUBJECT, |text| Subject::new(text).ok())?;
+        let consumer =
+            required_header(message, names::DEAD_CONSUMER, |text| ConsumerName::new(text).ok())?;
+        let reason = required_header(message, names::DEAD_REASON, |text| {
+            DeadLetterReason::ALL.into_iter().find(|known| known.as_str() == text)
+        })?;
+        let time = required_header(message, names::DEAD_TIME, |text| text.parse().ok())?;
+
+        let number = |name| optional_header(message, name, |text| text.parse::<u64>().ok());
         let attempts = number(names::DEAD_ATTEMPTS)?.and_then(|count| u32::try_from(count).ok());
-        let error = optional(names::DEAD_ERROR)?.map(|(_, text)| Reason::new(text));
+        let mut error =
+            optional_header(message, names::DEAD_ERROR, |text| Some(Reason::new(text)))?;
+        if let Some(attempts) = attempts {
+            error = error.map(|error| error.with_attempts(attempts));
+        }
         Ok(Self {
             subject,
             consumer: ConsumerRef::new(StreamName::Events, consumer),
             sequence: number(names::DEAD_SEQUENCE)?,
             deliveries: number(names::DEAD_DELIVERIES)?,
             reason,
-            error: error.map(|error| attempts.into_iter().fold(error, Reason::with_attempts)),
+            error,
             time,
         })
     }
+}
+
+/// Decodes and parses a percent-encoded header, if it is present.
+fn optional_header<T>(
+    message: &Message,
+    name: HeaderName,
+    parse: impl FnOnce(String) -> Option<T>,
+) -> Result<Option<T>, DeadLetterError> {
+    let Some(value) = message.headers().value(name.as_str()) else {
+        return Ok(None);
+    };
+    let parsed = percent::decode(value).ok().and_then(|text| parse(text.into_owned()));
+    parsed.map(Some).ok_or(DeadLetterError::Invalid(name))
+}
+
+fn required_header<T>(
+    message: &Message,
+    name: HeaderName,
+    parse: impl FnOnce(String) -> Option<T>,
+) -> Result<T, DeadLetterError> {
+    optional_header(message, name.clone(), parse)?.ok_or(DeadLetterError::Missing(name))
 }
 
 /// The error returned by [`DeadLetter::replay`].

@@ -214,12 +214,6 @@ impl TraceParent {
     /// The maximum length accepted for a later version.
     pub const MAX_BYTES: usize = 256;
 
-    /// Creates a parent, clearing flags that version 00 does not define.
-    #[must_use]
-    pub fn new(trace: NonZeroU128, span: NonZeroU64, flags: u8) -> Self {
-        Self { trace, span, flags: flags & KNOWN_FLAGS }
-    }
-
     /// Returns the trace ID.
     #[must_use]
     pub fn trace_id(&self) -> NonZeroU128 {
@@ -230,18 +224,6 @@ impl TraceParent {
     #[must_use]
     pub fn span_id(&self) -> NonZeroU64 {
         self.span
-    }
-
-    /// Returns the version 00 flags.
-    #[must_use]
-    pub fn flags(&self) -> u8 {
-        self.flags
-    }
-
-    /// Returns `true` if the sender may have recorded the trace.
-    #[must_use]
-    pub fn is_sampled(&self) -> bool {
-        self.flags & SAMPLED != 0
     }
 
     /// Returns a copy with a new span ID.
@@ -313,7 +295,7 @@ mod tests {
         let parent = parse(PARENT).unwrap();
         assert_eq!(parent.trace_id().get(), 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736);
         assert_eq!(parent.span_id().get(), 0x00f0_67aa_0ba9_02b7);
-        assert!(parent.is_sampled());
+        assert_eq!(parent.flags, SAMPLED);
         assert_eq!(parent.to_string(), PARENT);
         let zeros = PARENT.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32));
         assert_eq!(parse(&zeros), Err(TraceParentError::Zero { offset: 3 }));
@@ -339,9 +321,9 @@ mod tests {
         let later: TraceParent = format!("cc{}-future-field", &PARENT[2..]).parse().unwrap();
         assert_eq!(later.to_string(), PARENT);
         let flags: TraceParent = PARENT.replace("-01", "-ff").parse().unwrap();
-        assert_eq!(flags.flags(), 3, "undefined flags are cleared");
+        assert_eq!(flags.flags, 3, "undefined flags are cleared");
         let flags: TraceParent = PARENT.replace("-01", "-00").parse().unwrap();
-        assert!(!flags.is_sampled());
+        assert_eq!(flags.flags, 0);
     }
 
     #[test]

@@ -1,6 +1,9 @@
 #![doc = include_str!("README.md")]
 
+mod builder;
 mod chain;
+mod counters;
+mod decision;
 mod hash;
 mod rate;
 mod replay;
@@ -18,10 +21,10 @@ use crate::mx::{Envelope, MsgType, Profile, ReplyEnvelopeLegacy};
 use crate::port::Clock;
 use crate::time::Timestamp;
 
-pub use chain::{
-    ChainBuilder, ChainCounters, Decision, GuardChain, GuardConfig, GuardCounters, Mode, Outcome,
-    Reservations, Stage, Step, StepResult, Trace,
-};
+pub use builder::{ChainBuilder, GuardConfig};
+pub use chain::{GuardChain, Mode, Reservations, Stage};
+pub use counters::{ChainCounters, GuardCounters};
+pub use decision::{Decision, Outcome, Step, StepResult, Trace};
 pub use hash::HashSecret;
 pub use rate::{Quota, RateLimitGuard, RateLimits};
 pub use replay::{ReplayGuard, ReplayLimits, ReplayUsage};

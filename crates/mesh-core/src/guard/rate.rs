@@ -43,6 +43,12 @@ pub struct RateLimitGuard {
 
 type Limiter = RateLimiter<NotKeyed, InMemoryState, ManualClock, NoOpMiddleware<Nanos>>;
 
+/// The bucket that had no token, and when it will have one.
+enum Exhausted {
+    Realm(NotUntil<Nanos>),
+    Total(NotUntil<Nanos>),
+}
+
 /// The longest wait that is treated as real. Every bucket gains a token at least once a second, so
 /// a longer wait means that the bucket table had no room for the realm.
 const MAX_TOKEN_WAIT: Duration = Duration::from_secs(3_600);
@@ -79,20 +85,36 @@ impl RateLimitGuard {
     }
 
     /// Takes a token from the realm's bucket and then, unless it is listed, from the shared bucket.
-    fn take_token(&self, realm: &str) -> Result<(), (&AtomicU64, &'static str, NotUntil<Nanos>)> {
-        let listed = self.listed.get(realm);
-        let realm_result = match listed {
-            Some(bucket) => bucket.check(),
-            None => self.unlisted.check_key(&self.secret.realm(realm)),
-        };
-        realm_result
-            .map_err(|until| (&self.realm_refused, "rate limit exceeded for this realm", until))?;
-        match self.total.as_ref().filter(|_| listed.is_none()) {
-            Some(bucket) => bucket
-                .check()
-                .map_err(|until| (&self.total_refused, "global rate limit exceeded", until)),
+    fn take_token(&self, realm: &str) -> Result<(), Exhausted> {
+        if let Some(bucket) = self.listed.get(realm) {
+            return bucket.check().map_err(Exhausted::Realm);
+        }
+        // The realm's own bucket comes first, so that a flood from it cannot drain the shared one.
+        self.unlisted.check_key(&self.secret.realm(realm)).map_err(Exhausted::Realm)?;
+        match &self.total {
+            Some(bucket) => bucket.check().map_err(Exhausted::Total),
             None => Ok(()),
         }
+    }
+
+    /// Counts a rejection, and returns the reply for the sender.
+    fn refuse(&self, exhausted: &Exhausted, now: Now) -> Refusal {
+        let code = EdgeCode::RateLimited.as_str();
+        let (counter, reason, until) = match exhausted {
+            Exhausted::Realm(until) => {
+                (&self.realm_refused, "rate limit exceeded for this realm", until)
+            }
+            Exhausted::Total(until) => (&self.total_refused, "global rate limit exceeded", until),
+        };
+        let wait = until.wait_time_from(now.nanos().into());
+        if wait > MAX_TOKEN_WAIT {
+            self.table_full.fetch_add(1, Ordering::Relaxed);
+            return Refusal::with_reply(code, "too many active realms");
+        }
+        counter.fetch_add(1, Ordering::Relaxed);
+        // Round up, so that a token is available after the reported wait.
+        let millis = wait.as_nanos().div_ceil(1_000_000);
+        Refusal::with_reply(code, format!("{reason}; retry in {millis} ms"))
     }
 }
 
@@ -115,26 +137,10 @@ impl Guard for RateLimitGuard {
         }
         self.clock.advance(now.nanos());
         // Messages without a realm share the empty name, which is not a valid realm.
-        let Err((counter, reason, until)) = self.take_token(inbound.from_realm.unwrap_or(""))
-        else {
-            return GuardResult::Pass;
-        };
-        let wait = until.wait_time_from(now.nanos().into());
-        if wait > MAX_TOKEN_WAIT {
-            self.table_full.fetch_add(1, Ordering::Relaxed);
-            let message = "too many active realms";
-            return GuardResult::Refuse(Refusal::with_reply(
-                EdgeCode::RateLimited.as_str(),
-                message,
-            ));
+        match self.take_token(inbound.from_realm.unwrap_or("")) {
+            Ok(()) => GuardResult::Pass,
+            Err(exhausted) => GuardResult::Refuse(self.refuse(&exhausted, now)),
         }
-        counter.fetch_add(1, Ordering::Relaxed);
-        // Round up, so that a token is available after the reported wait.
-        let millis = wait.as_nanos().div_ceil(1_000_000);
-        GuardResult::Refuse(Refusal::with_reply(
-            EdgeCode::RateLimited.as_str(),
-            format!("{reason}; retry in {millis} ms"),
-        ))
     }
 
     fn reclaim(&self, now: Now) -> usize {
@@ -242,10 +248,15 @@ impl BucketTable {
         before - self.refilled_at.len()
     }
 
-    fn has_capacity(&mut self, capacity: usize, now: u64) -> bool {
+    /// Returns whether another bucket fits. A full table is swept first, unless it was recently.
+    fn make_room(&mut self, capacity: usize, now: u64) -> bool {
+        if self.refilled_at.len() < capacity {
+            return true;
+        }
         let interval = SWEEP_INTERVAL_PER_ENTRY.saturating_mul(capacity as u64);
-        let due = self.swept_at.is_none_or(|swept_at| now.saturating_sub(swept_at) >= interval);
-        self.refilled_at.len() < capacity || (due && self.sweep(now) > 0)
+        let is_sweep_due =
+            self.swept_at.is_none_or(|swept_at| now.saturating_sub(swept_at) >= interval);
+        is_sweep_due && self.sweep(now) > 0
     }
 }
 
@@ -258,7 +269,7 @@ impl StateStore for Buckets {
     {
         let mut table = self.table.lock();
         let known = table.refilled_at.get(realm).copied();
-        if known.is_none() && !table.has_capacity(self.capacity, self.clock.now().as_u64()) {
+        if known.is_none() && !table.make_room(self.capacity, self.clock.now().as_u64()) {
             // Treat a realm that does not fit as a bucket that never refills.
             return decide(Some(u64::MAX.into())).map(|(pass, _)| pass);
         }

@@ -1,4 +1,8 @@
 //! Replay protection.
+//!
+//! An accepted ID becomes a *live* entry. It stops being live in one of two ways: it is *released*,
+//! because the message was rejected later or not delivered, or it *expires*. Nothing else removes
+//! an entry, so no amount of traffic can make the guard accept an ID twice within one lifetime.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -75,14 +79,32 @@ enum Rejection {
     NoId,
 }
 
+impl Rejection {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Replayed => "duplicate message",
+            Self::RealmFull => "replay table full for this realm",
+            Self::PoolFull => "shared replay pool full",
+            Self::IdTooLong => "message ID too long",
+            Self::NoId => "missing message ID",
+        }
+    }
+}
+
 impl ReplayGuard {
     /// Creates a guard with the given limits.
     #[must_use]
     pub fn new(limits: ReplayLimits, secret: HashSecret) -> Self {
         let mut table = ReplayTable::default();
-        limits.listed.iter().for_each(|realm| table.list(secret.realm(realm.as_str())));
-        let (limits, table) = (RwLock::new(limits), Mutex::new(table));
-        Self { secret, limits, table, rejected: Default::default() }
+        for realm in &limits.listed {
+            table.list(secret.realm(realm.as_str()));
+        }
+        Self {
+            secret,
+            limits: RwLock::new(limits),
+            table: Mutex::new(table),
+            rejected: Default::default(),
+        }
     }
 
     /// Raises the limits as [`ReplayLimits::sized_for`] does, and keeps all entries.
@@ -90,7 +112,9 @@ impl ReplayGuard {
         let mut limits = self.limits.write();
         *limits = limits.clone().sized_for(rates);
         let mut table = self.table.lock();
-        limits.listed.iter().for_each(|realm| table.list(self.secret.realm(realm.as_str())));
+        for realm in &limits.listed {
+            table.list(self.secret.realm(realm.as_str()));
+        }
     }
 
     /// Returns the time since the message's ID was recorded, or `None` if it has no live entry.
@@ -119,6 +143,14 @@ impl ReplayGuard {
             id_too_long: count(Rejection::IdTooLong),
             no_id: count(Rejection::NoId),
         }
+    }
+
+    /// Records the message's ID, and returns the number of its entry.
+    fn reserve(&self, inbound: &Inbound<'_>, now: Now) -> Result<u64, Rejection> {
+        let (realm, key) = self.key(inbound)?;
+        // Lock the limits before the table, as `grow_for` does.
+        let limits = self.limits.read();
+        self.table.lock().reserve(realm, key, now.nanos(), &limits)
     }
 
     /// Returns the realm hash and the entry key of a message.
@@ -150,22 +182,13 @@ impl Guard for ReplayGuard {
         if inbound.awaited {
             return GuardResult::Pass;
         }
-        let reserve = |(realm, key)| {
-            let limits = self.limits.read();
-            self.table.lock().reserve(realm, key, now.nanos(), &limits)
-        };
-        let rejection = match self.key(inbound).and_then(reserve) {
-            Ok(number) => return GuardResult::Reserved(Reservation::new(number)),
-            Err(rejection) => rejection,
-        };
-        self.rejected[rejection as usize].fetch_add(1, Ordering::Relaxed);
-        GuardResult::Refuse(Refusal::silent(match rejection {
-            Rejection::Replayed => "duplicate message",
-            Rejection::RealmFull => "replay table full for this realm",
-            Rejection::PoolFull => "shared replay pool full",
-            Rejection::IdTooLong => "message ID too long",
-            Rejection::NoId => "missing message ID",
-        }))
+        match self.reserve(inbound, now) {
+            Ok(number) => GuardResult::Reserved(Reservation::new(number)),
+            Err(rejection) => {
+                self.rejected[rejection as usize].fetch_add(1, Ordering::Relaxed);
+                GuardResult::Refuse(Refusal::silent(rejection.reason()))
+            }
+        }
     }
 
     fn release(&self, inbound: &Inbound<'_>, reservation: Reservation) {
@@ -317,7 +340,8 @@ struct ReplayEntry {
     realm: u64,
 }
 
-#[derive(Debug, Clone, Copy)]
+/// The number of entries that one realm holds.
+#[derive(Debug, Clone, Copy, Default)]
 struct RealmShare {
     live: usize,
     /// A listed realm does not use the pool and is kept when it has no entries.
@@ -330,7 +354,7 @@ const RECLAIMED_PER_INSERT: usize = 4;
 impl ReplayTable {
     /// Gives a realm reserved capacity, and moves its entries out of the pool.
     fn list(&mut self, realm: u64) {
-        let share = self.realms.entry(realm).or_insert(RealmShare { live: 0, listed: true });
+        let share = self.realms.entry(realm).or_default();
         if !share.listed {
             share.listed = true;
             self.pool_used -= share.live;
@@ -350,15 +374,20 @@ impl ReplayTable {
         if self.live.get(&key).is_some_and(|entry| entry.expires > self.latest) {
             return Err(Rejection::Replayed);
         }
-        if self.live.contains_key(&key) || self.check_capacity(realm, limits).is_err() {
+
+        // Reclaiming is incremental, so expired entries may still hold this key or the capacity.
+        let has_expired_entry = self.live.contains_key(&key);
+        if has_expired_entry || self.check_capacity(realm, limits).is_err() {
             self.reclaim_some(usize::MAX);
             self.check_capacity(realm, limits)?;
         }
-        let share = self.realms.entry(realm).or_insert(RealmShare { live: 0, listed: false });
+
+        let share = self.realms.entry(realm).or_default();
         share.live += 1;
         self.pool_used += usize::from(!share.listed);
         let lifetime = u64::try_from(limits.lifetime.as_nanos()).unwrap_or(u64::MAX);
-        let (number, expires) = (self.next, self.latest.saturating_add(lifetime));
+        let expires = self.latest.saturating_add(lifetime);
+        let number = self.next;
         self.next += 1;
         self.live.insert(key, ReplayEntry { number, expires, realm });
         self.order.push_back((key, number));
@@ -366,8 +395,7 @@ impl ReplayTable {
     }
 
     fn check_capacity(&self, realm: u64, limits: &ReplayLimits) -> Result<(), Rejection> {
-        let share =
-            self.realms.get(&realm).copied().unwrap_or(RealmShare { live: 0, listed: false });
+        let share = self.realms.get(&realm).copied().unwrap_or_default();
         if share.live >= limits.per_realm {
             Err(Rejection::RealmFull)
         } else if !share.listed && self.pool_used >= limits.pool {
@@ -378,24 +406,27 @@ impl ReplayTable {
     }
 
     /// Removes the entry for `key` if it still has this number.
-    pub(super) fn release(&mut self, key: EntryKey, number: u64) {
-        if self.is_live(key, number) {
-            self.remove(key);
-            while let Some(&(key, number)) = self.order.back()
-                && !self.is_live(key, number)
-            {
-                self.order.pop_back();
-            }
-            self.compact();
+    fn release(&mut self, key: EntryKey, number: u64) {
+        if !self.is_live(key, number) {
+            return;
         }
+        self.remove(key);
+        // A released entry is usually the newest, so its item can leave the queue at once.
+        while let Some(&(key, number)) = self.order.back()
+            && !self.is_live(key, number)
+        {
+            self.order.pop_back();
+        }
+        self.compact();
     }
 
     /// Removes all expired entries and returns their number.
-    pub(super) fn reclaim(&mut self, now: u64) -> usize {
+    fn reclaim(&mut self, now: u64) -> usize {
         self.latest = self.latest.max(now);
         self.reclaim_some(usize::MAX)
     }
 
+    /// Examines up to `limit` of the oldest items, and returns the number of entries removed.
     fn reclaim_some(&mut self, limit: usize) -> usize {
         let mut reclaimed = 0;
         for _ in 0..limit {
@@ -410,6 +441,7 @@ impl ReplayTable {
                     self.remove(key);
                     reclaimed += 1;
                 }
+                // The entry was released, and its key may since have been reused.
                 _ => {}
             }
             self.order.pop_front();
@@ -440,7 +472,7 @@ impl ReplayTable {
         }
     }
 
-    /// Shrinks the tables to a multiple of their contents, in amortized constant time.
+    /// Shrinks the tables to a multiple of their contents, in amortised constant time.
     fn compact(&mut self) {
         let entries = self.live.len();
         if self.order.len() > 2 * entries + 32 {

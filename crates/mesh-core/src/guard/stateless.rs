@@ -85,21 +85,22 @@ impl Guard for ExpiryGuard {
 
     fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
         let Some(sent) = inbound.timestamp else { return GuardResult::Pass };
-        // Dropping a reply would only hide the outcome of a command that has already run.
-        let latest = now.wall.as_millis().saturating_add(self.max_skew_ms);
-        if sent.as_millis() > latest && !inbound.kind.is_reply() {
+        let sent_ms = sent.as_millis();
+        let now_ms = now.wall.as_millis();
+
+        // Replies are exempt: dropping one would only hide the outcome of a command that has run.
+        let is_too_far_ahead = sent_ms > now_ms.saturating_add(self.max_skew_ms);
+        if is_too_far_ahead && !inbound.kind.is_reply() {
             return GuardResult::Refuse(Refusal::silent("timestamp is too far in the future"));
         }
+
         let Some(ttl_ms) = inbound.ttl_ms else { return GuardResult::Pass };
-        let end = sent
-            .as_millis()
-            .saturating_add(i64::try_from(ttl_ms).unwrap_or(i64::MAX))
-            .saturating_add(self.leeway_ms);
-        if now.wall.as_millis() >= end {
-            GuardResult::Refuse(Refusal::silent("expired"))
-        } else {
-            GuardResult::Pass
+        let ttl_ms = i64::try_from(ttl_ms).unwrap_or(i64::MAX);
+        let expires_ms = sent_ms.saturating_add(ttl_ms).saturating_add(self.leeway_ms);
+        if now_ms >= expires_ms {
+            return GuardResult::Refuse(Refusal::silent("expired"));
         }
+        GuardResult::Pass
     }
 }
 
@@ -218,18 +219,19 @@ impl PrefixDeny {
 impl Policy for PrefixDeny {
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
         let path = inbound.to_path.unwrap_or("");
-        let denied = self.prefixes.iter().any(|prefix| {
-            path.strip_prefix(prefix.as_str()).is_some_and(|rest| {
-                rest.is_empty()
-                    || rest.starts_with(['.', '/'])
-                    || prefix.is_empty()
-                    || prefix.ends_with(['.', '/'])
-            })
-        });
-        if denied {
+        if self.prefixes.iter().any(|prefix| starts_with_parts(path, prefix)) {
             PolicyDecision::Deny(Cow::Borrowed("this path is closed to other realms"))
         } else {
             PolicyDecision::Allow
         }
     }
+}
+
+/// Returns `true` if `path` starts with `prefix`, and the prefix does not end inside a part.
+fn starts_with_parts(path: &str, prefix: &str) -> bool {
+    const SEPARATORS: [char; 2] = ['.', '/'];
+    let Some(rest) = path.strip_prefix(prefix) else { return false };
+    let prefix_ends_part = prefix.is_empty() || prefix.ends_with(SEPARATORS);
+    let rest_starts_part = rest.is_empty() || rest.starts_with(SEPARATORS);
+    prefix_ends_part || rest_starts_part
 }

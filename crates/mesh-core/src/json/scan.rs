@@ -114,6 +114,7 @@ impl<'a> Scanner<'a> {
         let initial_depth = self.depth;
         let mut objects: u128 = 0;
         loop {
+            // Consume a scalar or an empty container, or open a container and go to its first value.
             let mut closed = true;
             match self.peek() {
                 Some(open @ (b'{' | b'[')) => {
@@ -133,6 +134,7 @@ impl<'a> Scanner<'a> {
                 }
                 first => self.scalar(first)?,
             }
+            // After a complete value, close containers until a comma announces another value.
             while closed {
                 if self.depth == initial_depth {
                     return Ok(());

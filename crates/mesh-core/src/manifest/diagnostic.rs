@@ -659,6 +659,26 @@ fn did_you_mean(suggestion: &impl Display) -> Cow<'static, str> {
     format!("did you mean `{suggestion}`?").into()
 }
 
+/// Whether diagnostics suggest similar names. Each suggestion takes a scan of the known names.
+#[derive(Clone, Copy)]
+pub(super) enum Suggestions {
+    On,
+    Off,
+}
+
+impl Suggestions {
+    pub(super) fn similar_name<T: ToString>(
+        self,
+        found: &str,
+        known: impl IntoIterator<Item = T>,
+    ) -> Option<T> {
+        match self {
+            Self::On => similar_name(found, known),
+            Self::Off => None,
+        }
+    }
+}
+
 /// Returns a name similar to `found`, ignoring short names and those that differ only in digits.
 pub(super) fn similar_name<T: ToString>(
     found: &str,

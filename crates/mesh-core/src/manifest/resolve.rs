@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::diagnostic::similar_name;
+use super::diagnostic::{Suggestions, similar_name};
 use super::sdk::check_sdk;
 use super::source::Source;
 use super::{
-    Access, AssignedModule, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Mesh, MeshFile,
-    ModuleManifest, Severity, Tool, ToolRef,
+    Access, AssignedModule, Assignment, Diagnostic, DiagnosticKind, Diagnostics, EventPattern,
+    Mesh, MeshFile, ModuleManifest, Severity, Tool, ToolRef,
 };
 use crate::identity::Instance;
 use crate::index::FilterIndex;
@@ -21,7 +21,7 @@ impl Mesh {
     /// # Errors
     /// Returns every [`Diagnostic`], including warnings, if at least one is an error.
     pub fn resolve(file: &MeshFile, manifests: &[ModuleManifest]) -> Result<Self, Diagnostics> {
-        let (mesh, diagnostics) = Self::assemble(file, manifests, true);
+        let (mesh, diagnostics) = Self::assemble(file, manifests, Suggestions::On);
         if diagnostics.iter().any(|diagnostic| diagnostic.severity == Severity::Error) {
             return Err(Diagnostics(diagnostics));
         }
@@ -40,15 +40,14 @@ impl Mesh {
         file: &MeshFile,
         manifests: &[ModuleManifest],
     ) -> (Self, Vec<Diagnostic>) {
-        Self::assemble(file, manifests, false)
+        Self::assemble(file, manifests, Suggestions::Off)
     }
 
-    /// Resolves the files. If `suggest` is set, diagnostics suggest similar names, which takes a
-    /// scan of the known names for each unknown one.
+    /// Resolves the files, and returns the consistent part of the mesh with all diagnostics.
     fn assemble(
         file: &MeshFile,
         manifests: &[ModuleManifest],
-        suggest: bool,
+        suggestions: Suggestions,
     ) -> (Self, Vec<Diagnostic>) {
         let mut diagnostics = Vec::new();
         let by_name = index_by_name(manifests, &mut diagnostics);
@@ -62,7 +61,7 @@ impl Mesh {
         }
         let mesh = Self {
             file: file.clone(),
-            modules: assigned_modules(file, &by_name, suggest, &mut diagnostics),
+            modules: assigned_modules(file, &by_name, suggestions, &mut diagnostics),
             people: file
                 .people
                 .iter()
@@ -72,23 +71,15 @@ impl Mesh {
         };
         let providers = mesh.all_providers();
         for module in mesh.modules() {
-            mesh.check_calls(&module.manifest, suggest, &mut diagnostics);
-            mesh.check_requirements(&module.manifest, &providers, suggest, &mut diagnostics);
-            diagnostics.extend(check_sdk(file, &module.manifest, suggest));
+            mesh.check_calls(&module.manifest, suggestions, &mut diagnostics);
+            mesh.check_requirements(&module.manifest, &providers, suggestions, &mut diagnostics);
+            diagnostics.extend(check_sdk(file, &module.manifest, suggestions));
         }
         mesh.check_events(&mut diagnostics);
-        mesh.check_people(file, suggest, &mut diagnostics);
+        mesh.check_people(file, suggestions, &mut diagnostics);
         mesh.check_seats(file, &mut diagnostics);
-        diagnostics.sort_by(|a, b| {
-            let key = |diagnostic: &Diagnostic| {
-                (
-                    diagnostic.severity,
-                    Arc::clone(&diagnostic.file),
-                    diagnostic.line,
-                    diagnostic.column,
-                )
-            };
-            key(a).cmp(&key(b))
+        diagnostics.sort_by_key(|diagnostic| {
+            (diagnostic.severity, Arc::clone(&diagnostic.file), diagnostic.line, diagnostic.column)
         });
         (mesh, diagnostics)
     }
@@ -96,11 +87,12 @@ impl Mesh {
     fn check_calls(
         &self,
         manifest: &ModuleManifest,
-        suggest: bool,
+        suggestions: Suggestions,
         diagnostics: &mut Vec<Diagnostic>,
     ) {
         for (index, call) in manifest.calls.iter().enumerate() {
-            if let Some((severity, kind)) = self.check_tool_ref(call, Some(&manifest.name), suggest)
+            if let Some((severity, kind)) =
+                self.check_tool_ref(call, Some(&manifest.name), suggestions)
             {
                 let field = format!("calls[{index}]");
                 diagnostics.push(manifest.source.diagnostic(severity, &field, kind));
@@ -108,13 +100,18 @@ impl Mesh {
         }
     }
 
-    fn check_people(&self, file: &MeshFile, suggest: bool, diagnostics: &mut Vec<Diagnostic>) {
+    fn check_people(
+        &self,
+        file: &MeshFile,
+        suggestions: Suggestions,
+        diagnostics: &mut Vec<Diagnostic>,
+    ) {
         for (person, entry) in file.people.iter().enumerate() {
             let Access::Tools(tools) = &entry.access else {
                 continue;
             };
             for (index, tool) in tools.iter().enumerate() {
-                if let Some((severity, kind)) = self.check_tool_ref(tool, None, suggest) {
+                if let Some((severity, kind)) = self.check_tool_ref(tool, None, suggestions) {
                     let field = format!("people[{person}].tools[{index}]");
                     diagnostics.push(file.source.diagnostic(severity, &field, kind));
                 }
@@ -127,12 +124,10 @@ impl Mesh {
         &self,
         tool: &ToolRef,
         caller: Option<&ModuleName>,
-        suggest: bool,
+        suggestions: Suggestions,
     ) -> Option<(Severity, DiagnosticKind)> {
         if self.tool(tool).is_none() {
-            let suggestion = suggest
-                .then(|| similar_name(&tool.to_string(), self.tools_except(caller)))
-                .flatten();
+            let suggestion = suggestions.similar_name(&tool.to_string(), self.tools_except(caller));
             Some((Severity::Error, DiagnosticKind::UnknownTool { tool: tool.clone(), suggestion }))
         } else if !self.is_served(tool) {
             Some((Severity::Warning, DiagnosticKind::UnservedTool(tool.clone())))
@@ -174,7 +169,7 @@ impl Mesh {
         &self,
         manifest: &ModuleManifest,
         providers: &HashMap<&ProvisionName, Vec<&ModuleName>>,
-        suggest: bool,
+        suggestions: Suggestions,
         diagnostics: &mut Vec<Diagnostic>,
     ) {
         for (index, requirement) in manifest.requires.iter().enumerate() {
@@ -185,9 +180,8 @@ impl Mesh {
                 (Some(from), _) if all.contains(&from) => continue,
                 (None, [_]) => continue,
                 (Some(_), _) | (None, []) => {
-                    let suggestion = suggest
-                        .then(|| similar_name(provision.as_str(), self.provided_by(from.as_ref())))
-                        .flatten();
+                    let known = self.provided_by(from.as_ref());
+                    let suggestion = suggestions.similar_name(provision.as_str(), known);
                     DiagnosticKind::MissingProvider {
                         suggestion: suggestion.cloned(),
                         provision,
@@ -224,78 +218,80 @@ fn index_by_name<'a>(
     by_name
 }
 
+/// Pairs each assignment with its manifest, and omits those that cannot run.
 fn assigned_modules(
     file: &MeshFile,
     manifests: &BTreeMap<&ModuleName, &ModuleManifest>,
-    suggest: bool,
+    suggestions: Suggestions,
     diagnostics: &mut Vec<Diagnostic>,
 ) -> BTreeMap<ModuleName, AssignedModule> {
     let mut modules = BTreeMap::new();
     let mut owners: HashMap<ConsumerName, &ModuleName> = HashMap::new();
     let known_nodes: HashSet<&NodeName> = file.nodes.iter().collect();
     for (index, assignment) in file.assignments.iter().enumerate() {
-        let path = format!("assignments[{index}]");
-        let mut push = |severity, field: &str, kind| {
-            let field = format!("{path}.{field}");
+        let mut report = |severity: Severity, field: &str, kind: DiagnosticKind| {
+            let field = format!("assignments[{index}].{field}");
             diagnostics.push(file.source.diagnostic(severity, &field, kind));
         };
-        for (node, name) in assignment.nodes.iter().enumerate() {
-            if !known_nodes.contains(name) {
-                let suggestion =
-                    suggest.then(|| similar_name(name.as_str(), &file.nodes)).flatten().cloned();
-                let kind = DiagnosticKind::UnknownNode { node: name.clone(), suggestion };
-                push(Severity::Error, &format!("nodes[{node}]"), kind);
-            }
+        let name = &assignment.module;
+        let nodes = assigned_nodes(assignment, file, &known_nodes, suggestions, &mut report);
+
+        let Some(&manifest) = manifests.get(name) else {
+            let suggestion = suggestions.similar_name(name.as_str(), manifests.keys().copied());
+            let kind = DiagnosticKind::UnknownModule {
+                module: name.clone(),
+                suggestion: suggestion.cloned(),
+            };
+            report(Severity::Error, "module", kind);
+            continue;
+        };
+        let module = AssignedModule {
+            manifest: manifest.clone(),
+            nodes,
+            consumer: assignment.consumer.clone(),
+            start_from: assignment.start_from,
+        };
+
+        let consumers = module.consumers();
+        if consumers.len() > 1 && assignment.shared.is_none() {
+            report(Severity::Warning, "nodes", DiagnosticKind::CopyPerNode(name.clone()));
         }
-        if assignment.nodes.is_empty() {
-            push(Severity::Warning, "nodes", DiagnosticKind::NoNodes(assignment.module.clone()));
+        // The module is left out, or a partial mesh would let it read the other's events.
+        let taken = consumers.iter().find_map(|consumer| owners.get_key_value(consumer));
+        if let Some((consumer, &owner)) = taken {
+            let kind =
+                DiagnosticKind::ConsumerTaken { consumer: consumer.clone(), owner: owner.clone() };
+            report(Severity::Error, "consumer", kind);
+            continue;
         }
-        match manifests.get(&assignment.module) {
-            None => {
-                let module = assignment.module.clone();
-                let suggestion = suggest
-                    .then(|| similar_name(module.as_str(), manifests.keys().copied()))
-                    .flatten()
-                    .cloned();
-                push(
-                    Severity::Error,
-                    "module",
-                    DiagnosticKind::UnknownModule { module, suggestion },
-                );
-            }
-            Some(&manifest) => {
-                let nodes =
-                    assignment.nodes.iter().filter(|node| known_nodes.contains(node)).cloned();
-                let module = AssignedModule {
-                    manifest: manifest.clone(),
-                    nodes: nodes.collect(),
-                    consumer: assignment.consumer.clone(),
-                    start_from: assignment.start_from,
-                };
-                let consumers = module.consumers();
-                if consumers.len() > 1 && assignment.shared.is_none() {
-                    push(
-                        Severity::Warning,
-                        "nodes",
-                        DiagnosticKind::CopyPerNode(assignment.module.clone()),
-                    );
-                }
-                // The module is left out, or a partial mesh would let it read the other's events.
-                let taken = consumers.iter().find_map(|name| owners.get_key_value(name));
-                if let Some((consumer, &owner)) = taken {
-                    let kind = DiagnosticKind::ConsumerTaken {
-                        consumer: consumer.clone(),
-                        owner: owner.clone(),
-                    };
-                    push(Severity::Error, "consumer", kind);
-                    continue;
-                }
-                owners.extend(consumers.into_iter().map(|name| (name, &assignment.module)));
-                modules.insert(assignment.module.clone(), module);
-            }
-        }
+        owners.extend(consumers.into_iter().map(|consumer| (consumer, name)));
+        modules.insert(name.clone(), module);
     }
     modules
+}
+
+/// Returns the nodes of `assignment` that the file declares, and reports the others.
+fn assigned_nodes(
+    assignment: &Assignment,
+    file: &MeshFile,
+    known_nodes: &HashSet<&NodeName>,
+    suggestions: Suggestions,
+    report: &mut impl FnMut(Severity, &str, DiagnosticKind),
+) -> Vec<NodeName> {
+    if assignment.nodes.is_empty() {
+        report(Severity::Warning, "nodes", DiagnosticKind::NoNodes(assignment.module.clone()));
+    }
+    let mut nodes = Vec::new();
+    for (index, node) in assignment.nodes.iter().enumerate() {
+        if known_nodes.contains(node) {
+            nodes.push(node.clone());
+        } else {
+            let suggestion = suggestions.similar_name(node.as_str(), &file.nodes).cloned();
+            let kind = DiagnosticKind::UnknownNode { node: node.clone(), suggestion };
+            report(Severity::Error, &format!("nodes[{index}]"), kind);
+        }
+    }
+    nodes
 }
 
 pub(super) fn error(manifest: &ModuleManifest, field: &str, kind: DiagnosticKind) -> Diagnostic {
@@ -315,65 +311,95 @@ struct FilterUsage {
     max_consumer_len: Option<usize>,
 }
 
-impl Mesh {
-    /// Matches events against patterns through an index, since there can be tens of thousands of
-    /// each.
-    fn check_events(&self, diagnostics: &mut Vec<Diagnostic>) {
-        let mut filter_ids: HashMap<&Filter, usize> = HashMap::new();
+/// The distinct filters of all modules. Events are matched through an index, since there can be
+/// tens of thousands of each.
+struct ConsumedFilters<'a> {
+    /// The position of each filter in `usage`.
+    ids: HashMap<&'a Filter, usize>,
+    index: FilterIndex<usize>,
+    usage: Vec<FilterUsage>,
+}
+
+impl<'a> ConsumedFilters<'a> {
+    fn new(mesh: &'a Mesh) -> Self {
+        let mut ids: HashMap<&Filter, usize> = HashMap::new();
         let mut usage: Vec<FilterUsage> = Vec::new();
-        for module in self.modules() {
+        for module in mesh.modules() {
             let consumer_len = module.consumers().iter().map(|name| name.as_str().len()).max();
             for filter in module.manifest.consumes.iter().flat_map(EventPattern::filters) {
-                let number = *filter_ids.entry(filter).or_insert(usage.len());
-                if number == usage.len() {
+                let id = *ids.entry(filter).or_insert(usage.len());
+                if id == usage.len() {
                     usage.push(FilterUsage::default());
                 }
-                usage[number].max_consumer_len = usage[number].max_consumer_len.max(consumer_len);
+                usage[id].max_consumer_len = usage[id].max_consumer_len.max(consumer_len);
             }
         }
         let mut index = FilterIndex::new();
-        for (filter, number) in &filter_ids {
+        for (filter, id) in &ids {
             // A file cannot exhaust the entry IDs.
-            let _ = index.add(filter, *number);
+            let _ = index.add(filter, *id);
         }
+        Self { ids, index, usage }
+    }
+
+    /// Marks the filters that match `event`, and returns their combined usage.
+    fn mark_matches(&mut self, event: &Subject) -> FilterUsage {
+        let mut combined = FilterUsage::default();
+        self.index.for_each_match(event, |&id| {
+            let usage = &mut self.usage[id];
+            usage.matched = true;
+            combined.matched = true;
+            combined.max_consumer_len = combined.max_consumer_len.max(usage.max_consumer_len);
+        });
+        combined
+    }
+
+    fn is_marked(&self, filter: &Filter) -> bool {
+        self.ids.get(filter).is_some_and(|id| self.usage[*id].matched)
+    }
+}
+
+impl Mesh {
+    /// Reports events that nobody consumes or that could not be replayed, and patterns that match
+    /// no event.
+    fn check_events(&self, diagnostics: &mut Vec<Diagnostic>) {
+        let mut filters = ConsumedFilters::new(self);
         for module in self.modules() {
-            let manifest = &module.manifest;
-            for (number, event) in manifest.emits.iter().enumerate() {
-                let Ok(subject) = Subject::new(format!("{}.{event}", manifest.name)) else {
-                    continue;
-                };
-                let (mut consumed, mut consumer_len) = (false, None);
-                index.for_each_match(&subject, |&number| {
-                    consumed = true;
-                    usage[number].matched = true;
-                    consumer_len = consumer_len.max(usage[number].max_consumer_len);
-                });
-                let field = || format!("emits[{number}]");
-                // The replay subject is `mesh.replay.<consumer>.<module>.<event>`.
-                let length = consumer_len.map(|consumer| {
-                    "mesh.replay.".len() + consumer + ".".len() + subject.as_str().len()
-                });
-                if let Some(length) = length.filter(|length| *length > MAX_SUBJECT_BYTES) {
-                    diagnostics.push(error(
-                        manifest,
-                        &field(),
-                        DiagnosticKind::SubjectTooLong(length),
-                    ));
-                }
-                if !consumed {
-                    let kind = DiagnosticKind::UnconsumedEvent(event.clone());
-                    diagnostics.push(warning(manifest, &field(), kind));
+            check_emits(&module.manifest, &mut filters, diagnostics);
+        }
+        // All events have now marked their filters.
+        for manifest in self.modules().map(|module| &module.manifest) {
+            for (index, pattern) in manifest.consumes.iter().enumerate() {
+                if !pattern.filters().iter().any(|filter| filters.is_marked(filter)) {
+                    let kind = DiagnosticKind::UnmatchedPattern(pattern.clone());
+                    diagnostics.push(warning(manifest, &format!("consumes[{index}]"), kind));
                 }
             }
         }
-        for manifest in self.modules().map(|module| &module.manifest) {
-            for (number, pattern) in manifest.consumes.iter().enumerate() {
-                let matched = |filter| filter_ids.get(filter).is_some_and(|id| usage[*id].matched);
-                if !pattern.filters().iter().any(matched) {
-                    let kind = DiagnosticKind::UnmatchedPattern(pattern.clone());
-                    diagnostics.push(warning(manifest, &format!("consumes[{number}]"), kind));
-                }
+    }
+}
+
+fn check_emits(
+    manifest: &ModuleManifest,
+    filters: &mut ConsumedFilters<'_>,
+    diagnostics: &mut Vec<Diagnostic>,
+) {
+    for (index, event) in manifest.emits.iter().enumerate() {
+        let Ok(subject) = Subject::new(format!("{}.{event}", manifest.name)) else {
+            continue;
+        };
+        let field = || format!("emits[{index}]");
+        let usage = filters.mark_matches(&subject);
+        if let Some(consumer_len) = usage.max_consumer_len {
+            // The replay subject is `mesh.replay.<consumer>.<module>.<event>`.
+            let length = "mesh.replay.".len() + consumer_len + ".".len() + subject.as_str().len();
+            if length > MAX_SUBJECT_BYTES {
+                diagnostics.push(error(manifest, &field(), DiagnosticKind::SubjectTooLong(length)));
             }
+        }
+        if !usage.matched {
+            let kind = DiagnosticKind::UnconsumedEvent(event.clone());
+            diagnostics.push(warning(manifest, &field(), kind));
         }
     }
 }

@@ -39,7 +39,7 @@ pub struct Run {
 
 impl Run {
     /// The environment variables that the host sets, and that `env` therefore cannot.
-    pub const RESERVED_ENV: [&str; 5] =
+    const RESERVED_ENV: [&str; 5] =
         ["MESH_CREDENTIAL", "MESH_MANIFEST", "MESH_PROVISIONS", "MESH_READY_FILE", "MESH_STATE"];
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::bus::read_choice;
-use super::diagnostic::similar_name;
+use super::diagnostic::Suggestions;
 use super::field::{Field, expect_unique, strings_at_key};
 use super::resolve::error;
 use super::{Diagnostic, DiagnosticKind, MeshFile, ModuleManifest};
@@ -154,13 +154,13 @@ impl ModuleManifest {
 pub(super) fn check_sdk(
     file: &MeshFile,
     manifest: &ModuleManifest,
-    suggest: bool,
+    suggestions: Suggestions,
 ) -> Vec<Diagnostic> {
     let Some(sdk) = &manifest.sdk else { return Vec::new() };
     let Some(passed) = file.passed_capabilities(sdk) else {
         let known = file.sdks.iter().map(|entry| entry.name.as_str());
         let known = known.chain(BUILT_IN_SDKS.map(|(name, _)| name));
-        let suggestion = suggest.then(|| similar_name(sdk.as_str(), known)).flatten();
+        let suggestion = suggestions.similar_name(sdk.as_str(), known);
         let suggestion = suggestion.and_then(|name| name.parse().ok());
         let kind = DiagnosticKind::UnknownSdk { sdk: sdk.clone(), suggestion };
         return vec![error(manifest, "sdk", kind)];

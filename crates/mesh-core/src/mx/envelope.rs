@@ -543,37 +543,6 @@ impl fmt::Display for Profile {
     }
 }
 
-/// The key for duplicate detection: the sender's realm and message ID (protocol §8).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct ReplayKey<'e> {
-    /// The claimed source realm.
-    pub realm: &'e str,
-    /// `msgId`, or else `correlationId`.
-    pub id: &'e str,
-}
-
-impl Envelope<'_> {
-    /// Returns the replay key. Decoded envelopes always have one.
-    #[must_use]
-    pub fn replay_key(&self) -> Option<ReplayKey<'_>> {
-        Some(ReplayKey {
-            realm: self.from.realm.as_str(),
-            id: self.msg_id.as_deref().or(self.correlation_id.as_deref())?,
-        })
-    }
-}
-
-impl CrossRealmEnvelopeLegacy<'_> {
-    /// Returns the replay key.
-    #[must_use]
-    pub fn replay_key(&self) -> ReplayKey<'_> {
-        ReplayKey {
-            realm: self.from_realm.as_str(),
-            id: self.msg_id.as_deref().unwrap_or(&self.correlation_id),
-        }
-    }
-}
-
 /// An MXENV/1 envelope that a router forwards. It is fully validated, and every byte except `ttl`
 /// is preserved (protocol §8).
 ///

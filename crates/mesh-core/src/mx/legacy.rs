@@ -71,7 +71,7 @@ impl<'a> CrossRealmEnvelopeLegacy<'a> {
 
     /// Returns `true` for an `emits` path without reply fields.
     #[must_use]
-    pub fn is_event(&self) -> bool {
+    pub(crate) fn is_event(&self) -> bool {
         self.to_path.plane() == Plane::Emits
             && self.reply_to_realm.is_none()
             && self.reply_to_path.is_none()
@@ -275,7 +275,7 @@ impl<'a> CrossRealmEnvelopeLegacy<'a> {
     /// Returns [`EncodeError`] if the message type is unsupported or would be decoded as another
     /// type (such as an `Evt` on an `accepts` path), if `correlationId` is missing, or if `ttl`,
     /// `auth`, `traceId` or `error` is set.
-    pub fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
+    pub(super) fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
         let source = envelope.clone();
         reject_if_set("ttl", source.ttl.is_some())?;
         reject_if_set("auth", source.auth.is_some())?;
@@ -320,7 +320,7 @@ impl<'a> ReplyEnvelopeLegacy<'a> {
     /// # Errors
     /// Returns [`EncodeError`] for another type, if `correlationId` is missing, or if `replyTo`,
     /// `ttl`, `ttlMs`, `auth`, `traceId` or `principal` is set.
-    pub fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
+    pub(super) fn from_envelope(envelope: &Envelope<'a>) -> Result<Self, EncodeError> {
         if !envelope.kind.is_reply() {
             return Err(EncodeError::UnsupportedType { profile: LEGACY });
         }

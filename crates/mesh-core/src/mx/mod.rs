@@ -17,7 +17,7 @@
 //! let decoded = decode(bytes, DEFAULT_MAX_BYTES)?;
 //! let profile = decoded.profile();
 //! let request = decoded.into_envelope(&local).expect("a request");
-//! assert_eq!(request.replay_key().expect("an id").id, "c-1");
+//! assert_eq!(request.correlation_id.as_deref(), Some("c-1"));
 //!
 //! let route = ReplyRoute::for_request(&request, profile).expect("requests have a reply route");
 //! let metadata = ReplyMetadata::new("m-2", 1_700_000_000_000);
@@ -47,7 +47,7 @@ mod tests;
 pub use address::{MxPath, MxRealm, PathError, Plane};
 pub use envelope::{
     Address, DEFAULT_MAX_BYTES, EdgeCode, Envelope, ErrorBody, ForwardedEnvelope, MsgType, Party,
-    Profile, ReplayKey,
+    Profile,
 };
 pub use internal::{InternalRequest, LocalMeta, decode_reply, without_mx};
 pub use legacy::{CrossRealmEnvelopeLegacy, ReplyEnvelopeLegacy};

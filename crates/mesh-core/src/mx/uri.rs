@@ -111,16 +111,7 @@ fn parse_path(uri: &str, start: usize) -> Result<MxPath<'static>, UriError> {
     if let Some(offset) = uri[start..].find(['?', '#']) {
         reject_query(uri, start + offset)?;
     }
-    let (mounts, labels_start, separator) = match uri[start..].split('/').position(|s| s == "-") {
-        Some(count) => {
-            let length: usize = uri[start..].split('/').take(count).map(|s| s.len() + 1).sum();
-            (&uri[start..start + length], start + length + "-/".len(), '/')
-        }
-        None => {
-            let length = uri[start..].rfind('/').map_or(0, |slash| slash + 1);
-            (&uri[start..start + length], start + length, '.')
-        }
-    };
+    let (mounts, labels_start, separator) = split_mounts(uri, start);
     let labels = uri.get(labels_start..).ok_or(UriError::new(UriErrorKind::Empty, uri.len()))?;
 
     let mut path = String::with_capacity(uri.len());
@@ -156,6 +147,24 @@ fn parse_path(uri: &str, start: usize) -> Result<MxPath<'static>, UriError> {
             in_uri + percent::raw_offset(&uri[in_uri..], offset - in_path)
         })
     })
+}
+
+/// Finds the end of the mounts in the path at `start`. Returns the mounts with their final `/`, the
+/// offset of the labels, and the separator between labels.
+fn split_mounts(uri: &str, start: usize) -> (&str, usize, char) {
+    let path = &uri[start..];
+    match path.split('/').position(|segment| segment == "-") {
+        // The segmented form: `mount/-/label/label`.
+        Some(count) => {
+            let length: usize = path.split('/').take(count).map(|mount| mount.len() + 1).sum();
+            (&path[..length], start + length + "-/".len(), '/')
+        }
+        // The compact form: `mount/label.label`.
+        None => {
+            let length = path.rfind('/').map_or(0, |slash| slash + 1);
+            (&path[..length], start + length, '.')
+        }
+    }
 }
 
 /// Fails if a query or a fragment begins at `offset`.

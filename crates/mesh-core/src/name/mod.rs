@@ -245,7 +245,7 @@ impl TokenId {
 
 impl SeatName {
     /// The names of all seats.
-    pub const KNOWN: &[&str] = &["mesh-broker"];
+    pub(crate) const KNOWN: &[&str] = &["mesh-broker"];
 
     /// Returns `mesh-broker`, the seat of the module that runs the bus.
     #[must_use]

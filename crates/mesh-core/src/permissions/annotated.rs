@@ -235,51 +235,64 @@ impl AnnotatedPermissions {
             let event = MeshSubject::Event { module: module.clone(), event: event.clone() };
             annotated.allow_publish(event.to_subject()?.into(), Origin::Emits(index));
         }
-        let ordinary = |tool: &ToolName| !is_reserved_tool(tool.as_str());
-        let calls = grants.calls.iter().enumerate();
-        for (index, (other, tool)) in calls.filter(|(_, (_, tool))| ordinary(tool)) {
-            annotated.allow_publish(tool_filter(other, tool)?, Origin::Calls(index));
+        for (index, (other, tool)) in grants.calls.iter().enumerate() {
+            if !is_reserved_tool(tool.as_str()) {
+                annotated.allow_publish(tool_filter(other, tool)?, Origin::Calls(index));
+            }
         }
         if grants.consumes {
-            let name =
+            let consumer =
                 grants.consumer.clone().unwrap_or_else(|| ConsumerName::for_module(node, module));
-            let PullSubjects { next, info, imported_info } = PullSubjects::new(&name);
-            let info = if grants.in_stream_account { info } else { imported_info };
-            annotated.allow_publish(next.into(), Origin::Consumes);
-            annotated.allow_publish(info.into(), Origin::Consumes);
-            annotated.allow_publish(FailureRecord::subject(&name).into(), Origin::Consumes);
-            annotated.allow_consume(
-                ConsumerRef::new(StreamName::Events, name),
-                true,
-                Origin::Consumes,
-            );
+            annotated.allow_events(consumer, grants);
         }
+        annotated.allow_serving(module, grants, reply_mode)?;
+        Ok(annotated)
+    }
+
+    /// Allows a module to pull and acknowledge its events, and to record their failures.
+    fn allow_events(&mut self, consumer: ConsumerName, grants: &ModuleGrants) {
+        let PullSubjects { next, info, imported_info } = PullSubjects::new(&consumer);
+        let info = if grants.in_stream_account { info } else { imported_info };
+        self.allow_publish(next.into(), Origin::Consumes);
+        self.allow_publish(info.into(), Origin::Consumes);
+        self.allow_publish(FailureRecord::subject(&consumer).into(), Origin::Consumes);
+        self.allow_consume(ConsumerRef::new(StreamName::Events, consumer), true, Origin::Consumes);
+    }
+
+    /// Allows a module to receive the calls to its tools, and to reply to them.
+    fn allow_serving(
+        &mut self,
+        module: &ModuleName,
+        grants: &ModuleGrants,
+        reply_mode: ReplyMode,
+    ) -> Result<(), SubjectError> {
         let mut served = Vec::new();
-        for (index, tool) in grants.tools.iter().enumerate().filter(|(_, tool)| ordinary(tool)) {
-            served.push((tool.clone(), Origin::Tools(index)));
-        }
-        let mut reply_origin = Origin::Serves;
-        if grants.provides {
-            if served.is_empty() {
-                reply_origin = Origin::Provides;
+        for (index, tool) in grants.tools.iter().enumerate() {
+            if !is_reserved_tool(tool.as_str()) {
+                served.push((tool.clone(), Origin::Tools(index)));
             }
+        }
+        let reply_origin = if served.is_empty() { Origin::Provides } else { Origin::Serves };
+        if grants.provides {
             let reserved = [GRANT_TOOL, WITHDRAW_TOOL].map(ToolName::from_checked);
             served.extend(reserved.map(|tool| (tool, Origin::Provides)));
         }
-        if !served.is_empty() {
-            match reply_mode {
-                ReplyMode::Scoped => {
-                    let reply_filter = ReplyAddress::filter(&Responder::Module(module.clone()));
-                    annotated.allow_publish(reply_filter, reply_origin);
-                }
-                ReplyMode::AllowResponses(responses) => annotated.allow_responses(responses),
+        if served.is_empty() {
+            return Ok(());
+        }
+
+        match reply_mode {
+            ReplyMode::Scoped => {
+                let reply_filter = ReplyAddress::filter(&Responder::Module(module.clone()));
+                self.allow_publish(reply_filter, reply_origin);
             }
+            ReplyMode::AllowResponses(responses) => self.allow_responses(responses),
         }
         for (tool, origin) in served {
             let filter = tool_filter(module, &tool)?;
-            annotated.allow_subscribe(Rule { filter, group: Some(QueueGroup::serve()) }, origin);
+            self.allow_subscribe(Rule { filter, group: Some(QueueGroup::serve()) }, origin);
         }
-        Ok(annotated)
+        Ok(())
     }
 
     /// Returns the permissions of a node's host.

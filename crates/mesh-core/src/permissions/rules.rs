@@ -49,7 +49,7 @@ impl Permissions {
     }
 
     /// Adds a rule. A denial applies to every queue group.
-    pub fn add_rule(&mut self, direction: Direction, effect: Effect, rule: Rule) {
+    fn add_rule(&mut self, direction: Direction, effect: Effect, rule: Rule) {
         let rules = match direction {
             Direction::Publish => &mut self.publish,
             Direction::Subscribe => &mut self.subscribe,

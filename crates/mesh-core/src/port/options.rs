@@ -200,7 +200,7 @@ impl QueueGroup {
     /// Returns the queue group for the subscribers of a durable consumer. The group has the same
     /// name as the consumer.
     #[must_use]
-    pub fn for_consumer(consumer: &ConsumerName) -> Self {
+    pub(crate) fn for_consumer(consumer: &ConsumerName) -> Self {
         Self(Arc::from(consumer.as_str()))
     }
 

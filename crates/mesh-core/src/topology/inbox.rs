@@ -113,7 +113,7 @@ impl Inbox {
 
     /// Returns `true` for a subject reserved for gateways between NATS clusters.
     #[must_use]
-    pub fn is_cluster_gateway_subject(subject: &Subject) -> bool {
+    pub(crate) fn is_cluster_gateway_subject(subject: &Subject) -> bool {
         ["_GR_.", "$GR."].iter().any(|prefix| subject.as_str().starts_with(prefix))
     }
 

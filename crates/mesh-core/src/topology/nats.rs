@@ -384,12 +384,6 @@ impl SeatAddress {
         Self { seat }
     }
 
-    /// Returns the seat name.
-    #[must_use]
-    pub const fn seat(&self) -> &SeatName {
-        &self.seat
-    }
-
     /// Returns the stream name.
     #[must_use]
     pub fn stream(&self) -> String {

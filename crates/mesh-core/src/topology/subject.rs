@@ -105,23 +105,6 @@ impl MeshSubjectError {
 }
 
 impl MeshSubject {
-    /// The subject shapes for display. `<event>` is one or more tokens and other placeholders are
-    /// one.
-    pub const SHAPES: [&'static str; 12] = [
-        "mesh.control.<node>.report",
-        "mesh.control.enrol",
-        "mesh.control.built",
-        "mesh.control.<node>.alive",
-        "mesh.node.<node>.declare",
-        "mesh.build.request",
-        "mesh.events.<module>.<event>",
-        "mesh.events.dead",
-        "mesh.failed.<consumer>",
-        "mesh.replay.<consumer>.<module>.<event>",
-        "mesh.tools.<module>.<tool>",
-        "mesh.ask.<node>.<command>",
-    ];
-
     /// Parses `subject`.
     ///
     /// # Errors

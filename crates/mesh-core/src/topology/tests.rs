@@ -41,28 +41,6 @@ fn subjects_round_trip_and_name_their_stream() {
 }
 
 #[test]
-fn every_subject_has_documented_shape() {
-    let as_filter = |shape: &str| {
-        let tokens = shape.split('.').map(|token| match token {
-            "<event>" => ">",
-            token if token.starts_with('<') => "*",
-            token => token,
-        });
-        Filter::new(tokens.collect::<Vec<_>>().join(".")).unwrap()
-    };
-    let shapes = MeshSubject::SHAPES.map(as_filter);
-    let mut matched = Vec::new();
-    for (text, _) in SUBJECTS {
-        let subject = subject(text);
-        // Each subject is matched to its first shape.
-        let first = shapes.iter().position(|shape| shape.matches(&subject)).unwrap();
-        matched.push(first);
-    }
-    matched.sort_unstable();
-    assert_eq!(matched, (0..shapes.len()).collect::<Vec<_>>());
-}
-
-#[test]
 fn name_error_offsets_are_relative_to_subject() {
     for (text, offset) in [
         ("mesh.events.Mail.sent", 12),

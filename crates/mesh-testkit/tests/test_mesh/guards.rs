@@ -175,14 +175,14 @@ proptest! {
                 wall: Timestamp::from_millis(now as i64),
                 monotonic: Duration::from_millis(now),
             };
-            let (outcome, reservations) = chain.admit(&inbound, at);
+            let (outcome, reservations) = chain.admit(&inbound, at, None);
             let found = match &outcome {
                 Outcome::Pass => Ok(()),
                 Outcome::Drop { guard, .. } | Outcome::Nack { guard, .. } => Err(*guard),
             };
             prop_assert_eq!(found, model.check(input, now), "{:?} at {}", input, now);
             if input.released {
-                chain.release(&inbound, reservations);
+                chain.release(&inbound, reservations, None);
             }
         }
     }
