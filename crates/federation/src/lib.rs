@@ -57,6 +57,6 @@ pub use requests::{
     TableClosedError,
 };
 pub use sign::{Sign, SignError};
-pub use state::{
-    MemoryKv, MemoryKvLimits, MemoryUsage, OnStoreError, SharedReplayGuard, SharedReplayOptions,
-};
+#[cfg(test)]
+use state::{MemoryKv, MemoryKvLimits};
+pub use state::{OnStoreError, SharedReplayGuard, SharedReplayOptions};

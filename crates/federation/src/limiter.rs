@@ -69,6 +69,7 @@ impl RealmLimiter {
     pub(crate) fn try_acquire(&self, realm: &RealmName) -> Result<Permit, LimitReached> {
         let listed = self.listed.contains(realm.as_str());
         let mut result = Ok(());
+        // The channel serves as the lock. Nobody waits for an increase, so nobody is notified.
         self.usage.send_if_modified(|usage| {
             if usage.realms.get(realm).copied().unwrap_or(0) >= self.per_realm {
                 result = Err(LimitReached::Realm(self.per_realm));
@@ -84,10 +85,14 @@ impl RealmLimiter {
         result.map(|()| Permit { usage: Arc::clone(&self.usage), realm: realm.clone(), listed })
     }
 
-    /// Returns the number of permits in use and the number of realms that hold them.
-    pub(crate) fn usage(&self) -> (usize, usize) {
-        let usage = self.usage.borrow();
-        (usage.total, usage.realms.len())
+    /// Returns the number of permits in use.
+    pub(crate) fn permits(&self) -> usize {
+        self.usage.borrow().total
+    }
+
+    /// Returns the number of realms that hold a permit.
+    pub(crate) fn realms(&self) -> usize {
+        self.usage.borrow().realms.len()
     }
 
     /// Waits until no permit is in use.

@@ -50,10 +50,16 @@ pub struct PendingRequests(Arc<Inner>);
 struct Inner {
     limiter: RealmLimiter,
     state: Mutex<State>,
-    /// The sink path of each active [`Watch`](crate::Watch), with the watched realm and a channel
-    /// for reporting lost events. They are kept here because this table is the only state that a
-    /// client shares with its gateway.
-    sinks: Mutex<BTreeMap<String, (RealmName, watch::Sender<Gaps>)>>,
+    /// The sink of each active [`Watch`](crate::Watch), by path. They are kept here because this
+    /// table is the only state that a client shares with its gateway.
+    sinks: Mutex<BTreeMap<String, Sink>>,
+}
+
+struct Sink {
+    /// The watched realm.
+    realm: RealmName,
+    /// Reports lost events to the watch.
+    gaps: watch::Sender<Gaps>,
 }
 
 #[derive(Default)]
@@ -244,7 +250,7 @@ impl PendingRequests {
         path: &str,
         gaps: watch::Sender<Gaps>,
     ) -> SinkGuard {
-        self.0.sinks.lock().insert(path.to_owned(), (realm, gaps));
+        self.0.sinks.lock().insert(path.to_owned(), Sink { realm, gaps });
         SinkGuard { table: self.clone(), path: path.to_owned() }
     }
 
@@ -254,23 +260,25 @@ impl PendingRequests {
             return false;
         }
         let path = event.to.path.as_str();
-        let sink = path.strip_suffix(".lease-notice").map(|prefix| format!("{prefix}.event"));
-        let sinks = self.0.sinks.lock();
-        sinks
-            .get(sink.as_deref().unwrap_or(path))
-            .is_some_and(|(realm, _)| event.from.realm == *realm)
+        // A notice is addressed to a sibling of the sink's path.
+        let noticed = path.strip_suffix(".lease-notice").map(|prefix| format!("{prefix}.event"));
+        let sink_path = noticed.as_deref().unwrap_or(path);
+        self.0.sinks.lock().get(sink_path).is_some_and(|sink| event.from.realm == sink.realm)
     }
 
     /// Reports lost events to the watch on `realm` at `path`. Returns `false` if there is none.
     pub(crate) fn report_loss(&self, realm: &str, path: &str, at_least: u64) -> bool {
         let sinks = self.0.sinks.lock();
-        let sink = sinks.get(path).filter(|(watched, _)| watched.as_str() == realm);
-        sink.map(|(_, gaps)| Gaps::record(gaps, at_least)).is_some()
+        let Some(sink) = sinks.get(path).filter(|sink| sink.realm.as_str() == realm) else {
+            return false;
+        };
+        Gaps::record(&sink.gaps, at_least);
+        true
     }
 
     /// Reports to every watch that a mailbox may have lost messages.
     pub(crate) fn report_mailbox_gap(&self) {
-        self.0.sinks.lock().values().for_each(|(_, gaps)| Gaps::record(gaps, 0));
+        self.0.sinks.lock().values().for_each(|sink| Gaps::record(&sink.gaps, 0));
     }
 }
 
@@ -281,8 +289,13 @@ impl fmt::Debug for PendingRequests {
 }
 
 impl Request {
+    /// Returns whether a reply that names `realm` as its sender may complete this request.
     fn accepts(&self, realm: Option<&str>) -> bool {
-        realm.map_or(self.profile == Profile::Matrix3, |realm| realm == self.realm.as_str())
+        match realm {
+            Some(realm) => realm == self.realm.as_str(),
+            // Only a legacy reply may omit its realm.
+            None => self.profile == Profile::Matrix3,
+        }
     }
 }
 

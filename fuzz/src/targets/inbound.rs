@@ -39,7 +39,7 @@ pub(super) fn inbound(input: &[u8]) {
     }
     harness.advance(Duration::from_secs(10));
     assert!(harness.requests.iter().all(|request| request.completed), "a request without a result");
-    assert_eq!((harness.edge.pending(), harness.edge.in_flight()), (0, (0, 0)));
+    assert_eq!((harness.edge.pending(), harness.edge.in_flight()), (0, 0));
 }
 
 struct Harness {

@@ -1,10 +1,13 @@
 #![doc = include_str!("README.md")]
 
+mod action;
+mod admission;
 mod config;
 mod decisions;
 mod engine;
 mod facade_policy;
 mod gateway;
+mod guard_set;
 mod guards;
 mod incoming;
 mod losses;
@@ -12,12 +15,13 @@ mod ordering;
 mod pending;
 mod status;
 
+pub use action::{
+    Action, DroppedMessage, LocalEvent, LocalRequest, OutgoingReply, PendingCheck, PendingRelease,
+    ReplyOutcome, RequestFailure,
+};
 pub use config::{EdgeConfig, EdgeLimits, GatewayOptions, QueueGroupMode, ReplySubscriptionMode};
 pub use decisions::{DecisionRecord, DecisionStream, Lagged, MessageSummary};
-pub use engine::{
-    Action, DroppedMessage, Edge, LocalEvent, LocalRequest, OutgoingReply, PendingCheck,
-    PendingRelease, ReplyOutcome, RequestFailure,
-};
+pub use engine::Edge;
 pub use gateway::{EdgeGateway, EdgeReport, GatewayError};
 pub use guards::{AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
 pub use incoming::IncomingMessage;

@@ -88,7 +88,7 @@ pub struct FederationOptions {
     ///
     /// Each `subscribe`, `refresh` and stored lease is evaluated as an unauthenticated command from
     /// that realm to the source path. Without a policy, every realm may lease every source that
-    /// passes [`check_source`](super::check_source).
+    /// is not internal, that is, has no segment that starts with `_`.
     pub policy: Option<Arc<dyn Policy>>,
     /// The realms that are exempt from the total limits on leases, sources and queued events.
     /// [`RealmClient::start`](crate::RealmClient::start) replaces them with those of its gateway.
@@ -152,58 +152,9 @@ impl FederationFacade {
         backbone: Connection,
         options: FederationOptions,
     ) -> Result<Self, FederationError> {
-        let FederationOptions { limits, outbox, buffer, store, failover, signer, policy, .. } =
-            options;
-        let FederationOptions { listed, random, .. } = options;
-        let counts = Arc::<Counts>::default();
-        let name = match &failover.gateway {
-            Some(name) => name.clone(),
-            None if store.is_some() => random.id(),
-            None => "local".to_owned(),
-        };
-        let store = store.map(|store| LeaseStore {
-            store,
-            clock: Arc::clone(host.local().clock()),
-            counts: Arc::clone(&counts),
-            options: failover,
-            owner: format!("{name}.{}", random.id()),
-            locked_until: Mutex::default(),
-        });
-        let mut table = LeaseTable::new(limits);
-        table.listed = listed.clone();
         let (denied, denied_leases) = mpsc::channel(1_024);
-        let outbox = Outbox::new(SinkSender {
-            realm: host.realm().clone(),
-            backbone,
-            random,
-            signer,
-            limits: outbox,
-            // Allow one `missed` notice per lease, plus as many `ended` notices as the limit on
-            // queued events.
-            max_notices: limits.per_realm.saturating_add(outbox.per_realm),
-            counts: Arc::clone(&counts),
-            queued_bytes: Arc::default(),
-            missed: Mutex::default(),
-            listed,
-            unlisted_publishes: Semaphore::new(UNLISTED_PUBLISHES),
-            denied,
-            next_warning: Mutex::default(),
-        });
-        let state = State { table, sources: BTreeMap::new(), loaded: store.is_none() };
-        let service = Arc::new(LeaseService {
-            host: host.clone(),
-            name,
-            limits,
-            buffer,
-            policy,
-            store,
-            outbox,
-            counts,
-            state: Mutex::new(state),
-            lease_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
-            deadlines_changed: Notify::new(),
-            standby: watch::Sender::new(false),
-        });
+        let service = Arc::new(new_service(host, backbone, options, denied));
+
         // From here on, an early return drops the facade, which stops its tasks.
         let mut facade =
             Self { service: Arc::clone(&service), registrations: Vec::new(), tasks: Vec::new() };
@@ -239,7 +190,7 @@ impl FederationFacade {
     }
 
     /// Returns a function that reads the current status without borrowing the facade.
-    pub fn status_reader(&self) -> impl Fn() -> FederationStatus + Send + Sync + 'static {
+    pub(crate) fn status_reader(&self) -> impl Fn() -> FederationStatus + Send + Sync + 'static {
         let service = Arc::clone(&self.service);
         move || {
             let (backlog, queued_realms) = service.outbox.backlog();
@@ -323,5 +274,75 @@ impl fmt::Debug for FederationFacade {
             .field("realm", self.service.host.realm())
             .field("status", &self.status())
             .finish_non_exhaustive()
+    }
+}
+
+/// Creates a service without leases. It reports to `denied` the leases whose events the backbone denies.
+fn new_service(
+    host: &ComponentHost,
+    backbone: Connection,
+    options: FederationOptions,
+    denied: mpsc::Sender<LeaseId>,
+) -> LeaseService {
+    let FederationOptions {
+        limits,
+        outbox,
+        buffer,
+        store,
+        failover,
+        signer,
+        policy,
+        listed,
+        random,
+    } = options;
+    let counts = Arc::<Counts>::default();
+    let name = match &failover.gateway {
+        Some(name) => name.clone(),
+        None if store.is_some() => random.id(),
+        None => "local".to_owned(),
+    };
+    let store = store.map(|store| LeaseStore {
+        store,
+        clock: Arc::clone(host.local().clock()),
+        counts: Arc::clone(&counts),
+        options: failover,
+        owner: format!("{name}.{}", random.id()),
+        locked_until: Mutex::default(),
+    });
+
+    let mut table = LeaseTable::new(limits);
+    table.listed = listed.clone();
+
+    let outbox = Outbox::new(SinkSender {
+        realm: host.realm().clone(),
+        backbone,
+        random,
+        signer,
+        limits: outbox,
+        // Allow one `missed` notice per lease, plus as many `ended` notices as the limit on
+        // queued events.
+        max_notices: limits.per_realm.saturating_add(outbox.per_realm),
+        counts: Arc::clone(&counts),
+        queued_bytes: Arc::default(),
+        missed: Mutex::default(),
+        listed,
+        unlisted_publishes: Semaphore::new(UNLISTED_PUBLISHES),
+        denied,
+        next_warning: Mutex::default(),
+    });
+    let state = State { table, sources: BTreeMap::new(), loaded: store.is_none() };
+    LeaseService {
+        host: host.clone(),
+        name,
+        limits,
+        buffer,
+        policy,
+        store,
+        outbox,
+        counts,
+        state: Mutex::new(state),
+        lease_locks: std::array::from_fn(|_| tokio::sync::Mutex::default()),
+        deadlines_changed: Notify::new(),
+        standby: watch::Sender::new(false),
     }
 }

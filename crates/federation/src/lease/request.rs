@@ -27,8 +27,7 @@ pub mod codes {
 
 /// The reason for an `MX.SUB.BAD_SOURCE` error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum SourceError {
+pub(crate) enum SourceError {
     /// The request names no source.
     #[error("either `sourceTopic` or `sourcePath` is required")]
     Missing,
@@ -54,7 +53,7 @@ pub enum SourceError {
 /// # Errors
 /// Returns an error if the path is not an event, or if its mount, component or message name starts
 /// with `_`.
-pub fn check_source(realm: &RealmName, path: &MxPath<'_>) -> Result<(), SourceError> {
+pub(crate) fn check_source(realm: &RealmName, path: &MxPath<'_>) -> Result<(), SourceError> {
     if path.plane() != Plane::Emits {
         return Err(SourceError::NotEvent);
     }

@@ -1,4 +1,11 @@
 //! The running state of a facade: command handlers, source subscriptions, expiry and failover.
+//!
+//! Every command takes the same steps: it locks the lease, plans the change against the table,
+//! writes it to the store, and then applies it to the table. The store is therefore never behind the
+//! table, and a confirmed change survives a failover.
+//!
+//! Only the *active* gateway of a realm may do this: the one that holds the forwarder lock and has
+//! loaded all stored leases. Without a store, a gateway is always active.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -171,7 +178,8 @@ impl LeaseService {
         path: MxPath<'static>,
         handler: impl Handler + Clone,
     ) -> Result<ActiveRegistration, HostError> {
-        let (host, mut standby) = (self.host.clone(), self.standby.subscribe());
+        let host = self.host.clone();
+        let mut standby = self.standby.subscribe();
         let registration = Arc::new(Mutex::new(None));
         if !*standby.borrow_and_update() {
             let accepted = host.accept(path.clone(), handler.clone()).await?;
@@ -412,11 +420,8 @@ impl LeaseService {
             let events =
                 RetryingSubscription::open(self.host.local().clone(), topic.into(), options)
                     .await?;
-            Ok::<_, TransportError>(Task::spawn(Self::receive(
-                Arc::downgrade(self),
-                source.clone(),
-                events,
-            )))
+            let receive = Self::receive(Arc::downgrade(self), source.clone(), events);
+            Ok::<_, TransportError>(Task::spawn(receive))
         };
         task.get_or_try_init(subscribe).await?;
         Ok(guard)

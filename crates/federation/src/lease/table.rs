@@ -98,24 +98,22 @@ impl Default for LeaseLimits {
 
 /// A request for a lease.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::exhaustive_structs, reason = "every field is required")]
-pub struct LeaseRequest {
-    /// The event to forward: a local path that passes [`check_source`](super::check_source).
-    pub source: MxPath<'static>,
+pub(crate) struct LeaseRequest {
+    /// The event to forward: a local path that passes `check_source`.
+    pub(crate) source: MxPath<'static>,
     /// The requesting realm, as reported by the gateway. Never taken from the request body.
-    pub sink_realm: RealmName,
+    pub(crate) sink_realm: RealmName,
     /// The destination path in the sink realm.
-    pub sink_path: MxPath<'static>,
+    pub(crate) sink_path: MxPath<'static>,
     /// The profile of the request, which is also used for events and notices.
-    pub profile: Profile,
+    pub(crate) profile: Profile,
     /// The requested duration.
-    pub duration: Option<Duration>,
+    pub(crate) duration: Option<Duration>,
 }
 
 impl LeaseRequest {
     /// Returns the ID of the requested lease.
-    #[must_use]
-    pub fn id(&self) -> LeaseId {
+    pub(crate) fn id(&self) -> LeaseId {
         LeaseId::new(&self.source, self.sink_realm.as_str(), &self.sink_path)
     }
 }
@@ -160,8 +158,7 @@ impl Lease {
 
 /// The reason why a lease was not granted, refreshed or ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum LeaseRefusal {
+pub(crate) enum LeaseRefusal {
     /// The realm has reached [`LeaseLimits::per_realm`].
     #[error("per-realm lease limit reached")]
     RealmFull,
@@ -184,38 +181,12 @@ pub enum LeaseRefusal {
 ///
 /// - Each combination of source, sink realm and sink path has one lease, which can be extended but
 ///   never shortened.
-/// - An expired lease forwards no events and cannot be refreshed. [`expire`](Self::expire) removes
-///   and returns it.
+/// - An expired lease forwards no events and cannot be refreshed, but stays until it is removed.
 ///
-/// ```
-/// use std::time::Duration;
-/// use mesh_core::guard::Now;
-/// use mesh_core::mx::{MxPath, Profile};
-/// use mesh_core::name::RealmName;
-/// use mesh_core::time::Timestamp;
-/// use mesh_federation::lease::{LeaseLimits, LeaseRequest, LeaseTable};
-///
-/// let mut table = LeaseTable::new(LeaseLimits::default());
-/// let request = LeaseRequest {
-///     source: MxPath::new("stock.emits.changed")?,
-///     sink_realm: RealmName::new("shop.example")?,
-///     sink_path: MxPath::new("window.emits.stock")?,
-///     profile: Profile::MxEnv1,
-///     duration: None,
-/// };
-/// let at = |seconds: i64| Now {
-///     wall: Timestamp::from_millis(1_700_000_000_000 + seconds * 1_000),
-///     monotonic: Duration::from_secs(seconds as u64),
-/// };
-/// let lease = table.grant(&request, at(0))?;
-/// assert_eq!(lease.expires_at(at(0)), at(60).wall);
-/// assert_eq!(table.grant(&request, at(30))?.id(), lease.id());
-/// assert!(table.expire(at(89)).is_none());
-/// assert_eq!(table.expire(at(90)).map(|lease| lease.id()), Some(lease.id()));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+/// A change takes two steps, so that the caller can write it to the store in between: `plan_grant`
+/// or `plan_refresh` decides, and `insert` applies the decision.
 #[derive(Debug)]
-pub struct LeaseTable {
+pub(crate) struct LeaseTable {
     limits: LeaseLimits,
     leases: ExpiringMap<LeaseId, Arc<Lease>>,
     by_source: BTreeMap<String, BTreeSet<LeaseId>>,
@@ -225,8 +196,7 @@ pub struct LeaseTable {
 
 impl LeaseTable {
     /// Creates an empty table.
-    #[must_use]
-    pub fn new(limits: LeaseLimits) -> Self {
+    pub(crate) fn new(limits: LeaseLimits) -> Self {
         Self {
             limits,
             leases: ExpiringMap::default(),
@@ -237,66 +207,22 @@ impl LeaseTable {
     }
 
     /// Returns the number of leases, including expired ones that have not been removed yet.
-    #[must_use]
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.leases.len()
     }
 
-    /// Returns whether the table has no leases.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     /// Returns the lease with this ID.
-    #[must_use]
-    pub fn lease(&self, id: LeaseId) -> Option<Lease> {
+    pub(crate) fn lease(&self, id: LeaseId) -> Option<Lease> {
         self.leases.get(&id).map(|lease| Lease::clone(lease))
     }
 
-    /// Grants a new lease or extends an existing one.
-    ///
-    /// # Errors
-    /// Returns an error if a limit is reached.
-    pub fn grant(&mut self, request: &LeaseRequest, now: Now) -> Result<Lease, LeaseRefusal> {
-        self.plan_grant(request, now).inspect(|lease| self.insert(lease.clone()))
-    }
-
-    /// Extends a lease of `realm`.
-    ///
-    /// # Errors
-    /// Returns [`LeaseRefusal::NotFound`] if the realm has no such lease or it has expired.
-    pub fn refresh(
-        &mut self,
-        id: LeaseId,
-        realm: &RealmName,
-        duration: Option<Duration>,
-        now: Now,
-    ) -> Result<Lease, LeaseRefusal> {
-        self.plan_refresh(id, realm, duration, now).inspect(|lease| self.insert(lease.clone()))
-    }
-
-    /// Removes a lease of `realm`.
-    ///
-    /// # Errors
-    /// Returns [`LeaseRefusal::NotFound`] if the realm has no such lease.
-    pub fn end(&mut self, id: LeaseId, realm: &RealmName) -> Result<Lease, LeaseRefusal> {
-        self.owned_by(id, realm).inspect(|_| drop(self.remove(id)))
-    }
-
-    /// Removes and returns one expired lease.
-    pub fn expire(&mut self, now: Now) -> Option<Lease> {
-        self.remove(self.next_expired(now)?)
-    }
-
     /// Returns the earliest expiry time on the monotonic clock.
-    #[must_use]
-    pub fn next_expiry(&self) -> Option<Duration> {
+    pub(crate) fn next_expiry(&self) -> Option<Duration> {
         self.leases.next_deadline()
     }
 
     /// Returns the unexpired leases of `source`.
-    pub fn sinks(
+    pub(crate) fn sinks(
         &self,
         source: &MxPath<'_>,
         now: Now,
@@ -305,7 +231,7 @@ impl LeaseTable {
         ids.filter_map(move |id| Some((*id, self.leases.get_live(id, now.monotonic)?)))
     }
 
-    /// Returns the result of [`grant`](Self::grant) without changing the table.
+    /// Returns the new or extended lease for `request`, without changing the table.
     pub(super) fn plan_grant(
         &self,
         request: &LeaseRequest,
@@ -314,26 +240,39 @@ impl LeaseTable {
         let LeaseRequest { source, sink_realm, sink_path, profile, duration } = request.clone();
         let mut expiry_ms = self.deadline(duration, now);
         if let Some(existing) = self.leases.get(&request.id()) {
-            if existing.source != source
-                || existing.sink_realm != sink_realm
-                || existing.sink_path != sink_path
-            {
+            let is_same_lease = existing.source == source
+                && existing.sink_realm == sink_realm
+                && existing.sink_path == sink_path;
+            if !is_same_lease {
                 return Err(LeaseRefusal::Collision);
             }
             expiry_ms = expiry_ms.max(existing.expiry_ms);
-        } else if self.per_realm.get(sink_realm.as_str()) >= self.limits.per_realm {
-            return Err(LeaseRefusal::RealmFull);
-        } else if self.listed.contains(sink_realm.as_str()) {
-            // Other realms could use up the remaining limits.
-        } else if self.len() >= self.limits.total {
-            return Err(LeaseRefusal::Full);
-        } else if !self.has_source(source.as_str()) && self.by_source.len() >= self.limits.sources {
-            return Err(LeaseRefusal::SourcesFull);
+        } else {
+            self.check_capacity(request)?;
         }
         Ok(Lease { source, sink_realm, sink_path, profile, expiry_ms })
     }
 
-    /// Returns the result of [`refresh`](Self::refresh) without changing the table.
+    fn check_capacity(&self, request: &LeaseRequest) -> Result<(), LeaseRefusal> {
+        let realm = request.sink_realm.as_str();
+        if self.per_realm.get(realm) >= self.limits.per_realm {
+            return Err(LeaseRefusal::RealmFull);
+        }
+        // A listed realm is exempt from the remaining limits, which other realms could use up.
+        if self.listed.contains(realm) {
+            return Ok(());
+        }
+        if self.len() >= self.limits.total {
+            return Err(LeaseRefusal::Full);
+        }
+        let is_new_source = !self.has_source(request.source.as_str());
+        if is_new_source && self.by_source.len() >= self.limits.sources {
+            return Err(LeaseRefusal::SourcesFull);
+        }
+        Ok(())
+    }
+
+    /// Returns the extended lease, without changing the table. The lease must belong to `realm`.
     pub(super) fn plan_refresh(
         &self,
         id: LeaseId,
@@ -354,12 +293,11 @@ impl LeaseTable {
 
     /// Inserts or replaces a lease without checking the limits.
     pub(crate) fn insert(&mut self, lease: Lease) {
-        let (id, lease) = (lease.id(), Arc::new(lease));
-        if self
-            .leases
-            .insert(id, Arc::clone(&lease), Duration::from_millis(lease.expiry_ms))
-            .is_none()
-        {
+        let id = lease.id();
+        let lease = Arc::new(lease);
+        let deadline = Duration::from_millis(lease.expiry_ms);
+        let is_new = self.leases.insert(id, Arc::clone(&lease), deadline).is_none();
+        if is_new {
             self.by_source.entry(lease.source.as_str().to_owned()).or_default().insert(id);
             self.per_realm.increment(lease.sink_realm.as_str());
         }
@@ -398,5 +336,35 @@ impl LeaseTable {
     fn deadline(&self, requested: Option<Duration>, now: Now) -> u64 {
         let duration = requested.unwrap_or(self.limits.lifetime).min(self.limits.max_lifetime);
         millis(now.monotonic).saturating_add(millis(duration))
+    }
+}
+
+/// Both steps of each change at once, for tests without a store.
+#[cfg(test)]
+impl LeaseTable {
+    pub(crate) fn grant(
+        &mut self,
+        request: &LeaseRequest,
+        now: Now,
+    ) -> Result<Lease, LeaseRefusal> {
+        self.plan_grant(request, now).inspect(|lease| self.insert(lease.clone()))
+    }
+
+    pub(crate) fn refresh(
+        &mut self,
+        id: LeaseId,
+        realm: &RealmName,
+        duration: Option<Duration>,
+        now: Now,
+    ) -> Result<Lease, LeaseRefusal> {
+        self.plan_refresh(id, realm, duration, now).inspect(|lease| self.insert(lease.clone()))
+    }
+
+    pub(crate) fn end(&mut self, id: LeaseId, realm: &RealmName) -> Result<Lease, LeaseRefusal> {
+        self.owned_by(id, realm).inspect(|_| drop(self.remove(id)))
+    }
+
+    pub(crate) fn expire(&mut self, now: Now) -> Option<Lease> {
+        self.remove(self.next_expired(now)?)
     }
 }

@@ -155,12 +155,6 @@ impl LocalRequestReplyClient {
         Ok(Self(Arc::new(Inner { realm, local, options, requests, reader })))
     }
 
-    /// Returns the realm.
-    #[must_use]
-    pub fn realm(&self) -> &RealmName {
-        &self.0.realm
-    }
-
     /// Returns the request statistics.
     #[must_use]
     pub fn counts(&self) -> RequestCounts {
@@ -195,7 +189,8 @@ impl LocalRequestReplyClient {
         }
         let subject = Topic::internal(realm, path)?;
         let reply_id = options.random.reply_id();
-        let (id, reply_to) = (reply_id.to_string(), Topic::internal_reply(realm, reply_id));
+        let id = reply_id.to_string();
+        let reply_to = Topic::internal_reply(realm, reply_id);
         // Like legacy replies, internal replies do not name their realm.
         let reply =
             requests.register(realm, &id, Profile::Matrix3).map_err(|error| match error {
@@ -204,25 +199,32 @@ impl LocalRequestReplyClient {
             })?;
         let request = InternalRequest::new(id, reply_to.clone(), params.borrowed());
         let message = Message::new(subject.clone(), request.encode());
+
         let exchange = async {
             let transport = local.transport();
             let mut subscription = None;
             if let Some((_, active)) = reader {
-                active.clone().wait_for(|active| *active).await.map(drop).map_err(|_| closed())?;
+                // The reply would be lost while the shared subscription is being restored.
+                let mut active = active.clone();
+                active.wait_for(|active| *active).await.map(drop).map_err(|_| closed())?;
             } else {
                 let one = SubscribeOptions { buffer: NonZeroUsize::MIN, ..Default::default() };
                 subscription = Some(transport.subscribe(reply_to.into(), one).await?);
             }
+
             let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
             let publish = PublishOptions { require_receiver, confirm: true, timeout };
             transport.publish(message, publish).await.map_err(|error| match error.kind() {
                 ErrorKind::NoResponders => LocalError::NoResponders { subject },
                 _ => error.into(),
             })?;
+
+            // Without the shared subscription, nothing else reads the reply.
             if let Some(subscription) = subscription {
                 complete(requests, &first_message(subscription).await?, options.max_bytes);
             }
-            reply.await.map_err(|_| closed())?.map_err(|error| LocalError::Failed(Box::new(error)))
+            let reply = reply.await.map_err(|_| closed())?;
+            reply.map_err(|error| LocalError::Failed(Box::new(error)))
         };
         port::timeout(&**local.clock(), timeout, exchange)
             .await

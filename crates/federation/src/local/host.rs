@@ -245,12 +245,6 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Returns the command's path.
-    #[must_use]
-    pub fn path(&self) -> &MxPath<'static> {
-        &self.command.path
-    }
-
     /// Returns the command's totals.
     #[must_use]
     pub fn counts(&self) -> HostCounts {
@@ -295,7 +289,7 @@ impl Command {
         mut subscription: RetryingSubscription,
         mut stop: oneshot::Receiver<Duration>,
     ) {
-        let Inner { local, options, .. } = &*self.host.0;
+        let options = &self.host.0.options;
         let mut running = JoinSet::new();
         let deadline = loop {
             let item = tokio::select! {
@@ -325,9 +319,15 @@ impl Command {
         };
         self.active.store(false, Ordering::Relaxed);
         drop(subscription);
-        let timeout = deadline.saturating_sub(local.clock().monotonic());
+        self.drain(running, deadline).await;
+    }
+
+    /// Waits for the running calls until the monotonic time `deadline`, and cancels the others.
+    async fn drain(&self, mut running: JoinSet<()>, deadline: Duration) {
+        let clock = self.host.0.local.clock();
+        let timeout = deadline.saturating_sub(clock.monotonic());
         let drain = async { while running.join_next().await.is_some() {} };
-        port::timeout(&**local.clock(), timeout, drain).await;
+        port::timeout(&**clock, timeout, drain).await;
         running.abort_all();
         while let Some(result) = running.join_next().await {
             if result.is_err() {
@@ -337,8 +337,8 @@ impl Command {
     }
 
     async fn call(self: Arc<Self>, handler: Arc<dyn Handler>, message: Message) {
-        let Inner { realm, local, options, .. } = &*self.host.0;
-        let (counters, path) = (&self.counters, &self.path);
+        let Inner { realm, options, .. } = &*self.host.0;
+        let Self { counters, path, .. } = &*self;
         let request = match InternalRequest::decode(message.payload(), options.max_bytes) {
             Ok(request) => request,
             Err(error) => {
@@ -347,15 +347,26 @@ impl Command {
             }
         };
         let reply_to = request.reply_to.clone();
-        if !matches!(reply_to.as_str().parse(), Ok(Topic::InternalReply(owner, _)) if owner == *realm)
-        {
+        // Otherwise a caller could make this component publish to any subject that it may use.
+        let is_reply_topic = matches!(
+            reply_to.as_str().parse(),
+            Ok(Topic::InternalReply(owner, _)) if owner == *realm
+        );
+        if !is_reply_topic {
             increment(&counters.foreign_reply);
             return tracing::warn!(%path, %reply_to, "ignoring a request with an invalid reply topic");
         }
 
         let call = Call::from_request(path.clone(), request);
         let id = call.correlation_id.clone();
-        let failure = |message| Err(ErrorBody::from_edge_code(EdgeCode::HandlerError, message));
+        let reply = self.run_handler(&*handler, call).await;
+        self.send_reply(&reply_to, &id, reply).await;
+    }
+
+    /// Runs the handler, and turns a panic or a timeout into an error reply.
+    async fn run_handler(&self, handler: &dyn Handler, call: Call) -> Reply {
+        let Inner { local, options, .. } = &*self.host.0;
+        let Self { counters, path, .. } = self;
         let work = AssertUnwindSafe(async { handler.handle(call).await }).catch_unwind();
         let (counter, reply) = match port::timeout(&**local.clock(), options.timeout, work).await {
             Some(Ok(Ok(body))) => (&counters.succeeded, Ok(body)),
@@ -363,32 +374,40 @@ impl Command {
             Some(Err(_)) => {
                 // The panic message may be confidential, and the panic hook has already printed it.
                 tracing::error!(%path, "handler panicked");
-                (&counters.panicked, failure("the handler panicked"))
+                (&counters.panicked, Err(handler_error("the handler panicked")))
             }
             None => {
                 tracing::warn!(%path, "handler timed out");
-                (&counters.timed_out, failure("the handler timed out"))
+                (&counters.timed_out, Err(handler_error("the handler timed out")))
             }
         };
         increment(counter);
+        reply
+    }
 
+    async fn send_reply(&self, reply_to: &Subject, correlation_id: &str, reply: Reply) {
+        let Self { host, counters, path, .. } = self;
         let publish = |reply: Reply| {
             // A reply inside a realm has the same fields as a legacy reply.
-            let mut encoded = ReplyEnvelopeLegacy::new(&*id, reply.is_ok());
+            let mut encoded = ReplyEnvelopeLegacy::new(correlation_id, reply.is_ok());
             match reply {
                 Ok(body) => encoded.body = Some(body),
                 Err(error) => encoded.error = Some(error),
             }
             let message = Message::new(reply_to.clone(), encoded.encode());
-            local.transport().publish(message, PublishOptions::default())
+            host.local().transport().publish(message, PublishOptions::default())
         };
         let mut result = publish(reply).await;
         if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TooLarge) {
-            result = publish(failure("reply too large")).await;
+            result = publish(Err(handler_error("reply too large"))).await;
         }
         if let Err(error) = result {
             increment(&counters.reply_failed);
             tracing::warn!(%path, %error, "failed to send a reply");
         }
     }
+}
+
+fn handler_error(message: &'static str) -> ErrorBody<'static> {
+    ErrorBody::from_edge_code(EdgeCode::HandlerError, message)
 }

@@ -1,4 +1,13 @@
 //! The client that a service uses to communicate with other realms on behalf of its own.
+//!
+//! A call to another realm takes these steps:
+//!
+//! 1. [`RealmClient::call_with`] registers a random `correlationId` in [`PendingRequests`].
+//! 2. [`ResolvedClient::send`] signs the envelope and sends it to the other realm's mailbox.
+//! 3. That realm's gateway forwards it to the component, and sends the reply to this realm's mailbox.
+//! 4. This realm's gateway checks the reply and completes the entry, which wakes the caller.
+//!
+//! The client never resends a command. If the call is dropped or times out, its entry is removed.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
@@ -19,7 +28,7 @@ use crate::edge::{EdgeConfig, EdgeGateway, EdgeReport, GatewayOptions};
 use crate::lease::{FederationFacade, FederationOptions, FederationStatus};
 use crate::{
     ComponentHost, Handler, HostError, HostOptions, LocalOptions, LocalRequestReplyClient,
-    OsRandom, PendingRequests, Random, Registration, RequestLimits,
+    OsRandom, PendingRequests, Random, Registration, RequestLimits, TableClosedError,
 };
 
 /// The reply path in outgoing requests. It has no subscriber: replies are matched by realm and
@@ -194,7 +203,8 @@ impl RealmClient {
         facade: Option<FederationFacade>,
         gateway: Option<EdgeGateway>,
     ) -> Result<Self, TransportError> {
-        let (realm, local) = (host.realm().clone(), host.local().clone());
+        let realm = host.realm().clone();
+        let local = host.local().clone();
         options.max_watches = options.max_watches.min(MAX_WATCHES);
         Ok(Self(Arc::new(Inner {
             local: LocalRequestReplyClient::new(realm, local, options.local.clone()).await?,
@@ -312,16 +322,24 @@ impl RealmClient {
         if *uri.realm() == *self.realm() {
             return Ok(self.0.local.request_with_timeout(uri.path(), body, timeout).await?);
         }
+
         let correlation_id = self.0.options.random.id();
-        let (mut envelope, profile) = self.envelope(MsgType::Cmd, uri, body, options);
+        let profile = self.profile_for(uri, options);
+        let mut envelope = self.envelope(MsgType::Cmd, uri, body, profile, options);
+        // Register before sending, since the reply may arrive before the send is confirmed.
         let reply =
             self.0.pending_requests.register(&uri.realm().to_name(), &correlation_id, profile)?;
         envelope.correlation_id = Some(correlation_id.into());
         envelope.reply_to = Some(Party::new(self.realm(), MxPath::new(REPLY_PATH).ok()));
+
         let exchange = async {
             // A reply may arrive even if the send was not confirmed.
             let _: SendOutcome = self.0.outbound.send(envelope, profile, timeout).await?;
-            Ok(reply.await.map_err(|_| RemoteError::Closed)??)
+            match reply.await {
+                Ok(Ok(body)) => Ok(body),
+                Ok(Err(error)) => Err(RemoteError::from(error)),
+                Err(TableClosedError) => Err(RemoteError::Closed),
+            }
         };
         port::timeout(self.clock(), timeout, exchange).await.unwrap_or(Err(RemoteError::TimedOut))
     }
@@ -343,7 +361,8 @@ impl RealmClient {
             let local = self.0.host.local().transport();
             return Ok(local.publish(message, PublishOptions::confirmed()).await?);
         }
-        let (mut envelope, profile) = self.envelope(MsgType::Evt, uri, body, options);
+        let profile = self.profile_for(uri, options);
+        let mut envelope = self.envelope(MsgType::Evt, uri, body, profile, options);
         if profile == Profile::Matrix3 {
             // The `matrix3` profile requires a `correlationId`, even for events.
             envelope.correlation_id = envelope.msg_id.clone();
@@ -361,10 +380,12 @@ impl RealmClient {
     pub async fn close(&self, timeout: Duration) -> EdgeReport {
         let inner = &*self.0;
         inner.closing.send_replace(true);
+        // Each watch returns its permit when its lease has ended, which needs the gateway.
         let permits = u32::try_from(inner.options.max_watches).unwrap_or(u32::MAX);
         let stopped = async { drop(inner.watches.acquire_many(permits).await) };
         port::timeout(self.clock(), timeout, stopped).await;
         inner.watches.close();
+
         let facade = inner.facade.lock().take();
         if let Some(facade) = facade {
             facade.close(timeout).await;
@@ -381,14 +402,18 @@ impl RealmClient {
         &**self.0.outbound.backbone().clock()
     }
 
+    fn profile_for(&self, uri: &MxUri<'_>, options: &CallOptions) -> Profile {
+        options.profile.unwrap_or_else(|| self.profile(&uri.realm().to_name()))
+    }
+
     fn envelope<'e>(
         &'e self,
         kind: MsgType,
         uri: &'e MxUri<'_>,
         body: &'e RawJson<'_>,
+        profile: Profile,
         options: &'e CallOptions,
-    ) -> (Envelope<'e>, Profile) {
-        let profile = options.profile.unwrap_or_else(|| self.profile(&uri.realm().to_name()));
+    ) -> Envelope<'e> {
         let to = Address::new(uri.realm().borrowed(), uri.path().borrowed());
         let mut envelope = Envelope::new(kind, Party::new(self.realm(), None), to);
         let msg_id = options.msg_id.clone().unwrap_or_else(|| self.0.options.random.id());
@@ -399,7 +424,7 @@ impl RealmClient {
             envelope.trace_id = options.trace_id.as_deref().map(Into::into);
         }
         envelope.body = Some(body.borrowed());
-        (envelope, profile)
+        envelope
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mesh_core::message::Message;
 use mesh_core::mx::{Envelope, MailboxKind, MsgType, Profile, Shard, Topic};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions};
+use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions, TransportError};
 
 use super::error::RemoteError;
 use crate::counters::{define_counters, increment};
@@ -106,28 +106,54 @@ impl ResolvedClient {
         profile: Profile,
         timeout: Duration,
     ) -> Result<SendOutcome, RemoteError> {
-        if let (Profile::MxEnv1, Some(signer), None) = (profile, &self.signer, &envelope.auth) {
+        // The legacy profile has no field for a signature.
+        let needs_signature = profile == Profile::MxEnv1 && envelope.auth.is_none();
+        if needs_signature && let Some(signer) = &self.signer {
             envelope.auth = Some(signer.sign(&envelope, self.backbone.clock().now())?);
         }
-        let (realm, counters) = (envelope.to.realm.to_name(), &*self.counters);
+        let realm = envelope.to.realm.to_name();
         let bytes = Bytes::from(profile.encode(&envelope)?);
-        let count = |counter, outcome| {
-            increment(counter);
-            outcome
+
+        let outcome = match self.send_direct(&realm, &bytes).await {
+            Some(outcome) => outcome,
+            None => self
+                .send_on_backbone(&realm, &bytes, profile, envelope.kind, timeout)
+                .await
+                .inspect_err(|_| increment(&self.counters.failed))?,
         };
-        if let Some(direct) = &self.direct {
-            let Err(error) = direct.send(&realm, bytes.clone()).await else {
-                return Ok(count(&counters.direct, SendOutcome::Direct));
-            };
-            tracing::debug!(%realm, %error, "direct delivery did not succeed");
-            match error.kind() {
-                DirectErrorKind::InDoubt => {
-                    return Ok(count(&counters.in_doubt, SendOutcome::InDoubt));
-                }
-                DirectErrorKind::NoRoute => {}
-                _ => increment(&counters.fell_back),
-            }
+        increment(match outcome {
+            SendOutcome::Direct => &self.counters.direct,
+            SendOutcome::Backbone => &self.counters.backbone,
+            SendOutcome::InDoubt => &self.counters.in_doubt,
+        });
+        Ok(outcome)
+    }
+
+    /// Tries the direct route. Returns `None` only if it certainly did not deliver the message.
+    async fn send_direct(&self, realm: &RealmName, bytes: &Bytes) -> Option<SendOutcome> {
+        let direct = self.direct.as_ref()?;
+        let Err(error) = direct.send(realm, bytes.clone()).await else {
+            return Some(SendOutcome::Direct);
+        };
+        tracing::debug!(%realm, %error, "direct delivery did not succeed");
+        match error.kind() {
+            DirectErrorKind::InDoubt => return Some(SendOutcome::InDoubt),
+            DirectErrorKind::NoRoute => {}
+            _ => increment(&self.counters.fell_back),
         }
+        None
+    }
+
+    /// Publishes to the realm's mailbox or, if that is denied and the message is routable, to the
+    /// router.
+    async fn send_on_backbone(
+        &self,
+        realm: &RealmName,
+        bytes: &Bytes,
+        profile: Profile,
+        kind: MsgType,
+        timeout: Duration,
+    ) -> Result<SendOutcome, TransportError> {
         let mailbox = match profile {
             Profile::Matrix3 => MailboxKind::Legacy,
             Profile::MxEnv1 => MailboxKind::default(),
@@ -137,22 +163,20 @@ impl ResolvedClient {
         let options = PublishOptions { require_receiver, confirm: true, timeout };
         let publish =
             |subject| transport.publish(Message::new(subject, bytes.clone()), options.clone());
-        let mut result = publish(mailbox.subject(&realm)).await;
-        if let (Some(router), Profile::MxEnv1, MsgType::Evt) =
-            (&self.router, profile, envelope.kind)
-            && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied)
+
+        let mut result = publish(mailbox.subject(realm)).await;
+        let is_denied = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied);
+        let is_routable = profile == Profile::MxEnv1 && kind == MsgType::Evt;
+        if is_denied
+            && is_routable
+            && let Some(router) = &self.router
         {
             result = publish(Topic::route_inbox(router, Shard::default())).await;
         }
         match result {
-            Ok(()) => Ok(count(&counters.backbone, SendOutcome::Backbone)),
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
-                Ok(count(&counters.in_doubt, SendOutcome::InDoubt))
-            }
-            Err(error) => {
-                increment(&counters.failed);
-                Err(error.into())
-            }
+            Ok(()) => Ok(SendOutcome::Backbone),
+            Err(error) if error.kind() == ErrorKind::TimedOut => Ok(SendOutcome::InDoubt),
+            Err(error) => Err(error),
         }
     }
 }

@@ -1,4 +1,13 @@
 //! Subscriptions to another realm's events, and the task that maintains their leases.
+//!
+//! | State | The task | Next state |
+//! |---|---|---|
+//! | `Active` | refreshes the lease | `Resubscribing` if the lease is lost |
+//! | `Resubscribing` | requests a new lease, with backoff | `Active`, or `Ended` if it is refused or time runs out |
+//! | `Ended` | has finished | none |
+//!
+//! Stopping the watch or closing the local bus ends it from any state. Whenever events may have been
+//! lost, a gap is recorded, and [`Watch::next`] returns all gaps before it reports the end.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -11,7 +20,7 @@ use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, MxPath, MxUri, Plane
 use mesh_core::port::{ConnectionState, ConnectionStates, SubscribeOptions};
 use mesh_core::time::Backoff;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{TryAcquireError, watch};
+use tokio::sync::{OwnedSemaphorePermit, TryAcquireError, watch};
 
 use super::client::{CallOptions, RealmClient, require_plane};
 use super::error::RemoteError;
@@ -101,38 +110,13 @@ impl RealmClient {
     pub async fn watch(&self, uri: &str) -> Result<Watch, RemoteError> {
         let uri: MxUri<'static> = uri.parse()?;
         require_plane(&uri, Plane::Emits)?;
-        let permit =
-            Arc::clone(&self.0.watches).try_acquire_owned().map_err(|error| match error {
-                TryAcquireError::Closed => RegisterError::Closed,
-                TryAcquireError::NoPermits => {
-                    RegisterError::Full { limit: self.0.options.max_watches }
-                }
-            })?;
+        let permit = self.watch_permit()?;
         let (state_sender, state) = watch::channel(State::Active);
         let (gaps_sender, gaps) = watch::channel(Gaps::default());
         let (events, task) = if *uri.realm() == *self.realm() {
             (self.subscribe_local(uri.path()).await?, None)
         } else {
-            let id = self.0.options.random.id();
-            let sink = path(format!("watch.{id}.emits.event"))?;
-            // Subscribe before requesting the lease, so that no event is missed.
-            let events = self.subscribe_local(&sink).await?;
-            let notices = path(format!("watch.{id}.emits.lease-notice"))?;
-            let mut task = LeaseTask {
-                client: self.clone(),
-                uri: uri.clone(),
-                duration: self.0.options.lease_duration.clamp(MIN_LEASE, MAX_LEASE),
-                lease: None,
-                notices: self.subscribe_local(&notices).await?,
-                state: state_sender.clone(),
-                _sink_guard: self.pending_requests().register_sink(
-                    uri.realm().to_name(),
-                    sink.as_str(),
-                    gaps_sender.clone(),
-                ),
-                gaps: gaps_sender,
-                sink,
-            };
+            let (events, mut task) = self.open_sink(&uri, &state_sender, gaps_sender).await?;
             let mut backbone = self.outbound().backbone().transport().states();
             // Skip the current state: only changes indicate a gap.
             let _ = backbone.next().now_or_never();
@@ -161,6 +145,45 @@ impl RealmClient {
         Ok(Watch { uri, events, state, gaps, reported: Gaps::default(), stop, ended: None })
     }
 
+    fn watch_permit(&self) -> Result<OwnedSemaphorePermit, RegisterError> {
+        Arc::clone(&self.0.watches).try_acquire_owned().map_err(|error| match error {
+            TryAcquireError::Closed => RegisterError::Closed,
+            TryAcquireError::NoPermits => RegisterError::Full { limit: self.0.options.max_watches },
+        })
+    }
+
+    /// Subscribes to a new random sink. Returns its events, and the task that has yet to request the
+    /// lease. In this order, no event is missed.
+    async fn open_sink(
+        &self,
+        uri: &MxUri<'static>,
+        state: &watch::Sender<State>,
+        gaps: watch::Sender<Gaps>,
+    ) -> Result<(RetryingSubscription, LeaseTask), RemoteError> {
+        let id = self.0.options.random.id();
+        let sink = path(format!("watch.{id}.emits.event"))?;
+        let events = self.subscribe_local(&sink).await?;
+        let notice_path = path(format!("watch.{id}.emits.lease-notice"))?;
+        let notices = self.subscribe_local(&notice_path).await?;
+        let sink_guard = self.pending_requests().register_sink(
+            uri.realm().to_name(),
+            sink.as_str(),
+            gaps.clone(),
+        );
+        let task = LeaseTask {
+            client: self.clone(),
+            uri: uri.clone(),
+            sink,
+            duration: self.0.options.lease_duration.clamp(MIN_LEASE, MAX_LEASE),
+            lease: None,
+            notices,
+            state: state.clone(),
+            gaps,
+            _sink_guard: sink_guard,
+        };
+        Ok((events, task))
+    }
+
     async fn subscribe_local(
         &self,
         path: &MxPath<'_>,
@@ -173,12 +196,6 @@ impl RealmClient {
 }
 
 impl Watch {
-    /// Returns the watched URI.
-    #[must_use]
-    pub fn uri(&self) -> &MxUri<'static> {
-        &self.uri
-    }
-
     /// Returns whether the lease is believed to be in effect.
     #[must_use]
     pub fn is_active(&self) -> bool {
@@ -343,7 +360,8 @@ impl LeaseTask {
                 tracing::debug!(uri = %self.uri, %error, "failed to refresh the lease");
                 let expiry = lease.start.saturating_add(lease.duration);
                 retry_at = Some(self.now().saturating_add(lease.duration / 9));
-                if has_code(&error, codes::NOT_FOUND) || retry_at >= Some(expiry) {
+                let is_out_of_time = retry_at >= Some(expiry);
+                if has_code(&error, codes::NOT_FOUND) || is_out_of_time {
                     return Ok(self.now().min(expiry));
                 }
             }
@@ -356,7 +374,8 @@ impl LeaseTask {
         loop {
             // Jitter spreads out the watches that lost the same gateway.
             let [a, b, c, d, ..] = self.client.0.options.random.bits();
-            let delay = RESUBSCRIBE_BACKOFF.delay(attempt, u32::from_be_bytes([a, b, c, d]));
+            let jitter = u32::from_be_bytes([a, b, c, d]);
+            let delay = RESUBSCRIBE_BACKOFF.delay(attempt, jitter);
             let due = self.now().saturating_add(delay);
             // These notices refer to the lost lease.
             while self.next_notice(due).await?.is_some() {}
@@ -409,7 +428,8 @@ impl LeaseTask {
             params.sink_path = Some(self.sink.as_str());
         }
         let start = self.now();
-        let reply = self.call(if id.is_some() { "refresh" } else { "subscribe" }, &params).await?;
+        let command = if id.is_some() { "refresh" } else { "subscribe" };
+        let reply = self.call(command, &params).await?;
         let grant: Grant = reply.decode().map_err(|error| {
             ErrorBody::from_edge_code(
                 EdgeCode::HandlerError,

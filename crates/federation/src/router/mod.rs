@@ -12,8 +12,7 @@
 //! cannot be its own child or a descendant of one of its children. Each downward hop therefore
 //! matches a longer prefix of the destination, and a message that has gone down never goes up
 //! again. Only parent links can form a loop, which is possible even if each router's own routes are
-//! valid. [`check_tree`] detects such a loop when all of its routers are known, and `ttl` limits
-//! how long a message circulates in it.
+//! valid. `ttl` limits how long a message circulates in it.
 //!
 //! # Trust
 //!
@@ -28,7 +27,6 @@ mod bridge;
 mod counters;
 mod reason;
 mod routes;
-mod tree;
 
 #[cfg(test)]
 mod tests;
@@ -37,4 +35,3 @@ pub use bridge::{FailingLink, RouterBridge, RouterOptions, RouterReport, RouterS
 pub use counters::RouterCounters;
 pub use reason::DropReason;
 pub use routes::{DEFAULT_MAX_TTL, DEFAULT_TTL, Hop, Routes, RoutesError};
-pub use tree::{TreeError, check_tree};

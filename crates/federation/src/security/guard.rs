@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use super::error::AuthError;
 use super::source::KeySource;
-use super::token::{Token, TokenLimits};
+use super::token::Token;
 use crate::Freshness;
 use crate::edge::{AsyncGuard, IncomingMessage};
 
@@ -62,7 +62,6 @@ pub struct MxSec {
     required: AuthRequirement,
     matrix3: HashSet<RealmName>,
     issuers: HashMap<RealmName, Vec<String>>,
-    token_limits: TokenLimits,
     counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
@@ -76,7 +75,6 @@ impl MxSec {
             required: AuthRequirement::default(),
             matrix3: HashSet::new(),
             issuers: HashMap::new(),
-            token_limits: TokenLimits::default(),
             counts: Mutex::new(BTreeMap::from([("authenticated", 0)])),
         }
     }
@@ -105,12 +103,6 @@ impl MxSec {
         self
     }
 
-    /// Sets the limits on token lifetime and clock skew.
-    #[must_use]
-    pub fn with_token_limits(self, token_limits: TokenLimits) -> Self {
-        Self { token_limits, ..self }
-    }
-
     /// Verifies that `envelope` comes from the realm that it names.
     ///
     /// # Errors
@@ -121,7 +113,7 @@ impl MxSec {
         now: Timestamp,
     ) -> Result<(), AuthError> {
         let token = Token::parse(envelope.auth.as_ref().ok_or(AuthError::NoToken)?)?;
-        token.check(envelope, &self.local, now, self.token_limits)?;
+        token.check(envelope, &self.local, now)?;
         let realm = envelope.from.realm.to_name();
         let unavailable = |error| {
             tracing::debug!(%realm, %error, "keys unavailable");
@@ -129,9 +121,23 @@ impl MxSec {
         };
         let mut keys = self.keys.keys(&realm, Freshness::Cached).await.map_err(unavailable)?;
         if token.key(&keys).is_err() {
+            // The realm may have rotated its keys since they were cached.
             keys = self.keys.keys(&realm, Freshness::Refresh).await.map_err(unavailable)?;
         }
         token.verify(token.key(&keys)?)
+    }
+
+    /// Returns whether a message from `realm` in `profile` must carry a valid token.
+    fn requires_token(&self, realm: Option<&str>, profile: Profile) -> bool {
+        let is_in = |realms: &HashSet<RealmName>| realm.is_some_and(|realm| realms.contains(realm));
+        if profile == Profile::Matrix3 && is_in(&self.matrix3) {
+            return false;
+        }
+        match &self.required {
+            AuthRequirement::All => true,
+            AuthRequirement::Realms(realms) => is_in(realms),
+            AuthRequirement::Off => false,
+        }
     }
 
     fn count(&self, name: &'static str) {
@@ -151,33 +157,30 @@ impl AsyncGuard for MxSec {
 
     async fn check(&self, incoming: &IncomingMessage<'_>, now: Now) -> GuardResult {
         let inbound = incoming.inbound();
-        let realm = inbound.from_realm;
-        let is_in = |realms: &HashSet<RealmName>| realm.is_some_and(|realm| realms.contains(realm));
-        let is_required = match &self.required {
-            AuthRequirement::All => true,
-            AuthRequirement::Realms(realms) => is_in(realms),
-            AuthRequirement::Off => false,
-        };
-        let is_legacy = incoming.profile() == Profile::Matrix3;
-        let is_exempt = !is_required || (is_legacy && is_in(&self.matrix3));
-        let result = match incoming.envelope().filter(|_| !is_legacy) {
-            _ if is_exempt => Ok(()),
-            Some(envelope) => self.authenticate(envelope, now.wall).await,
-            None => Err(AuthError::Matrix3),
-        };
-        if let Err(reason) = result {
-            self.count(reason.name());
-            return GuardResult::Refuse(Refusal::silent(reason.to_string()));
+        let requires_token = self.requires_token(inbound.from_realm, incoming.profile());
+        if requires_token {
+            let result = match (incoming.profile(), incoming.envelope()) {
+                (Profile::MxEnv1, Some(envelope)) => self.authenticate(envelope, now.wall).await,
+                // The legacy profile cannot carry a token.
+                _ => Err(AuthError::Matrix3),
+            };
+            if let Err(reason) = result {
+                self.count(reason.name());
+                return GuardResult::Refuse(Refusal::silent(reason.to_string()));
+            }
         }
+
         // A reply may echo the caller's principal, which is never used.
         let has_principal =
             incoming.envelope().is_some_and(|envelope| envelope.principal.is_some());
         if has_principal && !inbound.kind.is_reply() && !self.allows_principal(&inbound) {
-            let (code, reason) = (EdgeCode::PolicyDenied.as_str(), AuthError::PrincipalIssuer);
+            let code = EdgeCode::PolicyDenied.as_str();
+            let reason = AuthError::PrincipalIssuer;
             self.count(reason.name());
             return GuardResult::Refuse(Refusal::with_reply(code, reason.to_string()));
         }
-        if !is_exempt {
+
+        if requires_token {
             self.count("authenticated");
             incoming.mark_authenticated();
         }
@@ -185,12 +188,14 @@ impl AsyncGuard for MxSec {
     }
 
     fn allows_principal(&self, inbound: &Inbound<'_>) -> bool {
+        if self.required == AuthRequirement::Off {
+            return true;
+        }
         // The key is checked instead of `iss`, because a string principal can equal any key.
         let asserted = inbound.principal_key.and_then(|key| key.split_once('|'));
         let matches = |issuer: &str| asserted.is_some_and(|(iss, _)| escape::encode(issuer) == iss);
         let realm = inbound.from_realm.unwrap_or_default();
         match self.issuers.get(realm) {
-            _ if self.required == AuthRequirement::Off => true,
             Some(issuers) => issuers.iter().any(|issuer| matches(issuer)),
             None => matches(realm),
         }

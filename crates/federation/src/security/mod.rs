@@ -19,4 +19,3 @@ pub use guard::{AuthRequirement, MxSec};
 pub use keys::{Algorithm, Keys, KeysError};
 pub use signer::{GenerateError, GeneratedKey, Signer, SignerError, generate};
 pub use source::{KeySource, KeySourceError, StaticKeys};
-pub use token::{TokenLimits, TokenLimitsError};

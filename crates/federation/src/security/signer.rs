@@ -109,12 +109,6 @@ impl Signer {
         self
     }
 
-    /// Returns the realm that the signer authenticates.
-    #[must_use]
-    pub const fn realm(&self) -> &RealmName {
-        &self.realm
-    }
-
     /// Returns the signature algorithm.
     #[must_use]
     pub const fn algorithm(&self) -> Algorithm {

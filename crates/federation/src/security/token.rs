@@ -1,7 +1,6 @@
 //! Token parsing and validation (protocol §8). This module performs no I/O.
 
 use std::borrow::Cow;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -63,7 +62,6 @@ impl<'t> Token<'t> {
         envelope: &Envelope<'_>,
         local: &RealmName,
         now: Timestamp,
-        limits: TokenLimits,
     ) -> Result<(), AuthError> {
         let payload = self.text.split('.').nth(1).ok_or(AuthError::Malformed)?;
         let payload = decode_part(payload)?;
@@ -78,7 +76,7 @@ impl<'t> Token<'t> {
         if Some(claims.jti.as_ref()) != envelope.msg_id.as_deref() {
             return Err(AuthError::MessageId);
         }
-        limits.check(&claims, now)?;
+        check_times(&claims, now)?;
         claims.mx.check(envelope)
     }
 
@@ -105,12 +103,15 @@ impl<'t> Token<'t> {
 
 /// Rejects forbidden header fields and returns the key ID.
 fn validate_header(header: Header) -> Result<String, AuthError> {
-    let foreign = [&header.jku, &header.x5u, &header.x5t, &header.x5t_s256];
-    if header.jwk.is_some() || header.x5c.is_some() || foreign.iter().any(|field| field.is_some()) {
+    let key_references = [&header.jku, &header.x5u, &header.x5t, &header.x5t_s256];
+    let names_key = key_references.iter().any(|field| field.is_some());
+    let embeds_key = header.jwk.is_some() || header.x5c.is_some();
+    if names_key || embeds_key {
         return Err(AuthError::ForeignKey);
     }
-    let b64 = header.extras.inner().contains_key("b64");
-    if header.crit.is_some() || header.enc.is_some() || header.zip.is_some() || b64 {
+    let changes_encoding =
+        header.enc.is_some() || header.zip.is_some() || header.extras.inner().contains_key("b64");
+    if header.crit.is_some() || changes_encoding {
         return Err(AuthError::Critical);
     }
     if header.typ.as_deref() != Some(TYPE) {
@@ -209,63 +210,26 @@ fn hash_error(error: &ErrorBody<'_>) -> String {
 /// The replay window in seconds (protocol §8).
 const REPLAY_WINDOW: u64 = 300;
 
-/// The maximum token lifetime (default: 4 min) and the tolerated clock skew, or leeway (default: 30
-/// s).
-///
-/// A token is accepted from `iat − leeway` to `exp + leeway`. This period cannot exceed the replay
-/// window of five minutes, so a token never outlives its replay entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TokenLimits {
-    max_lifetime: u64,
-    leeway: u64,
-}
+/// The longest accepted lifetime of a token, in seconds.
+const MAX_LIFETIME: u64 = 240;
 
-/// An error from [`TokenLimits::new`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum TokenLimitsError {
-    /// The leeway exceeds 30 s.
-    #[error("the leeway must not exceed 30 s")]
-    Leeway,
-    /// The lifetime is under 1 s, or the lifetime plus twice the leeway exceeds 5 min.
-    #[error("the token lifetime plus twice the leeway must be between 1 s and 5 min")]
-    Lifetime,
-}
+/// The tolerated clock skew, in seconds.
+const LEEWAY: u64 = 30;
 
-impl TokenLimits {
-    /// Creates limits, rounded down to whole seconds.
-    ///
-    /// # Errors
-    /// See [`TokenLimitsError`].
-    pub fn new(max_lifetime: Duration, leeway: Duration) -> Result<Self, TokenLimitsError> {
-        let (max_lifetime, leeway) = (max_lifetime.as_secs(), leeway.as_secs());
-        if leeway > 30 {
-            return Err(TokenLimitsError::Leeway);
-        }
-        if max_lifetime == 0 || max_lifetime.saturating_add(2 * leeway) > REPLAY_WINDOW {
-            return Err(TokenLimitsError::Lifetime);
-        }
-        Ok(Self { max_lifetime, leeway })
+// A token is accepted from `iat − LEEWAY` to `exp + LEEWAY`, and must not outlive its replay entry.
+const _: () = assert!(MAX_LIFETIME + 2 * LEEWAY <= REPLAY_WINDOW);
+
+fn check_times(claims: &Claims<'_>, now: Timestamp) -> Result<(), AuthError> {
+    let now = u64::try_from(now.as_millis()).unwrap_or(0) / 1000;
+    let latest = now.saturating_add(LEEWAY);
+    if claims.iat > latest || claims.nbf.is_some_and(|nbf| nbf > latest) {
+        return Err(AuthError::NotYetValid);
     }
-
-    fn check(self, claims: &Claims<'_>, now: Timestamp) -> Result<(), AuthError> {
-        let now = u64::try_from(now.as_millis()).unwrap_or(0) / 1000;
-        let latest = now.saturating_add(self.leeway);
-        if claims.iat > latest || claims.nbf.is_some_and(|nbf| nbf > latest) {
-            return Err(AuthError::NotYetValid);
-        }
-        if now >= claims.exp.saturating_add(self.leeway) {
-            return Err(AuthError::Expired);
-        }
-        if claims.exp.saturating_sub(claims.iat) > self.max_lifetime {
-            return Err(AuthError::Lifetime);
-        }
-        Ok(())
+    if now >= claims.exp.saturating_add(LEEWAY) {
+        return Err(AuthError::Expired);
     }
-}
-
-impl Default for TokenLimits {
-    fn default() -> Self {
-        Self { max_lifetime: 240, leeway: 30 }
+    if claims.exp.saturating_sub(claims.iat) > MAX_LIFETIME {
+        return Err(AuthError::Lifetime);
     }
+    Ok(())
 }

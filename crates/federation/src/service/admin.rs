@@ -40,7 +40,8 @@ use crate::local::{RetryingSubscription, SubscriptionEvent};
 use crate::remote::is_permanent;
 use crate::{
     Call, CallOptions, ComponentHost, HostError, LocalError, LocalOptions, LocalRequestReplyClient,
-    OsRandom, Random as _, RealmClient, Registration, RemoteError, Watch, WatchEnd, WatchEvent,
+    OsRandom, Random as _, RealmClient, Registration, RemoteError, Reply, Watch, WatchEnd,
+    WatchEvent,
 };
 
 /// The maximum timeout of [`AdminClient::call`].
@@ -565,6 +566,12 @@ pub struct RemoteWatch<'a> {
     after_gap: Option<WatchItem>,
 }
 
+enum Renewal {
+    Extended,
+    /// The gateway no longer knew the watch, so it was started again.
+    Restarted,
+}
+
 impl RemoteWatch<'_> {
     /// Returns the next item. Nothing follows [`WatchItem::Ended`].
     ///
@@ -578,8 +585,8 @@ impl RemoteWatch<'_> {
             let received = tokio::select! {
                 received = self.items.next() => received,
                 _ = self.renewal.tick() => match self.renew().await {
-                    Ok(true) => continue,
-                    Ok(false) => return Ok(WatchItem::Missed(0)),
+                    Ok(Renewal::Extended) => continue,
+                    Ok(Renewal::Restarted) => return Ok(WatchItem::Missed(0)),
                     Err(error) if error.is_transient() => {
                         tracing::warn!(%error, "cannot renew the watch; retrying");
                         continue;
@@ -604,27 +611,33 @@ impl RemoteWatch<'_> {
                     return Err(AdminError::Subscription("the connection is closed".into()));
                 }
             };
-            let json = RawJson::from_slice(message.payload(), usize::MAX).ok();
-            let parsed = json.and_then(|json| serde_json::from_str(json.as_str()).ok());
-            let Some(NumberedItem { number, item }) = parsed else { continue };
-            let missed = number.saturating_sub(self.last_number).saturating_sub(1);
-            self.last_number = self.last_number.max(number);
-            if missed == 0 {
+            if let Some(item) = self.read_item(message.payload()) {
                 return Ok(item);
             }
-            self.after_gap = Some(item);
-            return Ok(WatchItem::Missed(missed));
         }
     }
 
-    /// Renews the watch. Returns `false` if it had to be started again.
-    async fn renew(&mut self) -> Result<bool, AdminError> {
-        let reply: WatchKnown = self.client.request("renew", &self.id, REQUEST_TIMEOUT).await?;
-        if !reply.known {
-            // The ID changes, because a replica may still publish items under the old one.
-            *self = self.client.watch(&self.uri).await?;
+    /// Returns the item in `payload`, or first the gap before it. Returns `None` if it is malformed.
+    fn read_item(&mut self, payload: &[u8]) -> Option<WatchItem> {
+        let json = RawJson::from_slice(payload, usize::MAX).ok()?;
+        let NumberedItem { number, item } = serde_json::from_str(json.as_str()).ok()?;
+        let missed = number.saturating_sub(self.last_number).saturating_sub(1);
+        self.last_number = self.last_number.max(number);
+        if missed == 0 {
+            return Some(item);
         }
-        Ok(reply.known)
+        self.after_gap = Some(item);
+        Some(WatchItem::Missed(missed))
+    }
+
+    async fn renew(&mut self) -> Result<Renewal, AdminError> {
+        let reply: WatchKnown = self.client.request("renew", &self.id, REQUEST_TIMEOUT).await?;
+        if reply.known {
+            return Ok(Renewal::Extended);
+        }
+        // The ID changes, because a replica may still publish items under the old one.
+        *self = self.client.watch(&self.uri).await?;
+        Ok(Renewal::Restarted)
     }
 
     /// Ends the watch. If the gateway is unreachable, the watch expires there instead.
@@ -635,8 +648,6 @@ impl RemoteWatch<'_> {
         }
     }
 }
-
-type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// Serves the admin commands until it is dropped.
 pub(super) struct AdminServer {

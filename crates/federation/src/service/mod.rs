@@ -29,7 +29,7 @@ use crate::discovery::{
 };
 use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayOptions};
 use crate::lease::{FederationFacade, FederationOptions};
-use crate::router::{RouterBridge, RouterOptions};
+use crate::router::{RouterBridge, RouterOptions, Routes};
 use crate::security::{
     AuthRequirement, DiscoveredKeys, KeySource, Keys, MxSec, Signer, StaticKeys,
 };
@@ -163,77 +163,30 @@ impl GatewayService {
         stores: Option<Stores>,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, ServiceError> {
-        let (file, realm, stores) = (&config.file, config.realm(), stores.as_ref());
+        let file = &config.file;
+        let stores = stores.as_ref();
         let discovery = discovery(config, &clock)?;
         let signer = signer(config)?;
         let async_guards = async_guards(config, discovery.as_ref(), stores, &clock)?;
         let edge = edge_config(file, file.rules(&async_guards));
+        let startup = Startup { config, backbone, local, stores, signer };
 
         // Leases and sessions start before the gateway admits requests for them.
-        let host = ComponentHost::new(realm.clone(), local.clone(), HostOptions::default());
-        let policy = edge.facade_policy();
-        let mut options = lease_options(file, &backbone);
-        options.store = stores.map(|stores| Arc::clone(&stores.leases));
-        options.signer.clone_from(&signer);
-        options.policy = Some(Arc::clone(&policy));
-        options.listed = edge.listed_realms();
-        let facade = FederationFacade::start(&host, backbone.clone(), options)
-            .await
-            .map_err(with_context("leases", PERMISSIONS_HINT))?;
-        let store = stores.map(|stores| Arc::clone(&stores.sessions));
-        let directory = SessionDirectory::open(Arc::clone(&clock), session_limits(file), store)
-            .await
-            .map(|directory| Arc::new(directory.with_listed(edge.listed_realms())))
-            .map_err(with_context("sessions", "check the `state` setting"))?;
-        let (shared, random) = (Arc::clone(&directory), Arc::new(OsRandom::new()));
-        let sessions =
-            SessionsFacade::start(&host, backbone.clone(), shared, policy, signer.clone(), random)
-                .await
-                .map_err(with_context("sessions", PERMISSIONS_HINT))?;
+        let host = startup.host(HostOptions::default());
+        let facade = startup.start_leases(&host, &edge).await?;
+        let directory = startup.open_directory(&edge, &clock).await?;
+        let sessions = startup.start_sessions(&host, &edge, &directory).await?;
 
+        // The gateway passes the replies of other realms to the client through this table.
         let pending = PendingRequests::new(RequestLimits::default());
-        let options = GatewayOptions {
-            pending_requests: Some(pending.clone()),
-            signer: signer.clone(),
-            legacy_raw_mailbox: file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
-            ..GatewayOptions::default()
-        };
-        let gateway = EdgeGateway::start(edge, backbone.clone(), local.clone(), options)
-            .await
-            .map(Arc::new)
-            .map_err(with_context("gateway", PERMISSIONS_HINT))?;
-
-        let mut outbound = ResolvedClient::new(backbone.clone());
-        if let Some(signer) = signer {
-            outbound = outbound.with_signer(signer);
-        }
+        let gateway = startup.start_gateway(edge, pending.clone()).await?;
         let routes = file.routes(&mut Vec::new());
-        if routes.is_some() {
-            outbound = outbound.with_router(realm.clone());
-        }
-        let direct = file.discovery.as_ref().is_some_and(|discovery| discovery.direct);
-        if let Some(discovery) = discovery.filter(|_| direct) {
-            outbound = outbound.with_direct(Arc::new(HttpsDirect::new(discovery)));
-        }
-        // A watch outlasts any outage, and expires when its admin client stops renewing it.
-        let (profile, resubscribe_timeout) = (file.profile.into(), Duration::MAX);
-        let options = RealmOptions { profile, resubscribe_timeout, ..RealmOptions::default() };
-        let client = RealmClient::new(realm.clone(), outbound, local.clone(), pending, options)
-            .await
-            .map_err(with_context("client", PERMISSIONS_HINT))?;
-        for (realm, peer) in &file.peers {
-            if let Some(profile) = peer.profile {
-                client.set_profile(realm.clone(), profile.into());
-            }
-        }
+        let outbound = startup.outbound(discovery, routes.as_ref());
+        let client = startup.start_client(outbound, pending).await?;
 
         // An admin call lasts as long as the remote call that it makes.
         let timeout = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
-        let host = ComponentHost::new(
-            realm.clone(),
-            local,
-            HostOptions { timeout, ..HostOptions::default() },
-        );
+        let host = startup.host(HostOptions { timeout, ..HostOptions::default() });
         let admin_api = AdminApi::start(&host, &facade, &directory)
             .await
             .map_err(with_context("admin API", PERMISSIONS_HINT))?;
@@ -241,13 +194,10 @@ impl GatewayService {
             .await
             .map_err(with_context("admin API", PERMISSIONS_HINT))?;
 
-        let mut router = None;
-        if let Some(routes) = routes {
-            let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00; \
-                set the realm's `parent` or `children` in the mesh file";
-            let started = RouterBridge::start(backbone, routes, RouterOptions::default()).await;
-            router = Some(started.map_err(with_context("router", hint))?);
-        }
+        let router = match routes {
+            Some(routes) => Some(startup.start_router(routes).await?),
+            None => None,
+        };
         let https = serve_https(config, &gateway, clock).await?;
         Ok(Self {
             config: file.clone(),
@@ -334,6 +284,135 @@ impl GatewayService {
 impl fmt::Debug for GatewayService {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GatewayService").field("realm", &self.config.realm).finish_non_exhaustive()
+    }
+}
+
+/// What the steps of [`GatewayService::start`] have in common.
+struct Startup<'a> {
+    config: &'a GatewayConfig,
+    backbone: Connection,
+    local: Connection,
+    stores: Option<&'a Stores>,
+    signer: Option<Arc<dyn Sign>>,
+}
+
+impl Startup<'_> {
+    fn host(&self, options: HostOptions) -> ComponentHost {
+        ComponentHost::new(self.config.realm().clone(), self.local.clone(), options)
+    }
+
+    async fn start_leases(
+        &self,
+        host: &ComponentHost,
+        edge: &EdgeConfig,
+    ) -> Result<FederationFacade, ServiceError> {
+        let mut options = lease_options(&self.config.file, &self.backbone);
+        options.store = self.stores.map(|stores| Arc::clone(&stores.leases));
+        options.signer.clone_from(&self.signer);
+        options.policy = Some(edge.facade_policy());
+        options.listed = edge.listed_realms();
+        FederationFacade::start(host, self.backbone.clone(), options)
+            .await
+            .map_err(with_context("leases", PERMISSIONS_HINT))
+    }
+
+    async fn open_directory(
+        &self,
+        edge: &EdgeConfig,
+        clock: &Arc<dyn Clock>,
+    ) -> Result<Arc<SessionDirectory>, ServiceError> {
+        let store = self.stores.map(|stores| Arc::clone(&stores.sessions));
+        let limits = session_limits(&self.config.file);
+        let directory = SessionDirectory::open(Arc::clone(clock), limits, store)
+            .await
+            .map_err(with_context("sessions", "check the `state` setting"))?;
+        Ok(Arc::new(directory.with_listed(edge.listed_realms())))
+    }
+
+    async fn start_sessions(
+        &self,
+        host: &ComponentHost,
+        edge: &EdgeConfig,
+        directory: &Arc<SessionDirectory>,
+    ) -> Result<SessionsFacade, ServiceError> {
+        SessionsFacade::start(
+            host,
+            self.backbone.clone(),
+            Arc::clone(directory),
+            edge.facade_policy(),
+            self.signer.clone(),
+            Arc::new(OsRandom::new()),
+        )
+        .await
+        .map_err(with_context("sessions", PERMISSIONS_HINT))
+    }
+
+    async fn start_gateway(
+        &self,
+        edge: EdgeConfig,
+        pending: PendingRequests,
+    ) -> Result<Arc<EdgeGateway>, ServiceError> {
+        let options = GatewayOptions {
+            pending_requests: Some(pending),
+            signer: self.signer.clone(),
+            legacy_raw_mailbox: self.config.file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
+            ..GatewayOptions::default()
+        };
+        let gateway = EdgeGateway::start(edge, self.backbone.clone(), self.local.clone(), options)
+            .await
+            .map_err(with_context("gateway", PERMISSIONS_HINT))?;
+        Ok(Arc::new(gateway))
+    }
+
+    fn outbound(
+        &self,
+        discovery: Option<Arc<Discovery>>,
+        routes: Option<&Routes>,
+    ) -> ResolvedClient {
+        let mut outbound = ResolvedClient::new(self.backbone.clone());
+        if let Some(signer) = &self.signer {
+            outbound = outbound.with_signer(Arc::clone(signer));
+        }
+        if let Some(routes) = routes {
+            outbound = outbound.with_router(routes.realm().clone());
+        }
+        let sends_directly = self.config.file.discovery.as_ref().is_some_and(|table| table.direct);
+        if sends_directly && let Some(discovery) = discovery {
+            outbound = outbound.with_direct(Arc::new(HttpsDirect::new(discovery)));
+        }
+        outbound
+    }
+
+    async fn start_client(
+        &self,
+        outbound: ResolvedClient,
+        pending: PendingRequests,
+    ) -> Result<RealmClient, ServiceError> {
+        let file = &self.config.file;
+        let options = RealmOptions {
+            profile: file.profile.into(),
+            // A watch outlasts any outage, and expires when its admin client stops renewing it.
+            resubscribe_timeout: Duration::MAX,
+            ..RealmOptions::default()
+        };
+        let realm = self.config.realm().clone();
+        let client = RealmClient::new(realm, outbound, self.local.clone(), pending, options)
+            .await
+            .map_err(with_context("client", PERMISSIONS_HINT))?;
+        for (realm, peer) in &file.peers {
+            if let Some(profile) = peer.profile {
+                client.set_profile(realm.clone(), profile.into());
+            }
+        }
+        Ok(client)
+    }
+
+    async fn start_router(&self, routes: Routes) -> Result<RouterBridge, ServiceError> {
+        let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00; \
+            set the realm's `parent` or `children` in the mesh file";
+        RouterBridge::start(self.backbone.clone(), routes, RouterOptions::default())
+            .await
+            .map_err(with_context("router", hint))
     }
 }
 

@@ -1,4 +1,9 @@
 //! The session directory and its replication through a shared store.
+//!
+//! A session is created by `register`, extended by `heartbeat`, and ends only by expiry. Each change
+//! is written to the store first and then to the local table, so a confirmed session survives a
+//! restart. The `replicate` task applies the writes of all gateways, including this one's, and the
+//! table uses their revisions to ignore a write that arrives late.
 
 use std::error::Error;
 use std::fmt;
@@ -126,10 +131,12 @@ impl SessionDirectory {
         tab_realm: &RealmName,
         profile: Profile,
     ) -> Result<Session, SessionError> {
-        let (inner, now) = (&self.inner, self.now());
+        let inner = &self.inner;
+        let now = self.now();
         let mut limits = inner.limits;
         if self.listed.contains(tab_realm.as_str()) {
-            (limits.total, limits.per_principal) = (usize::MAX, usize::MAX);
+            limits.total = usize::MAX;
+            limits.per_principal = usize::MAX;
         }
         let mut session = inner.table.lock().plan(&limits, principal, tab_realm, profile, now)?;
         if let Some(store) = &inner.store {
@@ -157,19 +164,23 @@ impl SessionDirectory {
         let inner = &self.inner;
         let is_live = |session: &Session| session.is_live(self.now());
         let mut existing = inner.table.lock().get(principal, tab_realm).cloned().filter(is_live);
-        if let (None, Some(store)) = (&existing, &inner.store) {
+        if existing.is_none()
+            && let Some(store) = &inner.store
+        {
             // Another gateway may have registered the session a moment ago.
             let key = session_key(principal, tab_realm)?;
             let entry = inner.observe(store.read(&key).await)?;
             existing = entry.and_then(|entry| inner.decode(&key, &entry)).filter(is_live);
         }
-        self.register(principal, tab_realm, existing.ok_or(SessionRefusal::NotFound)?.profile).await
+        let existing = existing.ok_or(SessionRefusal::NotFound)?;
+        self.register(principal, tab_realm, existing.profile).await
     }
 
     /// Returns the unexpired sessions of `principal`, sorted by realm.
     #[must_use]
     pub fn lookup(&self, principal: &str) -> Vec<Session> {
-        let (table, now) = (self.inner.table.lock(), self.now());
+        let table = self.inner.table.lock();
+        let now = self.now();
         table.tabs(principal).filter(|session| session.is_live(now)).cloned().collect()
     }
 
@@ -191,6 +202,7 @@ impl Inner {
         self.deadlines_changed.notify_one();
     }
 
+    /// Removes sessions when they expire.
     async fn expire(self: Arc<Self>) {
         loop {
             let deadline = self.table.lock().expire(self.clock.monotonic());
@@ -219,14 +231,19 @@ impl Inner {
             while let Ok(change) = self.observe(next_change(&mut changes).await) {
                 self.apply(&change);
             }
-            let mut attempt = 0;
-            changes = loop {
-                self.clock.sleep(BACKOFF.max_delay(attempt)).await;
-                match self.load(&*store).await {
-                    Ok(changes) => break changes,
-                    Err(_) => attempt = attempt.saturating_add(1),
-                }
-            };
+            changes = self.reload(&*store).await;
+        }
+    }
+
+    /// Retries [`load`](Self::load) until it succeeds.
+    async fn reload(&self, store: &dyn KeyValue) -> Changes {
+        let mut attempt = 0;
+        loop {
+            self.clock.sleep(BACKOFF.max_delay(attempt)).await;
+            match self.load(store).await {
+                Ok(changes) => return changes,
+                Err(_) => attempt = attempt.saturating_add(1),
+            }
         }
     }
 

@@ -16,7 +16,7 @@ use super::directory::{SessionDirectory, SessionError};
 use super::table::{Session, SessionRefusal};
 use crate::event::{Event, EventError};
 use crate::lease::bad_request;
-use crate::{Call, ComponentHost, HostError, Random, Registration, Remote, Sign};
+use crate::{Call, ComponentHost, HostError, Random, Registration, Remote, Reply, Sign};
 
 /// Error codes of the session commands.
 pub mod codes {
@@ -32,8 +32,6 @@ pub mod codes {
 const PUSH_CONCURRENCY: usize = 32;
 
 const COMMAND_PREFIX: &str = "sessions.accepts.";
-
-type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 
 /// Serves `sessions.accepts.register`, `heartbeat` and `lookup` until it is dropped (protocol §8).
 ///
@@ -89,7 +87,8 @@ impl Sessions {
             let mut inbound =
                 self.command("sessions.accepts.register", &tab.tab_realm, tab.profile);
             // Authentication is checked at each registration and heartbeat, and is not stored.
-            (inbound.principal_key, inbound.authenticated) = (Some(principal), true);
+            inbound.authenticated = true;
+            inbound.principal_key = Some(principal);
             self.policy.decide(&inbound) == PolicyDecision::Allow
         });
         sessions
@@ -224,13 +223,15 @@ pub(crate) fn is_session_command(path: &str) -> bool {
 async fn register(sessions: Arc<Sessions>, call: Call) -> Reply {
     let (remote, principal) = calling_tab(&call)?;
     let session = sessions.directory.register(principal, &remote.realm, remote.profile).await;
-    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, sessions.directory.now())))
+    let session = session.map_err(to_error_body)?;
+    Ok(encode(&Tab::new(&session, sessions.directory.now())))
 }
 
 async fn heartbeat(sessions: Arc<Sessions>, call: Call) -> Reply {
     let (remote, principal) = calling_tab(&call)?;
     let session = sessions.directory.heartbeat(principal, &remote.realm).await;
-    Ok(encode(&Tab::new(&session.map_err(to_error_body)?, sessions.directory.now())))
+    let session = session.map_err(to_error_body)?;
+    Ok(encode(&Tab::new(&session, sessions.directory.now())))
 }
 
 async fn lookup(sessions: Arc<Sessions>, call: Call) -> Reply {
@@ -238,16 +239,22 @@ async fn lookup(sessions: Arc<Sessions>, call: Call) -> Reply {
     struct Tabs<'a> {
         tabs: Vec<Tab<'a>>,
     }
-    let (sessions, now) = (sessions.lookup(&parse_lookup(&call)?), sessions.directory.now());
-    Ok(encode(&Tabs { tabs: sessions.iter().map(|session| Tab::new(session, now)).collect() }))
+    let principal = parse_lookup(&call)?;
+    let found = sessions.lookup(&principal);
+    let now = sessions.directory.now();
+    let tabs = found.iter().map(|session| Tab::new(session, now)).collect();
+    Ok(encode(&Tabs { tabs }))
 }
 
 /// Returns the realm and principal of a `register` or `heartbeat` command.
 pub(crate) fn calling_tab(call: &Call) -> Result<(&Remote, &str), ErrorBody<'static>> {
-    let remote =
-        call.remote.as_ref().ok_or_else(|| bad_request("only other realms can have sessions"))?;
-    let principal = remote.principal_key.as_deref();
-    Ok((remote, principal.ok_or_else(|| bad_request("the request names no principal"))?))
+    let Some(remote) = &call.remote else {
+        return Err(bad_request("only other realms can have sessions"));
+    };
+    let Some(principal) = &remote.principal_key else {
+        return Err(bad_request("the request names no principal"));
+    };
+    Ok((remote, principal.as_str()))
 }
 
 /// Returns the principal that a `lookup` command refers to, if the caller may look it up.

@@ -82,7 +82,7 @@ impl Node {
     pub(super) fn assert_idle(&self) {
         let Gateway { pending_requests, calls, edge, table, due_replies, .. } =
             self.gateway.as_ref().unwrap();
-        assert_eq!((edge.pending(), edge.in_flight(), edge.waiting()), (0, (0, 0), 0));
+        assert_eq!((edge.pending(), edge.in_flight(), edge.waiting()), (0, 0, 0));
         assert_eq!((pending_requests.counts().pending, calls.len()), (0, 0));
         assert_eq!((table.len(), self.leases.len()), (0, 0));
         assert!(due_replies.values().all(|due| *due == 0), "missing replies: {due_replies:?}");

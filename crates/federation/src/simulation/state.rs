@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::router::{Routes, check_tree};
+use crate::router::Routes;
 use crate::testing::{now_at, realm};
 
 use super::node::Node;
@@ -211,7 +211,6 @@ fn random_tree(with_loop: bool, rng: &mut StdRng) -> Vec<Routes> {
         let routes = Routes::new(name).with_parent(parent.realm().clone()).unwrap();
         tree.push(routes);
     }
-    assert_eq!(check_tree(&tree), []);
     if with_loop {
         for (name, parent) in [("loop-a", "loop-b"), ("loop-b", "loop-a")] {
             let mut routes = Routes::new(realm(name)).with_parent(realm(parent)).unwrap();

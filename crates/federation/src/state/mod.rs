@@ -3,17 +3,18 @@
 //!
 //! | Store | Scope | Entries are expired by |
 //! |---|---|---|
-//! | [`MemoryKv`] (the default) | one gateway, until its process exits | the process |
 //! | `mesh_store::Store::key_value` | one gateway, across crashes and restarts | the process |
 //! | `mesh_transport_nats::NatsKv` | several gateways of one realm | the server |
 
+#[cfg(test)]
 mod memory;
 mod replay;
 
 use futures_util::StreamExt as _;
 use mesh_core::store::{Change, Changes, StoreError, StoreErrorKind, StoreKey};
 
-pub use memory::{MemoryKv, MemoryKvLimits, MemoryUsage};
+#[cfg(test)]
+pub(crate) use memory::{MemoryKv, MemoryKvLimits};
 pub use replay::{OnStoreError, SharedReplayGuard, SharedReplayOptions};
 
 /// Returns the next change of a watch. The end of the stream is an error.

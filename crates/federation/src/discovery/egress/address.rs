@@ -28,7 +28,7 @@ impl AddressKind {
     ///
     /// An IPv4-mapped, NAT64 or 6to4 address is classified by the IPv4 address that it embeds.
     #[must_use]
-    pub fn classify(address: IpAddr) -> Option<Self> {
+    pub(super) fn classify(address: IpAddr) -> Option<Self> {
         match address {
             IpAddr::V4(address) => classify_v4(address),
             IpAddr::V6(address) => classify_v6(address),

@@ -26,7 +26,7 @@ fn reply_uses_profile_and_mailbox_of_request() {
         assert_eq!(decoded.as_reply().unwrap().correlation_id, format!("c-{id}"));
         assert_eq!(outcome(reply.payload()), "[2]");
     }
-    assert_eq!((edge.pending(), edge.in_flight()), (0, (0, 0)));
+    assert_eq!((edge.pending(), edge.in_flight(), edge.in_flight.realms()), (0, 0, 0));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn requests_in_flight_are_limited_per_realm_and_in_total() {
     assert_eq!(receive(&edge, command("2")), RATE_LIMITED);
     drop(reply);
     assert_eq!(receive(&edge, command("2")), "request");
-    assert_eq!((edge.counters().overloaded, edge.in_flight()), (3, (2, 2)));
+    assert_eq!((edge.counters().overloaded, edge.in_flight(), edge.in_flight.realms()), (3, 2, 2));
 }
 
 #[test]

@@ -185,7 +185,8 @@ proptest! {
             driver.step(step);
             prop_assert!(driver.edge.pending() <= 8);
         }
-        prop_assert_eq!((driver.edge.pending(), driver.edge.in_flight()), (0, (0, 0)));
+        prop_assert_eq!((driver.edge.pending(), driver.edge.in_flight()), (0, 0));
+prop_assert_eq!(driver.edge.in_flight.realms(), 0);
         // Every request has exactly one reply.
         let mut expected: Vec<_> = driver.requests.into_iter().map(|(_, subject)| subject).collect();
         expected.sort();

@@ -69,7 +69,10 @@ fn check_against_model(steps: &[Step]) {
         assert!(pending.values_mut().all(|(.., reply)| reply.now_or_never().is_none()));
     }
     drop(pending);
-    assert_eq!((table.counts().pending, table.0.limiter.usage()), (0, (0, 0)));
+    assert_eq!(
+        (table.counts().pending, table.0.limiter.permits(), table.0.limiter.realms()),
+        (0, 0, 0)
+    );
 }
 
 proptest! {

@@ -1,7 +1,6 @@
 mod bridge;
 mod properties;
 mod routes;
-mod tree;
 
 use super::Routes;
 use crate::testing::realm;

@@ -5,7 +5,7 @@ use mesh_core::name::RealmName;
 use proptest::prelude::*;
 
 use super::realm;
-use crate::router::{DEFAULT_MAX_TTL, DEFAULT_TTL, DropReason, Hop, Routes, TreeError, check_tree};
+use crate::router::{DEFAULT_MAX_TTL, DEFAULT_TTL, DropReason, Hop, Routes};
 
 /// Uses few distinct labels, so that names are often prefixes of each other.
 fn any_realm() -> impl Strategy<Value = RealmName> {
@@ -111,22 +111,6 @@ proptest! {
             if let (Some(down), Some(up)) = (down, up) {
                 prop_assert!(up < down, "{:?}", hops);
             }
-        }
-    }
-
-    #[test]
-    fn check_tree_finds_every_reachable_loop(
-        network in any_network(),
-        to in any_realm(),
-    ) {
-        let errors = check_tree(network.values());
-        let looped = network.keys().any(|start| {
-            let hops = trace_route(&network, start, &to, Some(DEFAULT_MAX_TTL));
-            // With at most 12 routers, 40 hops must visit one of them twice.
-            hops.len() > 40
-        });
-        if looped {
-            prop_assert!(errors.iter().any(|error| matches!(error, TreeError::Loop(_))));
         }
     }
 }

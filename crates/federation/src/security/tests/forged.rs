@@ -1,7 +1,5 @@
 //! Forged, reused and expired tokens, and the error that each produces.
 
-use std::time::Duration;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
@@ -229,17 +227,6 @@ async fn token_is_valid_only_within_its_lifetime() {
     {
         assert_eq!(with_changed_claims(|c| c["exp"] = invalid).await, Err(AuthError::Malformed));
     }
-}
-
-#[test]
-fn token_limits_cannot_exceed_replay_window() {
-    let seconds = Duration::from_secs;
-    assert_eq!(TokenLimits::new(seconds(240), seconds(30)), Ok(TokenLimits::default()));
-    assert_eq!(TokenLimits::new(seconds(241), seconds(30)), Err(TokenLimitsError::Lifetime));
-    assert_eq!(TokenLimits::new(seconds(300), seconds(0)).map(drop), Ok(()));
-    assert_eq!(TokenLimits::new(seconds(0), seconds(0)), Err(TokenLimitsError::Lifetime));
-    assert_eq!(TokenLimits::new(seconds(60), seconds(31)), Err(TokenLimitsError::Leeway));
-    assert_eq!(TokenLimits::new(Duration::MAX, seconds(30)), Err(TokenLimitsError::Lifetime));
 }
 
 #[tokio::test]

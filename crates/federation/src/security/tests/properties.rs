@@ -47,7 +47,7 @@ fn envelope() -> impl Strategy<Value = Envelope<'static>> {
 
 fn check(envelope: &Envelope<'_>) -> Result<(), AuthError> {
     let token = Token::parse(envelope.auth.as_ref().unwrap())?;
-    token.check(envelope, &realm("acme.com"), NOW, TokenLimits::default())?;
+    token.check(envelope, &realm("acme.com"), NOW)?;
     token.verify(token.key(&jwks(&[&EDDSA]))?)
 }
 

@@ -1,6 +1,5 @@
-//! An in-memory key-value store.
+//! An in-memory key-value store, for tests.
 
-#[cfg(test)]
 mod tests;
 
 use std::fmt;
@@ -22,16 +21,15 @@ use crate::expiring::{ExpiringMap, sleep_until};
 
 /// The capacity of a [`MemoryKv`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
-pub struct MemoryKvLimits {
+pub(crate) struct MemoryKvLimits {
     /// The maximum number of entries. Default: 1,000,000.
-    pub entries: usize,
+    pub(crate) entries: usize,
     /// The maximum total size of keys and values, excluding per-entry overhead. Default: 256 MiB.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// The maximum size of one value. Default: 64 KiB.
-    pub value: usize,
+    pub(crate) value: usize,
     /// The number of changes that a watch may lag behind before it fails. Default: 4,096.
-    pub backlog: usize,
+    pub(crate) backlog: usize,
 }
 
 impl Default for MemoryKvLimits {
@@ -42,12 +40,11 @@ impl Default for MemoryKvLimits {
 
 /// The current size of a [`MemoryKv`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MemoryUsage {
+pub(crate) struct MemoryUsage {
     /// The number of entries, including expired ones that have not been removed yet.
-    pub entries: usize,
+    pub(crate) entries: usize,
     /// The total size of their keys and values.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 /// A key-value store in the memory of this process. Clones share the same entries.
@@ -55,29 +52,8 @@ pub struct MemoryUsage {
 /// Entries are never evicted: a full store rejects new keys with [`Full`](StoreErrorKind::Full).
 /// Expired entries are removed by writes, watches and [`reclaim`](Self::reclaim), so the store
 /// needs no background task.
-///
-/// ```
-/// use std::{sync::Arc, time::Duration};
-/// use mesh_core::store::{KeyValue as _, Precondition, StoreKey, WriteOutcome};
-/// use mesh_federation::{MemoryKv, MemoryKvLimits};
-///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let clock = Arc::new(mesh_transport_util::SystemClock::new());
-/// let leases = MemoryKv::new(clock, MemoryKvLimits::default());
-/// let (key, minute) = (StoreKey::new("lease.1")?, Duration::from_secs(60));
-/// let WriteOutcome::Done(revision) =
-///     leases.write(&key, "a".into(), minute, Precondition::Absent).await?
-/// else { unreachable!() };
-/// let again = leases.write(&key, "b".into(), minute, Precondition::Absent).await?;
-/// assert_eq!(again, WriteOutcome::Conflict);
-/// assert!(matches!(
-///     leases.write(&key, "c".into(), minute, Precondition::Revision(revision)).await?,
-///     WriteOutcome::Done(_)
-/// ));
-/// # Ok(()) }
-/// ```
 #[derive(Clone)]
-pub struct MemoryKv {
+pub(crate) struct MemoryKv {
     clock: Arc<dyn Clock>,
     limits: MemoryKvLimits,
     table: Arc<Mutex<Table>>,
@@ -112,8 +88,7 @@ impl Table {
 
 impl MemoryKv {
     /// Creates an empty store whose entries expire according to `clock`.
-    #[must_use]
-    pub fn new(clock: Arc<dyn Clock>, limits: MemoryKvLimits) -> Self {
+    pub(crate) fn new(clock: Arc<dyn Clock>, limits: MemoryKvLimits) -> Self {
         // A broadcast channel panics outside this range.
         let changes = broadcast::Sender::new(limits.backlog.clamp(1, usize::MAX >> 2));
         let table = Table { entries: ExpiringMap::default(), last_revision: 0, bytes: 0, changes };
@@ -121,8 +96,7 @@ impl MemoryKv {
     }
 
     /// Returns the current size.
-    #[must_use]
-    pub fn usage(&self) -> MemoryUsage {
+    pub(crate) fn usage(&self) -> MemoryUsage {
         let table = self.table.lock();
         MemoryUsage { entries: table.entries.len(), bytes: table.bytes }
     }
@@ -130,7 +104,7 @@ impl MemoryKv {
     /// Removes the expired entries and returns their number.
     ///
     /// Call this periodically to free memory while the store is idle.
-    pub fn reclaim(&self) -> usize {
+    pub(crate) fn reclaim(&self) -> usize {
         self.table.lock().expire(self.clock.monotonic())
     }
 }

@@ -131,9 +131,16 @@ impl SharedReplayGuard {
         options: SharedReplayOptions,
     ) -> Self {
         let owner_id = Bytes::copy_from_slice(&random.bits());
-        let (orphans, counts) = (Mutex::default(), Counts::default());
-        let unlisted_checks = Semaphore::new(UNLISTED_CHECKS);
-        Self { store, realm, clock, options, owner_id, orphans, unlisted_checks, counts }
+        Self {
+            store,
+            realm,
+            clock,
+            options,
+            owner_id,
+            orphans: Mutex::default(),
+            unlisted_checks: Semaphore::new(UNLISTED_CHECKS),
+            counts: Counts::default(),
+        }
     }
 
     async fn reserve(&self, incoming: &IncomingMessage<'_>) -> GuardResult {
@@ -169,7 +176,8 @@ impl SharedReplayGuard {
     /// Returns the time since an entry was written, by the wall clock.
     async fn age(&self, key: &StoreKey) -> Option<Duration> {
         let entry = self.with_timeout(self.store.read(key)).await.ok()??;
-        let written = i64::from_be_bytes(entry.value.get(self.owner_id.len()..)?.try_into().ok()?);
+        let time = entry.value.get(self.owner_id.len()..)?;
+        let written = i64::from_be_bytes(time.try_into().ok()?);
         let millis = self.clock.now().as_millis().checked_sub(written)?;
         u64::try_from(millis).ok().map(Duration::from_millis)
     }
@@ -184,6 +192,9 @@ impl SharedReplayGuard {
             self.orphans.lock().remove(key);
             return Ok(Some(revision));
         }
+
+        // The entry exists. That is a replay, unless this gateway wrote it and then refused the
+        // message.
         if self.orphans.lock().get(key).is_none() {
             return Ok(None);
         }
