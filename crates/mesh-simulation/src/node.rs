@@ -128,24 +128,33 @@ impl Controller {
         *self.epoch.lock() += 1;
     }
 
-    /// Creates the next declaration of `node` if `is_new` is set, and otherwise returns the one
-    /// before the latest.
-    fn next_declaration(&self, node: &NodeName, is_new: bool) -> Option<Declaration> {
+    /// Creates the next declaration of `node`.
+    fn next_declaration(&self, node: &NodeName) -> Declaration {
         let mut history = self.history.lock();
         let [previous, last] = history.entry(node.clone()).or_default();
-        if !is_new {
-            return *previous;
-        }
         let epoch = *self.epoch.lock();
         let version = last.filter(|last| last.epoch == epoch).map_or(1, |last| last.version + 1);
         let sequence = last.map_or(1, |last| last.sequence + 1);
-        *previous = last.replace(Declaration { epoch, version, sequence });
-        *last
+        let declaration = Declaration { epoch, version, sequence };
+        *previous = last.replace(declaration);
+        declaration
     }
 
-    /// Publishes a new declaration for `node`, or replays the previous one.
-    pub(crate) async fn declare(&self, node: NodeName, is_new: bool) {
-        let Some(declaration) = self.next_declaration(&node, is_new) else { return };
+    /// Publishes a new declaration for `node`.
+    pub(crate) async fn declare(&self, node: NodeName) {
+        let declaration = self.next_declaration(&node);
+        self.publish_declaration(node, declaration).await;
+    }
+
+    /// Publishes the declaration before the latest one again, if there is one.
+    pub(crate) async fn replay_declaration(&self, node: NodeName) {
+        let previous = self.history.lock().get(&node).and_then(|[previous, _]| *previous);
+        if let Some(declaration) = previous {
+            self.publish_declaration(node, declaration).await;
+        }
+    }
+
+    async fn publish_declaration(&self, node: NodeName, declaration: Declaration) {
         let Ok(body) = serde_json::to_vec(&declaration) else { return };
         let Ok(subject) = (MeshSubject::Declare { node }).to_subject() else {
             return;

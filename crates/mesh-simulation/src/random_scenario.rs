@@ -1,7 +1,8 @@
 use std::time::Duration;
 
 use mesh_core::json::JsonText;
-use mesh_core::manifest::Mesh;
+use mesh_core::manifest::{Mesh, ModuleManifest};
+use mesh_core::name::NodeName;
 use mesh_policy::compose::Composition;
 
 use crate::faults::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
@@ -94,20 +95,9 @@ impl RandomScenario {
     /// Generates a fault plan whose rules end with the scenario.
     fn plan(&mut self) -> Result<Plan, PlanError> {
         let mut plan = Plan::new(self.seed);
-        let millis = |rng: &mut Rng, max: u64| Duration::from_millis(1 + rng.below(max));
         for _ in 0..self.rng.below(5) {
             let rng = &mut self.rng;
-            let by = millis(rng, 5_000);
-            let fault = match rng.below(9) {
-                0 | 1 => Fault::Drop,
-                2 => Fault::Unconfirmed,
-                3 => Fault::Duplicate { copies: 1 },
-                4 => Fault::Delay { by, jitter: by },
-                5 => Fault::Reorder { behind: 3, within: by },
-                6 => Fault::Slow { by: millis(rng, 500) },
-                7 => Fault::Partition { duration: Some(by) },
-                _ => Fault::Crash,
-            };
+            let fault = random_fault(rng);
             let possible = fault.injection_points();
             let index = usize::try_from(rng.below(possible.len() as u64)).unwrap_or_default();
             let points: Vec<InjectionPoint> = possible.get(index).copied().into_iter().collect();
@@ -137,67 +127,81 @@ impl RandomScenario {
     pub fn schedule_inputs(&mut self, simulation: &mut Simulation) -> Result<(), SimulationError> {
         let mesh = simulation.mesh().clone();
         for assigned in mesh.modules() {
-            let module = &assigned.manifest.name;
-            simulation.set_behaviour(module, self.behaviour()?)?;
+            let manifest = &assigned.manifest;
+            simulation.set_behaviour(&manifest.name, self.behaviour()?)?;
             for node in &assigned.nodes {
-                for event in &assigned.manifest.emits {
-                    for number in 0..self.rng.below(30) {
-                        let body = JsonText::from_value(&number).map_err(SimulationError::Body)?;
-                        let input = ScheduledEvent::new(
-                            self.random_time(),
-                            module.clone(),
-                            event.clone(),
-                            body,
-                        );
-                        simulation.publish(ScheduledEvent { node: Some(node.clone()), ..input })?;
-                    }
-                }
-                for tool in &assigned.manifest.calls {
-                    for number in 0..self.rng.below(20) {
-                        let body = JsonText::from_value(&number).map_err(SimulationError::Body)?;
-                        let call = ScheduledCall::new(
-                            self.random_time(),
-                            module.clone(),
-                            tool.clone(),
-                            body,
-                        );
-                        let timeout = self
-                            .rng
-                            .duration_between(Duration::from_secs(1), Duration::from_secs(30));
-                        simulation.call(ScheduledCall {
-                            node: Some(node.clone()),
-                            timeout,
-                            ..call
-                        })?;
-                    }
-                }
+                self.schedule_events(simulation, manifest, node)?;
+                self.schedule_calls(simulation, manifest, node)?;
             }
         }
         for node in mesh.nodes() {
-            for _ in 0..self.rng.below(4) {
-                simulation
-                    .schedule(self.random_time(), MeshAction::Declare { node: node.clone() })?;
-            }
-            for _ in 0..self.failure_count(3) {
-                simulation.schedule(
-                    self.random_time(),
-                    MeshAction::ReplayDeclaration { node: node.clone() },
-                )?;
-            }
-            for _ in 0..self.failure_count(3) {
-                let duration = self.rng.duration_between(Duration::ZERO, Duration::from_secs(40));
-                simulation.schedule(
-                    self.random_time(),
-                    MeshAction::Partition { node: node.clone(), duration },
-                )?;
-            }
-            for _ in 0..self.failure_count(2) {
-                simulation
-                    .schedule(self.random_time(), MeshAction::CrashNode { node: node.clone() })?;
-            }
+            self.schedule_node_actions(simulation, node)?;
         }
         for _ in 0..self.failure_count(3) {
             simulation.schedule(self.random_time(), MeshAction::RestartBroker)?;
+        }
+        Ok(())
+    }
+
+    fn schedule_events(
+        &mut self,
+        simulation: &mut Simulation,
+        manifest: &ModuleManifest,
+        node: &NodeName,
+    ) -> Result<(), SimulationError> {
+        for name in &manifest.emits {
+            for number in 0..self.rng.below(30) {
+                let at = self.random_time();
+                let body = JsonText::from_value(&number).map_err(SimulationError::Body)?;
+                let mut event = ScheduledEvent::new(at, manifest.name.clone(), name.clone(), body);
+                event.node = Some(node.clone());
+                simulation.publish(event)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn schedule_calls(
+        &mut self,
+        simulation: &mut Simulation,
+        manifest: &ModuleManifest,
+        node: &NodeName,
+    ) -> Result<(), SimulationError> {
+        for tool in &manifest.calls {
+            for number in 0..self.rng.below(20) {
+                let at = self.random_time();
+                let body = JsonText::from_value(&number).map_err(SimulationError::Body)?;
+                let mut call = ScheduledCall::new(at, manifest.name.clone(), tool.clone(), body);
+                call.node = Some(node.clone());
+                call.timeout =
+                    self.rng.duration_between(Duration::from_secs(1), Duration::from_secs(30));
+                simulation.call(call)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Schedules the declarations, partitions and crashes of one node.
+    fn schedule_node_actions(
+        &mut self,
+        simulation: &mut Simulation,
+        node: &NodeName,
+    ) -> Result<(), SimulationError> {
+        for _ in 0..self.rng.below(4) {
+            simulation.schedule(self.random_time(), MeshAction::Declare { node: node.clone() })?;
+        }
+        for _ in 0..self.failure_count(3) {
+            let replay = MeshAction::ReplayDeclaration { node: node.clone() };
+            simulation.schedule(self.random_time(), replay)?;
+        }
+        for _ in 0..self.failure_count(3) {
+            let duration = self.rng.duration_between(Duration::ZERO, Duration::from_secs(40));
+            let partition = MeshAction::Partition { node: node.clone(), duration };
+            simulation.schedule(self.random_time(), partition)?;
+        }
+        for _ in 0..self.failure_count(2) {
+            simulation
+                .schedule(self.random_time(), MeshAction::CrashNode { node: node.clone() })?;
         }
         Ok(())
     }
@@ -227,5 +231,20 @@ impl RandomScenario {
             crash_before_ack_rate: random_rate(0.1),
         };
         profile.try_into()
+    }
+}
+
+fn random_fault(rng: &mut Rng) -> Fault {
+    let millis = |rng: &mut Rng, max: u64| Duration::from_millis(1 + rng.below(max));
+    let by = millis(rng, 5_000);
+    match rng.below(9) {
+        0 | 1 => Fault::Drop,
+        2 => Fault::Unconfirmed,
+        3 => Fault::Duplicate { copies: 1 },
+        4 => Fault::Delay { by, jitter: by },
+        5 => Fault::Reorder { behind: 3, within: by },
+        6 => Fault::Slow { by: millis(rng, 500) },
+        7 => Fault::Partition { duration: Some(by) },
+        _ => Fault::Crash,
     }
 }

@@ -21,11 +21,6 @@ impl Rng {
         Self::new(derive_seed(seed, name))
     }
 
-    /// Returns a random `u64`.
-    pub fn next_u64(&mut self) -> u64 {
-        self.0.random()
-    }
-
     /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: u64) -> u64 {
         if end == 0 { 0 } else { self.0.random_range(0..end) }

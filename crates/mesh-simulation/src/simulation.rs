@@ -267,8 +267,8 @@ async fn apply(world: &World, controller: &Controller, action: MeshAction) {
             world.trace(&Principal::Host { node }, TraceKind::Partitioned(duration));
         }
         MeshAction::RestoreController => controller.restore(),
-        MeshAction::Declare { node } => controller.declare(node, true).await,
-        MeshAction::ReplayDeclaration { node } => controller.declare(node, false).await,
+        MeshAction::Declare { node } => controller.declare(node).await,
+        MeshAction::ReplayDeclaration { node } => controller.replay_declaration(node).await,
     }
 }
 

@@ -21,25 +21,17 @@ pub async fn expect_soon<F: Future + Send>(description: &str, future: F) -> F::O
     }
 }
 
-/// Returns the next message, delivery or call.
+/// Returns the next message.
 ///
 /// # Panics
 /// Panics if the subscription yields an error, ends, or yields nothing within [`TIMEOUT`].
 #[expect(clippy::panic, reason = "test assertion")]
-pub async fn expect_item<T: Send>(incoming: &mut Incoming<T>) -> T {
-    match expect_soon("an item", incoming.next()).await {
+pub async fn expect_message(subscription: &mut Subscription) -> Message {
+    match expect_soon("an item", subscription.next()).await {
         Some(Ok(item)) => item,
         Some(Err(error)) => panic!("expected an item, got an error: {error}"),
         None => panic!("expected an item, but the subscription ended"),
     }
-}
-
-/// Returns the next message.
-///
-/// # Panics
-/// Panics under the same conditions as [`expect_item`].
-pub async fn expect_message(subscription: &mut Subscription) -> Message {
-    expect_item(subscription).await
 }
 
 /// Returns the next item, which must be a [`ReceiveError`].

@@ -121,12 +121,15 @@ impl Port {
         if_dropped: Option<T>,
         mut send: impl FnMut() -> F + Send,
     ) -> Result<T> {
-        let (link, subject) = (&self.context.link, message.subject().as_str());
+        let link = &self.context.link;
+        let subject = message.subject().as_str();
         let disconnected = || Err(link.error(operation).with_subject(subject));
         let sleep = |duration| link.while_connected(operation, subject, link.clock.sleep(duration));
         if self.closed.load(Ordering::Acquire) {
             return send().await;
         }
+
+        // The way to the broker.
         self.context.transit().await;
         if link.downtime().is_some() {
             return disconnected();
@@ -149,6 +152,8 @@ impl Port {
         if !effects.delay.is_zero() {
             sleep(effects.delay).await?;
         }
+
+        // The result is `None` if the caller receives no confirmation.
         let result = if effects.dropped {
             // The client's own validation still applies.
             let valid = message.check(self.inner.transport().capabilities().limits());

@@ -12,7 +12,7 @@ use super::texts::line;
 use super::{instance_name, node_name, principal, token_id};
 
 /// Generates certificate fingerprints.
-pub fn fingerprint() -> impl Strategy<Value = Fingerprint> {
+fn fingerprint() -> impl Strategy<Value = Fingerprint> {
     any::<[u8; 32]>().prop_map(Fingerprint::from_bytes)
 }
 
@@ -33,7 +33,7 @@ pub fn fingerprint_with_text() -> impl Strategy<Value = (Fingerprint, String)> {
 }
 
 /// Generates lists of one to [`Fingerprints::MAX`] fingerprints.
-pub fn fingerprints() -> impl Strategy<Value = Fingerprints> {
+fn fingerprints() -> impl Strategy<Value = Fingerprints> {
     prop::collection::vec(fingerprint(), 1..=Fingerprints::MAX)
         .prop_filter_map("always valid", Fingerprints::new)
 }
@@ -48,7 +48,7 @@ pub fn broker_host() -> impl Strategy<Value = Host> {
 }
 
 /// Generates user names and passwords, including characters that a URL must escape.
-pub fn login() -> impl Strategy<Value = Login> {
+fn login() -> impl Strategy<Value = Login> {
     (line(12), line(24)).prop_filter_map("always valid", |(user, password)| {
         Login::new(user, Secret::new(password)).ok()
     })

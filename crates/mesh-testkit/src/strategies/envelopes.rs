@@ -12,7 +12,7 @@ use super::texts::shallow_json;
 use super::{few_paths, mx_path, raw_json, realm_name, text};
 
 /// Generates any of the six message types.
-pub fn msg_type() -> impl Strategy<Value = MsgType> {
+fn msg_type() -> impl Strategy<Value = MsgType> {
     use MsgType::{Cmd, Evt, Nack, Result, Sub, Unsub};
     select(&[Cmd, Evt, Result, Sub, Unsub, Nack][..])
 }

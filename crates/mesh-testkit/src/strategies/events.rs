@@ -13,7 +13,7 @@ pub fn event_id() -> impl Strategy<Value = EventId> {
 }
 
 /// Generates valid trace contexts with any combination of fields.
-pub fn trace_context() -> impl Strategy<Value = TraceContext> {
+fn trace_context() -> impl Strategy<Value = TraceContext> {
     let well_formed = any::<u128>().prop_map(|id| format!("00-{id:032x}-{:016x}-01", id as u64));
     let parent = prop_oneof![well_formed, header_value().prop_map(|value| value.to_string())];
     let state = header_value().prop_map(|value| value.to_string());
@@ -29,7 +29,7 @@ pub fn trace_context() -> impl Strategy<Value = TraceContext> {
 
 /// Generates up to four application headers, possibly with repeated names. `x-` headers have
 /// arbitrary values; other headers have values that need no encoding.
-pub fn extra_headers() -> impl Strategy<Value = ExtraHeaders> {
+fn extra_headers() -> impl Strategy<Value = ExtraHeaders> {
     let names = select(&["x-tenant", "X-Tenant", "x-a%", "x-time-zone"][..]);
     let encoded = (names.prop_map(str::to_owned), text(0..=12));
     let plain = (header_name(), header_value())

@@ -24,14 +24,16 @@ mod toml_text;
 mod topologies;
 mod uris;
 
+use names::{few_nodes, few_tools, instance_name, person_name, provision_name, token_id};
+use uris::{accepts_path, few_paths};
+
 pub use crate::mesh::property::declared_event;
 pub use bindings::{binding_pattern, few_bindings};
 pub use credentials::{
-    bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint,
-    fingerprint_with_text, fingerprints, login,
+    bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint_with_text,
 };
-pub use envelopes::{envelope, error_body, few_envelopes, msg_type, mx_principal};
-pub use events::{event, event_id, extra_headers, trace_context};
+pub use envelopes::{envelope, error_body, few_envelopes, mx_principal};
+pub use events::{event, event_id};
 pub use internal::internal_request;
 pub use legacy::{legacy_event, legacy_reply, legacy_request, mailbox_bytes};
 pub use manifests::{event_pattern, few_patterns, mesh_file, module_manifest};
@@ -39,9 +41,8 @@ pub use meshes::{GeneratedMesh, mesh};
 pub use messages::{header_name, header_value, headers, message, publish_id};
 pub use mutations::mutated_bytes;
 pub use names::{
-    consumer_name, event_name, few_events, few_modules, few_nodes, few_tools, instance_name,
-    module_name, node_name, person_name, principal, provision_name, queue_group, realm_name,
-    token_id, tool_name,
+    consumer_name, event_name, few_events, few_modules, module_name, node_name, principal,
+    queue_group, realm_name, tool_name,
 };
 pub use permissions::{permissions, rules};
 pub use plans::fault_plan;
@@ -51,7 +52,5 @@ pub use provisions::{
 pub use subjects::{few_filters, few_subjects, filter, subject};
 pub use texts::{json_object, json_text, raw_json, text, timestamp};
 pub use toml_text::TomlText;
-pub use topologies::{consumer_ref, stream_name};
-pub use uris::{
-    accepts_path, emits_path, few_paths, mx_path, mx_uri, mx_uri_forms, mx_uri_with_text, plane,
-};
+pub use topologies::consumer_ref;
+pub use uris::{emits_path, mx_path, mx_uri_forms, mx_uri_with_text};

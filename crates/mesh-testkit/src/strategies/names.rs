@@ -81,7 +81,7 @@ pub fn node_name() -> impl Strategy<Value = NodeName> {
 }
 
 /// Generates one of three node names.
-pub fn few_nodes() -> impl Strategy<Value = NodeName> {
+pub(super) fn few_nodes() -> impl Strategy<Value = NodeName> {
     one_of(&["n1", "n2", "edge"], NodeName::new)
 }
 
@@ -96,7 +96,7 @@ pub fn few_modules() -> impl Strategy<Value = ModuleName> {
 }
 
 /// Generates person names.
-pub fn person_name() -> impl Strategy<Value = PersonName> {
+pub(super) fn person_name() -> impl Strategy<Value = PersonName> {
     parsed(label(), PersonName::new)
 }
 
@@ -106,7 +106,7 @@ pub fn tool_name() -> impl Strategy<Value = ToolName> {
 }
 
 /// Generates one of three tool names.
-pub fn few_tools() -> impl Strategy<Value = ToolName> {
+pub(super) fn few_tools() -> impl Strategy<Value = ToolName> {
     one_of(&["send", "read", "provision_grant"], ToolName::new)
 }
 
@@ -124,17 +124,17 @@ pub fn few_events() -> impl Strategy<Value = EventName> {
 }
 
 /// Generates instance names for controllers and gateways.
-pub fn instance_name() -> impl Strategy<Value = InstanceName> {
+pub(super) fn instance_name() -> impl Strategy<Value = InstanceName> {
     parsed(label(), InstanceName::new)
 }
 
 /// Generates provision names.
-pub fn provision_name() -> impl Strategy<Value = ProvisionName> {
+pub(super) fn provision_name() -> impl Strategy<Value = ProvisionName> {
     parsed(label(), ProvisionName::new)
 }
 
 /// Generates enrolment token IDs.
-pub fn token_id() -> impl Strategy<Value = TokenId> {
+pub(super) fn token_id() -> impl Strategy<Value = TokenId> {
     parsed(label(), TokenId::new)
 }
 

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use super::consumer_name;
 
 /// Generates stream names.
-pub fn stream_name() -> impl Strategy<Value = StreamName> {
+fn stream_name() -> impl Strategy<Value = StreamName> {
     prop::sample::select(&StreamName::ALL[..])
 }
 

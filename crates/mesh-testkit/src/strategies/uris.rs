@@ -16,7 +16,7 @@ fn mount() -> impl Strategy<Value = String> {
 }
 
 /// Generates either plane.
-pub fn plane() -> impl Strategy<Value = Plane> {
+fn plane() -> impl Strategy<Value = Plane> {
     select(&[Plane::Accepts, Plane::Emits][..])
 }
 
@@ -43,18 +43,18 @@ pub fn emits_path() -> impl Strategy<Value = MxPath<'static>> {
 }
 
 /// Generates command paths.
-pub fn accepts_path() -> impl Strategy<Value = MxPath<'static>> {
+pub(super) fn accepts_path() -> impl Strategy<Value = MxPath<'static>> {
     path_on(Just(Plane::Accepts)).boxed()
 }
 
 /// Generates one of three paths, two of which belong to the same component.
-pub fn few_paths() -> impl Strategy<Value = MxPath<'static>> {
+pub(super) fn few_paths() -> impl Strategy<Value = MxPath<'static>> {
     select(&["shop/stock.accepts.count", "shop/stock.emits.sold", "a.accepts.b"][..])
         .prop_filter_map("always valid", |text| MxPath::new(text).ok())
 }
 
 /// Generates URIs.
-pub fn mx_uri() -> impl Strategy<Value = MxUri<'static>> {
+fn mx_uri() -> impl Strategy<Value = MxUri<'static>> {
     (realm_name(), mx_path()).prop_map(|(realm, path)| MxUri::new(&realm, path).into_owned())
 }
 

@@ -248,6 +248,18 @@ fn count_of<'a>(reader: u64, deliveries: impl IntoIterator<Item = &'a HeldDelive
     deliveries.into_iter().filter(|(_, id)| *id == reader).count()
 }
 
+/// Returns whether the model can follow `operation`. Other operations are skipped in a model check.
+fn is_modelled(operation: Operation) -> bool {
+    match operation {
+        Operation::Append { to, last, restricted, .. } => {
+            let is_plain = last.is_none() && !restricted;
+            is_plain && matches!(to, Target::Sold | Target::Left | Target::Report)
+        }
+        Operation::Publish { .. } | Operation::Assert => false,
+        _ => true,
+    }
+}
+
 /// Returns the consumers of a run, with small limits so that operations reach them.
 fn consumers(ack_wait: Duration, with_nodes: bool) -> Vec<Consumer> {
     let spec = |stream, name, filters: &[&str], max_deliver, max_ack_pending| {
@@ -315,12 +327,10 @@ impl Session for DurableSession {
         let has = |capability| shared.contains(&capability);
         let is_model = mode == Mode::Model;
         let expires = mode == Mode::Differential { expires: true } && has(Capability::AckWait);
-        let ack_wait = Duration::from_secs(if is_model {
-            30
-        } else if expires {
-            2
-        } else {
-            600
+        let ack_wait = Duration::from_secs(match mode {
+            Mode::Model => 30,
+            Mode::Differential { .. } if expires => 2,
+            Mode::Differential { .. } => 600,
         });
         let consumers = consumers(ack_wait, has(Capability::NewestPerSubject) && !is_model);
         let specs = || consumers.iter().map(|consumer| consumer.spec.clone());
@@ -368,18 +378,10 @@ impl Session for DurableSession {
         self.keep_alive().await?;
         let count = self.consumers.len();
         let index = |consumer: u8| usize::from(consumer) % count;
+        if self.model.is_some() && !is_modelled(operation) {
+            return Ok(String::new());
+        }
         match operation {
-            Operation::Append {
-                to: to @ (Target::Sold | Target::Left | Target::Report),
-                id,
-                last: None,
-                restricted: false,
-            } => self.append(to, id, None, false).await,
-            Operation::Append { .. } | Operation::Publish { .. } | Operation::Assert
-                if self.model.is_some() =>
-            {
-                Ok(String::new())
-            }
             Operation::Append { to, id, last, restricted } => {
                 self.append(to, id, last, restricted).await
             }
@@ -432,10 +434,8 @@ impl Session for DurableSession {
             Operation::Retire { consumer } => self.retire(index(consumer)).await,
             Operation::Assert => {
                 self.consumers.iter_mut().for_each(|consumer| consumer.retired = false);
-                Ok(format!(
-                    "drift {:?}",
-                    self.fixture.assert_topology(&self.topology, DriftMode::Report).await?
-                ))
+                let drift = self.fixture.assert_topology(&self.topology, DriftMode::Report).await?;
+                Ok(format!("drift {drift:?}"))
             }
         }
     }
@@ -451,61 +451,14 @@ impl Session for DurableSession {
             let waiting_for = self.check_model().await.err().map(|failure| failure.to_string());
             return Ok(Snapshot { waiting_for, ..Snapshot::default() });
         }
-        let (mut snapshot, mut errors) = (Snapshot::default(), Vec::new());
-        for message in drain(&mut self.subscription, &mut errors).0 {
-            if self.received.iter().all(|known| known.payload() != message.payload()) {
-                self.received.push(message);
-            }
-        }
-        ensure!(errors.is_empty(), "the subscription failed: {errors:?}");
-        let stored =
-            self.received.iter().filter(|message| self.stored.contains(&payload_text(message)));
-        let received: Vec<_> =
-            stored.map(|message| describe_message(message, BROKER_HEADERS)).collect();
-        snapshot.list("received at most once", &received);
-        for stream in [StreamName::Events, StreamName::Control, StreamName::Nodes] {
-            let state = self
-                .fixture
-                .with_timeout("inspect", self.fixture.admin().inspect(stream))
-                .await??;
-            let state = state.map(|state| (state.messages, state.last_sequence, state.consumers));
-            snapshot.insert(stream, format_args!("(messages, last sequence, consumers) {state:?}"));
-        }
+
+        let mut snapshot = Snapshot::default();
+        snapshot.list("received at most once", &self.describe_received()?);
+        self.snapshot_streams(&mut snapshot).await?;
         for index in 0..self.consumers.len() {
-            let pending = self.pending(index).await?;
-            self.receive()?;
-            let Consumer { spec, readers, held, delayed, exhausted, errors, .. } =
-                &self.consumers[index];
-            let name = &spec.reference;
-            if exhausted.is_empty() {
-                snapshot.insert(format_args!("pending on {name}"), format_args!("{pending:?}"));
-            }
-            let deliveries: Vec<_> =
-                held.values().map(|(delivery, _)| self.describe(delivery)).collect();
-            snapshot.list(format_args!("deliveries of {name}"), &deliveries);
-            snapshot.list(format_args!("errors of {name}"), errors);
-            let expected = pending.unwrap_or(0).min(spec.config.max_ack_pending as u64);
-            let found = (held.len() + delayed.len()) as u64;
-            if !readers.is_empty() && found != expected {
-                snapshot.waiting_for =
-                    Some(format!("{name} delivered {found} messages, expected {expected}"));
-            }
+            self.snapshot_consumer(index, &mut snapshot).await?;
         }
-        let mut letters = Vec::new();
-        for (letter, message) in &self.dead_letters {
-            let DeadLetter { consumer, sequence, subject, .. } = letter;
-            let consumer =
-                self.consumers.iter().find(|candidate| candidate.spec.reference == *consumer);
-            let mut uncertain = consumer
-                .iter()
-                .flat_map(|consumer| consumer.exhausted.iter().chain(&consumer.undecided));
-            if !uncertain.any(|other| Some(*other) == *sequence) {
-                letters
-                    .push(format!("{sequence:?} {subject:?} {}", describe_letter(letter, message)));
-            }
-        }
-        letters.sort_unstable();
-        snapshot.list("dead letters", &letters);
+        snapshot.list("dead letters", &self.describe_dead_letters());
         Ok(snapshot)
     }
 
@@ -674,6 +627,77 @@ impl DurableSession {
             }
         }
         Ok(())
+    }
+
+    /// Describes the stored messages that the at-most-once subscription has received.
+    fn describe_received(&mut self) -> Result<Vec<String>, Failure> {
+        let mut errors = Vec::new();
+        for message in drain(&mut self.subscription, &mut errors).0 {
+            if self.received.iter().all(|known| known.payload() != message.payload()) {
+                self.received.push(message);
+            }
+        }
+        ensure!(errors.is_empty(), "the subscription failed: {errors:?}");
+        let stored =
+            self.received.iter().filter(|message| self.stored.contains(&payload_text(message)));
+        Ok(stored.map(|message| describe_message(message, BROKER_HEADERS)).collect())
+    }
+
+    async fn snapshot_streams(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
+        for stream in [StreamName::Events, StreamName::Control, StreamName::Nodes] {
+            let state = self
+                .fixture
+                .with_timeout("inspect", self.fixture.admin().inspect(stream))
+                .await??;
+            let state = state.map(|state| (state.messages, state.last_sequence, state.consumers));
+            snapshot.insert(stream, format_args!("(messages, last sequence, consumers) {state:?}"));
+        }
+        Ok(())
+    }
+
+    async fn snapshot_consumer(
+        &mut self,
+        index: usize,
+        snapshot: &mut Snapshot,
+    ) -> Result<(), Failure> {
+        let pending = self.pending(index).await?;
+        self.receive()?;
+        let Consumer { spec, readers, held, delayed, exhausted, errors, .. } =
+            &self.consumers[index];
+        let name = &spec.reference;
+        if exhausted.is_empty() {
+            snapshot.insert(format_args!("pending on {name}"), format_args!("{pending:?}"));
+        }
+        let deliveries: Vec<_> =
+            held.values().map(|(delivery, _)| self.describe(delivery)).collect();
+        snapshot.list(format_args!("deliveries of {name}"), &deliveries);
+        snapshot.list(format_args!("errors of {name}"), errors);
+        let expected = pending.unwrap_or(0).min(spec.config.max_ack_pending as u64);
+        let found = (held.len() + delayed.len()) as u64;
+        if !readers.is_empty() && found != expected {
+            snapshot.waiting_for =
+                Some(format!("{name} delivered {found} messages, expected {expected}"));
+        }
+        Ok(())
+    }
+
+    /// Describes the dead letters in sorted order, except those that a broker may not have written yet.
+    fn describe_dead_letters(&self) -> Vec<String> {
+        let mut letters = Vec::new();
+        for (letter, message) in &self.dead_letters {
+            let DeadLetter { consumer, sequence, subject, .. } = letter;
+            let consumer =
+                self.consumers.iter().find(|candidate| candidate.spec.reference == *consumer);
+            let mut uncertain = consumer
+                .iter()
+                .flat_map(|consumer| consumer.exhausted.iter().chain(&consumer.undecided));
+            if !uncertain.any(|other| Some(*other) == *sequence) {
+                letters
+                    .push(format!("{sequence:?} {subject:?} {}", describe_letter(letter, message)));
+            }
+        }
+        letters.sort_unstable();
+        letters
     }
 
     async fn append(

@@ -114,11 +114,15 @@ impl Subscriber {
     }
 }
 
+struct Client {
+    connection: Connection,
+    is_closed: bool,
+}
+
 pub(super) struct CoreSession {
     fixture: Fixture,
     shared: Vec<Capability>,
-    /// Each client's connection and whether it is closed.
-    clients: Vec<(Connection, bool)>,
+    clients: Vec<Client>,
     subscribers: Vec<Subscriber>,
     /// The messages that any member of each queue group received.
     groups: BTreeMap<&'static str, Vec<String>>,
@@ -132,13 +136,18 @@ impl Session for CoreSession {
     type Operation = CoreOperation;
 
     async fn open(context: &Context<'_>, shared: &[Capability], (): ()) -> Result<Self, Failure> {
-        let (fixture, shared) = (context.start_core().await?, shared.to_vec());
-        let (clients, subscribers, groups) = Default::default();
-        let mut session =
-            Self { fixture, shared, clients, subscribers, groups, sent: 0, too_slow: None };
+        let mut session = Self {
+            fixture: context.start_core().await?,
+            shared: shared.to_vec(),
+            clients: Vec::new(),
+            subscribers: Vec::new(),
+            groups: BTreeMap::new(),
+            sent: 0,
+            too_slow: None,
+        };
         for client in 0..CLIENTS.len() {
             let connection = session.connect(client).await?;
-            session.clients.push((connection, false));
+            session.clients.push(Client { connection, is_closed: false });
         }
         Ok(session)
     }
@@ -163,8 +172,9 @@ impl Session for CoreSession {
             }
             CoreOperation::Close { by } => self.close(client(by)).await,
             CoreOperation::Reconnect { by } => {
-                if self.clients[client(by)].1 {
-                    self.clients[client(by)] = (self.connect(client(by)).await?, false);
+                if self.clients[client(by)].is_closed {
+                    let connection = self.connect(client(by)).await?;
+                    self.clients[client(by)] = Client { connection, is_closed: false };
                 }
                 Ok(String::new())
             }
@@ -211,7 +221,7 @@ impl Session for CoreSession {
     }
 
     async fn finish(&mut self) -> Output {
-        for (connection, closed) in &self.clients {
+        for Client { connection, is_closed: closed } in &self.clients {
             if !closed {
                 self.fixture.flush(connection).await?;
             }
@@ -263,7 +273,8 @@ impl CoreSession {
     }
 
     fn oversized_payload(&self) -> Bytes {
-        vec![b'x'; self.clients[0].0.transport().capabilities().limits().max_payload + 1].into()
+        vec![b'x'; self.clients[0].connection.transport().capabilities().limits().max_payload + 1]
+            .into()
     }
 
     async fn subscribe(&mut self, client: usize, index: u8, queue: Option<u8>) -> Output {
@@ -273,7 +284,8 @@ impl CoreSession {
         let queue =
             queue.filter(|_| self.has(Capability::QueueGroups)).and_then(|n| pick(&["g", "h"], n));
         let options = SubscribeOptions { group: queue.map(group), ..SubscribeOptions::default() };
-        let subscribe = self.clients[client].0.transport().subscribe(filter(text), options);
+        let subscribe =
+            self.clients[client].connection.transport().subscribe(filter(text), options);
         let result = self.fixture.with_timeout("subscribe", subscribe).await?;
         Ok(describe(result, |subscription| {
             self.add(client, text, Source::Messages(subscription, queue))
@@ -289,8 +301,10 @@ impl CoreSession {
         if self.subscribers.iter().any(is_competitor) {
             return Ok(String::new());
         }
-        let serve =
-            self.clients[client].0.requests()?.serve(filter(subject), ServeOptions::default());
+        let serve = self.clients[client]
+            .connection
+            .requests()?
+            .serve(filter(subject), ServeOptions::default());
         let result = self.fixture.with_timeout("serve", serve).await?;
         Ok(describe(result, |calls| self.add(client, subject, Source::Requests(calls))))
     }
@@ -300,7 +314,7 @@ impl CoreSession {
         let open: Vec<_> = (0..self.subscribers.len()).filter(is_open).collect();
         let Some(index) = pick(&open, index) else { return Ok(String::new()) };
         self.subscribers[index].source = Source::Ended;
-        self.fixture.flush(&self.clients[self.subscribers[index].client].0).await?;
+        self.fixture.flush(&self.clients[self.subscribers[index].client].connection).await?;
         Ok("dropped".to_owned())
     }
 
@@ -328,8 +342,21 @@ impl CoreSession {
             }
         };
         let options = PublishOptions { require_receiver, ..PublishOptions::default() };
-        let publish = self.clients[client].0.transport().publish(message, options);
+        let publish = self.clients[client].connection.transport().publish(message, options);
         self.fixture.with_timeout("publish", publish).await.map(status)
+    }
+
+    /// Returns whether a request to the tool `subject` of the module `owner` must time out.
+    fn request_times_out(&self, subject: &str, owner: &str, mode: ResponderMode) -> bool {
+        let is_owner = |subscriber: &Subscriber| {
+            subscriber.serves(subject) && CLIENTS[subscriber.client].1 == owner
+        };
+        let is_listener = |subscriber: &Subscriber| {
+            subscriber.filter == subject && !matches!(subscriber.source, Source::Ended)
+        };
+        let gets_reply = mode == ResponderMode::Reply && self.subscribers.iter().any(is_owner);
+        // Without any subscriber, the broker reports "no responders" without waiting for the timeout.
+        !gets_reply && self.subscribers.iter().any(is_listener)
     }
 
     /// Sends a request and acts as the responder. Describes the result on both sides.
@@ -342,17 +369,8 @@ impl CoreSession {
         let request = self.next_message(subject);
         let payload =
             if mode == ResponderMode::Oversized { self.oversized_payload() } else { "yes".into() };
-        let any = |test: &dyn Fn(&Subscriber) -> bool| self.subscribers.iter().any(test);
-        let is_served = any(&|subscriber| subscriber.serves(subject));
-        let gets_reply = mode == ResponderMode::Reply
-            && any(&|subscriber| {
-                subscriber.serves(subject) && CLIENTS[subscriber.client].1 == owner
-            });
-        // Without any subscriber, the broker reports "no responders" without waiting for the timeout.
-        let times_out = !gets_reply
-            && any(&|subscriber| {
-                subscriber.filter == subject && !matches!(subscriber.source, Source::Ended)
-            });
+        let is_served = self.subscribers.iter().any(|subscriber| subscriber.serves(subject));
+        let times_out = self.request_times_out(subject, owner, mode);
         let fixture = &self.fixture;
         let timeout = if times_out { SHORT_TIMEOUT } else { fixture.timeout };
         let mut calls = select_all(self.subscribers.iter_mut().filter_map(|subscriber| {
@@ -362,14 +380,16 @@ impl CoreSession {
             }
         }));
         let responder = Responder::Module(module_name(owner));
-        let mut request = self.clients[client].0.requests()?.request(responder, request, timeout);
+        let mut request =
+            self.clients[client].connection.requests()?.request(responder, request, timeout);
         let mut watchdog = pin!(async {
             if times_out {
                 fixture.advance_time(timeout).await;
             }
             tokio::time::timeout(timeout + fixture.timeout, pending::<()>()).await
         });
-        let (mut log, mut late) = (Vec::new(), Vec::new());
+        let mut log = Vec::new();
+        let mut late = Vec::new();
         let result = loop {
             tokio::select! {
                 biased;
@@ -388,10 +408,8 @@ impl CoreSession {
                 _ = &mut watchdog => return Err(Failure::new("the request neither completed nor timed out")),
             }
         };
-        if is_served
-            && log.is_empty()
-            && result.as_ref().is_err_and(|e| e.kind() == ErrorKind::TimedOut)
-        {
+        let timed_out = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+        if timed_out && is_served && log.is_empty() {
             self.too_slow = Some(format!("the request did not arrive within {timeout:?}"));
         }
         for call in late {
@@ -405,8 +423,8 @@ impl CoreSession {
     }
 
     async fn close(&mut self, client: usize) -> Output {
-        self.clients[client].1 = true;
-        Ok(format!("{:?}", self.fixture.close(&self.clients[client].0).await?))
+        self.clients[client].is_closed = true;
+        Ok(format!("{:?}", self.fixture.close(&self.clients[client].connection).await?))
     }
 }
 
