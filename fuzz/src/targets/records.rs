@@ -41,7 +41,6 @@ fn definitions(text: &str) {
     assert_eq!(again.render(), definitions.render());
     let missing = definitions.missing_in(&definitions.to_json(), &Definitions::sections());
     assert!(missing.is_empty(), "{missing:?}");
-    let _ = definitions.findings();
 }
 
 fn seat_claim(text: &str) {

@@ -399,7 +399,6 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
     management.post(&["exchanges", OTHER_VHOST, "orders", "publish"], &order).await.unwrap();
 
     let (definitions, sections) = (definitions_for(&mesh()), compose::Definitions::sections());
-    assert_eq!(definitions.findings(), []);
     let before = management.get(&["definitions"]).await.unwrap();
     assert!(!definitions.missing_in(&before, &sections).is_empty());
     management.post(&["definitions"], &definitions.to_json()).await.unwrap();

@@ -72,7 +72,6 @@ fn build_checks(generated: &GeneratedMesh) -> Vec<Check> {
     let builders = mesh.builders().iter().map(|node| Principal::Builder { node: node.clone() });
     let people = mesh.people().map(|(name, _)| Principal::Person { name: name.clone() });
     let principals: Vec<Principal> = modules.chain(hosts).chain(builders).chain(people).collect();
-    assert_eq!(definitions_for(mesh).findings(), []);
     let (keys, queues) = names(generated, &principals);
     let mut checks = Vec::new();
     for principal in &principals {

@@ -80,59 +80,45 @@ pub fn check_shared_server(
     const OWN_SERVER: &str = "run a separate server for the mesh";
     let server = &snapshot.server;
     let mut findings = Vec::new();
-    let mut fail_if = |failed: bool, code, message: &str, hint| {
-        findings.extend(failed.then(|| Finding::new(code, message, hint)));
-    };
+    let mut fail = |code, message: &str, hint| findings.push(Finding::new(code, message, hint));
 
-    let global = snapshot.streams.get("$G").map_or(&[][..], Vec::as_slice);
-    let messages: u64 = global.iter().map(|stream| stream.state.messages).sum();
-    let message =
-        format!("the global account $G has {} streams with {messages} messages", global.len());
-    fail_if(
-        !global.is_empty(),
-        "global-data",
-        &message,
-        "move those streams to a named account, or they will be lost at the next restart",
-    );
+    if let Some(global) = snapshot.streams.get("$G").filter(|streams| !streams.is_empty()) {
+        let messages: u64 = global.iter().map(|stream| stream.state.messages).sum();
+        let message =
+            format!("the global account $G has {} streams with {messages} messages", global.len());
+        let hint =
+            "move those streams to a named account, or they will be lost at the next restart";
+        fail("global-data", &message, hint);
+    }
     let clients =
         snapshot.connections.iter().filter(|client| matches!(&*client.account, "$G" | "")).count();
     let hint = "create users for these clients in a named account, or they will lose access";
-    fail_if(
-        clients > 0,
-        "global-clients",
-        &format!("the global account $G has {clients} clients"),
-        hint,
-    );
-    fail_if(!server.auth_required, "anonymous", "authentication is not required", hint);
-    let has_operators =
-        !server.trusted_operators_jwt.is_empty() || !server.trusted_operators_claim.is_empty();
-    let hint = "set `creds` under `[bus.adopted]`";
-    fail_if(has_operators, "operator-mode", "the server uses JWT accounts", hint);
-
-    let used = ["storage", "reserved_storage"]
-        .map(|key| server.jetstream["stats"][key].as_u64().unwrap_or(0));
-    if let Some(total) = server.jetstream["config"]["max_storage"].as_u64() {
-        let free = total.saturating_sub(used[0].max(used[1]));
-        let message = format!("the streams need {} bytes, but {free} are free", required.storage);
-        let hint = "raise JetStream's storage limit";
-        fail_if(free < required.storage, "insufficient-storage", &message, hint);
+    if clients > 0 {
+        fail("global-clients", &format!("the global account $G has {clients} clients"), hint);
+    }
+    if !server.auth_required {
+        fail("anonymous", "authentication is not required", hint);
+    }
+    if !server.trusted_operators_jwt.is_empty() || !server.trusted_operators_claim.is_empty() {
+        fail("operator-mode", "the server uses JWT accounts", "set `creds` under `[bus.adopted]`");
     }
 
+    if let Some(total) = server.jetstream["config"]["max_storage"].as_u64() {
+        let statistic = |key: &str| server.jetstream["stats"][key].as_u64().unwrap_or(0);
+        let free = total.saturating_sub(statistic("storage").max(statistic("reserved_storage")));
+        if free < required.storage {
+            let message =
+                format!("the streams need {} bytes, but {free} are free", required.storage);
+            fail("insufficient-storage", &message, "raise JetStream's storage limit");
+        }
+    }
     for name in accounts.names.iter().filter(|name| snapshot.accounts.contains(name)) {
-        fail_if(
-            true,
-            "account-exists",
-            &format!("account {name} already exists"),
-            "choose another `account_prefix` under `[bus]`",
-        );
+        let hint = "choose another `account_prefix` under `[bus]`";
+        fail("account-exists", &format!("account {name} already exists"), hint);
     }
     for (account, claim) in seat_claims(snapshot) {
-        fail_if(
-            true,
-            "seat-taken",
-            &format!("account {account} already hosts a mesh's bus: {claim}"),
-            OWN_SERVER,
-        );
+        let message = format!("account {account} already hosts a mesh's bus: {claim}");
+        fail("seat-taken", &message, OWN_SERVER);
     }
     findings.extend(check_limits(snapshot, required));
     findings

@@ -108,17 +108,6 @@ impl Cluster {
         Ok(members.map(|members| Self::new(dir, members)))
     }
 
-    /// Returns whether `bus` is a cluster whose members all have a matching directory in `dir`.
-    #[must_use]
-    pub fn has_member_dirs(bus: &Bus, dir: &BusDir) -> bool {
-        let cluster = Self::new(dir, bus.servers.clone());
-        let matches = |member| {
-            read_member(&cluster.member_dir(member))
-                .is_ok_and(|found| found.as_ref() == Some(member))
-        };
-        !bus.servers.is_empty() && bus.servers.iter().all(matches)
-    }
-
     /// Returns the members, in the order of the mesh file.
     #[must_use]
     pub fn members(&self) -> &[ClusterMember] {

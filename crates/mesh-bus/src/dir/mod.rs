@@ -460,10 +460,8 @@ pub(crate) fn read_file(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
         return Err(FileError::invalid(path, "not a regular file"));
     }
     let mut bytes = Vec::new();
-    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(FileError::with_path(path))?
-        as u64
-        > MAX_FILE_BYTES
-    {
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(FileError::with_path(path))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(FileError::invalid(path, format!("larger than {MAX_FILE_BYTES} bytes")));
     }
     Ok(Some(bytes))

@@ -191,13 +191,16 @@ impl<'a> Genesis<'a> {
         mode: Mode,
         report: &mut Report,
     ) -> Result<(), GenesisError> {
-        let (admin, topology) = (&**connection.administration()?, self.topology);
+        let admin = &**connection.administration()?;
+        let topology = self.topology;
         let can_update = connection.transport().capabilities().has(Capability::Reconcile);
         let mut existing = self.list(admin, report).await?;
         report.missing =
             resources(topology).filter(|resource| !existing.contains(resource)).collect();
         report.existing = resources(topology).count() - report.missing.len();
 
+        // A new EVENTS stays closed until its consumers exist (see `plan`). An interrupted run may
+        // have left it closed.
         let mut opens_events = can_update && mode != Mode::DryRun;
         if opens_events && existing.contains(&Resource::Stream(StreamName::Events)) {
             let state = admin.inspect(StreamName::Events).await?;
@@ -222,26 +225,8 @@ impl<'a> Genesis<'a> {
         }
 
         if mode != Mode::DryRun {
-            let mut floors = None;
-            for mut step in steps(topology, &existing, opens_events) {
-                if event_consumers(&step).next().is_some() {
-                    if floors.is_none() {
-                        floors = self.record_floors(connection).await.map_err(during(RECORDING))?;
-                    }
-                    step = resume(step, floors.as_ref());
-                }
-                let result = admin.assert(&step, DriftMode::Report).await;
-                for resource in resources(&step)
-                    .filter(|resource| !existing.contains(resource))
-                    .collect::<Vec<_>>()
-                {
-                    if result.is_ok() || exists(admin, &resource).await.unwrap_or(false) {
-                        existing.insert(resource.clone());
-                        report.created.push(resource);
-                    }
-                }
-                result.map_err(during("creating resources"))?;
-            }
+            let steps = steps(topology, &existing, opens_events);
+            self.create(connection, steps, &mut existing, report).await?;
         }
         if opens_events {
             self.open_events(admin).await.map_err(during("opening EVENTS to publishers"))?;
@@ -257,6 +242,37 @@ impl<'a> Genesis<'a> {
             .and_then(|state| state.created);
         if report.epoch.is_none() && existing.contains(&Resource::Stream(StreamName::Nodes)) {
             report.unsupported.push("epoch: this broker reports no creation time");
+        }
+        Ok(())
+    }
+
+    /// Asserts each step, and adds what it has created to `existing` and to the report.
+    async fn create(
+        &self,
+        connection: &Connection,
+        steps: Vec<Topology>,
+        existing: &mut BTreeSet<Resource>,
+        report: &mut Report,
+    ) -> Result<(), GenesisError> {
+        let admin = &**connection.administration()?;
+        let mut floors = None;
+        for mut step in steps {
+            if event_consumers(&step).next().is_some() {
+                if floors.is_none() {
+                    floors = self.record_floors(connection).await.map_err(during(RECORDING))?;
+                }
+                step = resume(step, floors.as_ref());
+            }
+            let result = admin.assert(&step, DriftMode::Report).await;
+            let new: Vec<_> = resources(&step).filter(|it| !existing.contains(it)).collect();
+            for resource in new {
+                // A step that has failed may still have created some of its resources.
+                if result.is_ok() || exists(admin, &resource).await.unwrap_or(false) {
+                    existing.insert(resource.clone());
+                    report.created.push(resource);
+                }
+            }
+            result.map_err(during("creating resources"))?;
         }
         Ok(())
     }

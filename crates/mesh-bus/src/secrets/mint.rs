@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mesh_core::credential::{
     BrokerUrl, Credential, Fingerprint, LegacyModules, Login, Secret, ServerAddress, ServerTrust,
 };
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Bus;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, UserName};
+use mesh_policy::compose::rabbit::PasswordHash;
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 use rustls_pki_types::CertificateDer;
@@ -55,8 +56,8 @@ impl Method {
             Self::Rabbit => {
                 let salt: [u8; 4] = random()?;
                 let hash = Sha256::new().chain_update(salt).chain_update(password).finalize();
-                let encoded = BASE64_STANDARD.encode([&salt[..], &hash[..]].concat());
-                StoredVerifier::Rabbit(encoded)
+                let hash = PasswordHash::from_parts(salt, hash.into());
+                StoredVerifier::Rabbit(hash.as_str().to_owned())
             }
         })
     }

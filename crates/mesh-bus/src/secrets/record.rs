@@ -47,8 +47,7 @@ impl StoredVerifier {
     }
 
     /// Returns the cost of a bcrypt hash.
-    #[must_use]
-    pub fn cost(&self) -> Option<u32> {
+    pub(super) fn cost(&self) -> Option<u32> {
         let Self::Bcrypt(hash) = self else { return None };
         Some(hash.parse::<bcrypt::HashParts>().ok()?.get_cost())
     }

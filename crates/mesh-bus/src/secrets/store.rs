@@ -358,9 +358,7 @@ impl SecretStore {
         })
     }
 
-    /// Returns the active users that the mesh file no longer lists. A module with an invalid
-    /// manifest is still listed, and an enrolment token is never absent.
-    pub fn absent(&self, file: &MeshFile) -> impl Iterator<Item = &UserName> {
+    fn absent(&self, file: &MeshFile) -> impl Iterator<Item = &UserName> {
         let (names, is_rabbitmq) = (user_names(file), self.is_rabbitmq());
         let is_listed = move |user: &UserName| {
             if !is_rabbitmq {
@@ -384,7 +382,8 @@ impl SecretStore {
             .filter(move |user| self.active(user.as_str()).is_some() && !is_listed(user))
     }
 
-    /// Deactivates and returns the [absent](Self::absent) users.
+    /// Deactivates and returns the active users that the mesh file no longer lists. A module with an
+    /// invalid manifest is still listed, and an enrolment token is never absent.
     ///
     /// # Errors
     /// Fails if a record cannot be written.
@@ -414,8 +413,7 @@ impl SecretStore {
     }
 
     /// Returns whether the store is for RabbitMQ, whose user names differ from those on NATS.
-    #[must_use]
-    pub fn is_rabbitmq(&self) -> bool {
+    fn is_rabbitmq(&self) -> bool {
         let mut verifiers =
             self.records.values().flat_map(|record| record.next.iter().chain([&record.verifier]));
         verifiers.any(|verifier| matches!(verifier, StoredVerifier::Rabbit(_)))

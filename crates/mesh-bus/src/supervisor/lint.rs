@@ -278,15 +278,13 @@ fn restricts(rules: &Value) -> bool {
 }
 
 fn jetstream_accounts(root: &Map) -> BTreeSet<&str> {
-    let is_enabled = |account: &Node| match account
-        .value
-        .as_map()
-        .and_then(|map| map.get("jetstream"))
-        .map(|node| &node.value)
-    {
-        None | Some(Value::Bool(false)) => false,
-        Some(Value::String(text)) => !text.eq_ignore_ascii_case("disabled"),
-        Some(_) => true,
+    let is_enabled = |account: &Node| {
+        let setting = account.value.as_map().and_then(|map| map.get("jetstream"));
+        match setting.map(|node| &node.value) {
+            None | Some(Value::Bool(false)) => false,
+            Some(Value::String(text)) => !text.eq_ignore_ascii_case("disabled"),
+            Some(_) => true,
+        }
     };
     let accounts = block(root, "accounts").into_iter().flat_map(Map::iter);
     accounts.filter(|(_, account)| is_enabled(account)).map(|(name, _)| name).collect()

@@ -587,13 +587,11 @@ impl<'a> Supervisor<'a> {
     /// Writes and emits the report for `last_read`.
     fn publish(&mut self, failure: Option<NotLive>) {
         let outcome = failure.as_ref().map_or(Outcome::Live, |failure| failure.outcome);
-        let file = self
-            .last_read
-            .as_ref()
-            .ok()
-            .and_then(Option::as_ref)
-            .filter(|_| !self.retry)
-            .map(Digest::compute);
+        // A report names the file only once its outcome is final, because `wait` then returns.
+        let file = match &self.last_read {
+            Ok(Some(bytes)) if !self.retry => Some(Digest::compute(bytes)),
+            _ => None,
+        };
         let mut report = ReloadReport::new(self.clock.now(), outcome, file);
         if outcome != Outcome::Ended {
             report.digest = Some(self.running.digest);

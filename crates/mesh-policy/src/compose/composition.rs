@@ -134,13 +134,6 @@ impl Composition {
         found.ok().map(|index| &self.users[index])
     }
 
-    /// Returns the users of a principal. With [split
-    /// accounts](mesh_core::manifest::Isolation::Split) the controller has two users, and the one
-    /// in the account that contains the streams comes first.
-    pub fn users_of<'a>(&'a self, principal: &'a Principal) -> impl Iterator<Item = &'a User> {
-        self.users.iter().filter(move |user| user.principal() == principal)
-    }
-
     /// Returns the mesh without the rejected modules.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {

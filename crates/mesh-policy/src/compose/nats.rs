@@ -302,10 +302,7 @@ impl Accounts {
     }
 
     /// Renders the contents of the `accounts` block, without the system account.
-    ///
-    /// # Errors
-    /// The errors of [`render`](Self::render).
-    pub fn render_entries(&self) -> Result<String, ComposeError> {
+    pub(super) fn render_entries(&self) -> Result<String, ComposeError> {
         let mut text = String::new();
         for (account, users) in &self.users {
             _ = writeln!(text, "  {} {{", self.quoted_name(*account)?);
@@ -313,10 +310,8 @@ impl Accounts {
                 Account::Bus => {
                     text.push_str("    jetstream: enabled\n    exports: [\n");
                     for ExportEntry { kind, subject, export_options, .. } in self.exports() {
-                        let (subject, edge) = (
-                            quoted("service subject", &subject)?,
-                            self.quoted_name(Account::Edge)?,
-                        );
+                        let subject = quoted("service subject", &subject)?;
+                        let edge = self.quoted_name(Account::Edge)?;
                         _ = writeln!(
                             text,
                             "      {{ {kind}: {subject}, accounts: [{edge}]{export_options} }}"

@@ -56,19 +56,7 @@ pub(super) fn compose_users(
         users.push(user(account, principal, &rules, Some(location), locate));
     }
     for user in &mut users {
-        let account = match user.account {
-            Account::Bus => topology::Account::Bus,
-            Account::Edge => topology::Account::Edge,
-            _ => topology::Account::Single,
-        };
-        if bus.amqp.is_some() && bus.has_nats {
-            let rules = AnnotatedPermissions::for_cutover(&user.principal, account);
-            user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
-        }
-        if bus.adopted.is_some() && matches!(user.principal, Principal::Controller { .. }) {
-            let rules = AnnotatedPermissions::for_probe(account);
-            user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
-        }
+        add_bus_grants(user, bus, &locator);
     }
     users.append(&mut realm_users(mesh, &locator));
     for token in &options.enrolments {
@@ -80,6 +68,23 @@ pub(super) fn compose_users(
     users.retain(|user| !options.revoked.contains(&user.name));
     users.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(users)
+}
+
+/// Adds the grants that a user needs only on the target of a cutover, or on an adopted server.
+fn add_bus_grants(user: &mut User, bus: &Bus, locator: &Locator<'_>) {
+    let account = match user.account {
+        Account::Bus => topology::Account::Bus,
+        Account::Edge => topology::Account::Edge,
+        _ => topology::Account::Single,
+    };
+    if bus.amqp.is_some() && bus.has_nats {
+        let rules = AnnotatedPermissions::for_cutover(&user.principal, account);
+        user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
+    }
+    if bus.adopted.is_some() && matches!(user.principal, Principal::Controller { .. }) {
+        let rules = AnnotatedPermissions::for_probe(account);
+        user.grants.extend(to_grants(&rules, |field| locator.locate(field)));
+    }
 }
 
 /// Returns the controller's one or two users.

@@ -22,8 +22,7 @@ const MAX_HEADER_WIDTH: u32 = 900;
 
 impl Graph {
     /// Computes the layout that [`to_svg`](Self::to_svg) renders.
-    #[must_use]
-    pub fn layout(&self) -> Picture {
+    pub(super) fn layout(&self) -> Picture {
         let mut picture = Picture::default();
         let panels = if self.is_small() { vec![self.single_panel()] } else { self.panels() };
         let y = self.draw_header(&mut picture);

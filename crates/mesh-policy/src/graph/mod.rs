@@ -51,4 +51,3 @@ mod tests;
 pub use asyncapi::to_asyncapi;
 pub use flows::{Flow, Flows};
 pub use model::Graph;
-pub use picture::{Label, Picture};

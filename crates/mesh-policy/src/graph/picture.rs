@@ -6,7 +6,7 @@ use super::font::width;
 
 /// The positioned labels and shapes of a [`Graph`](super::Graph).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Picture {
+pub(super) struct Picture {
     pub(super) width: u32,
     pub(super) height: u32,
     pub(super) labels: Vec<Label>,
@@ -15,7 +15,7 @@ pub struct Picture {
 
 /// A positioned piece of text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Label {
+pub(super) struct Label {
     pub(super) x: u32,
     /// The baseline.
     pub(super) y: u32,
@@ -66,23 +66,6 @@ pub(super) enum Style {
 }
 
 impl Picture {
-    /// Returns the width in pixels.
-    #[must_use]
-    pub fn width(&self) -> u32 {
-        self.width
-    }
-
-    /// Returns the height in pixels.
-    #[must_use]
-    pub fn height(&self) -> u32 {
-        self.height
-    }
-
-    /// Returns all labels.
-    pub fn labels(&self) -> impl ExactSizeIterator<Item = &Label> {
-        self.labels.iter()
-    }
-
     /// Inserts another picture with its top left corner at `(x, y)`.
     pub(super) fn insert(&mut self, (x, y): (u32, u32), part: Self) {
         self.width = self.width.max(x + part.width);
@@ -139,15 +122,8 @@ impl Label {
         Self { tooltip: Some(tooltip), ..self }
     }
 
-    /// Returns the displayed text.
-    #[must_use]
-    pub fn text(&self) -> &str {
-        &self.text
-    }
-
     /// Returns the corners of the bounding rectangle, including descenders, in clockwise order.
-    #[must_use]
-    pub fn corners(&self) -> [(f64, f64); 4] {
+    pub(super) fn corners(&self) -> [(f64, f64); 4] {
         let (x, y) = (f64::from(self.x), f64::from(self.y));
         let (width, size) = (f64::from(self.width), f64::from(self.size));
         let (ascent, descent) = (size * 0.8, size * 0.22);

@@ -8,7 +8,7 @@ use super::permissions::escape_regex;
 use super::{DefinitionsError, PasswordHash, UserPermissions};
 
 /// The sections of a definitions file, each with the fields that identify a row in it.
-pub(super) const SECTIONS: &[(&str, &[&str])] = &[
+const SECTIONS: &[(&str, &[&str])] = &[
     ("users", &["name"]),
     ("vhosts", &["name"]),
     ("permissions", &["user", "vhost"]),
@@ -62,11 +62,8 @@ impl Definitions {
         Ok(definitions)
     }
 
-    /// Adds a raw row to a section.
-    ///
-    /// # Errors
-    /// Fails if the section is unknown or the row lacks an identifying field.
-    pub fn row(mut self, section: &str, row: Value) -> Result<Self, DefinitionsError> {
+    /// Adds a row, which must have the identifying fields of a known section.
+    fn row(mut self, section: &str, row: Value) -> Result<Self, DefinitionsError> {
         let Some((section, fields)) = SECTIONS.iter().find(|(name, _)| *name == section) else {
             return Err(DefinitionsError::UnknownSection(section.to_owned()));
         };
@@ -318,7 +315,7 @@ impl Definitions {
 }
 
 /// Formats the identifying fields of a row for use in messages.
-pub(super) fn row_id(row: &Value, fields: &[&str]) -> String {
+fn row_id(row: &Value, fields: &[&str]) -> String {
     let values: Vec<_> = fields.iter().map(|field| row[field].to_string()).collect();
     values.join(" ")
 }

@@ -24,7 +24,7 @@ impl PasswordHash {
     /// The length of the salt in bytes.
     pub const SALT_LEN: usize = 4;
     /// The value of `hashing_algorithm` in definitions.
-    pub const ALGORITHM: &'static str = "rabbit_password_hashing_sha256";
+    pub(super) const ALGORITHM: &'static str = "rabbit_password_hashing_sha256";
 
     /// Parses an encoded hash.
     ///

@@ -4,16 +4,15 @@
 //! regular expression to both queue and exchange names, and a user that can declare an exchange can
 //! forge any event through an exchange-to-exchange binding. The definitions therefore also contain
 //! all queues, bindings and policies. Legacy modules are the exception: they declare their own
-//! queues, so [`Definitions::findings`] reports their users and their classic event queues.
+//! queues, so their users can forge events.
 //!
 //! Permission patterns are anchored, and the names in them are escaped. Every user has topic
 //! permissions for every topic exchange, because RabbitMQ allows all routing keys if there are
 //! none.
 //!
 //! Importing definitions into RabbitMQ never removes anything. An import also stops at the first
-//! row that RabbitMQ rejects, yet still reports success. Check definitions with
-//! [`Definitions::findings`] before an import. Afterwards, compare them with the definitions that
-//! RabbitMQ exports, using [`Definitions::missing_in`].
+//! row that RabbitMQ rejects, yet still reports success. Afterwards, compare the definitions with
+//! those that RabbitMQ exports, using [`Definitions::missing_in`].
 //!
 //! ```
 //! use mesh_policy::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
@@ -29,7 +28,6 @@
 //!     .user(VhostUser::new(mail, permissions, hash))?
 //!     .topology(&mesh.topology()?)?
 //!     .definitions();
-//! assert!(definitions.findings().is_empty());
 //! let rows = definitions.rows("permissions");
 //! assert_eq!(rows[0]["configure"], "");
 //! assert_eq!(rows[0]["write"], r"^(?:mesh\.events)\z");
@@ -39,14 +37,12 @@
 mod definitions;
 mod error;
 mod hash;
-mod lint;
 mod permissions;
 mod vhost;
 
 pub use definitions::Definitions;
 pub use error::{DefinitionsError, RabbitError, VhostError};
 pub use hash::{HashError, PasswordHash};
-pub use lint::Finding;
 pub use permissions::{DeclarePolicy, TopicPermissions, UserPermissions};
 pub use vhost::{VhostBuilder, VhostUser};
 

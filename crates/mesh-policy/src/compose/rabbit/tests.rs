@@ -42,7 +42,6 @@ tools = [{ name = 'price', description = 'Prices.' }, { name = 'count', descript
     );
     let [first, second] =
         [first, second].map(|composition| composition.rabbit_definitions("mesh", &hash).unwrap());
-    assert_eq!(first.findings(), []);
     assert_eq!(first.render(), second.render());
     let names: Vec<_> =
         first.rows("users").iter().map(|row| row["name"].as_str().unwrap()).collect();
@@ -65,6 +64,16 @@ tools = [{ name = 'price', description = 'Prices.' }, { name = 'count', descript
     for row in first.rows("permissions").iter().filter(|row| row["user"] != "substrate") {
         assert_eq!(row["configure"], "", "{row}");
     }
+    let rules = first.rows("permissions").iter().chain(first.rows("topic_permissions"));
+    for row in rules.filter(|row| row["user"] != "substrate") {
+        for pattern in ["write", "read"].map(|field| row[field].as_str().unwrap()) {
+            // `$` would also match before a trailing newline.
+            let is_anchored = pattern.starts_with("^(?") && pattern.ends_with(r")\z");
+            assert!(pattern.is_empty() || is_anchored, "{row}");
+        }
+    }
+    assert!(first.rows("users").iter().all(|row| row["tags"] == ""));
+    assert!(first.rows("exchanges").iter().all(|row| row["type"] == "topic"));
 }
 
 #[test]
@@ -116,8 +125,11 @@ assignments = [{{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'], legac
     }
     let replies = |definitions| patterns(definitions, "topic_permissions", "n1.stock", "write");
     assert!(replies(&caller).contains("amq") && !replies(&server).contains("amq"));
-    let (user, queue) = ("n1.stock".to_owned(), "n1.stock.events".to_owned());
-    assert_eq!(server.findings(), [Finding::CanConfigure { user }, Finding::NotQuorum { queue }]);
+    let is_quorum = |definitions: &Definitions| {
+        let queue = definitions.rows("queues").iter().find(|row| row["name"] == "n1.stock.events");
+        queue.unwrap()["arguments"]["x-queue-type"] == "quorum"
+    };
+    assert!(is_quorum(&caller) && !is_quorum(&server));
 }
 
 #[test]

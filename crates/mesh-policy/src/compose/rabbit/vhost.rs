@@ -80,8 +80,7 @@ impl VhostUser {
     }
 
     /// Returns the user's RabbitMQ permissions.
-    #[must_use]
-    pub fn to_permissions(&self) -> UserPermissions {
+    fn to_permissions(&self) -> UserPermissions {
         match &self.permissions {
             None => UserPermissions::unrestricted(),
             Some(permissions) => UserPermissions::with_grants(

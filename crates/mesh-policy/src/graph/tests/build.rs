@@ -39,5 +39,5 @@ fn rejected_module_is_listed_as_omitted() {
         assert!(text.contains("shop"), "{text}");
     }
     let label = "1 module omitted (manifest rejected): shop";
-    assert!(graph.layout().labels().any(|drawn| drawn.text() == label));
+    assert!(graph.layout().labels.iter().any(|drawn| drawn.text == label));
 }

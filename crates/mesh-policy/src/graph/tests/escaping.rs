@@ -63,7 +63,7 @@ fn assert_svg_escapes(text: &str) {
     let svg = hostile.to_svg();
     let document = Document::parse(&svg).unwrap_or_else(|error| panic!("{error}\n{svg}"));
     assert!(has_only_expected_markup(&document), "{svg}");
-    let label_count = |graph: &Graph| graph.layout().labels().len();
+    let label_count = |graph: &Graph| graph.layout().labels.len();
     let found = document.descendants().filter(|node| node.has_tag_name("text")).count();
     assert_eq!((found, label_count(&hostile)), (label_count(&plain), label_count(&plain)));
     // The parsed text must match the labels in the layout.
@@ -75,12 +75,12 @@ fn assert_svg_escapes(text: &str) {
         .map(|text| text.and_then(|text| text.text()).unwrap_or_default().to_owned())
         .collect();
     let layout = hostile.layout();
-    for (parsed, label) in parsed_texts.iter().zip(layout.labels()) {
+    for (parsed, label) in parsed_texts.iter().zip(&layout.labels) {
         let as_xml = |c: char| match c {
             '\u{0}'..='\u{8}' | '\u{b}'..='\u{1f}' | '\u{fffe}' | '\u{ffff}' => '\u{fffd}',
             c => c,
         };
-        assert_eq!(*parsed, label.text().chars().map(as_xml).collect::<String>());
+        assert_eq!(*parsed, label.text.chars().map(as_xml).collect::<String>());
     }
 }
 
@@ -156,6 +156,6 @@ fn titles_and_tool_descriptions_are_escaped() {
 #[test]
 fn control_characters_in_title_are_escaped() {
     let graph = shop().graph().with_title("a\u{1b}[2J\n\u{202e}b");
-    let first = graph.layout().labels().next().unwrap().text().to_owned();
+    let first = graph.layout().labels.remove(0).text;
     assert_eq!(first, "a\\u{1b}[2J\\n\\u{202e}b");
 }

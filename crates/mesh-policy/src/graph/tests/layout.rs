@@ -31,7 +31,7 @@ fn intersects(one: &Label, other: &Label) -> bool {
 /// Returns a pair of overlapping labels, if there is one.
 fn overlapping(picture: &Picture) -> Option<(&Label, &Label)> {
     let mut labels: Vec<(&Label, (f64, f64))> =
-        picture.labels().map(|label| (label, project(label, (1.0, 0.0)))).collect();
+        picture.labels.iter().map(|label| (label, project(label, (1.0, 0.0)))).collect();
     labels.sort_by(|(_, a), (_, b)| a.0.total_cmp(&b.0));
     for (index, (one, (_, right))) in labels.iter().enumerate() {
         let near = labels[index + 1..].iter().take_while(|(_, (left, _))| left < right);
@@ -44,11 +44,11 @@ fn overlapping(picture: &Picture) -> Option<(&Label, &Label)> {
 
 /// Returns the labels and elements that extend beyond the picture.
 fn out_of_bounds(picture: &Picture) -> Vec<String> {
-    let (width, height) = (picture.width(), picture.height());
+    let (width, height) = (picture.width, picture.height);
     let within = |(x, y): (f64, f64)| {
         x >= 0.0 && y >= 0.0 && x <= f64::from(width) && y <= f64::from(height)
     };
-    let labels = picture.labels().filter(|label| !label.corners().into_iter().all(within));
+    let labels = picture.labels.iter().filter(|label| !label.corners().into_iter().all(within));
     let mut found: Vec<String> = labels.map(|label| format!("{label:?}")).collect();
     for element in &picture.elements {
         let (points, margin) = match element {
@@ -68,7 +68,7 @@ fn out_of_bounds(picture: &Picture) -> Vec<String> {
 fn check(graph: &Graph) -> Picture {
     let picture = graph.layout();
     assert_eq!(overlapping(&picture), None);
-    assert_eq!(out_of_bounds(&picture), [""; 0], "in {} by {}", picture.width(), picture.height());
+    assert_eq!(out_of_bounds(&picture), [""; 0], "in {} by {}", picture.width, picture.height);
     picture
 }
 
@@ -80,9 +80,9 @@ proptest! {
         let graph = files.graph();
         let picture = check(&graph);
         // Every row and link appears by name, or truncated with the full name in its tooltip.
-        let texts: BTreeSet<&str> = picture.labels().map(Label::text).collect();
+        let texts: BTreeSet<&str> = picture.labels.iter().map(|label| label.text.as_str()).collect();
         let tooltips: BTreeSet<&str> =
-            picture.labels().filter_map(|label| label.tooltip.as_deref()).collect();
+            picture.labels.iter().filter_map(|label| label.tooltip.as_deref()).collect();
         for row in &graph.rows {
             prop_assert!(texts.contains(row.name.as_str()) || tooltips.contains(row.name.as_str()), "{row:?}");
         }
@@ -121,7 +121,7 @@ fn large_mesh_has_one_line_per_link_and_readable_aspect_ratio() {
     let is_link_line = |element: &&Element| matches!(element, Element::Line { from, to, tooltip: Some(_), .. } if from.0 == to.0);
     let lines = picture.elements.iter().filter(is_link_line).count();
     assert!(lines <= graph.links.len(), "{lines} lines for {} links", graph.links.len());
-    let (width, height) = (f64::from(picture.width()), f64::from(picture.height()));
+    let (width, height) = (f64::from(picture.width), f64::from(picture.height));
     assert!((0.8..=3.2).contains(&(width / height)), "{width} by {height}");
 }
 
