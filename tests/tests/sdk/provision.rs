@@ -11,7 +11,7 @@ use mesh_core::provision::{
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::provision::{
     GrantContext, Provider, Provisioner, ProvisioningClient, ProvisioningError, Provisions,
-    ReadProvisionError, write_credential,
+    ReadProvisionError,
 };
 use mesh_sdk::{Broker, RequestError, RequestOnly};
 use mesh_testkit::fixtures::{module_name, node};
@@ -101,7 +101,8 @@ async fn grants_and_withdrawals(kind: Kind) {
     let (granted, audit_grant) = (first.unwrap(), grant(&client, "audit", "").await.unwrap());
     assert_eq!(second.unwrap(), granted);
     let dir = tempfile::tempdir().unwrap();
-    write_credential(dir.path(), &Handover::new(key("mail"), granted)).unwrap();
+    let handover = Handover::new(key("mail"), granted).encode();
+    std::fs::write(dir.path().join("account.json"), handover.as_bytes()).unwrap();
     let read = |broker: &Broker| {
         Provisions::from_dir(broker, dir.path()).unwrap().read::<Value, _>("account")
     };

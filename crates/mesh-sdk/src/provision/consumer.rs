@@ -9,12 +9,12 @@ use mesh_core::name::ProvisionName;
 use mesh_core::provision::{GrantedCredential, Handover, MAX_HANDOVER_BYTES, ProvisionKey};
 use serde::de::DeserializeOwned;
 
-use super::{OpenProvisionsError, ReadProvisionError, decode, directory};
+use super::{OpenProvisionsError, ReadProvisionError, decode};
 use crate::broker::Broker;
 use crate::scope::Scope;
 
 /// The environment variable that holds the path of a module's provisions directory.
-pub const PROVISIONS_ENV_VAR: &str = "MESH_PROVISIONS";
+pub(super) const PROVISIONS_ENV_VAR: &str = "MESH_PROVISIONS";
 
 /// Reads the credentials that were granted to this module. See the [module documentation](super)
 /// for how they are delivered.
@@ -90,24 +90,12 @@ impl Provisions {
         decode::decode(&granted).map_err(|error| ReadProvisionError::Decode { provision, error })
     }
 
-    /// Reads the current credential for `provision`, preserving the exact JSON of each field.
-    ///
-    /// # Errors
-    /// Fails like [`read`](Self::read).
-    pub fn read_raw<N>(&self, provision: N) -> Result<GrantedCredential, ReadProvisionError>
-    where
-        N: TryInto<ProvisionName>,
-        ReadProvisionError: From<N::Error>,
-    {
-        self.open(&provision.try_into()?)
-    }
-
     fn open(&self, provision: &ProvisionName) -> Result<GrantedCredential, ReadProvisionError> {
         let provision = provision.clone();
         if !self.requires.contains(&provision) {
             return Err(ReadProvisionError::NotRequired { provision });
         }
-        let path = directory::credential_path(&self.dir, &provision);
+        let path = self.dir.join(format!("{provision}.json"));
         let document = match read_limited(&path) {
             Ok(document) if document.len() > MAX_HANDOVER_BYTES => {
                 return Err(ReadProvisionError::TooLarge { path });

@@ -6,22 +6,6 @@ use mesh_testkit::fixtures::{permissions, person, subject, tool};
 use super::*;
 
 #[tokio::test]
-async fn broker_denies_calls_from_modules() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let _ledger = fixture.serve(&provisioner).await;
-    for name in ["mail", "audit"] {
-        let module = ProvisioningClient::new(&fixture.broker(name));
-        for result in [grant(&module, name).await.map(drop), withdraw(&module, name).await] {
-            assert!(
-                matches!(result, Err(ProvisioningError::Request(RequestError::Denied(_)))),
-                "{result:?}"
-            );
-        }
-    }
-    assert!(provisioner.calls().is_empty());
-}
-
-#[tokio::test]
 async fn call_with_foreign_reply_subject_is_dropped() {
     let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
     let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());

@@ -5,8 +5,10 @@ use std::process::Command;
 use mesh_core::credential::Secret;
 use mesh_core::provision::{Handover, MAX_HANDOVER_BYTES};
 use serde::Deserialize;
+use serde_json::value::RawValue;
 
 use super::*;
+use crate::provision::consumer::PROVISIONS_ENV_VAR;
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -25,6 +27,12 @@ fn handover(provision_key: &ProvisionKey, credential: &Value) -> Handover {
     )
 }
 
+/// Writes the `account` credential of `mail`, as its host would.
+fn write_credential(dir: &Path, credential: &Value) {
+    let document = handover(&key("account", "mail"), credential).encode();
+    fs::write(dir.join("account.json"), document.as_bytes()).unwrap();
+}
+
 fn valid_credential() -> Value {
     json!({ "user": "u", "password": SECRET, "limit": 5 })
 }
@@ -37,12 +45,12 @@ async fn provisions(dir: &Path) -> Provisions {
 #[tokio::test]
 async fn read_returns_current_credential() {
     let dir = tempfile::tempdir().unwrap();
-    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
+    let mail = provisions(dir.path()).await;
     let error = mail.read::<Account, _>("account").unwrap_err();
     assert!(matches!(error, ReadProvisionError::NotGranted { .. }), "{error:?}");
     for limit in [5, 6] {
         let granted = json!({ "user": "u", "password": SECRET, "limit": limit });
-        write_credential(dir.path(), &handover(&mail_key, &granted)).unwrap();
+        write_credential(dir.path(), &granted);
         let account: Account = mail.read("account").unwrap();
         assert_eq!((&*account.user, account.password.expose()), ("u", SECRET));
         assert_eq!(account.limit, limit);
@@ -51,21 +59,15 @@ async fn read_returns_current_credential() {
     let exact = br#"{"provision":"account","consumer":{"node":"n1","module":"mail"},"more":1,
         "credential":{"limit":1.50e3}}"#;
     fs::write(dir.path().join("account.json"), exact).unwrap();
-    let granted = mail.read_raw("account").unwrap();
-    assert_eq!(granted.field("limit").unwrap().as_str(), "1.50e3");
-    for _ in 0..2 {
-        remove_credential(dir.path(), &mail_key.provision).unwrap();
-        let error = mail.read_raw("account").unwrap_err();
-        assert!(matches!(error, ReadProvisionError::NotGranted { .. }), "{error:?}");
-    }
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    let fields: BTreeMap<String, Box<RawValue>> = mail.read("account").unwrap();
+    assert_eq!(fields["limit"].get(), "1.50e3");
 }
 
 #[tokio::test]
 async fn read_rejects_undeclared_foreign_and_invalid_files() {
     let dir = tempfile::tempdir().unwrap();
     let mail = provisions(dir.path()).await;
-    let read_error = |provision: &str| mail.read_raw(provision).unwrap_err();
+    let read_error = |provision: &str| mail.read::<Value, _>(provision).unwrap_err();
     assert!(matches!(read_error("vault"), ReadProvisionError::NotRequired { .. }));
     assert!(matches!(read_error("../account"), ReadProvisionError::Name(_)));
     let path = dir.path().join("account.json");
@@ -93,7 +95,7 @@ async fn read_rejects_undeclared_foreign_and_invalid_files() {
 #[tokio::test]
 async fn decode_error_names_field_without_value() {
     let dir = tempfile::tempdir().unwrap();
-    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
+    let mail = provisions(dir.path()).await;
     for (credential, message) in [
         (json!({ "user": "u", "password": SECRET }), "missing field `limit`"),
         (
@@ -105,12 +107,12 @@ async fn decode_error_names_field_without_value() {
             "unknown field `url`",
         ),
     ] {
-        write_credential(dir.path(), &handover(&mail_key, &credential)).unwrap();
+        write_credential(dir.path(), &credential);
         let error = mail.read::<Account, _>("account").unwrap_err();
         assert_eq!(error.to_string(), format!("cannot decode credential account: {message}"));
         assert!(!format!("{error:?}").contains(SECRET));
     }
-    write_credential(dir.path(), &handover(&mail_key, &valid_credential())).unwrap();
+    write_credential(dir.path(), &valid_credential());
     let error = mail.read::<u32, _>("account").unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -120,47 +122,6 @@ async fn decode_error_names_field_without_value() {
     struct Wrapped(Option<BTreeMap<String, Value>>);
     let Wrapped(fields) = mail.read("account").unwrap();
     assert_eq!(json!(fields.unwrap()), valid_credential());
-}
-
-#[cfg(unix)]
-#[tokio::test]
-async fn write_sets_mode_0600_and_replaces_stale_temp_file() {
-    use std::os::unix::fs::PermissionsExt as _;
-    let dir = tempfile::tempdir().unwrap();
-    let stale = dir.path().join(".account.json.new");
-    fs::write(&stale, "{").unwrap();
-    fs::set_permissions(&stale, fs::Permissions::from_mode(0o666)).unwrap();
-    write_credential(dir.path(), &handover(&key("account", "mail"), &valid_credential())).unwrap();
-    let mode = fs::metadata(dir.path().join("account.json")).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-}
-
-#[tokio::test]
-async fn replacement_is_atomic_for_readers() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
-    let long = "x".repeat(20_000);
-    let credential = |limit: u32| json!({ "user": long, "password": SECRET, "limit": limit });
-    write_credential(dir.path(), &handover(&mail_key, &credential(0))).unwrap();
-    let writer = std::thread::spawn({
-        let dir = dir.path().to_owned();
-        let handovers: Vec<Handover> =
-            (1..=50).map(|limit| handover(&mail_key, &credential(limit))).collect();
-        move || handovers.iter().for_each(|handover| write_credential(&dir, handover).unwrap())
-    });
-    let mut last = 0;
-    loop {
-        let done = writer.is_finished();
-        let account: Account = mail.read("account").unwrap();
-        assert!(account.limit >= last && account.user == long);
-        last = account.limit;
-        if done {
-            break;
-        }
-    }
-    writer.join().unwrap();
-    assert_eq!(last, 50);
 }
 
 #[tokio::test]
@@ -181,7 +142,7 @@ async fn from_env_reads_directory_from_variable() {
         OpenProvisionsError::EnvNotSet
     );
     let dir = tempfile::tempdir().unwrap();
-    write_credential(dir.path(), &handover(&key("account", "mail"), &valid_credential())).unwrap();
+    write_credential(dir.path(), &valid_credential());
     let run = |value: &Path| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", TEST]).env(PROVISIONS_ENV_VAR, value).output().unwrap()
@@ -198,33 +159,11 @@ async fn read_rejects_fifo_without_blocking() {
     let mail = provisions(dir.path()).await;
     let status = Command::new("mkfifo").arg(dir.path().join("account.json")).status().unwrap();
     assert!(status.success());
-    let reader = tokio::task::spawn_blocking(move || mail.read_raw("account").unwrap_err());
+    let reader = tokio::task::spawn_blocking(move || mail.read::<Value, _>("account").unwrap_err());
     let error = match tokio::time::timeout(Duration::from_secs(30), reader).await {
         Ok(error) => error.unwrap(),
         // Unwinding would hang, because the runtime waits for the blocked reader.
         Err(_) => std::process::abort(),
     };
     assert!(matches!(error, ReadProvisionError::Io { .. }), "{error}");
-}
-
-#[tokio::test]
-async fn oversized_write_keeps_previous_credential() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mail, mail_key) = (provisions(dir.path()).await, key("account", "mail"));
-    write_credential(dir.path(), &handover(&mail_key, &valid_credential())).unwrap();
-    let long = json!({ "user": "x".repeat(MAX_HANDOVER_BYTES) });
-    let error = write_credential(dir.path(), &handover(&mail_key, &long)).unwrap_err();
-    assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput, "{error}");
-    assert_eq!(mail.read::<Account, _>("account").unwrap().limit, 5);
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-}
-
-#[tokio::test]
-async fn remove_deletes_stale_temp_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let mail_key = key("account", "mail");
-    write_credential(dir.path(), &handover(&mail_key, &valid_credential())).unwrap();
-    fs::write(dir.path().join(".account.json.new"), SECRET).unwrap();
-    remove_credential(dir.path(), &mail_key.provision).unwrap();
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }

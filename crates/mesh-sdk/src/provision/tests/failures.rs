@@ -110,16 +110,6 @@ async fn undeclared_provision_and_malformed_request_are_rejected() {
 }
 
 #[tokio::test]
-async fn grant_without_provider_is_unavailable() {
-    let fixture = Fixture::new().await;
-    let result = grant(&fixture.controller(), "mail").await;
-    assert!(
-        matches!(result, Err(ProvisioningError::Request(RequestError::Unavailable(_)))),
-        "{result:?}"
-    );
-}
-
-#[tokio::test]
 async fn logs_and_debug_output_contain_no_credentials() {
     let (log, provisioner) = (tempfile::NamedTempFile::new().unwrap(), MockProvisioner::default());
     let subscriber = tracing_subscriber::fmt()

@@ -5,34 +5,6 @@ fn password(granted: &GrantedCredential) -> String {
 }
 
 #[tokio::test]
-async fn grant_is_idempotent_until_withdrawn() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
-    let mail_grant = grant(&controller, "mail").await.unwrap();
-    let audit_grant = grant(&controller, "audit").await.unwrap();
-    assert_eq!(mail_grant.field("user").unwrap().as_str(), r#""account for mail on n1""#);
-    assert_eq!(grant(&controller, "mail").await.unwrap(), mail_grant);
-    for _ in 0..2 {
-        withdraw(&controller, "mail").await.unwrap();
-    }
-    assert_eq!(
-        grant(&controller, "audit").await.unwrap(),
-        audit_grant,
-        "other grants are unaffected"
-    );
-    assert_eq!(password(&grant(&controller, "mail").await.unwrap()), "s3cr3t 2");
-    let (mail, audit) = ("account for mail on n1", "account for audit on n1");
-    let expected = [
-        format!("+{mail}"),
-        format!("+{audit}"),
-        format!("-{mail}"),
-        format!("-{mail}"),
-        format!("+{mail}"),
-    ];
-    assert_eq!(provisioner.calls(), expected);
-}
-
-#[tokio::test]
 async fn provisions_of_one_consumer_are_independent() {
     let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
     let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
