@@ -24,6 +24,7 @@ use crate::ready::ReadySignal;
 use crate::retry::TIMEOUT_MARGIN;
 use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
+use crate::subscribe::RunningConsumer;
 use crate::worker::{Status, Worker};
 
 /// The longest wait for the broker to confirm that it sends no further calls.
@@ -70,15 +71,17 @@ pub(crate) struct Inner {
     pub(crate) observer: Arc<Observer>,
     pub(crate) dedup_store: Arc<dyn DedupStore>,
     /// The module's consumer, which the first `subscribe` starts.
-    pub(crate) consumer: OnceCell<(Arc<Dispatcher>, Arc<Status>)>,
+    pub(crate) consumer: OnceCell<RunningConsumer>,
     pub(crate) tools: ServedTools,
     pub(crate) state: Mutex<State>,
     /// Present until the module has told its host that it is ready.
     pub(crate) ready_signal: Mutex<Option<ReadySignal>>,
 }
 
+/// `close` moves a broker through these states in order.
 pub(crate) enum State {
     Open(Vec<Worker>),
+    /// The workers are stopping. Running handlers can still publish and call.
     Draining,
     Closed,
 }
@@ -130,6 +133,13 @@ impl Broker {
     ///
     /// By default the broker consumes no events, runs 16 handlers concurrently, uses the default
     /// [`RetryPolicy`], and has a publish timeout of 10 s, or 20 s on a cluster.
+    ///
+    /// ```
+    /// # use mesh_sdk::{Broker, BuildError, core::{manifest::ModuleManifest, port::Connection}};
+    /// # fn run(connection: Connection, manifest: ModuleManifest) -> Result<(), BuildError> {
+    /// let broker = Broker::builder(connection).manifest(&manifest).concurrency(64).build()?;
+    /// # Ok(()) }
+    /// ```
     #[must_use]
     pub fn builder(connection: Connection) -> BrokerBuilder {
         BrokerBuilder {
@@ -158,6 +168,12 @@ impl Broker {
 
 impl<S: Scope> Broker<S> {
     /// Returns the identity of the connection.
+    ///
+    /// ```
+    /// # fn run(broker: mesh_sdk::Broker) {
+    /// println!("connected as {}", broker.principal());
+    /// # }
+    /// ```
     #[must_use]
     pub fn principal(&self) -> &Principal {
         self.0.connection.principal()
@@ -165,6 +181,13 @@ impl<S: Scope> Broker<S> {
 
     /// Returns a handle to the same broker with a narrower scope. Like a clone, the handle keeps
     /// the broker alive and can close it.
+    ///
+    /// ```
+    /// # use mesh_sdk::{Broker, RequestOnly};
+    /// # fn run(broker: Broker) {
+    /// let caller: Broker<RequestOnly> = broker.narrow();
+    /// # }
+    /// ```
     #[must_use]
     pub fn narrow<T: Scope>(&self) -> Broker<T>
     where
@@ -181,6 +204,13 @@ impl<S: Scope> Broker<S> {
     ///
     /// Closing completes even if this future is dropped. A handler that closes its own broker is
     /// aborted at the timeout. Later calls on any clone return an empty report.
+    ///
+    /// ```
+    /// # async fn run(broker: mesh_sdk::Broker) {
+    /// let report = broker.close(std::time::Duration::from_secs(5)).await;
+    /// println!("{} messages were released unhandled", report.released);
+    /// # }
+    /// ```
     pub async fn close(&self, timeout: Duration) -> ShutdownReport {
         let workers = {
             let mut state = self.0.state.lock();
@@ -192,6 +222,7 @@ impl<S: Scope> Broker<S> {
         let deadline = self.0.connection.clock().monotonic().saturating_add(timeout);
         let span = operation_span!("close", kind: "internal", self.0.observer,);
         let close = Arc::clone(&self.0).close(workers, deadline).instrument(span);
+        // A task of its own survives the caller, which may be a handler that is about to be aborted.
         match Handle::try_current() {
             Ok(runtime) => runtime.spawn(close).await.unwrap_or_default(),
             Err(_) => close.await,
@@ -243,6 +274,7 @@ impl Inner {
         }
     }
 
+    /// Stops the workers before it closes the connection, which their handlers still need.
     async fn close(self: Arc<Self>, workers: Vec<Worker>, deadline: Duration) -> ShutdownReport {
         self.drain_calls(deadline).await;
         let mut shutdown = ShutdownReport::default();
@@ -250,17 +282,20 @@ impl Inner {
             shutdown.finished += report.finished;
             shutdown.released += report.released;
         }
+
+        // The last acknowledgements get a moment even if the handlers have used up the timeout.
         let clock = self.connection.clock();
         let remaining = deadline.saturating_sub(clock.monotonic()).max(Duration::from_millis(100));
         let limit = remaining.saturating_add(TIMEOUT_MARGIN);
         let close_dispatcher = async {
-            if let Some((dispatcher, _)) = self.consumer.get() {
+            if let Some(RunningConsumer { dispatcher, .. }) = self.consumer.get() {
                 dispatcher.registry.close();
                 port::timeout(&**clock, limit, dispatcher.runner.cancel_unfinished()).await;
             }
         };
         let close = port::timeout(&**clock, limit, self.connection.transport().close(remaining));
-        match join(close_dispatcher, close).await.1 {
+        let ((), closed) = join(close_dispatcher, close).await;
+        match closed {
             Some(report) => {
                 shutdown.finished += report.flushed;
                 shutdown.released += report.released;
@@ -415,21 +450,10 @@ impl BrokerBuilder {
         let delivery = &mut self.settings.delivery;
         delivery.retry = self.retry.unwrap_or(delivery.retry);
         delivery.handler_timeout = self.handler_timeout.unwrap_or(delivery.handler_timeout);
-        let RetryPolicy { max_attempts, max_delay, .. } = delivery.retry;
-        if max_delay > RetryPolicy::MAX_DELAY {
-            let max = RetryPolicy::MAX_DELAY;
-            return Err(BuildError::RetryDelayTooLong { requested: max_delay, max });
-        }
-        if !(1..=RetryPolicy::MAX_ATTEMPTS).contains(&max_attempts) {
-            let max = RetryPolicy::MAX_ATTEMPTS;
-            return Err(BuildError::InvalidMaxAttempts { requested: max_attempts, max });
-        }
-        let dedup_store = (self.dedup_store.or_else(|| self.connection.dedup_store().cloned()))
-            .unwrap_or_else(|| Arc::new(MemoryDedupStore::new(clock)));
-        let (window, required) = (dedup_store.window(), max_delay * max_attempts);
-        if window < required {
-            return Err(BuildError::DedupWindowTooShort { window, required });
-        }
+        let dedup_store = self.dedup_store.or_else(|| self.connection.dedup_store().cloned());
+        let dedup_store = dedup_store.unwrap_or_else(|| Arc::new(MemoryDedupStore::new(clock)));
+        check_retry_policy(delivery.retry, dedup_store.window())?;
+
         describe_metrics();
         let mut observer =
             Observer::new(&self.connection, self.emits, self.calls, self.propagator, self.seed);
@@ -447,6 +471,25 @@ impl BrokerBuilder {
         inner.signal_if_ready();
         Ok(Broker(Arc::new(inner), scope))
     }
+}
+
+/// Checks the limits of `policy`, and that a store with this `window` remembers an event through
+/// all of its attempts.
+fn check_retry_policy(policy: RetryPolicy, window: Duration) -> Result<(), BuildError> {
+    let RetryPolicy { max_attempts, max_delay, .. } = policy;
+    if max_delay > RetryPolicy::MAX_DELAY {
+        let max = RetryPolicy::MAX_DELAY;
+        return Err(BuildError::RetryDelayTooLong { requested: max_delay, max });
+    }
+    if !(1..=RetryPolicy::MAX_ATTEMPTS).contains(&max_attempts) {
+        let max = RetryPolicy::MAX_ATTEMPTS;
+        return Err(BuildError::InvalidMaxAttempts { requested: max_attempts, max });
+    }
+    let required = max_delay * max_attempts;
+    if window < required {
+        return Err(BuildError::DedupWindowTooShort { window, required });
+    }
+    Ok(())
 }
 
 impl<S: Scope> fmt::Debug for Broker<S> {

@@ -34,7 +34,8 @@ impl Entries {
     const LONG_ID: usize = 128;
 
     fn shorten(&self, run: &RunKey) -> RunKey {
-        let (id, mut short) = (&run.key.event, run.clone());
+        let id = &run.key.event;
+        let mut short = run.clone();
         if id.as_str().len() >= Self::LONG_ID {
             // The padding keeps hashes distinct from the IDs that are stored unchanged.
             let [high, low] = [0, 1].map(|half: u8| self.hasher.hash_one((half, id)));
@@ -90,15 +91,18 @@ impl DedupStore for MemoryDedupStore {
 
     async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
         // Starts are not recorded, so there is no run to cancel.
-        if outcome != RunOutcome::Cancelled {
-            let mut entries = self.0.lock();
-            let run = &entries.shorten(run);
-            match entries.histories.get(run).cloned().unwrap_or_default().after(outcome) {
-                Some(history) => entries.histories.insert(run.clone(), history),
-                None => {
-                    entries.histories.remove(run);
-                    entries.processed.insert(run.key.clone(), ());
-                }
+        if outcome == RunOutcome::Cancelled {
+            return Ok(());
+        }
+        let mut entries = self.0.lock();
+        let run = &entries.shorten(run);
+        let history = entries.histories.get(run).cloned().unwrap_or_default();
+        match history.after(outcome) {
+            Some(history) => entries.histories.insert(run.clone(), history),
+            // A success ends the history.
+            None => {
+                entries.histories.remove(run);
+                entries.processed.insert(run.key.clone(), ());
             }
         }
         Ok(())
@@ -134,8 +138,14 @@ struct Cache<K, V> {
 
 impl<K: Eq + Hash, V> Cache<K, V> {
     fn new(clock: Arc<dyn Clock>, capacity: usize, ttl: Duration) -> Self {
-        let (entries, by_expiry) = (HashMap::new(), BTreeMap::new());
-        Self { clock, capacity: capacity.max(1), ttl, entries, by_expiry, sequence: 0 }
+        Self {
+            clock,
+            capacity: capacity.max(1),
+            ttl,
+            entries: HashMap::new(),
+            by_expiry: BTreeMap::new(),
+            sequence: 0,
+        }
     }
 
     fn insert(&mut self, key: K, value: V) {
@@ -163,7 +173,8 @@ impl<K: Eq + Hash, V> Cache<K, V> {
     fn evict(&mut self) {
         let now = self.clock.monotonic();
         while let Some(oldest) = self.by_expiry.first_entry() {
-            if oldest.key().0 > now && self.entries.len() <= self.capacity {
+            let (expires, _) = *oldest.key();
+            if expires > now && self.entries.len() <= self.capacity {
                 break;
             }
             self.entries.remove(&oldest.remove());

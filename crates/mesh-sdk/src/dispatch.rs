@@ -146,12 +146,14 @@ impl Dispatcher {
                 self.runner.observer.record_refusal(&self.labels, Operation::Consume);
             }
         }
+        // The event is counted before its task starts, so that the worker does not take too many.
         let message = delivery.message();
         let permit = self.pool.admit(message.payload().len() + message.headers().wire_bytes());
         let dispatcher = Arc::clone(self);
         async move { dispatcher.process(delivery, queued, slot, permit).await }
     }
 
+    /// Takes a delivery through the states in the module's diagram, and settles it.
     async fn process(
         &self,
         delivery: Delivery,
@@ -160,15 +162,15 @@ impl Dispatcher {
         permit: Permit,
     ) -> Outcome {
         let _in_flight = self.in_flight.enter();
-        let destination = self.destinations.iter().find(|(pattern, _)| {
-            queued.as_ref().is_ok_and(|queued| pattern.matches(&queued.decoded.name))
-        });
-        let DestinationLabels { labels, receive_labels } =
-            destination.map_or(&self.other_destination, |(_, destination)| destination);
+        let DestinationLabels { labels, receive_labels } = match &queued {
+            Ok(queued) => self.destination(queued).unwrap_or(&self.other_destination),
+            Err(_) => &self.other_destination,
+        };
         receive_labels.increment(observe::CONSUMED);
         if delivery.info().delivery_count > 1 {
             labels.increment(observe::REDELIVERED);
         }
+
         // The tickets in `matches` are held until the event is settled.
         let mut matches = Vec::new();
         let mut task = Task { delivery: &delivery, slot: &slot, permit };
@@ -179,24 +181,32 @@ impl Dispatcher {
             };
             self.prepare_to_settle(ack, labels, &mut task).await
         };
-        let (ack, outcome) = tokio::select! {
+        let decision = tokio::select! {
             biased;
-            ack = work => ack.map_or((REQUEUE, Outcome::Released), |ack| (ack, Outcome::Finished)),
+            decision = work => decision,
             never = self.report_progress(&delivery) => match never {},
         };
+        let outcome = if decision.is_ok() { Outcome::Finished } else { Outcome::Released };
+
         // The permit is held until the acknowledgement is queued, so that an event that runs alone
         // can flush it.
         let Task { permit: _permit, .. } = task;
-        let settle = delivery.settle(ack);
-        if let Err(error) =
-            with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await
+        let settle = delivery.settle(decision.unwrap_or(REQUEUE));
+        let settled = with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await;
+        // A released event is redelivered even if its nak is lost, so that needs no warning.
+        if let Err(error) = settled
+            && outcome == Outcome::Finished
         {
-            // A lost nak has the same effect as a delivered one.
-            if outcome == Outcome::Finished {
-                tracing::warn!(%error, "failed to settle a delivery; it will be redelivered");
-            }
+            tracing::warn!(%error, "failed to settle a delivery; it will be redelivered");
         }
         outcome
+    }
+
+    /// Returns the labels of the entry of `consumes` that matches the event, if there is one.
+    fn destination(&self, queued: &PendingEvent) -> Option<&DestinationLabels> {
+        let name = &queued.decoded.name;
+        let (_, labels) = self.destinations.iter().find(|(pattern, _)| pattern.matches(name))?;
+        Some(labels)
     }
 
     /// Records metrics for `ack`, and waits until a termination is certain to leave a dead letter.
@@ -231,12 +241,13 @@ impl Dispatcher {
 
     /// Holds the event until the broker has accepted its failure record (protocol §2).
     async fn record_failure(&self, reason: &Reason, task: &mut Task<'_>) -> Result<(), Release> {
-        let (mut failures, mut waiting) = (0, None);
+        let mut failures = 0;
+        // Counts the event in health from the first failure until this function returns.
+        let mut waiting = None;
         loop {
             let record = task.delivery.record_failure(reason);
-            let error = match with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Append, record)
-                .await
-            {
+            let record = with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Append, record);
+            let error = match record.await {
                 Ok(()) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Closed => return Err(Release),
                 Err(error) => error,
@@ -282,6 +293,7 @@ impl Dispatcher {
                 // The event stays in the registry, in case it gets a handler before its retry.
                 matches.push(Match { handler: Arc::clone(&self.missing_handler), ticket: None });
             }
+            // An unordered consumer returns a retry to the broker. An ordered one keeps it here.
             let delay = match self.run_handlers(&queued.decoded, matches, labels, task).await? {
                 AckKind::Nak { delay: Some(delay) } if task.delivery.info().ordered => delay,
                 ack => return Ok(ack),
@@ -306,7 +318,7 @@ impl Dispatcher {
             return Ok(());
         }
         // An event of another version's manifest cannot get a handler in this process.
-        if !self.destinations.iter().any(|(pattern, _)| pattern.matches(&queued.decoded.name)) {
+        if self.destination(queued).is_none() {
             return Ok(());
         }
         let _awaiting_handler = self.awaiting_handler.enter();
@@ -322,33 +334,35 @@ impl Dispatcher {
         labels: &Labels,
         task: &mut Task<'_>,
     ) -> Result<AckKind, Release> {
-        let DecodedEvent { event, replay, .. } = decoded;
-        let info = *task.delivery.info();
-        let mut retry = None::<Duration>;
-        let mut failure = None;
+        let is_last_delivery = task.delivery.info().is_last_delivery();
+        let mut earliest_retry: Option<Duration> = None;
+        let mut first_failure = None;
         for Match { handler, ticket } in matches {
             let state = match ticket {
-                None => {
-                    self.runner.run(handler, event, *replay, self.backoff(handler), task).await?
-                }
+                None => self.runner.run(handler, decoded, self.backoff(handler), task).await?,
                 Some(Ok(ticket)) => {
                     self.run_in_order(handler, decoded, ticket, labels, task).await?
                 }
+                // The function that computes the ordering key has panicked.
                 Some(Err(reason)) => HandlerState::Failed(reason.clone()),
             };
             match state {
                 HandlerState::Processed => {}
-                HandlerState::Retry { error, .. } if info.is_last_delivery() => {
-                    failure = failure.or(Some(Reason::max_attempts(error)));
+                // The broker would not redeliver the event.
+                HandlerState::Retry { error, .. } if is_last_delivery => {
+                    first_failure.get_or_insert(Reason::max_attempts(error));
                 }
+                // The store makes a handler with a longer delay wait after the redelivery.
                 HandlerState::Retry { delay, .. } => {
-                    retry = Some(retry.map_or(delay, |other| other.min(delay)));
+                    earliest_retry = Some(earliest_retry.map_or(delay, |other| other.min(delay)));
                 }
-                HandlerState::Failed(reason) => failure = failure.or(Some(reason)),
+                HandlerState::Failed(reason) => {
+                    first_failure.get_or_insert(reason);
+                }
             }
         }
         // Each handler gets all its attempts before the event is dead-lettered.
-        Ok(match (retry, failure) {
+        Ok(match (earliest_retry, first_failure) {
             (Some(delay), _) => AckKind::Nak { delay: Some(delay) },
             (None, Some(reason)) => AckKind::Terminate(reason),
             (None, None) => AckKind::Ack,
@@ -383,8 +397,7 @@ impl Dispatcher {
             task.wait(ticket.wait()).await?;
         }
         loop {
-            let DecodedEvent { event, replay, .. } = decoded;
-            let state = self.runner.run(handler, event, *replay, Backoff::Wait, task).await?;
+            let state = self.runner.run(handler, decoded, Backoff::Wait, task).await?;
             let HandlerState::Retry { delay, .. } = state else { return Ok(state) };
             labels.increment(observe::RETRIES);
             self.runner.wait_for_retry(delay, task).await?;
@@ -404,6 +417,7 @@ fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
     };
     let event = Event::decode(message.headers().iter(), message.payload().clone())
         .map_err(|error| undecodable(&error))?;
+    // Each replay has its own count of attempts, so it needs a number that tells it from others.
     let replay_id = || message.headers().value(names::REPLAY_ID.as_str())?.parse().ok();
     Ok(DecodedEvent {
         name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,

@@ -14,6 +14,7 @@ use mesh_core::topology::Topology;
 use crate::broker::{Broker, State};
 use crate::runner::Handler;
 use crate::scope::Scope;
+use crate::subscribe::RunningConsumer;
 
 /// Whether a subscription or a served tool is receiving messages.
 ///
@@ -135,6 +136,12 @@ impl Health {
 
 impl<S: Scope> Broker<S> {
     /// Returns the current state. This causes no network traffic.
+    ///
+    /// ```
+    /// # fn run(broker: mesh_sdk::Broker) {
+    /// let status = if broker.health().is_healthy() { 200 } else { 503 };
+    /// # }
+    /// ```
     #[must_use]
     pub fn health(&self) -> Health {
         let inner = &self.0;
@@ -163,7 +170,7 @@ impl<S: Scope> Broker<S> {
             events_awaiting_store: 0,
             events_awaiting_dead_letter: 0,
         };
-        if let Some((dispatcher, status)) = inner.consumer.get() {
+        if let Some(RunningConsumer { dispatcher, status }) = inner.consumer.get() {
             let consumer = inner.subscriber_state(dispatcher);
             for handler in dispatcher.registry.handlers() {
                 let state = match (status.state(), delivery_error(&handler, &consumer)) {

@@ -30,8 +30,8 @@ impl<K: Eq + Hash + Send + Sync> KeyedQueue<K> {
         let queue = queues.entry(Arc::clone(&key)).or_default();
         let position = position.unwrap_or_else(|| queue.back().map_or(0, |last| last.position + 1));
         let waiter = Arc::new(Waiter { position, turn: Notify::new() });
-        queue
-            .insert(queue.partition_point(|other| other.position <= position), Arc::clone(&waiter));
+        let index = queue.partition_point(|other| other.position <= position);
+        queue.insert(index, Arc::clone(&waiter));
         Ticket { queues: Arc::clone(&self.0), key, waiter }
     }
 
@@ -72,6 +72,7 @@ impl<K: Eq + Hash> Drop for Ticket<K> {
         if let Some(index) = queue.iter().position(|waiter| Arc::ptr_eq(waiter, &self.waiter)) {
             queue.remove(index);
         }
+        // `notify_one` stores the notification if the ticket's task is not waiting yet.
         for waiter in queue.iter().take_while(|waiter| waiter.position == queue[0].position) {
             waiter.turn.notify_one();
         }

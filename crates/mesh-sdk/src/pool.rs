@@ -1,4 +1,9 @@
 //! Limits the number of event handlers that run at once, and decides when to take another event.
+//!
+//! An event is *runnable* from its arrival, whether it holds a permit or is queued for one. It stops
+//! being runnable while it waits for anything else, such as its key or a retry. The worker takes
+//! another event only while there are fewer runnable events than permits, so waiting events do not
+//! keep others out, and a busy process leaves the backlog to its replicas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,8 +113,10 @@ impl Permit {
         if self.held.as_ref().is_some_and(|held| held.num_permits() == count as usize) {
             return;
         }
+        // An event that kept its permit while it waited for all of them would wait for itself.
         self.held = None;
-        if !std::mem::replace(&mut self.is_runnable, true) {
+        if !self.is_runnable {
+            self.is_runnable = true;
             self.pool.load.lock().runnable += 1;
         }
         // The semaphore is never closed.
@@ -122,7 +129,8 @@ impl Permit {
         if self.held.take().is_some() {
             self.pool.record_progress();
         }
-        if std::mem::take(&mut self.is_runnable) {
+        if self.is_runnable {
+            self.is_runnable = false;
             self.pool.load.lock().runnable -= 1;
         }
         self.pool.relieved.notify_one();

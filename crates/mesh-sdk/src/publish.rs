@@ -1,3 +1,5 @@
+//! Publishing events.
+
 use std::time::Duration;
 
 use mesh_core::event::{Event, EventId, ExtraHeaders, TraceContext};
@@ -6,6 +8,7 @@ use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderError, HeaderName, HeaderValue, Headers, Message};
 use mesh_core::name::{EventName, NameError};
 use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
+use mesh_core::subject::Subject;
 use mesh_core::topology::MeshSubject;
 use serde::Serialize;
 use tracing::Instrument as _;
@@ -15,6 +18,10 @@ use crate::error::PublishError;
 use crate::observe::{HandlerContext, operation_span};
 use crate::retry::{PUBLISH_BACKOFF, PUBLISH_TIMEOUT, default_timeout, with_timeout};
 use crate::scope::{Events, Has};
+
+/// The timeout of one publish attempt. It is short, to leave time for a retry if the broker's
+/// confirmation is lost.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The name and optional metadata of an event to publish.
 ///
@@ -135,6 +142,14 @@ impl<S: Has<Events>> Broker<S> {
     /// [`Deduplication`](mesh_core::port::Capability::Deduplication) stores one copy. Otherwise
     /// consumers discard the duplicates.
     ///
+    /// ```
+    /// # async fn run(broker: mesh_sdk::Broker) -> Result<(), Box<dyn std::error::Error>> {
+    /// let order = serde_json::json!({ "id": 7 });
+    /// let published = broker.publish("order.placed", &order).await?;
+    /// println!("stored the event {}", published.id);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Returns a [`PublishError`]. The transport error is `Denied` if the event is not listed in
     /// the manifest's `emits`, and `TooLarge` if the JSON data exceeds [`Event::MAX_DATA_BYTES`].
@@ -149,15 +164,12 @@ impl<S: Has<Events>> Broker<S> {
         let Instance { node, module } = &self.scope::<Events>().instance;
         let subject =
             MeshSubject::Event { module: module.clone(), event: outgoing.event }.to_subject()?;
-        let (size, max) = (data.as_bytes().len(), Event::MAX_DATA_BYTES);
-        if size > max {
-            let error = TransportError::new(ErrorKind::TooLarge, Operation::Append)
-                .with_subject(subject.as_str())
-                .with_detail(format!("the event data has {size} bytes, the limit is {max}"));
-            return Err(error.into());
-        }
+        check_size(&subject, &data)?;
+
         let now = self.0.connection.clock().now();
         let observer = &self.0.observer;
+        // The broker's message ID is always random. If it were derived from a supplied ID, another
+        // module could predict it and suppress the event (protocol §3).
         let random_id = observer.event_id(now);
         let id = outgoing.id.unwrap_or_else(|| random_id.clone());
         let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data)
@@ -169,6 +181,7 @@ impl<S: Has<Events>> Broker<S> {
         if let Some(schema) = outgoing.schema {
             event = event.with_schema(schema);
         }
+
         let body = event.data().as_bytes().clone();
         let span = operation_span!(
             "publish",
@@ -184,7 +197,9 @@ impl<S: Has<Events>> Broker<S> {
         let message = Message::new(subject, body).with_headers(headers(&event)?);
         let trace = observer.outgoing_trace(outgoing.trace, context.trace, &span);
         let message = with_trace_headers(message, &trace)?;
+
         let appended = self.append(message, &event, &random_id).instrument(span).await;
+        // Health reports whether the events that handlers publish are stored.
         if event.causation().is_some() {
             observer.record_handler_publish(appended.as_ref().err());
         }
@@ -194,6 +209,13 @@ impl<S: Has<Events>> Broker<S> {
 
     /// Returns the cause and the trace that an event would have if this task published it now. An
     /// outbox stores them, for [`OutgoingEvent::caused_by`] and [`OutgoingEvent::trace_context`].
+    ///
+    /// ```
+    /// # fn run(broker: mesh_sdk::Broker) {
+    /// let context = broker.current_context();
+    /// println!("caused by {:?}", context.cause);
+    /// # }
+    /// ```
     #[must_use]
     pub fn current_context(&self) -> HandlerContext {
         let HandlerContext { cause, trace } = HandlerContext::current();
@@ -214,28 +236,27 @@ impl<S: Has<Events>> Broker<S> {
         let default = || default_timeout(&self.0.connection, PUBLISH_TIMEOUT);
         let limit = self.0.settings.publish_timeout.unwrap_or_else(default);
         let deadline = clock.monotonic().saturating_add(limit);
-        let (mut attempt, mut unknown_outcome) = (0, None::<TransportError>);
+        let mut attempt = 0;
+        // The error of an earlier attempt that may have stored the event.
+        let mut unknown_outcome: Option<TransportError> = None;
         loop {
             let timeout = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT_TIMEOUT);
             let options =
                 AppendOptions { id: Some(id.clone()), timeout, ..AppendOptions::default() };
             let append = streams.append(message.clone(), options);
             let error = match with_timeout(&**clock, timeout, Operation::Append, append).await {
+                // No earlier attempt explains the duplicate, so the broker has dropped this event.
                 Ok(appended) if appended.duplicate && attempt == 0 => {
                     return Err(PublishError::DuplicateId { id: id.to_string() });
                 }
                 Ok(appended) => return Ok(appended),
                 Err(error) => error,
             };
+
             let delay = PUBLISH_BACKOFF.max_delay(attempt);
-            if !self.is_retryable(&error) || clock.monotonic().saturating_add(delay) >= deadline {
-                // An earlier attempt may have stored the event, so its error takes precedence.
-                return Err(match unknown_outcome {
-                    _ if error.kind() == ErrorKind::NoQuorum => error,
-                    Some(earlier) if earlier.kind() != error.kind() => earlier.with_source(error),
-                    _ => error,
-                }
-                .into());
+            let is_out_of_time = clock.monotonic().saturating_add(delay) >= deadline;
+            if !self.is_retryable(&error) || is_out_of_time {
+                return Err(final_error(unknown_outcome, error).into());
             }
             if error.kind() == ErrorKind::Full {
                 // A broker that remembered the refused ID would discard the retry as a duplicate.
@@ -253,15 +274,36 @@ impl<S: Has<Events>> Broker<S> {
     /// Retrying is safe because the broker or the consumer deduplicates by ID.
     fn is_retryable(&self, error: &TransportError) -> bool {
         use ErrorKind::{Broker, Disconnected, Full, NoQuorum, TimedOut};
-        let is_transient = matches!(error.kind(), Disconnected | Full | NoQuorum | TimedOut)
-            || error.kind() == Broker && self.0.connection.transport().is_clustered();
+        let is_transient = match error.kind() {
+            Disconnected | Full | NoQuorum | TimedOut => true,
+            Broker => self.0.connection.transport().is_clustered(),
+            _ => false,
+        };
         error.operation() == Operation::Append && error.is_retryable() && is_transient
     }
 }
 
-/// The timeout of one publish attempt. It is short, to leave time for a retry if the broker's
-/// confirmation is lost.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Refuses data that exceeds the limit of the protocol, which is the same on every broker.
+fn check_size(subject: &Subject, data: &JsonText) -> Result<(), TransportError> {
+    let size = data.as_bytes().len();
+    let max = Event::MAX_DATA_BYTES;
+    if size > max {
+        return Err(TransportError::new(ErrorKind::TooLarge, Operation::Append)
+            .with_subject(subject.as_str())
+            .with_detail(format!("the event data has {size} bytes, the limit is {max}")));
+    }
+    Ok(())
+}
+
+/// Chooses the error of a publish that has given up. An `earlier` attempt may have stored the event,
+/// so its error takes precedence, unless the `last` one shows that the quorum is missing.
+fn final_error(earlier: Option<TransportError>, last: TransportError) -> TransportError {
+    match earlier {
+        _ if last.kind() == ErrorKind::NoQuorum => last,
+        Some(earlier) if earlier.kind() != last.kind() => earlier.with_source(last),
+        _ => last,
+    }
+}
 
 /// Adds the trace context headers to `message`.
 pub(crate) fn with_trace_headers(

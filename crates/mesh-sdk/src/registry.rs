@@ -49,10 +49,17 @@ pub(crate) struct Registry {
 }
 
 struct Pending {
-    events: BTreeMap<u64, (Arc<DecodedEvent>, Vec<Match>)>,
+    /// The keys are in arrival order.
+    events: BTreeMap<u64, Entry>,
     next_sequence: u64,
     /// The entries of `consumes` that have no handler.
     unserved: Vec<EventPattern>,
+}
+
+/// A pending event, and the handlers that match it so far.
+struct Entry {
+    decoded: Arc<DecodedEvent>,
+    matches: Vec<Match>,
 }
 
 impl Registry {
@@ -73,9 +80,8 @@ impl Registry {
         let mut pending = self.pending.lock();
         let earlier = self.add(new)?;
         for handler in new {
-            if let Some(other) =
-                earlier.iter().find(|other| overlap(&other.pattern, &handler.pattern))
-            {
+            let overlapping = earlier.iter().find(|it| overlap(&it.pattern, &handler.pattern));
+            if let Some(other) = overlapping {
                 tracing::warn!(
                     "the handler for {} misses any events that the handler for {} has already \
                     processed; register both with `subscribe_all`",
@@ -84,7 +90,7 @@ impl Registry {
                 );
             }
             pending.unserved.retain(|entry| !self.serves(&handler.pattern, entry));
-            for (sequence, (decoded, matches)) in &mut pending.events {
+            for (sequence, Entry { decoded, matches }) in &mut pending.events {
                 matches.extend(self.try_match(handler, decoded, *sequence));
             }
         }
@@ -120,6 +126,7 @@ impl Registry {
 
     /// Drops the handlers, which may hold clones of the broker.
     pub(crate) fn close(&self) {
+        // Dropping a handler runs user code, so the lock is released first.
         let handlers = self.handlers.lock().take();
         drop(handlers);
     }
@@ -133,7 +140,8 @@ impl Registry {
         let matches =
             handlers.iter().filter_map(|handler| self.try_match(handler, &decoded, sequence));
         pending.next_sequence += 1;
-        pending.events.insert(sequence, (Arc::clone(&decoded), matches.collect()));
+        let entry = Entry { decoded: Arc::clone(&decoded), matches: matches.collect() };
+        pending.events.insert(sequence, entry);
         PendingEvent { registry: Arc::clone(self), sequence, decoded }
     }
 
@@ -158,6 +166,7 @@ impl Registry {
     /// Waits until `condition` holds, checking it after each registration.
     pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool + Send) {
         loop {
+            // This precedes the check, so that a registration in between is not missed.
             let registered = self.registered.notified();
             if condition() {
                 return;
@@ -181,7 +190,7 @@ pub(crate) struct PendingEvent {
 impl PendingEvent {
     pub(crate) fn has_handler(&self) -> bool {
         let pending = self.registry.pending.lock();
-        pending.events.get(&self.sequence).is_some_and(|(_, matches)| !matches.is_empty())
+        pending.events.get(&self.sequence).is_some_and(|entry| !entry.matches.is_empty())
     }
 
     /// Returns whether the event has a handler, as has each entry of `consumes` that matches it.
@@ -193,7 +202,7 @@ impl PendingEvent {
     /// Removes the event from the registry and returns its matches, unordered handlers first.
     pub(crate) fn take_matches(&self) -> Vec<Match> {
         let entry = self.registry.pending.lock().events.remove(&self.sequence);
-        let mut matches = entry.map(|(_, matches)| matches).unwrap_or_default();
+        let mut matches = entry.map(|entry| entry.matches).unwrap_or_default();
         matches.sort_by_key(|matched| matched.ticket.is_some());
         matches
     }

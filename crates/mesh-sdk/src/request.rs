@@ -85,6 +85,12 @@ impl<S: Has<RequestOnly>> Broker<S> {
     /// The timeout comes from the [`ToolRequest`]. The `timeout` in the tool's manifest is not
     /// used.
     ///
+    /// ```
+    /// # async fn run(broker: mesh_sdk::Broker) -> Result<(), Box<dyn std::error::Error>> {
+    /// let lamps: u32 = broker.request("stock.count", "lamp").await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Returns a [`RequestError`] as soon as the failure is known. A denied call or a missing
     /// responder does not wait for the timeout.

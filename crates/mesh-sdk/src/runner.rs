@@ -1,4 +1,15 @@
 //! Runs one handler for one event, and counts its attempts in the deduplication store (protocol §3).
+//!
+//! A run is two calls to the store with the handler between them. `begin` is a compare-and-set on
+//! the [`RunHistory`]: the runner states the history that it expects, at first an empty one, so a
+//! new event needs no separate read.
+//!
+//! | `begin` returns | Meaning | Next step |
+//! |---|---|---|
+//! | `Started` | The start is recorded, so a crash will be counted | Call the handler, then `finish` with its outcome |
+//! | `Processed` | The handler has already succeeded | Skip it |
+//! | `Running` | Another process is running it | Wait, and ask again |
+//! | `Changed` | Earlier runs failed or were interrupted | Give up, or ask again once the retry is due |
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -25,6 +36,7 @@ use crate::event::{HandlerError, ReceivedEvent};
 use crate::keyed::KeyedQueue;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span};
 use crate::pool::{Permit, Sharing};
+use crate::registry::DecodedEvent;
 use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, WaitingRetries};
 use crate::subscribe_options::{Callback, KeyFn, SubscribeOptions};
 use crate::worker::{Release, Slot};
@@ -92,6 +104,13 @@ pub(crate) enum HandlerState {
     },
     /// The handler will not run again.
     Failed(Reason),
+}
+
+/// The result of asking the store to start a run.
+enum Start {
+    Recorded,
+    /// The history already decides the result, so the handler must not run.
+    Refused(HandlerState),
 }
 
 /// Whether the retry after a failure is delayed.
@@ -170,49 +189,29 @@ impl Runner {
     pub(crate) async fn run(
         &self,
         handler: &Handler,
-        event: &ReceivedEvent,
-        replay: Option<u64>,
+        decoded: &DecodedEvent,
         backoff: Backoff,
         task: &mut Task<'_>,
     ) -> Result<HandlerState, Release> {
+        let event = &decoded.event;
         let key = DedupKey {
             consumer: self.consumer.clone(),
             handler: handler.name.clone(),
             module: event.module.clone(),
             event: event.event.id().clone(),
         };
+        // Copies of an event take turns, so that each finds the result of the previous one.
         let turn = self.running.join(key.clone(), None);
         if !turn.is_first() {
             task.wait(turn.wait()).await?;
         }
-        let run = RunKey { key, replay };
-        let mut history = RunHistory::default();
-        let (attempt, error) = loop {
-            self.acquire_permit(&history, task).await?;
-            match self.begin(&run, &history, task.slot).await? {
-                DedupStatus::Started => {}
-                DedupStatus::Processed => {
-                    handler.labels.increment(observe::DUPLICATES);
-                    return Ok(HandlerState::Processed);
-                }
-                DedupStatus::Running => {
-                    task.wait(self.clock.sleep(POLL_INTERVAL)).await?;
-                    continue;
-                }
-                DedupStatus::Changed(current) => {
-                    history = current;
-                    if let Some(reason) = self.final_failure(&history) {
-                        return Ok(HandlerState::Failed(reason));
-                    }
-                    // A restart or a lost connection redelivers the event before its retry is due.
-                    let delay = self.remaining_delay(&history);
-                    if !delay.is_zero() {
-                        self.wait_for_retry(delay, task).await?;
-                    }
-                    continue;
-                }
-            }
 
+        let run = RunKey { key, replay: decoded.replay };
+        let mut history = RunHistory::default();
+        let error = loop {
+            if let Start::Refused(state) = self.start(handler, &run, &mut history, task).await? {
+                return Ok(state);
+            }
             let attempt = history.failures.saturating_add(1);
             let interrupted = history.interruptions > 0 || history.cancelled;
             let event = ReceivedEvent { attempt, interrupted, ..event.clone() };
@@ -224,25 +223,82 @@ impl Runner {
                 Err(error) if error.is_store_unavailable() => {
                     self.postpone(&run, &error, task).await?;
                 }
-                Err(error) => break (attempt, error),
+                Err(error) => break error,
             }
         };
         if error.is_cancelled() && task.slot.is_stopping() {
             // The run stays unfinished, like one that is aborted at the deadline of `close`.
             return Err(Release);
         }
+        Ok(self.fail(&run, history, &error, backoff, task.slot).await)
+    }
+
+    /// Waits until the handler may run, and records the start. Updates `history` from the store.
+    async fn start(
+        &self,
+        handler: &Handler,
+        run: &RunKey,
+        history: &mut RunHistory,
+        task: &mut Task<'_>,
+    ) -> Result<Start, Release> {
+        loop {
+            // The permit comes first: a crash must not count against an event that is only waiting.
+            self.acquire_permit(history, task).await?;
+            match self.begin(run, history, task.slot).await? {
+                DedupStatus::Started => return Ok(Start::Recorded),
+                DedupStatus::Processed => {
+                    handler.labels.increment(observe::DUPLICATES);
+                    return Ok(Start::Refused(HandlerState::Processed));
+                }
+                DedupStatus::Running => task.wait(self.clock.sleep(POLL_INTERVAL)).await?,
+                DedupStatus::Changed(current) => {
+                    *history = current;
+                    if let Some(reason) = self.final_failure(history) {
+                        return Ok(Start::Refused(HandlerState::Failed(reason)));
+                    }
+                    // A restart or a lost connection redelivers the event before its retry is due.
+                    let delay = self.remaining_delay(history);
+                    if !delay.is_zero() {
+                        self.wait_for_retry(delay, task).await?;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Records the failure of the run that followed `history`, and decides whether to retry.
+    async fn fail(
+        &self,
+        run: &RunKey,
+        history: RunHistory,
+        error: &HandlerError,
+        backoff: Backoff,
+        slot: &Slot,
+    ) -> HandlerState {
+        let attempt = history.failures.saturating_add(1);
         let delay = match backoff {
-            Backoff::Wait => self.retry_delay(&error, attempt),
+            Backoff::Wait => self.retry_delay(error, attempt),
             Backoff::Skip => Duration::ZERO,
         };
-        tracing::warn!(consumer = %self.consumer, handler = %handler.name, event = %Printable(run.key.event.as_str()),
-            attempt, error = %Printable(&error.to_string()), "handler failed");
+        tracing::warn!(
+            consumer = %self.consumer,
+            handler = %run.key.handler,
+            event = %Printable(run.key.event.as_str()),
+            attempt,
+            error = %Printable(&error.to_string()),
+            "handler failed"
+        );
+
+        // The due time is stored, so that another process also waits for it. A rejection has none.
         let retry_at = error.is_retry().then(|| self.clock.now().saturating_add(delay));
         let error = Reason::new(error.to_string()).to_string();
         let outcome = RunOutcome::Failed(RunFailure { error: error.clone(), retry_at });
-        self.finish(&run, &outcome, task.slot).await;
-        let failure = history.after(outcome).and_then(|history| self.final_failure(&history));
-        Ok(failure.map_or(HandlerState::Retry { delay, error }, HandlerState::Failed))
+        self.finish(run, &outcome, slot).await;
+
+        match history.after(outcome).and_then(|history| self.final_failure(&history)) {
+            Some(reason) => HandlerState::Failed(reason),
+            None => HandlerState::Retry { delay, error },
+        }
     }
 
     /// Ends a run without using an attempt, and holds the event before the next one.
@@ -289,10 +345,10 @@ impl Runner {
         let sharing = if is_suspect { Sharing::Alone } else { Sharing::Concurrent };
         unless_released(task.delivery, task.slot, task.permit.acquire(sharing)).await?;
         if is_suspect {
-            // If this fails, other events are redelivered after a crash and skipped as duplicates.
-            if let Some(Err(error)) =
-                timeout(&*self.clock, DEFAULT_TIMEOUT, self.transport.flush(DEFAULT_TIMEOUT)).await
-            {
+            // A crash is likely, so the acknowledgements of other events go out first. If that
+            // fails, those events are redelivered and skipped as duplicates.
+            let flush = self.transport.flush(DEFAULT_TIMEOUT);
+            if let Some(Err(error)) = timeout(&*self.clock, DEFAULT_TIMEOUT, flush).await {
                 tracing::debug!(%error, "failed to flush acknowledgements");
             }
         }
@@ -305,6 +361,7 @@ impl Runner {
             _ if history.interruptions >= MAX_INTERRUPTIONS => {
                 Reason::crashed("the process died three times while the handler was running")
             }
+            // The handler has rejected the event.
             Some(RunFailure { error, retry_at: None }) => Reason::new(error),
             Some(RunFailure { error, .. }) if history.failures >= self.retry.max_attempts => {
                 Reason::max_attempts(error)
@@ -314,6 +371,7 @@ impl Runner {
         Some(reason.with_attempts(history.failures.saturating_add(history.interruptions)))
     }
 
+    /// Returns the time until the recorded retry is due.
     fn remaining_delay(&self, history: &RunHistory) -> Duration {
         let retry_at = history.last_failure.as_ref().and_then(|failure| failure.retry_at);
         let delay = retry_at.map_or(Duration::ZERO, |due| due.saturating_since(self.clock.now()));
@@ -321,6 +379,7 @@ impl Runner {
         delay.min(RetryPolicy::MAX_DELAY)
     }
 
+    /// Returns the handler's or the policy's delay, or a longer one if many retries are waiting.
     fn retry_delay(&self, error: &HandlerError, attempt: u32) -> Duration {
         let delay = error.delay().unwrap_or_else(|| self.retry.delay_after(attempt));
         if delay > RetryPolicy::MAX_DELAY {
@@ -330,37 +389,27 @@ impl Runner {
         delay.max(min_delay).min(RetryPolicy::MAX_DELAY)
     }
 
+    /// Calls the handler in its span, with the handler timeout.
     async fn call_handler(
         &self,
         handler: &Handler,
         received: ReceivedEvent,
     ) -> Result<(), HandlerError> {
-        let ReceivedEvent { module, name, event, attempt, interrupted, .. } = &received;
-        let (consumer, pattern, cause) = (&self.consumer, &handler.name, event.id().clone());
-        let id = Printable(cause.as_str());
-        if *interrupted {
+        let cause = received.event.id().clone();
+        if received.interrupted {
             self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(%consumer, handler = %pattern, event = %id, "rerunning an interrupted handler");
+            tracing::warn!(
+                consumer = %self.consumer,
+                handler = %handler.name,
+                event = %Printable(cause.as_str()),
+                "rerunning an interrupted handler"
+            );
         }
-        let span = operation_span!(
-            "process",
-            parent: None,
-            kind: "consumer",
-            self.observer,
-            otel.name = format_args!("process {}", Topology::events(format_args!("{module}.{name}"))),
-            messaging.operation.type = "process",
-            messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
-            messaging.destination.template = %Topology::events(pattern),
-            messaging.consumer.group.name = %consumer,
-            messaging.message.id = %id,
-            messaging.message.body.size = event.data().as_bytes().len(),
-            mesh.attempt = *attempt,
-            trace_id = Empty,
-            span_id = Empty,
-        );
-        let context = HandlerContext { cause: Some(cause.clone()), trace: event.trace().clone() };
+        let span = self.process_span(handler, &received);
+        let context = HandlerContext { cause: Some(cause), trace: received.event.trace().clone() };
         let call = async move {
             let limit = self.handler_timeout;
+            // `Observer::process` has made `context` current, with the trace of this run's span.
             let received = ReceivedEvent { context: HandlerContext::current(), ..received };
             let run = self.observer.wrap_handler((handler.callback)(received));
             timeout(&*self.clock, limit, run).await.unwrap_or_else(|| {
@@ -372,12 +421,33 @@ impl Runner {
         self.observer.process(span, &handler.process_labels, context, call).await
     }
 
+    fn process_span(&self, handler: &Handler, received: &ReceivedEvent) -> tracing::Span {
+        let ReceivedEvent { module, name, event, attempt, .. } = received;
+        operation_span!(
+            "process",
+            parent: None,
+            kind: "consumer",
+            self.observer,
+            otel.name = format_args!("process {}", Topology::events(format_args!("{module}.{name}"))),
+            messaging.operation.type = "process",
+            messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
+            messaging.destination.template = %Topology::events(&handler.name),
+            messaging.consumer.group.name = %self.consumer,
+            messaging.message.id = %Printable(event.id().as_str()),
+            messaging.message.body.size = event.data().as_bytes().len(),
+            mesh.attempt = *attempt,
+            trace_id = Empty,
+            span_id = Empty,
+        )
+    }
+
     async fn begin(
         &self,
         run: &RunKey,
         expected: &RunHistory,
         slot: &Slot,
     ) -> Result<DedupStatus, Release> {
+        // The store may record the start even if this call is cancelled.
         self.unfinished.lock().insert(run.clone());
         let status = self.call_store(slot, || self.store.begin(run, expected)).await?;
         if status != DedupStatus::Started {
@@ -411,7 +481,9 @@ impl Runner {
         slot: &Slot,
         call: impl Fn() -> F + Send,
     ) -> Result<T, Release> {
-        let (mut failures, mut waiting) = (0, None);
+        let mut failures = 0;
+        // Counts the event in health from the first failure until this function returns.
+        let mut waiting = None;
         loop {
             let pending = call();
             let error = match timeout(&*self.clock, STORE_TIMEOUT, pending).await {

@@ -83,6 +83,15 @@ impl<S: Has<Tools>> Broker<S> {
     /// The tool is served until the broker is closed or its last clone is dropped. If its permission
     /// is revoked, the SDK keeps trying to serve it, and [`health`](Self::health) reports the loss.
     ///
+    /// ```
+    /// # async fn run(broker: mesh_sdk::Broker) -> Result<(), Box<dyn std::error::Error>> {
+    /// broker.handle("count", async |call| {
+    ///     let article: String = call.decode()?;
+    ///     Ok(if article == "lamp" { 3 } else { 0 })
+    /// }).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Returns a transport error of kind `Denied` if the manifest has no such tool, or
     /// [`HandleError::AlreadyServed`] if the tool already has a handler.

@@ -1,4 +1,8 @@
 //! Subscribing to events.
+//!
+//! All subscriptions of a broker share the module's one consumer. The first starts a [`Worker`],
+//! which reads the consumer and passes each delivery to the [`Dispatcher`]. Later ones only add
+//! handlers to the dispatcher's registry.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -31,6 +35,12 @@ const RETRY_ALLOWANCE: usize = 64;
 /// smaller one takes only some of its predecessor's events, and returns those behind the others.
 const ORDERED_PREFETCH: usize = 256;
 
+/// The module's consumer, while a worker reads it.
+pub(crate) struct RunningConsumer {
+    pub(crate) dispatcher: Arc<Dispatcher>,
+    pub(crate) status: Arc<Status>,
+}
+
 impl<S: Has<Events>> Broker<S> {
     /// Handles the events that match a pattern over `<module>.<event>`, such as `mail.letter.sent`,
     /// `mail.*` or `ledger.>`. Pass [`SubscribeOptions`] to order events by key.
@@ -46,6 +56,16 @@ impl<S: Has<Events>> Broker<S> {
     /// The subscription lasts until the broker is closed or its last clone is dropped. If the
     /// consumer is deleted or its permission is revoked, the SDK keeps trying to read it, and
     /// [`health`](Self::health) reports the loss.
+    ///
+    /// ```
+    /// # async fn run(broker: mesh_sdk::Broker) -> Result<(), Box<dyn std::error::Error>> {
+    /// broker.subscribe("shop.order.*", async |event| {
+    ///     let order: u64 = event.decode()?;
+    ///     println!("{}: order {order}", event.name);
+    ///     Ok(())
+    /// }).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Returns [`SubscribeError::NotConsumed`] if the manifest does not cover the pattern,
@@ -99,49 +119,61 @@ impl<S: Has<Events>> Broker<S> {
     }
 
     /// Returns the name of the module's event consumer, which its replicas share.
+    ///
+    /// ```
+    /// # fn run(broker: mesh_sdk::Broker) {
+    /// println!("reading from {}", broker.consumer());
+    /// # }
+    /// ```
     #[must_use]
     pub fn consumer(&self) -> ConsumerName {
         self.scope::<Events>().consumer()
     }
 
+    /// Starts the consumer if necessary, and adds the handlers if it can serve all of them.
     async fn register(&self, handlers: &[Arc<Handler>]) -> Result<(), SubscribeError> {
         let consumes = EventPattern::minimal_filters(&self.0.settings.consumes);
-        if let Some(handler) =
-            handlers.iter().find(|handler| !is_covered(&handler.pattern, &consumes))
-        {
+        if let Some(handler) = handlers.iter().find(|it| !is_covered(&it.pattern, &consumes)) {
             return Err(SubscribeError::NotConsumed { pattern: handler.name.clone() });
         }
-        let start = async {
-            let consumer = self.0.consumer.get_or_try_init(|| self.start_consumer(&consumes));
-            let (dispatcher, status) = consumer.await?;
-            status.ensure_active().await?;
-            Ok::<_, SubscribeError>(Arc::clone(dispatcher))
-        };
-        // This timeout also covers waiting for a concurrent call that is starting the consumer.
-        let clock = self.0.connection.clock();
-        let timeout = default_timeout(&self.0.connection, DEFAULT_TIMEOUT);
-        let dispatcher =
-            with_timeout(&**clock, timeout, Operation::Subscribe, start.map(Ok)).await??;
+        let dispatcher = self.active_dispatcher(&consumes).await?;
 
+        // The applied manifest decides what the consumer delivers, and may differ from the code.
         let consumer = self.0.subscriber_state(&dispatcher);
-        if let Some(handler) =
-            handlers.iter().find(|handler| handler.key_fn.is_some() && !consumer.ordered)
+        let needs_order = handlers.iter().find(|handler| handler.key_fn.is_some());
+        if let Some(handler) = needs_order
+            && !consumer.ordered
         {
             return Err(SubscribeError::NotOrdered { pattern: handler.name.clone() });
         }
         for error in handlers.iter().filter_map(|handler| delivery_error(handler, &consumer)) {
             tracing::warn!(%error, "the handler receives no events yet");
         }
+
+        // The worker takes no event until the pool is open, so the first handlers miss none.
         dispatcher.registry.register(handlers)?;
         dispatcher.pool.open();
         self.0.signal_if_ready();
         Ok(())
     }
 
-    async fn start_consumer(
+    /// Returns the dispatcher, once its worker is reading the consumer.
+    async fn active_dispatcher(
         &self,
         consumes: &[Filter],
-    ) -> Result<(Arc<Dispatcher>, Arc<Status>), SubscribeError> {
+    ) -> Result<Arc<Dispatcher>, SubscribeError> {
+        let start = async {
+            let running = self.0.consumer.get_or_try_init(|| self.start_consumer(consumes)).await?;
+            running.status.ensure_active().await?;
+            Ok(Arc::clone(&running.dispatcher))
+        };
+        // This timeout also covers waiting for a concurrent call that is starting the consumer.
+        let clock = self.0.connection.clock();
+        let timeout = default_timeout(&self.0.connection, DEFAULT_TIMEOUT);
+        with_timeout(&**clock, timeout, Operation::Subscribe, start.map(Ok)).await?
+    }
+
+    async fn start_consumer(&self, consumes: &[Filter]) -> Result<RunningConsumer, SubscribeError> {
         let events = self.scope::<Events>().clone();
         let connection = &self.0.connection;
         let name = events.consumer();
@@ -152,12 +184,13 @@ impl<S: Has<Events>> Broker<S> {
             timeout: default_timeout(connection, DEFAULT_TIMEOUT),
             ..ConsumeOptions::default()
         };
-        let is_first = AtomicBool::new(true);
         let consumer_limit = self.0.settings.delivery.consumer_config().max_ack_pending;
         let window = options.prefetch.get().min(consumer_limit);
         let dispatcher =
             Arc::new(Dispatcher::new(name.clone(), &self.0, Arc::clone(&events.streams), window)?);
+
         let shared = Arc::clone(&dispatcher);
+        let is_first = AtomicBool::new(true);
         let source = Source {
             name: name.to_string(),
             labels: dispatcher.labels.clone(),
@@ -169,6 +202,7 @@ impl<S: Has<Events>> Broker<S> {
                 // `mesh apply` may have given the module another consumer.
                 let consumer = ConsumerRef::new(StreamName::Events, events.consumer());
                 shared.current.lock().clone_from(&consumer);
+                // Only a new process can have been preceded by a crash.
                 let isolate_redeliveries = is_first.swap(false, Ordering::Relaxed);
                 let options = ConsumeOptions { isolate_redeliveries, ..options.clone() };
                 let streams = Arc::clone(&events.streams);
@@ -180,9 +214,11 @@ impl<S: Has<Events>> Broker<S> {
         let dispatch = move |delivery, slot| shared.dispatch(delivery, slot);
         let worker =
             Worker::start(source, DeliverySettings::MAX_IN_FLIGHT.into(), dispatch).await?;
-        Ok((dispatcher, self.0.add_worker(worker, Operation::Subscribe)?))
+        let status = self.0.add_worker(worker, Operation::Subscribe)?;
+        Ok(RunningConsumer { dispatcher, status })
     }
 
+    /// Returns how many unsettled events the transport may pass to this process.
     fn prefetch(&self) -> NonZeroUsize {
         let Settings { concurrency, delivery, .. } = self.0.settings;
         let prefetch = if self.0.connection.transport().capabilities().has(Capability::AckWait) {

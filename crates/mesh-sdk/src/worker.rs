@@ -1,6 +1,15 @@
 //! Reads one subscription, runs a bounded number of tasks for its messages, and reopens it when it
 //! is lost.
 //!
+//! | State | Work | Next state |
+//! |---|---|---|
+//! | Receiving | Spawns a task for each message | Reopening, when the stream ends |
+//! | Reopening | Subscribes again with backoff, while earlier tasks continue | Receiving, or draining after a permanent error |
+//! | Draining | Waits for the tasks. After a stop, releases waiting messages and aborts handlers at the deadline | None |
+//!
+//! Stopping or dropping the [`Worker`] leads to draining from either state. The subscription is
+//! dropped before that, so that released messages go to other processes.
+//!
 //! Every `select!` here and in the dispatcher is biased, so that simulations are reproducible.
 
 use std::future::pending;
@@ -73,31 +82,14 @@ impl Worker {
     {
         let incoming = source.open().await?;
         let status = Arc::new(Status::new(source.labels.clone()));
-        let (deadline, mut stop) = watch::channel(None);
+        let (deadline, stop) = watch::channel(None);
         let reader = Reader {
             source,
             status: Arc::clone(&status),
             slots: Arc::new(Semaphore::new(max_tasks.min(Semaphore::MAX_PERMITS))),
             stopping: Arc::new(Semaphore::new(0)),
         };
-        let task = tokio::spawn(async move {
-            let mut tasks = JoinSet::new();
-            let mut incoming = Some(incoming);
-            tokio::select! {
-                biased;
-                _ = stop.changed() => {}
-                () = reader.run(&mut incoming, &handle, &mut tasks) => {}
-            }
-            // The broker redelivers events, but not calls.
-            let is_closing_tool =
-                reader.source.operation == Operation::Serve && stop.borrow().is_some();
-            if let Some(calls) = incoming.filter(|_| is_closing_tool) {
-                reader.spawn_buffered(calls, handle, &mut tasks);
-            }
-            reader.status.end(TransportError::new(ErrorKind::Closed, reader.source.operation));
-            // The subscription has been dropped, so requeued messages go to other readers.
-            reader.drain(tasks, stop).await
-        });
+        let task = tokio::spawn(reader.run(incoming, handle, stop));
         Ok(Self { status, deadline, task })
     }
 
@@ -131,8 +123,31 @@ struct Reader<T> {
 }
 
 impl<T: Send + 'static> Reader<T> {
-    /// Reads until the subscription is lost permanently. `current` holds it while it is open.
+    /// The worker's task. `stop` receives the deadline of a shutdown.
     async fn run<W: Future<Output = Outcome> + Send + 'static>(
+        self,
+        incoming: Incoming<T>,
+        handle: impl Fn(T, Slot) -> W + Send + Sync + 'static,
+        mut stop: watch::Receiver<Option<Duration>>,
+    ) -> ShutdownReport {
+        let mut tasks = JoinSet::new();
+        let mut incoming = Some(incoming);
+        tokio::select! {
+            biased;
+            _ = stop.changed() => {}
+            () = self.read(&mut incoming, &handle, &mut tasks) => {}
+        }
+        // The broker redelivers events, but not calls. Either way, this drops the subscription.
+        let is_closing_tool = self.source.operation == Operation::Serve && stop.borrow().is_some();
+        if let Some(calls) = incoming.filter(|_| is_closing_tool) {
+            self.spawn_buffered(calls, handle, &mut tasks);
+        }
+        self.status.end(TransportError::new(ErrorKind::Closed, self.source.operation));
+        self.drain(tasks, stop).await
+    }
+
+    /// Reads until the subscription is lost permanently. `current` holds it while it is open.
+    async fn read<W: Future<Output = Outcome> + Send + 'static>(
         &self,
         current: &mut Option<Incoming<T>>,
         handle: impl Fn(T, Slot) -> W + Send + Sync,
@@ -144,6 +159,7 @@ impl<T: Send + 'static> Reader<T> {
             let start = clock.monotonic();
             let error = self.receive(incoming, &handle, tasks).await;
             *current = None;
+            // A subscription that fails soon after each reopening keeps its long backoff.
             if clock.monotonic().saturating_sub(start) >= RECOVERY_BACKOFF.max {
                 attempt = 0;
             }
@@ -170,6 +186,7 @@ impl<T: Send + 'static> Reader<T> {
         loop {
             tokio::select! {
                 biased;
+                // A finished task uses memory until it is joined.
                 Some(_) = tasks.join_next() => {}
                 permit = Arc::clone(&self.slots).acquire_owned(), if slot.is_none() => {
                     let stopping = Arc::clone(&self.stopping);
@@ -265,18 +282,21 @@ impl<T: Send + 'static> Reader<T> {
         let mut timer: BoxFuture<'_, ()> = Box::pin(async {
             // There is no deadline if the `Worker` was dropped without a call to `stop`.
             let deadline = stop.wait_for(Option::is_some).await.map_or(None, |deadline| *deadline);
+            // Messages whose handler has not started are released at once.
             self.stopping.close();
             match deadline {
                 Some(deadline) => clock.sleep(deadline.saturating_sub(clock.monotonic())).await,
                 None => pending().await,
             }
         });
-        let (mut report, mut aborted) = (ShutdownReport::default(), false);
+        let mut report = ShutdownReport::default();
+        let mut aborted = false;
         loop {
             tokio::select! {
                 biased;
                 outcome = tasks.join_next() => match outcome {
                     Some(Ok(Outcome::Finished)) => report.finished += 1,
+                    // The task has panicked.
                     Some(Err(_)) if !aborted => report.finished += 1,
                     Some(_) => report.released += 1,
                     None => return report,
@@ -286,7 +306,8 @@ impl<T: Send + 'static> Reader<T> {
                         break;
                     }
                     tasks.abort_all();
-                    (timer, aborted) = (Box::pin(clock.sleep(ABORT_TIMEOUT)), true);
+                    aborted = true;
+                    timer = Box::pin(clock.sleep(ABORT_TIMEOUT));
                 }
             }
         }

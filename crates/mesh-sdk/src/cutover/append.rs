@@ -62,23 +62,35 @@ impl Append<'_> {
         }
         let stored = if target.has_marker() {
             self.on_target_first(target).await?
-        } else if let Some(ack) = self.on_source().await? {
-            Some(ack)
         } else {
-            self.shared.check_marker(target).await;
-            self.on_target(target).await?
+            self.on_source_first(target).await?
         };
         stored.ok_or_else(|| {
             self.retry_later("each broker is unavailable or fenced; see `mesh cutover status`")
         })
     }
 
+    /// Returns `None` if neither broker has stored the message.
+    async fn on_source_first(&self, target: &Side) -> Result<Option<AppendAck>> {
+        if let Some(ack) = self.on_source().await? {
+            return Ok(Some(ack));
+        }
+        // The source may be fenced because of a marker that this process has not seen yet.
+        self.shared.check_marker(target).await;
+        self.on_target(target).await
+    }
+
+    /// Returns `None` if neither broker has stored the message.
     async fn on_target_first(&self, target: &Side) -> Result<Option<AppendAck>> {
         loop {
             if let Some(ack) = self.on_target(target).await? {
                 return Ok(Some(ack));
             }
-            if self.may_return(target) || self.shared.check_marker(target).await == Some(false) {
+            if self.may_return(target) {
+                return self.on_source().await;
+            }
+            let is_rolled_back = self.shared.check_marker(target).await == Some(false);
+            if is_rolled_back {
                 return self.on_source().await;
             }
             if self.remaining() <= RETRY_DELAY {
@@ -94,7 +106,12 @@ impl Append<'_> {
         let limit = if is_clustered { MAX_CLUSTER_OUTAGE } else { MAX_OUTAGE };
         let now = self.shared.clock().monotonic();
         let appends = &mut self.shared.state.lock().appends;
-        !appends.on_target || now >= *appends.outage_start.get_or_insert(now) + limit
+        if !appends.on_target {
+            // The latest event is not on the target, so the next one cannot overtake it.
+            return true;
+        }
+        let outage_start = *appends.outage_start.get_or_insert(now);
+        now >= outage_start + limit
     }
 
     /// Returns `None` if the source is disconnected or fenced.
@@ -130,6 +147,7 @@ impl Append<'_> {
         if target.is_disconnected() {
             return Ok(None);
         }
+        // A target that is closed for a rollback must fail at once, so that the source can be tried.
         let options = AppendOptions { wait_for_stream: false, ..self.options.clone() };
         let ack = match self.send(target, options).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

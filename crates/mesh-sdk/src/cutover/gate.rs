@@ -99,7 +99,7 @@ impl Gate {
 
     /// Waits until the process may subscribe on `side`.
     pub(super) async fn wait_for_turn(&self, side: &Side) {
-        if side.is_source {
+        if side.is_source() {
             self.wait_while_denied().await;
             self.catch_up_with_target().await;
         } else {
@@ -115,7 +115,7 @@ impl Gate {
         side: &Arc<Side>,
         opened: Result<Deliveries, TransportError>,
     ) -> Result<Deliveries, TransportError> {
-        if side.is_source {
+        if side.is_source() {
             let deliveries = opened.inspect_err(|error| self.source_failed(error))?;
             self.state.lock().error = None;
             self.shared.set_queue_access(QueueAccess::Allowed);
@@ -131,7 +131,8 @@ impl Gate {
     pub(super) fn error(&self) -> Option<TransportError> {
         let has_marker = self.shared.target()?.has_marker();
         let state = self.state.lock();
-        state.error.clone().filter(|_| !has_marker || state.held.len() > state.passed)
+        let needs_source = !has_marker || state.waiting() > 0;
+        state.error.clone().filter(|_| needs_source)
     }
 
     fn source_failed(&self, error: &TransportError) {
@@ -154,16 +155,20 @@ impl Gate {
             None => Role::Unreachable,
         };
         let now = self.shared.clock().monotonic();
-        let known = &mut self.state.lock().role;
-        known.take_if(|(known, _)| *known != role);
-        let (_, since) = known.get_or_insert((role, now));
-        (role, now.saturating_sub(*since))
+        let mut state = self.state.lock();
+        let since = match state.role {
+            Some((known, since)) if known == role => since,
+            _ => now,
+        };
+        state.role = Some((role, since));
+        (role, now.saturating_sub(since))
     }
 
     fn may_read_target(&self) -> bool {
         match self.role() {
             (Role::Active | Role::Released, _) => true,
             (Role::Unreachable, time) if time >= MAX_OUTAGE => true,
+            // In a rollback, the target must be read before the process can be active on the source.
             _ => self.state.lock().is_returning,
         }
     }
@@ -182,7 +187,10 @@ impl Gate {
                 return;
             }
             let is_due = timeout(self.shared.clock(), TICK, changed).await.is_none();
-            if is_due && (!target.has_marker() || target.marker.lock().stale_since.is_some()) {
+            // While the marker is known to exist, no rollback has begun.
+            let may_be_rolled_back =
+                !target.has_marker() || target.marker.lock().stale_since.is_some();
+            if is_due && may_be_rolled_back {
                 return;
             }
         }
@@ -196,6 +204,7 @@ impl Gate {
             && let Some(target) = self.shared.target()
         {
             let backlog = match self.shared.check_marker(&target).await {
+                // The source has the older events, so it need not wait.
                 Some(true) => break,
                 Some(false) => target.backlog(&self.consumer, TICK).await.ok(),
                 None => None,
@@ -229,12 +238,14 @@ impl Gate {
         loop {
             let (role, time) = self.role();
             // Skipping a long backlog would reorder all of it, so that case waits for the source.
-            let lag = self.state.lock().behind_since.map(|since| clock.monotonic() - since);
-            let had_backlog = lag.is_some_and(|lag| lag >= time + TICK);
+            let behind_since = self.state.lock().behind_since;
+            let had_backlog =
+                behind_since.is_some_and(|since| clock.monotonic() - since >= time + TICK);
             let is_skipped = role == Role::Unreachable && time >= MAX_OUTAGE && !had_backlog;
             if role == Role::Released || is_skipped {
                 break;
             }
+            // Without the marker, the target has the older events. A fresh check confirms that.
             if !target.has_marker() && self.shared.check_marker(target).await == Some(false) {
                 break;
             }
@@ -244,7 +255,9 @@ impl Gate {
                 state.error = backlog.as_ref().err().cloned();
                 match backlog {
                     Ok(backlog) if backlog.caught_up => break,
-                    Ok(_) => _ = state.behind_since.get_or_insert(clock.monotonic()),
+                    Ok(_) => {
+                        state.behind_since.get_or_insert(clock.monotonic());
+                    }
                     Err(_) => {}
                 }
             }
@@ -264,7 +277,8 @@ impl Gate {
                 return Poll::Ready(Some(ended(ErrorKind::Denied)));
             }
             let session = self.shared.source.connection.transport().session();
-            if checked_session.replace(session) != Some(session) {
+            if checked_session != Some(session) {
+                checked_session = Some(session);
                 let gate = Arc::clone(&self);
                 check = Some(Box::pin(async move { gate.catch_up_with_target().await }));
             }
@@ -280,6 +294,7 @@ impl Gate {
         }))
     }
 
+    /// Holds the target's events until [`pass_events`](Self::pass_events) lets them through.
     fn guard_target(self: &Arc<Self>, target: Arc<Side>, deliveries: Deliveries) -> Deliveries {
         // A task is needed, because the application does not poll while all its handlers are busy.
         let gate = Arc::clone(self);
@@ -292,10 +307,8 @@ impl Gate {
     async fn pass_events(&self, target: &Side) -> Infallible {
         loop {
             self.arrived.notified().await;
-            let waiting = {
-                let state = self.state.lock();
-                state.held.len() - state.passed
-            };
+            // Only the events that arrived before the check of the source may pass after it.
+            let waiting = self.state.lock().waiting();
             if waiting > 0 {
                 self.catch_up_with_source(target).await;
                 let mut state = self.state.lock();
@@ -320,6 +333,11 @@ impl Gate {
 }
 
 impl State {
+    /// Returns the number of held events that the application may not receive yet.
+    fn waiting(&self) -> usize {
+        self.held.len() - self.passed
+    }
+
     fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -351,9 +369,11 @@ impl TargetReader {
             state.passed -= 1;
             return Poll::Ready(state.held.pop_front().map(Ok));
         }
+        // Nothing more comes from the source, and no held event could be overtaken.
         if role == Role::Released && state.held.is_empty() {
             return self.deliveries.poll_next_unpin(context);
         }
+        // Reading ahead lets one check of the source pass many events.
         while state.has_room() {
             match ready!(self.deliveries.poll_next_unpin(context)) {
                 Some(Ok(delivery)) => state.held.push_back(delivery),

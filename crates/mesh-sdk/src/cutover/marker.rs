@@ -40,17 +40,21 @@ impl Shared {
             marker.started += 1;
             marker.started
         };
+        // The marker is a consumer, so asking for its backlog shows whether it exists.
         let exists = match target.backlog(&marker(), CHECK_TIMEOUT).await {
             Ok(_) => Some(true),
-            Err(error) => (error.kind() == ErrorKind::NotFound).then_some(false),
+            Err(error) if error.kind() == ErrorKind::NotFound => Some(false),
+            Err(_) => None,
         };
+
         let mut marker = target.marker.lock();
         let existed = *marker.exists.get_or_insert(false);
         marker.stale_since = match exists {
             Some(_) => None,
             None => marker.stale_since.or(Some(self.clock().monotonic())),
         };
-        if exists.is_some() && number > marker.applied {
+        let is_newest_result = exists.is_some() && number > marker.applied;
+        if is_newest_result {
             marker.applied = number;
             marker.exists = exists;
             if exists != Some(existed) {
@@ -60,6 +64,7 @@ impl Shared {
         exists
     }
 
+    /// Applies a request of the orchestrator, and reports what this process still does on the source.
     async fn answer(&self, target: &Side, request: Request) -> Result<(), TransportError> {
         // An ordered consumer must know the direction before it returns to its queue.
         self.check_marker(target).await;
@@ -68,7 +73,8 @@ impl Shared {
         }
         let consumer = self.state.lock().consumer.clone();
         let on_source = !self.source.is_disconnected();
-        let backlog = match consumer.filter(|_| on_source) {
+        // `None` if the source does not say, which counts as busy.
+        let unsettled = match consumer.filter(|_| on_source) {
             Some(consumer) => {
                 let backlog = self.source.backlog(&consumer, CHECK_TIMEOUT).await;
                 backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
@@ -80,8 +86,8 @@ impl Shared {
             marker: target.has_marker(),
             on_source,
             queue: self.queue_access(),
-            unsettled: backlog.unwrap_or(0),
-            busy: backlog.is_none() || !self.source.operations.is_idle(),
+            unsettled: unsettled.unwrap_or(0),
+            busy: unsettled.is_none() || !self.source.operations.is_idle(),
         };
         // Serializing numbers and flags cannot fail.
         let payload = serde_json::to_vec(&answer).unwrap_or_default();
@@ -97,7 +103,7 @@ pub(super) async fn follow(shared: Weak<Shared>, target: Arc<Side>) {
         return;
     }
     let subject = Request::subject(connection.principal());
-    let mut requests = None::<Subscription>;
+    let mut requests: Option<Subscription> = None;
     let mut request = None;
     while let Some(shared) = shared.upgrade() {
         let has_left =
@@ -117,6 +123,7 @@ pub(super) async fn follow(shared: Weak<Shared>, target: Arc<Side>) {
         } else {
             shared.check_marker(&target).await;
         }
+        // This task must not keep the connection alive while it waits.
         drop(shared);
 
         let Some(subscription) = &mut requests else {

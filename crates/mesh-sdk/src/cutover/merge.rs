@@ -1,4 +1,17 @@
 //! Merges one subscription on each broker into a single stream.
+//!
+//! Each broker in the route has a [`Reader`]:
+//!
+//! ```text
+//!            delay and gate            subscribed
+//!   Waiting ───────────────▶ Opening ─────────────▶ Open
+//!      ▲                        │                    │
+//!      └──────── failed ────────┴────── ended ───────┘
+//! ```
+//!
+//! A reader that fails keeps its error and tries again. The merged stream ends only when every
+//! reader has an error, and one of those errors is not the fence. The reader of a removed broker
+//! yields what it has buffered, and is then dropped.
 
 use std::future::{pending, poll_fn};
 use std::pin::Pin;
@@ -22,15 +35,21 @@ use super::{Shared, Side};
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
 
 type Opening<T> = BoxFuture<'static, Result<Incoming<T>, TransportError>>;
-type Open<T> = dyn Fn(Arc<Side>, bool) -> Opening<T> + Send + Sync;
+type Open<T> = dyn Fn(Arc<Side>, History) -> Opening<T> + Send + Sync;
 
-/// Subscribes with `open` on each current and future side. Its second argument is `true` until it
-/// has succeeded on that side. A `gate` can delay each attempt.
+/// Whether a subscription has been open on a side before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum History {
+    NeverOpened,
+    Opened,
+}
+
+/// Subscribes with `open` on each current and future side. A `gate` can delay each attempt.
 pub(super) async fn merge<T: Send + 'static, F>(
     shared: &Arc<Shared>,
     operation: Operation,
     gate: Option<Arc<Gate>>,
-    open: impl Fn(Arc<Side>, bool) -> F + Send + Sync + 'static,
+    open: impl Fn(Arc<Side>, History) -> F + Send + Sync + 'static,
 ) -> Result<Incoming<T>, TransportError>
 where
     F: Future<Output = Result<Incoming<T>, TransportError>> + Send + 'static,
@@ -40,7 +59,7 @@ where
         shared: Arc::clone(shared),
         operation,
         gate,
-        open: Box::new(move |side, is_first| open(side, is_first).boxed()),
+        open: Box::new(move |side, history| open(side, history).boxed()),
         readers: Vec::new(),
         has_ended: false,
     };
@@ -67,7 +86,7 @@ struct Reader<T> {
     /// The latest failure, until the subscription is open again.
     error: Option<TransportError>,
     attempt: u32,
-    is_first: bool,
+    history: History,
     _guard: InFlightGuard<Arc<InFlight>>,
 }
 
@@ -87,7 +106,7 @@ impl<T> Reader<T> {
     ) -> Poll<Result<Incoming<T>, TransportError>> {
         if let ReaderState::Waiting(delay) = &mut self.state {
             ready!(delay.poll_unpin(context));
-            self.state = ReaderState::Opening(open(Arc::clone(&self.side), self.is_first));
+            self.state = ReaderState::Opening(open(Arc::clone(&self.side), self.history));
         }
         let ReaderState::Opening(opening) = &mut self.state else { return Poll::Pending };
         opening.poll_unpin(context)
@@ -114,23 +133,9 @@ impl<T: Send + 'static> Merged<T> {
     /// may be outdated.
     fn follow_route(&mut self) {
         for index in 0..self.readers.len() {
-            if self.readers[index].error.is_none() {
-                continue;
+            if self.readers[index].error.is_some() {
+                self.retry_now(index);
             }
-            let wait = self.wait(&self.readers[index].side, Duration::ZERO);
-            let is_handed_over = self.is_handed_over(&self.readers[index]);
-            let reader = &mut self.readers[index];
-            reader.attempt = 0;
-            // A running attempt must finish. If it were cancelled, the broker could requeue its
-            // deliveries after it has sent later ones to the new subscription.
-            reader.state = if let ReaderState::Opening(running) = &mut reader.state {
-                let running = std::mem::replace(running, pending().boxed());
-                let next = (self.open)(Arc::clone(&reader.side), reader.is_first);
-                ReaderState::Opening(running.or_else(|_| wait.then(|()| next)).boxed())
-            } else {
-                ReaderState::Waiting(wait)
-            };
-            reader.error.take_if(|_| !is_handed_over);
         }
         for side in self.shared.route().sides() {
             if !self.readers.iter().any(|reader| Arc::ptr_eq(&reader.side, &side)) {
@@ -138,11 +143,32 @@ impl<T: Send + 'static> Merged<T> {
                     state: ReaderState::Waiting(self.wait(&side, Duration::ZERO)),
                     error: None,
                     attempt: 0,
-                    is_first: true,
+                    history: History::NeverOpened,
                     _guard: side.in_flight.begin_owned(),
                     side,
                 });
             }
+        }
+    }
+
+    /// Makes a failed reader try again without its backoff.
+    fn retry_now(&mut self, index: usize) {
+        let wait = self.wait(&self.readers[index].side, Duration::ZERO);
+        let is_handed_over = self.is_handed_over(&self.readers[index]);
+        let reader = &mut self.readers[index];
+        reader.attempt = 0;
+        // A running attempt must finish. If it were cancelled, the broker could requeue its
+        // deliveries after it has sent later ones to the new subscription.
+        reader.state = if let ReaderState::Opening(running) = &mut reader.state {
+            let running = std::mem::replace(running, pending().boxed());
+            let next = (self.open)(Arc::clone(&reader.side), reader.history);
+            ReaderState::Opening(running.or_else(|_| wait.then(|()| next)).boxed())
+        } else {
+            ReaderState::Waiting(wait)
+        };
+        // A denial by the fence is kept, because it is what marks the reader as handed over.
+        if !is_handed_over {
+            reader.error = None;
         }
     }
 
@@ -174,7 +200,9 @@ impl<T: Send + 'static> Merged<T> {
                     Ok(incoming) => {
                         let reader = &mut self.readers[index];
                         reader.state = ReaderState::Open(incoming);
-                        (reader.error, reader.attempt, reader.is_first) = (None, 0, false);
+                        reader.error = None;
+                        reader.attempt = 0;
+                        reader.history = History::Opened;
                     }
                     Err(error) => self.retry(index, &error),
                 }
@@ -190,9 +218,9 @@ impl<T: Send + 'static> Merged<T> {
         }
         // The gate opens the target a few seconds after the source has become unreachable.
         let is_source_lost =
-            self.shared.source.is_disconnected() && !self.shared.in_use().is_source;
-        let is_usable =
-            is_source_lost || self.readers.iter().any(|r| r.is_open() || self.is_handed_over(r));
+            self.shared.source.is_disconnected() && !self.shared.in_use().is_source();
+        let has_result = |reader: &Reader<T>| reader.is_open() || self.is_handed_over(reader);
+        let is_usable = is_source_lost || self.readers.iter().any(has_result);
         if is_usable && !self.readers.iter().any(Reader::is_opening) {
             return Poll::Ready(Ok(()));
         }
@@ -209,6 +237,8 @@ impl<T: Send + 'static> Merged<T> {
         reader.attempt = reader.attempt.saturating_add(1);
         // With `Conflict`, the gate leaves the target to another process, which is no failure.
         reader.error = (error.kind() != ErrorKind::Conflict).then(|| error.clone());
+
+        // If the stream ends, its consumer reports the error instead.
         let reader = &self.readers[index];
         let is_expected = matches!(error.kind(), ErrorKind::Closed | ErrorKind::Conflict)
             || self.is_handed_over(reader);
@@ -221,7 +251,7 @@ impl<T: Send + 'static> Merged<T> {
     /// Returns whether the source denies a consumer that may have moved to the target.
     fn is_handed_over(&self, reader: &Reader<T>) -> bool {
         self.operation == Operation::Consume
-            && reader.side.is_source
+            && reader.side.is_source()
             && reader.error.as_ref().is_some_and(|error| error.kind() == ErrorKind::Denied)
             && self.shared.may_be_fenced()
     }
@@ -234,6 +264,45 @@ impl<T: Send + 'static> Merged<T> {
         }
         readers.find(|reader| !self.is_handed_over(reader))?.error.clone()
     }
+
+    /// Polls the open readers in order, until one has an item or changes its state.
+    fn poll_open_readers(&mut self, context: &mut Context<'_>) -> Poll<Progress<T>> {
+        for index in 0..self.readers.len() {
+            let reader = &mut self.readers[index];
+            let is_draining = match self.operation {
+                Operation::Serve => reader.side.is_draining.load(Ordering::SeqCst),
+                _ => reader.is_removed(),
+            };
+            let ReaderState::Open(incoming) = &mut reader.state else { continue };
+            match incoming.poll_next_unpin(context) {
+                // Without a task budget, `Pending` does not show that the buffer is empty.
+                Poll::Pending if is_draining && has_budget_remaining() => {
+                    self.readers.remove(index);
+                }
+                Poll::Pending => continue,
+                Poll::Ready(None) => self.retry(index, &closed_error(self.operation)),
+                Poll::Ready(Some(Err(ReceiveError::Ended(error)))) => self.retry(index, &error),
+                // The orchestrator closes the idle connections to the source.
+                Poll::Ready(Some(Err(ReceiveError::Interrupted)))
+                    if reader.side.is_source() && !self.shared.in_use().is_source() => {}
+                Poll::Ready(Some(item)) => {
+                    // Only deliveries have an order across brokers. Other items take turns.
+                    if self.operation != Operation::Consume {
+                        self.readers.rotate_left(index + 1);
+                    }
+                    return Poll::Ready(Progress::Item(item));
+                }
+            }
+            return Poll::Ready(Progress::PollAgain);
+        }
+        Poll::Pending
+    }
+}
+
+enum Progress<T> {
+    Item(Result<T, ReceiveError>),
+    /// A reader has failed, been dropped or skipped an item.
+    PollAgain,
 }
 
 impl<T: Send + 'static> Stream for Merged<T> {
@@ -241,44 +310,19 @@ impl<T: Send + 'static> Stream for Merged<T> {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        'restart: while !this.has_ended {
+        while !this.has_ended {
             this.poll_readers(context);
             if let Some(error) = this.failure() {
                 this.has_ended = true;
                 this.readers.clear();
+                // A stream that the application has closed ends without an error.
                 let is_closed =
                     error.kind() == ErrorKind::Closed && this.shared.state.lock().closed;
                 return Poll::Ready((!is_closed).then_some(Err(ReceiveError::Ended(error))));
             }
-            for index in 0..this.readers.len() {
-                let reader = &mut this.readers[index];
-                let is_draining = match this.operation {
-                    Operation::Serve => reader.side.is_draining.load(Ordering::SeqCst),
-                    _ => reader.is_removed(),
-                };
-                let ReaderState::Open(incoming) = &mut reader.state else { continue };
-                match incoming.poll_next_unpin(context) {
-                    // Without a task budget, `Pending` does not show that the buffer is empty.
-                    Poll::Pending if is_draining && has_budget_remaining() => {
-                        this.readers.remove(index);
-                    }
-                    Poll::Pending => continue,
-                    Poll::Ready(None) => this.retry(index, &closed_error(this.operation)),
-                    Poll::Ready(Some(Err(ReceiveError::Ended(error)))) => this.retry(index, &error),
-                    // The orchestrator closes the idle connections to the source.
-                    Poll::Ready(Some(Err(ReceiveError::Interrupted)))
-                        if reader.side.is_source && !this.shared.in_use().is_source => {}
-                    Poll::Ready(item) => {
-                        // Only deliveries have an order across brokers. Other items take turns.
-                        if this.operation != Operation::Consume {
-                            this.readers.rotate_left(index + 1);
-                        }
-                        return Poll::Ready(item);
-                    }
-                }
-                continue 'restart;
+            if let Progress::Item(item) = ready!(this.poll_open_readers(context)) {
+                return Poll::Ready(Some(item));
             }
-            return Poll::Pending;
         }
         Poll::Ready(None)
     }

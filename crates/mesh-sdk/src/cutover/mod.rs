@@ -1,4 +1,25 @@
 //! A connection that moves from one broker to another while it is in use.
+//!
+//! The [`Route`] says which brokers are in use, and changes only through these calls:
+//!
+//! ```text
+//!            arm            finish
+//!   Source ───────▶ Both ───────────▶ Target
+//!      ▲             │
+//!      └── disarm ───┘
+//! ```
+//!
+//! In `Both`, two facts from the orchestrator decide where the traffic goes. The *marker* on the
+//! target moves publishing there. The *fence* is the source's denial of this process's queue or
+//! appends, which follows once the source is drained. A rollback removes both again.
+//!
+//! | Module | Decides |
+//! |---|---|
+//! | [`marker`] | Whether the marker exists, and what to answer the orchestrator |
+//! | [`append`] | Which broker stores an event |
+//! | [`merge`] | How the subscriptions on two brokers become one stream |
+//! | [`gate`] | When events may be read from each broker, so that they keep their order |
+//! | [`ports`] | Which broker serves every other operation |
 
 mod append;
 #[cfg(test)]
@@ -84,11 +105,14 @@ struct State {
     route: Route,
     /// Brokers that have left the route and are not closed yet.
     removed: Vec<Arc<Side>>,
+    /// See [`CutoverConnection::expect_target`].
     expects_target: bool,
+    /// See [`CutoverConnection::set_error`].
     error: Option<TransportError>,
     /// Why the process cannot receive the orchestrator's requests.
     request_error: Option<TransportError>,
     appends: Appends,
+    /// Whether the source lets this process read its event queue.
     queue: QueueAccess,
     /// How often `queue` has changed to `Denied`.
     queue_denials: u64,
@@ -111,7 +135,7 @@ enum Route {
 #[derive(Debug)]
 struct Side {
     connection: Connection,
-    is_source: bool,
+    kind: SideKind,
     /// The subscriptions and deliveries that use the connection.
     in_flight: Arc<InFlight>,
     /// The running publishes and calls, in either direction.
@@ -123,6 +147,12 @@ struct Side {
     is_draining: AtomicBool,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SideKind {
+    Source,
+    Target,
+}
+
 impl CutoverConnection {
     /// Wraps the connection to the broker that the mesh uses now.
     #[must_use]
@@ -131,7 +161,7 @@ impl CutoverConnection {
         // Each call states whether its own broker scopes replies.
         let common = declared.iter().filter(|capability| *capability != Capability::ScopedReplies);
         let capabilities = Capabilities::new(*declared.limits(), common);
-        let source = Side::new(source, true);
+        let source = Side::new(source, SideKind::Source);
         let state = Mutex::new(State {
             route: Route::Source(Arc::clone(&source)),
             removed: Vec::new(),
@@ -153,7 +183,8 @@ impl CutoverConnection {
     pub fn connection(&self) -> Connection {
         let source = &self.0.source.connection;
         let ports = Arc::new(ports::Ports(Arc::clone(&self.0)));
-        let (principal, clock) = (source.principal().clone(), Arc::clone(source.clock()));
+        let principal = source.principal().clone();
+        let clock = Arc::clone(source.clock());
         let mut connection = Connection::new(principal, clock, ports.clone())
             .with_system(source.system())
             .with_streams(ports.clone())
@@ -172,7 +203,8 @@ impl CutoverConnection {
     /// or `Closed`.
     pub fn arm(&self, target: Connection) -> Result<(), TransportError> {
         let error = |kind| TransportError::new(kind, Operation::Connect);
-        let (found, expected) = (target.principal(), self.0.source.connection.principal());
+        let found = target.principal();
+        let expected = self.0.source.connection.principal();
         if found != expected {
             let detail = format!("the target is for {found}, not {expected}");
             return Err(error(ErrorKind::Invalid).with_detail(detail));
@@ -180,7 +212,7 @@ impl CutoverConnection {
         self.0.update(|state| match &state.route {
             _ if state.closed => Err(closed_error(Operation::Connect)),
             Route::Source(source) => {
-                let target = Side::new(target, false);
+                let target = Side::new(target, SideKind::Target);
                 tokio::spawn(marker::follow(Arc::downgrade(&self.0), Arc::clone(&target)));
                 state.route = Route::Both { source: Arc::clone(source), target };
                 state.appends = Appends::default();
@@ -193,7 +225,7 @@ impl CutoverConnection {
     /// Returns to the source alone, and closes the target like [`finish`](Self::finish) closes the
     /// source. The connection can be armed again at once. Does nothing unless armed.
     pub async fn disarm(&self) {
-        self.remove(|source, target| (Route::Source(source), target)).await;
+        self.remove(SideKind::Target).await;
     }
 
     /// Uses only the target from now on. Does nothing unless armed.
@@ -202,7 +234,7 @@ impl CutoverConnection {
     /// closed when its deliveries and calls have finished, which may take 30 s and one hour. Once
     /// polled, this completes even if the future is dropped.
     pub async fn finish(&self) {
-        self.remove(|source, target| (Route::Target(target), source)).await;
+        self.remove(SideKind::Source).await;
     }
 
     /// Sets whether a target exists that may not be connected yet. A denial by the source then
@@ -224,33 +256,39 @@ impl CutoverConnection {
         Arc::strong_count(&self.0) > 1 && !self.0.state.lock().closed
     }
 
-    /// Removes one broker. `split` returns the new route and the removed side.
-    async fn remove(&self, split: impl FnOnce(Arc<Side>, Arc<Side>) -> (Route, Arc<Side>) + Send) {
+    /// Takes one broker out of the route, and waits until its connection is closed.
+    async fn remove(&self, kind: SideKind) {
         let removed = self.0.update(|state| {
             let Route::Both { source, target } = state.route.clone() else { return None };
-            let (route, side) = split(source, target);
+            let (route, side) = match kind {
+                SideKind::Source => (Route::Target(target), source),
+                SideKind::Target => (Route::Source(source), target),
+            };
             side.is_removed.store(true, Ordering::SeqCst);
             state.route = route;
             state.removed.push(Arc::clone(&side));
             Some(side)
         });
         let Some(side) = removed else { return };
-        let shared = Arc::clone(&self.0);
-        let closing = tokio::spawn(async move {
-            let clock = shared.clock();
-            clock.sleep(SERVE_GRACE).await;
-            shared.update(|_| side.is_draining.store(true, Ordering::SeqCst));
-            timeout(clock, DRAIN_TIMEOUT, side.in_flight.wait_until_idle()).await;
-            timeout(clock, CALL_DRAIN_TIMEOUT, side.operations.wait_until_idle()).await;
-            side.connection.transport().close(CLOSE_TIMEOUT).await;
-            shared.state.lock().removed.retain(|other| !Arc::ptr_eq(other, &side));
-        });
+        let closing = tokio::spawn(Arc::clone(&self.0).drain_and_close(side));
         // The task fails only if its runtime shuts down, which also closes the connection.
         let _ = closing.await;
     }
 }
 
 impl Shared {
+    /// Lets a removed broker finish its work, and closes its connection.
+    async fn drain_and_close(self: Arc<Self>, side: Arc<Side>) {
+        let clock = self.clock();
+        clock.sleep(SERVE_GRACE).await;
+        // This ends the subscriptions for calls. The others ended with the removal.
+        self.update(|_| side.is_draining.store(true, Ordering::SeqCst));
+        timeout(clock, DRAIN_TIMEOUT, side.in_flight.wait_until_idle()).await;
+        timeout(clock, CALL_DRAIN_TIMEOUT, side.operations.wait_until_idle()).await;
+        side.connection.transport().close(CLOSE_TIMEOUT).await;
+        self.state.lock().removed.retain(|other| !Arc::ptr_eq(other, &side));
+    }
+
     fn route(&self) -> Route {
         self.state.lock().route.clone()
     }
@@ -275,8 +313,10 @@ impl Shared {
         };
         let is_fenced = self.state.lock().is_fenced();
         let is_on_target = if takes_part(source.connection.principal()) {
+            // After the fence, the source is no alternative to a disconnected target.
             target.has_marker() && (is_fenced || !target.is_disconnected())
         } else {
+            // This principal does not follow the marker.
             source.is_disconnected()
         };
         if is_on_target { target } else { source }
@@ -315,7 +355,9 @@ impl Shared {
     /// Returns whether a denial by the source can mean that the mesh has moved to the target.
     fn may_be_fenced(&self) -> bool {
         let state = self.state.lock();
-        !matches!(state.route, Route::Source(_)) || state.expects_target && !state.closed
+        let has_target = !matches!(state.route, Route::Source(_));
+        let awaits_target = state.expects_target && !state.closed;
+        has_target || awaits_target
     }
 
     /// Changes the state and wakes the subscriptions.
@@ -344,10 +386,10 @@ impl Route {
 }
 
 impl Side {
-    fn new(connection: Connection, is_source: bool) -> Arc<Self> {
+    fn new(connection: Connection, kind: SideKind) -> Arc<Self> {
         Arc::new(Self {
             connection,
-            is_source,
+            kind,
             in_flight: Arc::default(),
             operations: Arc::default(),
             marker: Mutex::default(),
@@ -356,22 +398,25 @@ impl Side {
         })
     }
 
+    fn is_source(&self) -> bool {
+        self.kind == SideKind::Source
+    }
+
     fn has(&self, capability: Capability) -> bool {
         self.connection.transport().capabilities().has(capability)
     }
 
     fn state(&self) -> ConnectionState {
+        // The first item is the current state. Without `unconstrained`, a task that has used its
+        // budget would not see it.
         let mut states = self.connection.transport().states();
         unconstrained(states.next()).now_or_never().flatten().unwrap_or(ConnectionState::Connecting)
     }
 
     /// Returns `None` without a subscription or a connection.
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
-        self.connection
-            .streams()
-            .ok()?
-            .subscriber_state(consumer)
-            .filter(|_| !self.is_disconnected())
+        let state = self.connection.streams().ok()?.subscriber_state(consumer)?;
+        (!self.is_disconnected()).then_some(state)
     }
 
     /// Fails at once while disconnected.

@@ -13,16 +13,16 @@ use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AppendAck, AppendOptions, Backlog, Calls, Capabilities, Capability, CloseReport,
-    ConnectionStates, ConsumeOptions, CutoverState, Deliveries, ErrorKind, Incoming, Operation,
-    PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState,
-    Subscription, Transport, TransportError,
+    ConnectionState, ConnectionStates, ConsumeOptions, CutoverState, Deliveries, ErrorKind,
+    Incoming, Operation, PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions,
+    SubscriberState, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
 use super::append::Append;
 use super::gate::Gate;
-use super::merge::merge;
+use super::merge::{History, merge};
 use super::{Route, Shared, Side};
 
 type Result<T> = std::result::Result<T, TransportError>;
@@ -43,6 +43,32 @@ fn failed_with<T>(result: &Result<T>, kind: ErrorKind) -> bool {
     result.as_ref().is_err_and(|error| error.kind() == kind)
 }
 
+/// Waits for a state whose `Debug` text differs from `last`. Returns `None` once the connection has
+/// been closed or dropped.
+async fn next_state(shared: &Weak<Shared>, last: &str) -> Option<ConnectionState> {
+    loop {
+        let open = shared.upgrade()?;
+        let changed = Arc::clone(&open.changed).notified_owned();
+        let states = |side: Arc<Side>| side.connection.transport().states();
+        let mut streams = Vec::from_iter(open.route().sides().into_iter().map(states));
+        // Each stream starts with its current state. After that, it yields only changes.
+        for stream in &mut streams {
+            stream.next().await?;
+        }
+        let state = open.connection_state();
+        drop(open);
+        if format!("{state:?}") != last {
+            return Some(state);
+        }
+        let mut changes = stream::select_all(streams);
+        tokio::select! {
+            biased;
+            () = changed => {}
+            change = changes.next() => drop(change?),
+        }
+    }
+}
+
 #[async_trait]
 impl Transport for Ports {
     fn capabilities(&self) -> &Capabilities {
@@ -52,27 +78,9 @@ impl Transport for Ports {
     fn states(&self) -> ConnectionStates {
         // Like an adapter's stream of states, this one does not keep the connection open.
         let next = |(shared, last): (Weak<Shared>, String)| async move {
-            loop {
-                let open = shared.upgrade()?;
-                let changed = Arc::clone(&open.changed).notified_owned();
-                let states = |side: Arc<Side>| side.connection.transport().states();
-                let mut streams = Vec::from_iter(open.route().sides().into_iter().map(states));
-                for stream in &mut streams {
-                    stream.next().await?;
-                }
-                let state = open.connection_state();
-                drop(open);
-                let text = format!("{state:?}");
-                if text != last {
-                    return Some((state, (shared, text)));
-                }
-                let mut changes = stream::select_all(streams);
-                tokio::select! {
-                    biased;
-                    () = changed => {}
-                    change = changes.next() => drop(change?),
-                }
-            }
+            let state = next_state(&shared, &last).await?;
+            let text = format!("{state:?}");
+            Some((state, (shared, text)))
         };
         ConnectionStates::new(stream::unfold((Arc::downgrade(&self.0), String::new()), next))
     }
@@ -92,21 +100,25 @@ impl Transport for Ports {
             state.error.clone().or_else(|| state.request_error.clone())
         };
         Some(CutoverState {
-            source: sides.iter().find(|side| side.is_source).map(|side| side.state()),
-            target: sides.iter().find(|side| !side.is_source).map(|side| side.state()),
-            publishes_to_target: !self.0.in_use().is_source,
+            source: sides.iter().find(|side| side.is_source()).map(|side| side.state()),
+            target: sides.iter().find(|side| !side.is_source()).map(|side| side.state()),
+            publishes_to_target: !self.0.in_use().is_source(),
             error,
         })
     }
 
     async fn publish(&self, message: Message, options: PublishOptions) -> Result<()> {
-        let (route, remaining) = (self.0.route(), self.countdown(options.timeout));
+        let route = self.0.route();
+        let remaining = self.countdown(options.timeout);
         let publish = async |side: Arc<Side>| {
             let _guard = side.operations.begin();
             let options = PublishOptions { timeout: remaining(), ..options };
             side.connection.transport().publish(message.clone(), options).await
         };
-        if matches!(MeshSubject::parse(message.subject()), Ok(MeshSubject::Alive { .. })) {
+        let is_heartbeat =
+            matches!(MeshSubject::parse(message.subject()), Ok(MeshSubject::Alive { .. }));
+        if is_heartbeat {
+            // One success is enough.
             let connected = route.sides().into_iter().filter(|side| !side.is_disconnected());
             let results = join_all(Vec::from_iter(connected.map(&publish))).await;
             if let Some(result) = results.into_iter().reduce(Result::or) {
@@ -115,6 +127,7 @@ impl Transport for Ports {
         }
         let result = publish(self.0.in_use()).await;
         match route {
+            // The source may have been fenced before this process has seen the marker.
             Route::Both { target, .. } if failed_with(&result, ErrorKind::Denied) => {
                 publish(target).await
             }
@@ -124,7 +137,8 @@ impl Transport for Ports {
 
     async fn subscribe(&self, filter: Filter, options: SubscribeOptions) -> Result<Subscription> {
         merge(&self.0, Operation::Subscribe, None, move |side, _| {
-            let (filter, options) = (filter.clone(), options.clone());
+            let filter = filter.clone();
+            let options = options.clone();
             async move { side.connection.transport().subscribe(filter, options).await }
         })
         .await
@@ -166,11 +180,11 @@ impl Streams for Ports {
         let is_ordered = options.config.is_some_and(|config| config.ordered);
         let gate = (consumer.stream == StreamName::Events)
             .then(|| Gate::new(&self.0, consumer.clone(), is_ordered));
-        merge(&self.0, Operation::Consume, gate.clone(), move |side, is_first| {
+        merge(&self.0, Operation::Consume, gate.clone(), move |side, history| {
             let gate = gate.clone();
             let consumer = consumer.clone();
             let mut options = options.clone();
-            options.isolate_redeliveries &= is_first;
+            options.isolate_redeliveries &= history == History::NeverOpened;
             // The prefetch was chosen for the source. A broker with an ack wait limits the
             // consumer itself.
             if side.has(Capability::AckWait) && !declares_ack_wait {
@@ -183,8 +197,9 @@ impl Streams for Ports {
                     Some(gate) => gate.guard(&side, opened)?,
                     None => opened?,
                 };
-                let guarded =
-                    deliveries.map_ok(move |d| d.with_guard(side.in_flight.begin_owned()));
+                // A removed broker stays connected until its deliveries are settled.
+                let guarded = deliveries
+                    .map_ok(move |delivery| delivery.with_guard(side.in_flight.begin_owned()));
                 Ok(Incoming::new(guarded))
             }
         })
@@ -209,6 +224,7 @@ impl Streams for Ports {
         };
         let mut state = in_use.unwrap_or(waiting);
         state.error = state.error.or_else(|| gate.error());
+        // Until the fence, the election on the source decides which process is active.
         if self.0.queue_access() == QueueAccess::Allowed
             && let Some(source) = self.0.source.subscriber_state(consumer)
         {
@@ -242,8 +258,9 @@ impl Requests for Ports {
         match self.0.route() {
             Route::Source(side) | Route::Target(side) => request(side).await,
             Route::Both { source, target } if target.is_disconnected() => request(source).await,
+            // A fallback to the lost source would only hide the target's error.
             Route::Both { source, target }
-                if source.is_disconnected() && !self.0.in_use().is_source =>
+                if source.is_disconnected() && !self.0.in_use().is_source() =>
             {
                 request(target).await
             }
@@ -258,7 +275,9 @@ impl Requests for Ports {
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls> {
         let clock = Arc::clone(self.0.source.connection.clock());
         merge(&self.0, Operation::Serve, None, move |side, _| {
-            let (filter, options, clock) = (filter.clone(), options.clone(), Arc::clone(&clock));
+            let filter = filter.clone();
+            let options = options.clone();
+            let clock = Arc::clone(&clock);
             async move {
                 let calls = side.connection.requests()?.serve(filter, options).await?;
                 let is_scoped = side.has(Capability::ScopedReplies);
