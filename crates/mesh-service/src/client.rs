@@ -99,6 +99,12 @@ impl Client {
     }
 
     /// Returns the service's first [extension](crate::Service::extension) of type `T`.
+    ///
+    /// ```
+    /// # fn run<Relay: mesh_service::Extension>(client: mesh_service::Client) {
+    /// let relay = client.extension::<Relay>();
+    /// # }
+    /// ```
     #[must_use]
     pub fn extension<T: Extension>(&self) -> Option<&T> {
         self.extensions().find_map(|extension| <dyn Any>::downcast_ref(extension))

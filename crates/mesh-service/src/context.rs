@@ -80,6 +80,7 @@ impl Run {
         E: Event + Serialize,
     {
         let outgoing = self.client.outgoing::<E>()?.context(self.handler_context());
+        // A retry of the handler derives the same ID, so consumers skip the event as a duplicate.
         let outgoing = match (&self.ids, identity) {
             (Some(ids), Identity::Payload) => outgoing.id(ids.for_payload(E::NAME, event)?),
             (Some(ids), Identity::Key(key)) => outgoing.id(ids.for_key(E::NAME, key)),
@@ -99,6 +100,14 @@ pub struct Context<S = ()> {
 
 impl<S: Send + Sync> Context<S> {
     /// Returns the state that all handlers share. See [`with_state`](crate::Service::with_state).
+    ///
+    /// ```
+    /// struct Prices { lamp: u32 }
+    ///
+    /// # fn run(context: mesh_service::Context<Prices>) {
+    /// let price = context.state().lamp;
+    /// # }
+    /// ```
     #[must_use]
     pub fn state(&self) -> &S {
         &self.state
@@ -178,6 +187,12 @@ impl<S: Send + Sync> Context<S> {
     }
 
     /// Returns the service's client. Its events have random IDs, so a retry repeats them.
+    ///
+    /// ```
+    /// # fn run(context: mesh_service::Context) {
+    /// let is_healthy = context.client().is_healthy();
+    /// # }
+    /// ```
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.run.client

@@ -53,13 +53,15 @@ impl EventIds {
     fn next(&self, name: &str, kind: &str, value: &str) -> EventId {
         let Self { consumer, pattern, emitter, cause, counts } = self;
         let mut hash = Sha256::new();
-        for field in
-            [consumer.as_str(), pattern, emitter.as_str(), cause.as_str(), name, kind, value]
-        {
+        let fields =
+            [consumer.as_str(), pattern, emitter.as_str(), cause.as_str(), name, kind, value];
+        for field in fields {
+            // With its length in front, a field cannot run into the next one.
             hash.update((field.len() as u64).to_be_bytes());
             hash.update(field);
         }
         let hash = hash.finalize().into();
+        // Identical events in one run are numbered, so that each has its own ID.
         let earlier = *counts.lock().entry(hash).and_modify(|count| *count += 1).or_default();
         let id = Sha256::new().chain_update(hash).chain_update(earlier.to_be_bytes()).finalize();
         EventId::from_hash(std::array::from_fn(|index| id[index]))

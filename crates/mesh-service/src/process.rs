@@ -23,13 +23,21 @@ use crate::start::{Handle, IfUnavailable};
 impl Service {
     /// [Starts](Self::start) the service, and shuts it down on SIGTERM or Ctrl-C.
     ///
-    /// It logs to standard error unless the application has installed a `tracing` subscriber. See the
-    /// [crate's documentation](crate) for an example.
+    /// It logs to standard error unless the application has installed a `tracing` subscriber.
+    ///
+    /// ```no_run
+    #[doc = include_str!("example_types.txt")]
+    /// # async fn reserve(_: Context, _: OrderPlaced) -> Result { Ok(()) }
+    /// # async fn run() -> Result {
+    /// Service::new("stock").on(reserve).run().await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Fails like `start`. A running service reconnects by itself, and never fails.
     pub async fn run(self) -> Result<(), Error> {
         init_logging();
+        // Listening comes first, so that a signal also ends the wait for an unreachable broker.
         let mut signal = pin!(shutdown_signal()?);
         let handle = tokio::select! {
             started = self.start() => started?,
@@ -66,6 +74,8 @@ impl Service {
             printed.map_err(Error::io("print the manifest"))?;
             std::process::exit(0);
         }
+
+        // The endpoints answer while the service waits for the broker, and report it as unready.
         let mut tasks = JoinSet::new();
         let started = Arc::new(OnceLock::<Client>::new());
         #[cfg(feature = "http")]
@@ -143,6 +153,7 @@ async fn connect_with(
     let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
     let endpoint: Endpoint = url.parse().map_err(Error::Url)?;
 
+    // No `mesh apply` has prepared this broker, so the service acts as its own controller.
     let controller = endpoint.clone().into_standalone(standalone::controller());
     let controller = if_unavailable.run(|| mesh_sdk::connect_endpoint(controller.clone())).await?;
     let registration = if_unavailable.run(|| Registration::create(&controller, manifest)).await?;

@@ -102,6 +102,11 @@ pub struct Service<S = ()> {
 
 impl<S: Send + Sync + 'static> Service<S> {
     /// Creates the module `name`, which consists of lowercase letters, digits and `-`.
+    ///
+    /// ```
+    /// # use mesh_service::Service;
+    /// let stock: Service = Service::new("stock");
+    /// ```
     pub fn new(name: impl Into<String>) -> Self {
         let declared = Declarations { name: name.into(), ..Declarations::default() };
         Self { handlers: Vec::new(), declared, options: Options::default() }
@@ -273,10 +278,8 @@ impl<S: Send + Sync + 'static> Service<S> {
     ///
     /// ```
     /// # use mesh_service::{RetryPolicy, Service};
-    /// let stock: Service = Service::new("stock")
-    ///     .retry(RetryPolicy { max_attempts: 3, ..RetryPolicy::default() })
-    ///     .handler_timeout(std::time::Duration::from_secs(10))
-    ///     .max_in_flight(500);
+    /// let policy = RetryPolicy { max_attempts: 3, ..RetryPolicy::default() };
+    /// let stock: Service = Service::new("stock").retry(policy);
     /// ```
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
         self.declared.delivery.retry = policy;
@@ -285,6 +288,11 @@ impl<S: Send + Sync + 'static> Service<S> {
 
     /// Sets how long an event handler may run before it is cancelled and [retried](Self::retry),
     /// from 10 ms to 24 hours. Default: 5 minutes.
+    ///
+    /// ```
+    /// # use {mesh_service::Service, std::time::Duration};
+    /// let stock: Service = Service::new("stock").handler_timeout(Duration::from_secs(10));
+    /// ```
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.declared.delivery.handler_timeout = timeout;
         self
@@ -293,6 +301,11 @@ impl<S: Send + Sync + 'static> Service<S> {
     /// Limits the unsettled events, including those that wait for a [retry](Self::retry), to between
     /// 1 and 10,000. The [default](mesh_core::manifest::DeliverySettings::max_in_flight) depends on
     /// the broker.
+    ///
+    /// ```
+    /// # use mesh_service::Service;
+    /// let stock: Service = Service::new("stock").max_in_flight(500);
+    /// ```
     pub fn max_in_flight(mut self, limit: usize) -> Self {
         self.declared.delivery.max_in_flight = Some(limit);
         self
@@ -401,6 +414,13 @@ impl<S: Send + Sync + 'static> Service<S> {
 
     /// Returns the manifest that the code declares.
     ///
+    /// ```
+    #[doc = include_str!("example_types.txt")]
+    /// let shop: Service = Service::new("shop").emits::<OrderPlaced>();
+    /// assert_eq!(shop.manifest()?.emits.len(), 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    ///
     /// # Errors
     /// [`Error::Invalid`] or [`Error::ForeignName`].
     pub fn manifest(&self) -> Result<ModuleManifest, Error> {
@@ -463,6 +483,7 @@ impl<S: Send + Sync + 'static> Service<S> {
         })
     }
 
+    /// Erases a handler's types: its callback decodes the input, and passes the output to `encode`.
     fn add<I: DeserializeOwned + Send, O: 'static>(
         mut self,
         name: &'static str,

@@ -35,14 +35,26 @@ pub struct Handle {
 
 impl Handle {
     /// Returns the client, which the rest of the application can clone.
+    ///
+    /// ```
+    /// # fn run(stock: mesh_service::Handle) {
+    /// let client = stock.client().clone();
+    /// # }
+    /// ```
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }
 
     /// Stops receiving, waits for running handlers until the
-    /// [shutdown timeout](Service::shutdown_timeout), and disconnects. See
-    /// [`start`](Service::start) for an example.
+    /// [shutdown timeout](Service::shutdown_timeout), and disconnects.
+    ///
+    /// ```
+    /// # async fn run(stock: mesh_service::Handle) {
+    /// let report = stock.shutdown().await;
+    /// println!("{} messages were released unhandled", report.released);
+    /// # }
+    /// ```
     pub async fn shutdown(mut self) -> ShutdownReport {
         let flushes = Vec::from_iter(self.client.extensions().map(Extension::flush));
         if !flushes.is_empty() {
@@ -134,6 +146,7 @@ impl Service {
         self.register(connection, IfUnavailable::Fail).await
     }
 
+    /// Builds the broker, and starts the extensions, the tools and the event handlers in that order.
     pub(crate) async fn register(
         mut self,
         connection: Connection,
