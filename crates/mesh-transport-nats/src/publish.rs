@@ -14,6 +14,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{Inbox, MeshSubject, StreamName, Topology};
 use mesh_transport_util::{NatsFeature, closed_error, deadline};
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::Shared;
@@ -41,7 +42,8 @@ pub(crate) async fn publish(
     message: &Message,
     options: &PublishOptions,
 ) -> Result<(), TransportError> {
-    let (operation, subject) = (Operation::Publish, message.subject().as_str());
+    let operation = Operation::Publish;
+    let subject = message.subject().as_str();
     shared.validate(message, operation)?;
     options
         .check(message)
@@ -80,34 +82,13 @@ pub(crate) async fn append(
     }
     // Every message needs an ID so that the server can deduplicate retries.
     let id = options.id.as_ref().map_or_else(|| random_id().into(), |id| Cow::from(id.as_str()));
-    let build = || {
-        let mut outbound = OutboundMessage { reply: None, ..convert::to_nats(message) };
-        let headers = outbound.headers.get_or_insert_default();
-        headers.insert(NATS_MESSAGE_ID, &*id);
-        if let Some(sequence) = options.expected_last {
-            headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, sequence.to_string());
-        }
-        if stream == Some(StreamName::Nodes) {
-            headers.insert(NATS_ROLLUP, "sub");
-        }
-        outbound
-    };
+    let build = || stream_message(message, stream, &id, options);
     let mut timer = NotFoundTimer::default();
     let no_responders = |session: &Session| {
         if !options.wait_for_stream {
             return error(ErrorKind::NotFound, APPEND, subject);
         }
-        if shared.is_clustered && stream.is_some() {
-            return no_quorum(subject, "the stream has no leader, or has not been created");
-        }
-        let known = stream.is_some_and(|stream| shared.known_streams.lock().contains(&stream));
-        if known || session.is_lame_duck() {
-            return error(ErrorKind::TimedOut, APPEND, subject)
-                .with_detail("the stream is unavailable");
-        }
-        error(ErrorKind::NotFound, APPEND, subject)
-            .with_detail("no stream matches this subject")
-            .with_retryable(!timer.expired(session, NotFoundTimer::CALL))
+        unanswered_error(shared, session, subject, stream, &mut timer)
     };
 
     let mut publish = StreamPublish::new(options.timeout);
@@ -126,6 +107,47 @@ pub(crate) async fn append(
     // come from that attempt, so it is not reported as a duplicate.
     let duplicate = ack.duplicate && !publish.maybe_stored;
     Ok(AppendAck { stream, sequence: Some(ack.sequence), duplicate })
+}
+
+/// Converts `message`, and adds the headers with which JetStream deduplicates and replaces messages.
+fn stream_message(
+    message: &Message,
+    stream: Option<StreamName>,
+    id: &str,
+    options: &AppendOptions,
+) -> OutboundMessage {
+    let mut outbound = OutboundMessage { reply: None, ..convert::to_nats(message) };
+    let headers = outbound.headers.get_or_insert_default();
+    headers.insert(NATS_MESSAGE_ID, id);
+    if let Some(sequence) = options.expected_last {
+        headers.insert(NATS_EXPECTED_LAST_SUBJECT_SEQUENCE, sequence.to_string());
+    }
+    // A node's declaration replaces its previous one.
+    if stream == Some(StreamName::Nodes) {
+        headers.insert(NATS_ROLLUP, "sub");
+    }
+    outbound
+}
+
+/// Explains a "no responders" status, which a missing stream and an unavailable one both cause.
+fn unanswered_error(
+    shared: &Shared,
+    session: &Session,
+    subject: &str,
+    stream: Option<StreamName>,
+    timer: &mut NotFoundTimer,
+) -> TransportError {
+    if shared.is_clustered && stream.is_some() {
+        return no_quorum(subject, "the stream has no leader, or has not been created");
+    }
+    let has_answered = stream.is_some_and(|stream| shared.known_streams.lock().contains(&stream));
+    if has_answered || session.is_lame_duck() {
+        return error(ErrorKind::TimedOut, APPEND, subject)
+            .with_detail("the stream is unavailable");
+    }
+    error(ErrorKind::NotFound, APPEND, subject)
+        .with_detail("no stream matches this subject")
+        .with_retryable(!timer.expired(session, NotFoundTimer::CALL))
 }
 
 fn no_quorum(subject: &str, detail: &'static str) -> TransportError {
@@ -178,13 +200,8 @@ impl StreamPublish {
     ) -> Result<PublishAck, TransportError> {
         let in_flight = shared.slot.in_flight().begin();
         let attempts = async move {
-            let _permit = timeout_at(self.deadline, shared.append_window.acquire())
-                .await
-                .map_err(|_| {
-                    error(ErrorKind::TimedOut, APPEND, subject)
-                        .with_detail("too many publishes are awaiting acknowledgement")
-                })?
-                .map_err(|_| closed_error(APPEND))?;
+            let _permit = self.enter_window(shared, subject).await?;
+            // The latest `NoQuorum`, which also explains the timeouts and reconnects that follow it.
             let mut leaderless = None;
             loop {
                 let session =
@@ -200,20 +217,10 @@ impl StreamPublish {
                     Err(error) => error,
                 };
                 let (error, delay) = match error.kind() {
-                    // A leader that has lost its followers is silent until it steps down.
-                    ErrorKind::TimedOut
-                        if shared.is_clustered && started.elapsed() >= ATTEMPT_TIMEOUT / 2 =>
-                    {
-                        self.maybe_stored = true;
-                        (no_quorum(subject, "no leader confirmed the message"), Duration::ZERO)
-                    }
-                    ErrorKind::TimedOut if !shared.is_clustered => {
-                        self.maybe_stored = true;
-                        (error.with_detail(UNCONFIRMED), Duration::ZERO)
-                    }
+                    // The server discards the retry if it has stored this attempt.
                     ErrorKind::Disconnected | ErrorKind::TimedOut => {
                         self.maybe_stored = true;
-                        (error, Duration::ZERO)
+                        (explain_timeout(error, shared, subject, started.elapsed()), Duration::ZERO)
                     }
                     ErrorKind::NoResponders => (no_responders(&session), RETRY_DELAY),
                     ErrorKind::Broker | ErrorKind::NoQuorum => (error, RETRY_DELAY),
@@ -225,11 +232,43 @@ impl StreamPublish {
                 if Instant::now() + delay >= self.deadline {
                     return Err(leaderless.unwrap_or(error));
                 }
-                leaderless = (error.kind() == ErrorKind::NoQuorum).then_some(error).or(leaderless);
+                if error.kind() == ErrorKind::NoQuorum {
+                    leaderless = Some(error);
+                }
                 drop(session);
                 sleep(delay).await;
             }
         };
         in_flight.finish(attempts.await)
+    }
+
+    /// Waits until the connection may have one more unacknowledged publish.
+    async fn enter_window<'a>(
+        &self,
+        shared: &'a Shared,
+        subject: &str,
+    ) -> Result<SemaphorePermit<'a>, TransportError> {
+        match timeout_at(self.deadline, shared.append_window.acquire()).await {
+            Ok(permit) => permit.map_err(|_| closed_error(APPEND)),
+            Err(_) => Err(error(ErrorKind::TimedOut, APPEND, subject)
+                .with_detail("too many publishes are awaiting acknowledgement")),
+        }
+    }
+}
+
+/// Names the likely cause if an attempt has timed out after `waited`. Other errors are unchanged.
+fn explain_timeout(
+    error: TransportError,
+    shared: &Shared,
+    subject: &str,
+    waited: Duration,
+) -> TransportError {
+    match error.kind() {
+        ErrorKind::TimedOut if !shared.is_clustered => error.with_detail(UNCONFIRMED),
+        // A leader that has lost its followers is silent until it steps down.
+        ErrorKind::TimedOut if waited >= ATTEMPT_TIMEOUT / 2 => {
+            no_quorum(subject, "no leader confirmed the message")
+        }
+        _ => error,
     }
 }

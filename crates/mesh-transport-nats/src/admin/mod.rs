@@ -111,46 +111,11 @@ impl<R: Requester> Administration for Admin<R> {
             }
         };
         let endpoint = ResourceRef::Stream(stream).endpoint("MSG.GET");
-        let raw = match self
-            .api
-            .query::<GetMessageResponse>(operation, name, &endpoint, Some(body))
-            .await
-        {
-            Err(error) if error_code(&error) == Some(ErrorCode::NO_MESSAGE_FOUND) => {
-                return Ok(None);
-            }
-            response => response?.message,
-        };
-        let sequence = raw.seq;
-        let invalid = |cause: &dyn fmt::Display| {
-            invalid_response(operation, name, format!("message {sequence}: {cause}"))
-        };
-        let subject = Subject::new(raw.subject.as_str());
-        let mut malformed = subject.is_err();
-        let subject = subject.or_else(|_| placeholder(&raw.subject)).map_err(|e| invalid(&e))?;
-        let is_requested = match &position {
-            Position::Sequence(requested) => sequence == *requested,
-            Position::LastBySubject(requested) => subject == *requested,
-            Position::Next { from, filter } => {
-                let matches = filter.as_ref().is_none_or(|filter| filter.matches(&subject));
-                sequence >= *from && (matches || malformed)
-            }
-        };
-        if !is_requested {
-            return Err(invalid(&"not the requested message"));
+        let query = self.api.query::<GetMessageResponse>(operation, name, &endpoint, Some(body));
+        match query.await {
+            Err(error) if error_code(&error) == Some(ErrorCode::NO_MESSAGE_FOUND) => Ok(None),
+            response => stored_message(stream, &position, response?).map(Some),
         }
-        let time = raw.time.parse().map_err(|error| invalid(&error))?;
-        let mut message = Message::new(subject, raw.payload);
-        if !malformed && !raw.headers.is_empty() {
-            match header_block::parse(&raw.headers) {
-                Ok(headers) => message = message.with_headers(headers),
-                Err(error) => {
-                    tracing::debug!(%error, %stream, sequence, "invalid stored headers");
-                    malformed = true;
-                }
-            }
-        }
-        Ok(Some(StoredMessage { sequence, time, message, malformed }))
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -303,6 +268,44 @@ impl<R: Requester> Administration for Admin<R> {
         });
         Ok([cluster.into_group(Resource::Stream(stream))].into_iter().chain(consumers).collect())
     }
+}
+
+/// Decodes the response to a read, and checks that it is the message at `position`.
+fn stored_message(
+    stream: StreamName,
+    position: &Position,
+    GetMessageResponse { message: raw }: GetMessageResponse,
+) -> Result<StoredMessage, TransportError> {
+    let sequence = raw.seq;
+    let invalid = |cause: &dyn fmt::Display| {
+        invalid_response(Operation::Read, stream.as_str(), format!("message {sequence}: {cause}"))
+    };
+    let subject = Subject::new(raw.subject.as_str());
+    let mut malformed = subject.is_err();
+    let subject = subject.or_else(|_| placeholder(&raw.subject)).map_err(|e| invalid(&e))?;
+    let is_requested = match position {
+        Position::Sequence(requested) => sequence == *requested,
+        Position::LastBySubject(requested) => subject == *requested,
+        Position::Next { from, filter } => {
+            let matches = filter.as_ref().is_none_or(|filter| filter.matches(&subject));
+            sequence >= *from && (matches || malformed)
+        }
+    };
+    if !is_requested {
+        return Err(invalid(&"not the requested message"));
+    }
+    let time = raw.time.parse().map_err(|error| invalid(&error))?;
+    let mut message = Message::new(subject, raw.payload);
+    if !malformed && !raw.headers.is_empty() {
+        match header_block::parse(&raw.headers) {
+            Ok(headers) => message = message.with_headers(headers),
+            Err(error) => {
+                tracing::debug!(%error, %stream, sequence, "invalid stored headers");
+                malformed = true;
+            }
+        }
+    }
+    Ok(StoredMessage { sequence, time, message, malformed })
 }
 
 /// Replaces each invalid token of a subject with `?`, so that the same filters still match it. If

@@ -61,7 +61,35 @@ pub(super) async fn reconcile<R: Requester>(
     let consumers = topology.consumers().iter().map(|c| Ok((c, settings::consumer(c)?)));
     let consumers = consumers.collect::<Result<Vec<_>, TransportError>>()?;
 
-    // A consumer may belong to a stream outside the topology, which must then exist.
+    require_other_streams(api, topology).await?;
+
+    // Existing streams come first, because one may release a subject that a missing stream needs.
+    let mut drift = Vec::new();
+    let mut missing = Vec::new();
+    for (spec, settings) in &streams {
+        match api.stream_info(ASSERT, spec.name).await? {
+            Some(info) => drift.extend(update_stream(api, spec, settings, info, mode).await?),
+            None if mode.creates() => missing.push((spec, settings)),
+            None => {}
+        }
+    }
+    for (spec, settings) in missing {
+        drift.extend(create_stream(api, spec, settings, mode).await?);
+    }
+
+    let mut tasks = Vec::new();
+    for (consumer, settings) in &consumers {
+        tasks.push(reconcile_consumer(api, consumer, settings, mode));
+    }
+    drift.extend(stream::iter(tasks).buffered(CONCURRENCY).try_concat().await?);
+    Ok(drift)
+}
+
+/// Checks that the streams exist which have consumers in `topology`, but are not part of it.
+async fn require_other_streams<R: Requester>(
+    api: &Api<R>,
+    topology: &Topology,
+) -> Result<(), TransportError> {
     let mut known: Vec<_> = topology.streams().iter().map(|spec| spec.name).collect();
     for consumer in topology.consumers().iter().map(|spec| &spec.reference) {
         if !known.contains(&consumer.stream) {
@@ -72,36 +100,25 @@ pub(super) async fn reconcile<R: Requester>(
             }
         }
     }
+    Ok(())
+}
 
-    // Existing streams come first, because one may release a subject that a missing stream needs.
-    let (mut drift, mut missing) = (Vec::new(), Vec::new());
-    for (spec, settings) in &streams {
-        match api.stream_info(ASSERT, spec.name).await? {
-            Some(info) => drift.extend(update_stream(api, spec, settings, info, mode).await?),
-            None if mode.creates() => missing.push((spec, settings)),
-            None => {}
+async fn create_stream<R: Requester>(
+    api: &Api<R>,
+    spec: &StreamSpec,
+    settings: &[Setting],
+    mode: Mode<'_>,
+) -> Result<Vec<Drift>, TransportError> {
+    let resource = ResourceRef::Stream(spec.name);
+    match api.create(resource, &settings::config(spec.name.as_str(), settings)).await {
+        Ok(created) => Ok(report(resource, settings, &created, &created)),
+        // Another controller has created it in the meantime.
+        Err(error) if already_exists(&error) => {
+            let info = api.stream_info(ASSERT, spec.name).await?.ok_or(error)?;
+            update_stream(api, spec, settings, info, mode).await
         }
+        Err(error) => Err(error),
     }
-    for (spec, settings) in missing {
-        let resource = ResourceRef::Stream(spec.name);
-        drift.extend(
-            match api.create(resource, &settings::config(spec.name.as_str(), settings)).await {
-                Ok(created) => report(resource, settings, &created, &created),
-                Err(error) if already_exists(&error) => {
-                    let info = api.stream_info(ASSERT, spec.name).await?.ok_or(error)?;
-                    update_stream(api, spec, settings, info, mode).await?
-                }
-                Err(error) => return Err(error),
-            },
-        );
-    }
-
-    let mut tasks = Vec::new();
-    for (consumer, settings) in &consumers {
-        tasks.push(reconcile_consumer(api, consumer, settings, mode));
-    }
-    drift.extend(stream::iter(tasks).buffered(CONCURRENCY).try_concat().await?);
-    Ok(drift)
 }
 
 async fn update_stream<R: Requester>(

@@ -1,54 +1,61 @@
 //! JetStream consumers: pull consumers for events, and push consumers for the other streams.
 //!
-//! A background task receives deliveries into a buffer, sends the [`requests`] of a pull consumer,
-//! checks that the consumer still exists, and resubscribes after a reconnect.
+//! A background [`task`] receives deliveries into a buffer, sends the [`requests`] of a pull consumer,
+//! checks that the consumer still exists, and resubscribes after a reconnect. A delivery moves from
+//! [`State::buffered`] to [`State::unacked`] when the application takes it, and leaves through its
+//! [`acker`].
+//!
+//! | Stage | Begins when | Meanwhile |
+//! |---|---|---|
+//! | Subscribed | `consume` returns | Deliveries are buffered and passed on |
+//! | Unsubscribing | The stream is dropped, or the connection closes | No pull is sent. Naks are deferred, because the server would redeliver to this subscription |
+//! | Unsubscribed | The subscription has ended | The buffer is requeued. The application can still settle what it holds |
+//! | Stopped | All acknowledgements are confirmed, the connection is closed, or the consumer is lost | The stream yields the error, if any, and ends |
 //!
 //! Acknowledgements are repeated only on a cluster. If one is lost, the server redelivers the message.
 
+mod acker;
 mod pull;
 mod requests;
+mod task;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt;
-use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use async_nats::message::OutboundMessage;
 use async_nats::{Message, Subject, Subscriber};
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, StreamExt};
-use mesh_core::dead_letter::FailureRecord;
 use mesh_core::port::{
-    AckKind, Acker, AppendOptions, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind,
-    Incoming, Operation, Reason, ReceiveError, RefusalReason, SubscriberState, TransportError,
+    ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
+    ReceiveError, RefusalReason, SubscriberState, TransportError,
 };
 use mesh_core::topology::{
     AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox, PullSubjects,
-    StreamName,
 };
-use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
+use mesh_transport_util::{closed_error, deadline};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, watch};
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
+use self::acker::NatsAcker;
 pub(crate) use self::pull::PIN_TIMEOUT;
 use self::pull::{Held, Puller};
 use self::requests::Info;
+use self::task::Task;
 use crate::client::{Handle, Shared};
 use crate::convert::{Decoder, refused};
 use crate::error::error;
 use crate::failover::RecentAcks;
 use crate::jetstream::NotFoundTimer;
 use crate::pending::Registration;
-use crate::publish;
 use crate::session::{Session, Subscription};
 
 const CONSUME: Operation = Operation::Consume;
@@ -56,8 +63,6 @@ const ACK: Bytes = Bytes::from_static(b"+ACK");
 const NAK: Bytes = Bytes::from_static(b"-NAK");
 const IN_PROGRESS: Bytes = Bytes::from_static(b"+WPI");
 const TERM_INVALID_SUBJECT: Bytes = Bytes::from_static(b"+TERM undecodable: invalid subject");
-/// The server stores the end of a delay as 63 bits of nanoseconds. An overflow redelivers immediately.
-const MAX_NAK_DELAY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Maximum time that an acknowledgement waits for a session or for buffer space.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum interval between checks that the consumer still exists.
@@ -66,9 +71,6 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of buffered errors about messages that are not deliveries.
 const MAX_ERRORS: usize = 256;
-/// Maximum size of a termination reason after JSON escaping. ADVISORIES accepts 2,048 bytes, and the
-/// other fields of the server's advisory take less than 512.
-const MAX_ESCAPED_REASON: usize = 1536;
 
 /// Subscribes to a durable consumer.
 pub(crate) async fn consume(
@@ -77,23 +79,9 @@ pub(crate) async fn consume(
     reference: ConsumerRef,
     options: ConsumeOptions,
 ) -> Result<Deliveries, TransportError> {
-    let (name, deadline) = (reference.to_string(), deadline(options.timeout));
-    let config = options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream));
-    let delivery_subject = DeliverySubject::new(reference.clone()).to_subject();
-    let consumer = Arc::new(Consumer {
-        id: handle.slot.next_id(),
-        shared: Arc::clone(handle),
-        prefetch: options.prefetch.get(),
-        ack_prefix: AckPrefix::new(&reference),
-        state: Mutex::new(State::new(config)),
-        unsubscribing: tokio::sync::Mutex::default(),
-        pull_subjects: PullSubjects::new(&reference.consumer),
-        reply_prefix: format!("{delivery_subject}.{:032x}.", rand::random::<u128>()),
-        pull_due: Notify::new(),
-        info_due: Notify::new(),
-        turn: watch::Sender::new(0),
-        reference,
-    });
+    let name = reference.to_string();
+    let deadline = deadline(options.timeout);
+    let consumer = Arc::new(Consumer::new(handle, reference, &options));
     let attempt = |session: Arc<Session>| {
         let consumer = &consumer;
         async move {
@@ -109,14 +97,7 @@ pub(crate) async fn consume(
     handle.slot.register_subscription(consumer.id, &session);
     consumers.add(&consumer);
     let (alive, stream_dropped) = watch::channel(());
-    let task = Task {
-        consumer: Arc::clone(&consumer),
-        session,
-        ended,
-        subscribed: true,
-        not_found: NotFoundTimer::default(),
-        error: Some(runtime_shutdown_error(CONSUME)),
-    };
+    let task = Task::new(Arc::clone(&consumer), session, ended);
     handle.slot.runtime().spawn(task.run(stream_dropped));
     Ok(Incoming::new(DeliveryStream { consumer, _handle: handle.clone(), _alive: alive }))
 }
@@ -275,6 +256,25 @@ impl State {
 }
 
 impl Consumer {
+    fn new(handle: &Handle, reference: ConsumerRef, options: &ConsumeOptions) -> Self {
+        let config = options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream));
+        let delivery_subject = DeliverySubject::new(reference.clone()).to_subject();
+        Self {
+            id: handle.slot.next_id(),
+            shared: Arc::clone(handle),
+            prefetch: options.prefetch.get(),
+            ack_prefix: AckPrefix::new(&reference),
+            state: Mutex::new(State::new(config)),
+            unsubscribing: tokio::sync::Mutex::default(),
+            pull_subjects: PullSubjects::new(&reference.consumer),
+            reply_prefix: format!("{delivery_subject}.{:032x}.", rand::random::<u128>()),
+            pull_due: Notify::new(),
+            info_due: Notify::new(),
+            turn: watch::Sender::new(0),
+            reference,
+        }
+    }
+
     /// Checks that the consumer exists and subscribes to its deliveries. The returned future completes
     /// when the subscription ends.
     async fn subscribe(
@@ -343,13 +343,17 @@ impl Consumer {
             // A ping is lost if the consumer's leader fails.
             let retry_at = Instant::now() + 2 * PING_INTERVAL;
             let limit = if self.shared.is_clustered { deadline.min(retry_at) } else { deadline };
-            match self.ping(session, operation, limit).await {
-                Err(error) if error.kind() == ErrorKind::TimedOut && limit < deadline => {}
-                Err(error)
-                    if error.kind() == ErrorKind::NotFound
-                        && !timer.expired(session, NotFoundTimer::CALL)
-                        && Instant::now() + PING_RETRY_DELAY < deadline => {}
-                result => return result,
+            let Err(error) = self.ping(session, operation, limit).await else { return Ok(()) };
+            let is_worth_retrying = match error.kind() {
+                ErrorKind::TimedOut => limit < deadline,
+                ErrorKind::NotFound => {
+                    !timer.expired(session, NotFoundTimer::CALL)
+                        && Instant::now() + PING_RETRY_DELAY < deadline
+                }
+                _ => false,
+            };
+            if !is_worth_retrying {
+                return Err(error);
             }
             tokio::time::sleep(PING_RETRY_DELAY).await;
         }
@@ -378,6 +382,7 @@ impl Consumer {
                 _ => cause.with_subject(name),
             });
         }
+        // The consumer answers, so the acknowledgements that a failover may have lost are repeated.
         let ack_wait = self.config().ack_wait;
         let lost = self.state.lock().recent_acks.take_lost(ack_wait);
         for subject in lost {
@@ -435,14 +440,15 @@ impl Consumer {
         }
         // An ordered event keeps its position. Settling either delivery settles the message.
         let may_be_copy = metadata.delivered > 1 || !state.puller.is_active();
-        if !(state.config.ordered && may_be_copy && state.holds(metadata)) {
-            state.buffered.push_back(Buffered {
-                message,
-                metadata,
-                received_at: now,
-                extended_at: now,
-            });
+        if state.config.ordered && may_be_copy && state.holds(metadata) {
+            return;
         }
+        state.buffered.push_back(Buffered {
+            message,
+            metadata,
+            received_at: now,
+            extended_at: now,
+        });
     }
 
     fn refuse(&self, message: &Message, state: &mut State) {
@@ -497,6 +503,7 @@ impl Consumer {
         {
             return Poll::Ready(Some(self.deliver(next, &mut state)));
         }
+        // A waiting application is what makes the next pull ask for events.
         state.waker = Some(context.waker().clone());
         if !state.puller.is_outstanding() {
             self.pull_due.notify_one();
@@ -504,6 +511,7 @@ impl Consumer {
         Poll::Pending
     }
 
+    /// Passes a buffered message to the application, and remembers how to settle it.
     fn deliver(
         self: &Arc<Self>,
         next: Buffered,
@@ -539,12 +547,7 @@ impl Consumer {
         state.next_delivery += 1;
         let id = state.next_delivery;
         state.unacked.insert(id, (ack_subject, metadata));
-        let acker = NatsAcker {
-            consumer: Arc::clone(self),
-            id,
-            turn: *self.turn.borrow(),
-            recorded: AtomicBool::new(false),
-        };
+        let acker = NatsAcker::new(Arc::clone(self), id);
         Ok(Delivery::new(message, info, Box::new(acker)))
     }
 
@@ -554,11 +557,14 @@ impl Consumer {
         let was_full = state.unacked.len() >= self.prefetch;
         let (subject, _) =
             state.unacked.remove(&id).ok_or_else(|| closed_error(Operation::Settle))?;
-        if let Some(deferred) = state.deferred_naks.as_mut().filter(|_| payload.starts_with(&NAK)) {
+        if let Some(deferred) = &mut state.deferred_naks
+            && payload.starts_with(&NAK)
+        {
             deferred.push((subject, payload));
             return Ok(None);
         }
         state.acks_sent += 1;
+        // A change of leader can lose an acknowledgement. Those of ordered events are confirmed.
         if self.shared.is_clustered && !state.config.ordered && payload == ACK {
             state.recent_acks.record(subject.clone(), state.config.max_ack_pending);
         }
@@ -585,6 +591,7 @@ impl Consumer {
             .shared
             .retry_on_disconnect(Operation::Settle, &ack.subject, deadline, attempt)
             .await;
+        // The event may be redelivered, so its successors must not start.
         if result.is_err() {
             let state = &mut *self.state.lock();
             self.perform(state.puller.stand_by(), state);
@@ -652,6 +659,8 @@ impl Consumer {
         }
         let _guard = self.unsubscribing.lock().await;
         self.wait_for_last_pull().await;
+
+        // Collect the deliveries that are in transit or buffered.
         let mut messages = Vec::new();
         let subscriber = self.state.lock().subscriber.take();
         if let Some(mut subscriber) = subscriber
@@ -661,6 +670,8 @@ impl Consumer {
         }
         messages.retain(|message| self.ack_metadata(message).is_some());
         messages.extend(self.state.lock().buffered.drain(..).map(|next| next.message));
+
+        // The naks follow the unsubscribe, so that the server redelivers to another subscriber.
         self.finish_unsubscribing();
         let naks = messages.into_iter().filter_map(|message| Some((message.reply?, NAK)));
         let count = self.requeue(naks.collect());
@@ -683,23 +694,6 @@ impl Consumer {
         drop(state);
         self.requeue(deferred.unwrap_or_default());
     }
-}
-
-/// Returns the longest prefix of `reason` that fits into the server's advisory.
-fn advisory_reason(reason: &Reason) -> &str {
-    let (text, mut escaped) = (reason.as_str(), 0);
-    for (offset, character) in text.char_indices() {
-        // Go's JSON encoder also escapes characters that are special in HTML and JavaScript.
-        escaped += match character {
-            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => 6,
-            '"' | '\\' => 2,
-            _ => character.len_utf8(),
-        };
-        if escaped > MAX_ESCAPED_REASON {
-            return &text[..offset];
-        }
-    }
-    text
 }
 
 fn ack_message(subject: Subject, payload: Bytes) -> OutboundMessage {
@@ -725,209 +719,5 @@ impl Drop for DeliveryStream {
     fn drop(&mut self) {
         self.consumer.state.lock().start_unsubscribing();
         self.consumer.shared.slot.subscriptions().mark_dropped(self.consumer.id);
-    }
-}
-
-struct NatsAcker {
-    consumer: Arc<Consumer>,
-    id: u64,
-    /// The value of [`Consumer::turn`] at the time of the delivery.
-    turn: u64,
-    /// Whether a failure record has been stored for this delivery.
-    recorded: AtomicBool,
-}
-
-impl NatsAcker {
-    /// Returns the ack subject, or `Closed` if the delivery can no longer be settled.
-    fn ack_subject(&self, operation: Operation) -> Result<Subject, TransportError> {
-        let unacked = self.consumer.state.lock().unacked.get(&self.id).cloned();
-        unacked.map(|(subject, _)| subject).ok_or_else(|| closed_error(operation))
-    }
-}
-
-#[async_trait]
-impl Acker for NatsAcker {
-    async fn settle(self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
-        let payload = match kind {
-            AckKind::Ack => ACK,
-            AckKind::Nak { delay: None } => NAK,
-            AckKind::Nak { delay: Some(delay) } => {
-                format!("-NAK {{\"delay\": {}}}", delay.min(MAX_NAK_DELAY).as_nanos()).into()
-            }
-            // The advisory for a `+TERM` would report the failure a second time.
-            AckKind::Terminate(_) if self.recorded.load(Ordering::Relaxed) => ACK,
-            AckKind::Terminate(reason) => format!("+TERM {}", advisory_reason(&reason)).into(),
-        };
-        let Some(ack) = self.consumer.settle(self.id, payload)? else { return Ok(()) };
-        if self.consumer.config().ordered && !ack.payload.starts_with(&NAK) {
-            return self.consumer.send_confirmed(ack).await;
-        }
-        self.consumer.send(Operation::Settle, ack).await
-    }
-
-    async fn revoked(&self) {
-        // This cannot fail while the consumer holds the sender.
-        let _ = self.consumer.turn.subscribe().wait_for(|turn| *turn != self.turn).await;
-    }
-
-    async fn progress(&self) -> Result<(), TransportError> {
-        let subject = self.ack_subject(Operation::Progress)?;
-        self.consumer.send(Operation::Progress, ack_message(subject, IN_PROGRESS)).await
-    }
-
-    async fn record_failure(&self, reason: &Reason) -> Result<(), TransportError> {
-        let Consumer { reference, shared, ack_prefix, .. } = &*self.consumer;
-        if reference.stream != StreamName::Events || self.recorded.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        let metadata = ack_prefix.parse(&self.ack_subject(Operation::Settle)?);
-        let metadata = metadata.ok_or_else(|| closed_error(Operation::Settle))?;
-        let record = FailureRecord {
-            consumer: reference.consumer.clone(),
-            sequence: metadata.stream_sequence,
-            deliveries: metadata.delivered,
-            reason: Some(reason.clone()),
-        };
-        let message = record.to_message();
-        shared.validate(&message, Operation::Append)?;
-        publish::append(shared, &message, &AppendOptions::default()).await?;
-        self.recorded.store(true, Ordering::Relaxed);
-        Ok(())
-    }
-
-    fn release(self: Box<Self>) {
-        if let Ok(Some(nak)) = self.consumer.settle(self.id, NAK) {
-            self.consumer.send_detached(nak);
-        }
-    }
-}
-
-/// The background task of a consumer. After the application drops its `DeliveryStream`, the task
-/// runs until all deliveries are settled and the server has confirmed the acknowledgements, so that
-/// `flush` and `close` still cover them.
-struct Task {
-    consumer: Arc<Consumer>,
-    session: Arc<Session>,
-    /// Completes when the current subscription ends.
-    ended: Registration,
-    subscribed: bool,
-    not_found: NotFoundTimer,
-    /// The error that the application receives when this task is dropped. The initial value is the
-    /// error for a runtime that has shut down.
-    error: Option<TransportError>,
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.consumer.finish_unsubscribing();
-        let mut state = self.consumer.state.lock();
-        self.consumer.perform(state.puller.stand_by(), &mut state);
-        state.stopped = true;
-        state.error = self.error.take();
-        state.wake();
-        drop(state);
-        self.consumer.shared.slot.remove_subscription(self.consumer.id);
-    }
-}
-
-impl Task {
-    async fn run(mut self, stream_dropped: watch::Receiver<()>) {
-        let consumer = Arc::clone(&self.consumer);
-        let is_pulled = consumer.reference.stream.is_pulled();
-        // The order matters. A process that was frozen must notice its expired pin before it reads
-        // an old answer, and a new subscription must be polled after `maintain` has stored it.
-        self.error = tokio::select! {
-            biased;
-            result = self.maintain(stream_dropped) => result.err(),
-            never = consumer.send_pulls(), if is_pulled => match never {},
-            never = poll_fn(|context| consumer.poll_receive(context)) => match never {},
-            never = consumer.watch_info(), if is_pulled => match never {},
-        };
-    }
-
-    async fn maintain(
-        &mut self,
-        mut stream_dropped: watch::Receiver<()>,
-    ) -> Result<(), TransportError> {
-        let consumer = Arc::clone(&self.consumer);
-        let slot = &consumer.shared.slot;
-        let period =
-            (consumer.config().ack_wait / 3).clamp(Duration::from_millis(10), PING_INTERVAL);
-        let mut interval = tokio::time::interval(period);
-        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            let session = Arc::clone(&self.session);
-            tokio::select! {
-                _ = interval.tick() => {
-                    let deadline = deadline(ACK_TIMEOUT);
-                    if self.subscribed {
-                        consumer.extend_ack_waits(&session, deadline).await;
-                    } else if consumer.state.lock().unacked.is_empty() && consumer.unconfirmed() == 0 {
-                        return Ok(());
-                    }
-                    self.check(consumer.ping(&session, CONSUME, deadline).await)?;
-                }
-                _ = session.pending.ended() => {
-                    if !self.resubscribe().await? {
-                        return Ok(());
-                    }
-                }
-                _ = stream_dropped.changed(), if self.subscribed => {
-                    self.subscribed = false;
-                    consumer.unsubscribe(Duration::MAX).await;
-                    slot.remove_subscription(consumer.id);
-                }
-                Err(error) = &mut self.ended, if self.subscribed => self.check(Err(error))?,
-                () = slot.wait_for_stage(CloseStage::Draining) => return Ok(()),
-            }
-        }
-    }
-
-    /// Fails if `result` shows that the consumer was deleted or its permission was revoked.
-    fn check(&mut self, result: Result<(), TransportError>) -> Result<(), TransportError> {
-        let Err(error) = result else {
-            self.not_found = NotFoundTimer::default();
-            return Ok(());
-        };
-        let deleted = error.kind() == ErrorKind::NotFound
-            && self.not_found.expired(&self.session, NotFoundTimer::CONSUMER);
-        if deleted || error.kind() == ErrorKind::Denied {
-            return Err(error);
-        }
-        tracing::debug!(%error, "the consumer is unavailable");
-        Ok(())
-    }
-
-    /// Moves to the next session. Returns `false` if the connection is closed.
-    async fn resubscribe(&mut self) -> Result<bool, TransportError> {
-        let consumer = Arc::clone(&self.consumer);
-        let slot = &consumer.shared.slot;
-        // Session IDs start at 1, and `session_after` skips sessions that have ended.
-        while let Some(session) = slot.session_after(0).await {
-            self.session = session;
-            if !self.subscribed || slot.is_closing() {
-                return Ok(true);
-            }
-            let deadline = deadline(consumer.shared.options.connect_timeout);
-            let subscribe = async {
-                let ended = consumer.subscribe(&self.session, deadline).await?;
-                consumer.start_pulling(&self.session, deadline).await.map(|()| ended)
-            };
-            match subscribe.await {
-                Ok(ended) => {
-                    slot.register_subscription(consumer.id, &self.session);
-                    self.ended = ended;
-                    self.not_found = NotFoundTimer::default();
-                    return Ok(true);
-                }
-                Err(error) => {
-                    self.check(Err(error.clone()))?;
-                    if error.kind() != ErrorKind::NotFound {
-                        self.session.disconnect(&format!("failed to resubscribe: {error}"));
-                    }
-                }
-            }
-        }
-        Ok(false)
     }
 }

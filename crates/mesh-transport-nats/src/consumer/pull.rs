@@ -44,6 +44,9 @@ const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 << 20;
 /// An event that stays in the buffer for longer shows that the batch is too large.
 const PROMPT: Duration = Duration::from_millis(50);
+/// The statuses of a pull that has waited for [`EXPIRY`], and of one with an outdated pin.
+const EXPIRED: u16 = 408;
+const PIN_REJECTED: u16 = 423;
 
 /// The body of a pull request.
 #[derive(Debug, Serialize)]
@@ -194,7 +197,8 @@ impl Puller {
 
     /// Returns the pull that is due, if any.
     pub(super) fn next_pull(&mut self, held: Held, now: Instant) -> Option<Pull> {
-        if self.is_outstanding() && now < self.lost_at() || now < self.paused_until {
+        let is_awaiting_answer = self.is_outstanding() && now < self.lost_at();
+        if is_awaiting_answer || now < self.paused_until {
             return None;
         }
         let batch = match self.phase {
@@ -208,7 +212,8 @@ impl Puller {
                 credit
             }
         };
-        (batch > 0 || now >= self.sent_at + EXPIRY).then(|| self.pull(batch, now))
+        let needs_keep_alive = now >= self.sent_at + EXPIRY;
+        (batch > 0 || needs_keep_alive).then(|| self.pull(batch, now))
     }
 
     /// Returns when a pull is due, unless the state changes before.
@@ -289,18 +294,20 @@ impl Puller {
         now: Instant,
     ) -> Option<Action> {
         let is_size_limit = description.contains("Exceeds MaxBytes");
-        let was_served = matches!(status, 408 | 423) || is_size_limit;
+        let was_served = matches!(status, EXPIRED | PIN_REJECTED) || is_size_limit;
         if was_served {
             self.answered_at = now;
         }
-        if number != self.number || description == "Batch Completed" && !self.is_outstanding() {
+        let is_superseded = number != self.number;
+        let is_filled = description == "Batch Completed" && !self.is_outstanding();
+        if is_superseded || is_filled {
             return None;
         }
         // The batch was not filled, so the next one starts small.
         if std::mem::take(&mut self.remaining) > 0 {
             self.batch = 1;
         }
-        if status == 423 {
+        if status == PIN_REJECTED {
             self.pin = None;
             return self.stand_by();
         }

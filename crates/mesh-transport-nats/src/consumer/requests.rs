@@ -201,6 +201,7 @@ impl Consumer {
             ..state.config
         };
         let mut action = state.puller.set_group(group);
+        // The count can be compared with the buffer only if nothing has arrived since the request.
         if action.is_none() && state.puller.last_delivery() == last_delivery {
             action = state.puller.counted(info.num_ack_pending, self.held(state));
         }

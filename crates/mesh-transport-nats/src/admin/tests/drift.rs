@@ -19,11 +19,31 @@ async fn stored(raw: &Raw) -> Value {
     json!([state["messages"], mail["num_pending"]])
 }
 
+/// Checks that `changes` to `resource` are reported as the `expected` fields, until they are fixed.
+async fn assert_reported_then_fixed(
+    admin: &Admin<Recorder>,
+    resource: &str,
+    expected: &[&str],
+    changes: &Value,
+) {
+    let topology = only(StreamName::Events);
+    let expected_drift = |reconciled| {
+        expected.iter().map(|field| (resource, *field, reconciled)).collect::<Vec<_>>()
+    };
+    for _ in 0..2 {
+        let drift = admin.assert(&topology, DriftMode::Report).await.unwrap();
+        assert_eq!(fields(&drift), expected_drift(false), "{changes}");
+        assert!(drift.iter().all(|drift| drift.expected != drift.found), "{drift:?}");
+    }
+    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    assert_eq!(fields(&drift), expected_drift(true), "{changes}");
+    assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), [], "{changes}");
+}
+
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn reports_and_fixes_each_stream_setting() {
     let (_server, admin, raw) = start_with_events().await;
-    let topology = only(StreamName::Events);
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     let before = json!([3, 3]);
     eventually(async || stored(&raw).await, &before).await;
@@ -65,17 +85,7 @@ async fn reports_and_fixes_each_stream_setting() {
         (json!({ "consumer_limits": { "max_ack_pending": 5000 } }), vec!["consumer_limits"]),
     ] {
         raw.update_stream("EVENTS", &changes).await;
-        let expected_drift = |reconciled| {
-            expected.iter().map(|field| ("EVENTS", *field, reconciled)).collect::<Vec<_>>()
-        };
-        for _ in 0..2 {
-            let drift = admin.assert(&topology, DriftMode::Report).await.unwrap();
-            assert_eq!(fields(&drift), expected_drift(false), "{changes}");
-            assert!(drift.iter().all(|drift| drift.expected != drift.found), "{drift:?}");
-        }
-        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
-        assert_eq!(fields(&drift), expected_drift(true), "{changes}");
-        assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), [], "{changes}");
+        assert_reported_then_fixed(&admin, "EVENTS", &expected, &changes).await;
         assert_eq!(raw.stream("EVENTS").await["config"], original, "{changes}");
         assert_eq!(stored(&raw).await, before, "{changes}");
     }
@@ -313,7 +323,6 @@ async fn position(raw: &Raw) -> Value {
 #[ignore = "requires a broker"]
 async fn reports_and_fixes_each_consumer_setting() {
     let (_server, admin, raw) = start_with_one_acked().await;
-    let topology = only(StreamName::Events);
     let before = json!([1, 2]);
     let original = raw.consumer(STREAM, MAIL).await["config"].clone();
     for (changes, expected) in [
@@ -337,17 +346,7 @@ async fn reports_and_fixes_each_consumer_setting() {
         (json!({ "max_batch": 1 }), vec!["max_batch"]),
     ] {
         raw.update_consumer(STREAM, MAIL, &changes).await;
-        let expected_drift = |reconciled| {
-            expected.iter().map(|field| (RESOURCE, *field, reconciled)).collect::<Vec<_>>()
-        };
-        for _ in 0..2 {
-            let drift = admin.assert(&topology, DriftMode::Report).await.unwrap();
-            assert_eq!(fields(&drift), expected_drift(false), "{changes}");
-            assert!(drift.iter().all(|drift| drift.expected != drift.found), "{drift:?}");
-        }
-        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
-        assert_eq!(fields(&drift), expected_drift(true), "{changes}");
-        assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), [], "{changes}");
+        assert_reported_then_fixed(&admin, RESOURCE, &expected, &changes).await;
         assert_eq!(raw.consumer(STREAM, MAIL).await["config"], original, "{changes}");
         assert_eq!(position(&raw).await, before, "{changes}");
     }

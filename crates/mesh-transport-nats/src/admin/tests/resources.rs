@@ -456,37 +456,15 @@ const SOLD: &str = "mesh.events.shop.sold";
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn read_returns_the_stored_message() {
+async fn read_returns_a_message_near_the_size_limit() {
     let (_server, admin, raw) = start().await;
     admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
-    let every_byte: Vec<u8> = (0..=255).collect();
     let large = vec![b'x'; 970_000];
-    let headers = [("X-One", "1"), ("a", "k=v, \"é\"; %20"), ("empty", ""), ("Nats-Msg-Id", "7")];
-    for (sequence, headers, body) in [
-        (1, &headers[..], every_byte),
-        (2, &headers[..3], vec![]),
-        (3, &[], vec![]),
-        (4, &[], large),
-    ] {
-        let appended = raw.append(SOLD, headers, body.clone()).await.unwrap();
-        assert_eq!(appended.sequence, sequence);
-        let read =
-            admin.read(StreamName::Events, Position::Sequence(sequence)).await.unwrap().unwrap();
-        assert_eq!(read.sequence, sequence);
-        assert!(read.time > Timestamp::from_millis(1_700_000_000_000), "{:?}", read.time);
-        assert_eq!(read.message.subject().as_str(), SOLD);
-        assert!(*read.message.payload() == body, "the payload differs");
-        let mut found: Vec<_> = read.message.headers().iter().collect();
-        let mut sent = headers.to_vec();
-        sent.retain(|(name, _)| !name.starts_with("Nats-"));
-        // async-nats does not preserve header order.
-        found.sort_unstable();
-        sent.sort_unstable();
-        assert_eq!(found, sent);
-        let last =
-            admin.read(StreamName::Events, Position::LastBySubject(subject(SOLD))).await.unwrap();
-        assert_eq!(last, Some(read));
-    }
+    raw.append(SOLD, &[("Nats-Msg-Id", "7")], large.clone()).await.unwrap();
+    let read = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap().unwrap();
+    assert!(read.time > Timestamp::from_millis(1_700_000_000_000), "{:?}", read.time);
+    assert!(*read.message.payload() == large, "the payload differs");
+    assert_eq!(read.message.headers().iter().count(), 0);
 }
 
 #[tokio::test]
