@@ -82,9 +82,10 @@ impl WriterThread {
         while close_reply.is_none()
             && let Some(first) = receiver.blocking_recv()
         {
-            let (mut first, mut received) = (Some(first), 0);
+            let mut first = Some(first);
+            let mut received = 0;
             // Returns the next job of this batch without waiting. More may arrive after a `None`.
-            let mut next_job = || {
+            let next_job = || {
                 while received < MAX_BATCH_SIZE {
                     let command = first.take().or_else(|| receiver.try_recv().ok())?;
                     received += 1;
@@ -95,26 +96,7 @@ impl WriterThread {
                 }
                 None
             };
-            // Jobs that only need to survive a process crash are committed first, without `fsync`.
-            let mut synced = Jobs::new();
-            let mut next_unsynced = || loop {
-                let job = next_job()?;
-                // A job must not overtake a synced job with the same key, or it would miss that
-                // write.
-                if job.durability() == Durability::ProcessCrash
-                    && synced.iter().all(|earlier| earlier.key() != job.key())
-                {
-                    return Some(job);
-                }
-                synced.push(job);
-            };
-            if let Some(job) = next_unsynced() {
-                self.commit(Durability::ProcessCrash, vec![job], next_unsynced);
-            }
-            // Any job may join this transaction, because it would wait for the `fsync` anyway.
-            if !synced.is_empty() {
-                self.commit(Durability::PowerLoss, synced, next_job);
-            }
+            self.commit_batch(next_job);
         }
         let cancelled = DedupTables::cancel_runs(&self.db, self.locks.owner());
         if let Err(error) = cancelled.and(self.db.close().map_err(|(_, error)| error)) {
@@ -130,6 +112,30 @@ impl WriterThread {
         if let Some(reply) = close_reply {
             // The caller may have stopped waiting.
             let _ = reply.send(());
+        }
+    }
+
+    /// Commits the jobs from `next_job` in at most two transactions.
+    fn commit_batch(&mut self, mut next_job: impl FnMut() -> Option<Box<dyn Job>>) {
+        // Jobs that only need to survive a process crash are committed first, without `fsync`.
+        let mut synced = Jobs::new();
+        let mut next_unsynced = || loop {
+            let job = next_job()?;
+            // A job must not overtake a synced job with the same key, or it would miss that
+            // write.
+            if job.durability() == Durability::ProcessCrash
+                && synced.iter().all(|earlier| earlier.key() != job.key())
+            {
+                return Some(job);
+            }
+            synced.push(job);
+        };
+        if let Some(job) = next_unsynced() {
+            self.commit(Durability::ProcessCrash, vec![job], next_unsynced);
+        }
+        // Any job may join this transaction, because it would wait for the `fsync` anyway.
+        if !synced.is_empty() {
+            self.commit(Durability::PowerLoss, synced, next_job);
         }
     }
 

@@ -21,7 +21,7 @@ mod tests;
 pub use connect::connect;
 pub use mesh_transport_util::tls::{Tls, Trust};
 pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint, credential_error};
-pub use options::{AmqpOptions, OptionsError};
+pub use options::AmqpOptions;
 #[cfg(feature = "raw")]
 pub use session::connect_lapin;
 #[cfg(feature = "fuzzing")]

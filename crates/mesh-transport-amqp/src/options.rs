@@ -3,8 +3,12 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+const MAX_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
+const MAX_WINDOW: usize = 1 << 16;
+
 /// Options for [`connect`](crate::connect()). The defaults suit a broker on a local network.
 ///
+/// Durations must be greater than zero and at most one day, and `publish_window` at most 65,536.
 /// The servers, TLS settings and authentication belong to the [`Endpoint`](crate::Endpoint).
 ///
 /// ```
@@ -12,9 +16,6 @@ use std::time::Duration;
 /// use mesh_transport_amqp::AmqpOptions;
 ///
 /// let options = AmqpOptions { heartbeat: Duration::from_secs(5), ..AmqpOptions::default() };
-/// assert!(options.validate().is_ok());
-/// let invalid = AmqpOptions { heartbeat: Duration::ZERO, ..AmqpOptions::default() };
-/// assert_eq!(invalid.validate().unwrap_err().field(), "heartbeat");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
@@ -43,13 +44,6 @@ pub struct AmqpOptions {
     pub retry_on_initial_connect: bool,
 }
 
-const fn nonzero(value: usize) -> NonZeroUsize {
-    match NonZeroUsize::new(value) {
-        Some(value) => value,
-        None => NonZeroUsize::MIN,
-    }
-}
-
 impl Default for AmqpOptions {
     fn default() -> Self {
         Self {
@@ -57,7 +51,7 @@ impl Default for AmqpOptions {
             heartbeat: Duration::from_secs(10),
             reconnect_min: Duration::from_millis(100),
             reconnect_max: Duration::from_secs(10),
-            publish_window: nonzero(256),
+            publish_window: NonZeroUsize::new(256).unwrap_or(NonZeroUsize::MIN),
             consumer_timeout: Duration::from_secs(30 * 60),
             cutover: false,
             retry_on_initial_connect: false,
@@ -65,85 +59,32 @@ impl Default for AmqpOptions {
     }
 }
 
-/// An invalid value in [`AmqpOptions`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum OptionsError {
-    /// A duration is zero or exceeds [`AmqpOptions::MAX_DURATION`].
-    #[error("{field} is {found:?}; it must be above 0 and at most {:?}", AmqpOptions::MAX_DURATION)]
-    InvalidDuration {
-        /// The name of the option.
-        field: &'static str,
-        /// The invalid value.
-        found: Duration,
-    },
-    /// The heartbeat is not a whole number of seconds from 1 to 65,535, as AMQP requires.
-    #[error("heartbeat is {found:?}; it must be a whole number of seconds from 1 to 65535")]
-    InvalidHeartbeat {
-        /// The invalid value.
-        found: Duration,
-    },
-    /// A window exceeds [`AmqpOptions::MAX_WINDOW`].
-    #[error("{field} is {found}; the maximum is {}", AmqpOptions::MAX_WINDOW)]
-    WindowTooLarge {
-        /// The name of the option.
-        field: &'static str,
-        /// The invalid value.
-        found: usize,
-    },
-    /// `reconnect_min` is greater than `reconnect_max`.
-    #[error("reconnect_min is {min:?}, above reconnect_max ({max:?})")]
-    ReconnectMinAboveMax {
-        /// The value of `reconnect_min`.
-        min: Duration,
-        /// The value of `reconnect_max`.
-        max: Duration,
-    },
-}
-
-impl OptionsError {
-    /// Returns the name of the invalid option.
-    #[must_use]
-    pub const fn field(&self) -> &'static str {
-        match self {
-            Self::InvalidDuration { field, .. } | Self::WindowTooLarge { field, .. } => field,
-            Self::InvalidHeartbeat { .. } => "heartbeat",
-            Self::ReconnectMinAboveMax { .. } => "reconnect_min",
-        }
-    }
-}
-
 impl AmqpOptions {
-    /// The maximum value of a duration option: one day.
-    pub const MAX_DURATION: Duration = Duration::from_secs(24 * 60 * 60);
-    /// The maximum value of `publish_window`: 65,536.
-    pub const MAX_WINDOW: usize = 1 << 16;
-
-    /// Checks that all options are in range. [`connect`](crate::connect()) calls this first.
-    ///
-    /// # Errors
-    /// Returns an error for the first invalid option.
-    pub fn validate(&self) -> Result<(), OptionsError> {
-        for (field, found) in [
+    /// Describes the first option that is out of range.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        for (name, value) in [
             ("connect_timeout", self.connect_timeout),
             ("reconnect_min", self.reconnect_min),
             ("reconnect_max", self.reconnect_max),
             ("consumer_timeout", self.consumer_timeout),
         ] {
-            if found.is_zero() || found > Self::MAX_DURATION {
-                return Err(OptionsError::InvalidDuration { field, found });
+            if value.is_zero() || value > MAX_DURATION {
+                return Err(format!(
+                    "{name} is {value:?}; it must be above 0 and at most {MAX_DURATION:?}"
+                ));
             }
         }
+        let Self { heartbeat, publish_window, reconnect_min: min, reconnect_max: max, .. } = self;
         if self.heartbeat_seconds().is_none() {
-            return Err(OptionsError::InvalidHeartbeat { found: self.heartbeat });
+            return Err(format!(
+                "heartbeat is {heartbeat:?}; it must be a whole number of seconds from 1 to 65535"
+            ));
         }
-        let found = self.publish_window.get();
-        if found > Self::MAX_WINDOW {
-            return Err(OptionsError::WindowTooLarge { field: "publish_window", found });
+        if publish_window.get() > MAX_WINDOW {
+            return Err(format!("publish_window is {publish_window}; the maximum is {MAX_WINDOW}"));
         }
-        if self.reconnect_min > self.reconnect_max {
-            let (min, max) = (self.reconnect_min, self.reconnect_max);
-            return Err(OptionsError::ReconnectMinAboveMax { min, max });
+        if min > max {
+            return Err(format!("reconnect_min is {min:?}, above reconnect_max ({max:?})"));
         }
         Ok(())
     }
@@ -160,17 +101,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid() {
-        assert_eq!(AmqpOptions::default().validate(), Ok(()));
-    }
-
-    #[test]
     fn validation_names_the_invalid_option() {
-        let error_for = |change: fn(&mut AmqpOptions)| {
-            let mut options = AmqpOptions::default();
-            change(&mut options);
-            options.validate().unwrap_err()
-        };
+        AmqpOptions::default().validate().unwrap();
         for (change, field) in [
             ((|o| o.connect_timeout = Duration::ZERO) as fn(&mut AmqpOptions), "connect_timeout"),
             (|o| o.heartbeat = Duration::from_millis(1500), "heartbeat"),
@@ -181,9 +113,10 @@ mod tests {
             (|o| o.publish_window = NonZeroUsize::MAX, "publish_window"),
             (|o| o.reconnect_max = Duration::from_millis(1), "reconnect_min"),
         ] {
-            let error = error_for(change);
-            assert_eq!(error.field(), field);
-            assert!(error.to_string().starts_with(field), "{error}");
+            let mut options = AmqpOptions::default();
+            change(&mut options);
+            let error = options.validate().unwrap_err();
+            assert!(error.starts_with(field), "{error}");
         }
     }
 }

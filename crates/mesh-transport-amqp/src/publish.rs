@@ -106,15 +106,7 @@ async fn append_with_retries(
     let deadline = deadline(options.timeout);
     loop {
         let session = client.slot.session(OPERATION, deadline).await?;
-        let mut publication = publication(OPERATION, &session, &route, message)?;
-        // The message ID is only for operators. Receivers ignore it because anyone can set it.
-        if let Some(Ok(id)) = options.id.as_ref().map(|id| ShortString::try_new(id.as_str())) {
-            publication.properties = publication.properties.with_message_id(id);
-        }
-        // A standalone subscriber acknowledges an event once its dead letter is confirmed.
-        if route.mandatory || (session.endpoint.standalone && stream == StreamName::EventsDead) {
-            publication = publication.mandatory(correlation_id());
-        }
+        let publication = durable_publication(&session, stream, &route, message, options)?;
         match session.publish(OPERATION, deadline, &publication).await {
             Ok(Confirmation::Ack) => {
                 return Ok(AppendAck { stream, sequence: None, duplicate: false });
@@ -123,6 +115,7 @@ async fn append_with_retries(
                 return fail(ErrorKind::NotFound, "no queue is bound to this subject");
             }
             Ok(Confirmation::Nack) => {
+                // A queue without a leader also sends a nack, and only that is worth a retry.
                 let needed = RETRY_DELAY + CONFIRM_RESERVE.min(options.timeout / 4);
                 if !session.may_lack_leaders() || Instant::now() + needed >= deadline {
                     return fail(ErrorKind::Full, "a queue is full or failed to store the message");
@@ -137,4 +130,25 @@ async fn append_with_retries(
         }
         client.resent.increment();
     }
+}
+
+/// Like [`publication`], with the message ID, and mandatory if it must reach a queue.
+fn durable_publication(
+    session: &Session,
+    stream: StreamName,
+    route: &AmqpRoute,
+    message: &Message,
+    options: &AppendOptions,
+) -> Result<Publication, TransportError> {
+    let mut publication = publication(Operation::Append, session, route, message)?;
+    // The message ID is only for operators. Receivers ignore it because anyone can set it.
+    if let Some(Ok(id)) = options.id.as_ref().map(|id| ShortString::try_new(id.as_str())) {
+        publication.properties = publication.properties.with_message_id(id);
+    }
+    // A standalone subscriber acknowledges an event once its dead letter is confirmed.
+    let is_own_dead_letter = session.endpoint.standalone && stream == StreamName::EventsDead;
+    if route.mandatory || is_own_dead_letter {
+        publication = publication.mandatory(correlation_id());
+    }
+    Ok(publication)
 }

@@ -87,14 +87,13 @@ impl Requester {
                 }
             }
             let reply = pending.reply().await?;
-            Subject::new(replies.name.as_str())
-                .ok()
-                .and_then(|name| {
-                    convert::decode_message(name, &reply.properties, reply.data, false)
-                })
-                .ok_or_else(|| {
-                    TransportError::new(ErrorKind::Broker, REQUEST).with_detail("malformed reply")
-                })
+            let subject = Subject::new(replies.name.as_str()).ok();
+            let message = subject.and_then(|subject| {
+                convert::decode_message(subject, &reply.properties, reply.data, false)
+            });
+            message.ok_or_else(|| {
+                TransportError::new(ErrorKind::Broker, REQUEST).with_detail("malformed reply")
+            })
         };
         session.with_deadline(REQUEST, deadline, round_trip).await
     }

@@ -43,15 +43,23 @@ pub(super) struct Delayed {
     pub(super) outlives_stream: bool,
 }
 
+/// How a new channel receives its first messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    Consuming,
+    /// By fetching them from the only queue. No consumer is started yet.
+    Isolated,
+}
+
 impl ConsumerChannel {
     /// Starts consuming from `queues`. The first queue must exist; any other that is missing is
-    /// skipped. With `isolate`, there must be only one queue, and no consumer is started yet.
+    /// skipped.
     pub(super) async fn open(
         session: Arc<Session>,
         deadline: Instant,
         queues: &[String],
         prefetch: u16,
-        isolate: bool,
+        start: Start,
     ) -> Result<Self, TransportError> {
         const OPERATION: Operation = Operation::Consume;
         let mut existing = Vec::new();
@@ -68,7 +76,8 @@ impl ConsumerChannel {
                 .with_detail("this consumer has no queue on RabbitMQ"));
         }
         let ordered = existing.len() == 1;
-        let isolation = existing.pop_if(|_| isolate).map(|queue| Isolation::new(queue.to_owned()));
+        let isolated_queue = existing.pop_if(|_| start == Start::Isolated);
+        let isolation = isolated_queue.map(|queue| Isolation::new(queue.to_owned()));
         let channel = session.consuming.channel(OPERATION, deadline).await?;
         let consume = async {
             channel.basic_qos(prefetch, BasicQosOptions::default()).await?;

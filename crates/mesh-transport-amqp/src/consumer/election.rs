@@ -15,7 +15,7 @@ use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::topology::AmqpQueue;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{CONSUME, Consumer, ConsumerChannel};
+use super::{CONSUME, Consumer, ConsumerChannel, Start};
 use crate::session::Session;
 
 const REPLY_SUCCESS: u16 = 200;
@@ -48,10 +48,8 @@ impl Consumer {
         }
         let channel = session.consuming.channel(CONSUME, deadline).await?;
         let options = BasicConsumeOptions { no_ack: true, exclusive: true, ..Default::default() };
-        let _held = match session
-            .call(CONSUME, deadline, session.consume(&channel, &lock, options))
-            .await
-        {
+        let take_lock = session.consume(&channel, &lock, options);
+        let _held = match session.call(CONSUME, deadline, take_lock).await {
             // Another contender has the lock.
             Err(error) if error.kind() == ErrorKind::Broker => return Ok(()),
             held => held?,
@@ -61,6 +59,7 @@ impl Consumer {
         result
     }
 
+    /// Subscribes if the queue has no consumer, and stays only if nobody else did the same.
     async fn attach(
         &self,
         session: Arc<Session>,
@@ -70,9 +69,15 @@ impl Consumer {
         if subscribers(&session, queues, deadline).await? > 0 {
             return Ok(());
         }
-        let opened =
-            ConsumerChannel::open(Arc::clone(&session), deadline, queues, self.prefetch(), false)
-                .await?;
+        let prefetch = self.prefetch();
+        let opened = ConsumerChannel::open(
+            Arc::clone(&session),
+            deadline,
+            queues,
+            prefetch,
+            Start::Consuming,
+        )
+        .await?;
         let count = subscribers(&session, queues, deadline).await;
         if matches!(count, Ok(1)) {
             self.state.lock().set_channel(Some(opened));

@@ -1,12 +1,13 @@
 //! Durable consumers.
 //!
-//! The application's delivery stream polls lapin directly. A background task sends batched
+//! The application's delivery stream polls lapin directly. A background [`task`] sends batched
 //! acknowledgements and delayed naks, and opens a new channel when the current one is lost. The
 //! broker then redelivers everything that was unsettled, and settling an old delivery fails with
 //! `Disconnected`. During [isolation], the task also fetches the messages.
 //!
 //! The subscribers of an ordered consumer hold an [election]. A standby has no channel.
 
+mod acker;
 mod acks;
 mod backlog;
 mod channel;
@@ -14,40 +15,35 @@ mod declare;
 mod decode;
 mod election;
 mod isolation;
+mod task;
 
 use std::collections::HashSet;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
+use acker::AmqpAcker;
 use acks::AckCounter;
-use async_trait::async_trait;
-use channel::{ConsumerChannel, Delayed};
+use channel::{ConsumerChannel, Delayed, Start};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
-use mesh_core::dead_letter::DeadLetter;
-use mesh_core::message::Message;
 use mesh_core::port::{
-    AckKind, Acker, AppendOptions, ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind,
-    Incoming, Operation, Reason, ReceiveError, RefusalReason, SubscriberState, TransportError,
+    ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
+    ReceiveError, RefusalReason, SubscriberState, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
-use mesh_transport_util::{CloseStage, closed_error, deadline, runtime_shutdown_error};
+use mesh_transport_util::{closed_error, deadline, runtime_shutdown_error};
 use parking_lot::Mutex;
+use task::Task;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use crate::client::{Client, Handle, Registration, StreamGuard, register};
-use crate::publish::append;
+use crate::client::{Client, Handle, StreamGuard, register};
 use crate::sender::SenderPolicy;
 use crate::session::{IsOpen as _, Session};
 
 const CONSUME: Operation = Operation::Consume;
-
-/// The timeout of each broker call after the application has dropped its delivery stream.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The durable consumers of a client.
 #[derive(Default)]
@@ -62,7 +58,8 @@ impl Consumers {
         reference: ConsumerRef,
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
-        let (client, deadline) = (&handle.client, deadline(options.timeout));
+        let client = &handle.client;
+        let deadline = deadline(options.timeout);
         let session = client.session(CONSUME, deadline).await?;
         let config = options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream));
         let max_in_flight = match reference.stream {
@@ -177,6 +174,21 @@ impl State {
         self.channel.as_mut().filter(|current| is_current && current.channel.is_open())
     }
 
+    /// Requeues `tags` and the delayed deliveries that end with the stream, and returns their number.
+    /// If the channel of `generation` has been replaced, the broker has requeued them already.
+    fn requeue_unreceived(&mut self, generation: u64, mut tags: Vec<u64>) -> u64 {
+        if let Some(current) = &mut self.channel
+            && self.generation == generation
+        {
+            let delayed = current.delayed.extract_if(.., |delayed| !delayed.outlives_stream);
+            tags.extend(delayed.map(|delayed| delayed.tag));
+            for tag in &tags {
+                current.requeue(*tag);
+            }
+        }
+        tags.len() as u64
+    }
+
     fn wake(&mut self) {
         if let Some(waker) = self.waker.take() {
             waker.wake();
@@ -203,8 +215,8 @@ impl Consumer {
         if self.config.ordered {
             return self.try_attach(session, &queues, deadline).await.map_err(with_context);
         }
-        let isolate = self.state.lock().isolating;
-        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch(), isolate);
+        let start = if self.state.lock().isolating { Start::Isolated } else { Start::Consuming };
+        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch(), start);
         let channel = channel.await.map_err(with_context)?;
         self.state.lock().set_channel(Some(channel));
         // The first fetch reports a missing permission.
@@ -268,10 +280,9 @@ impl Consumer {
         }
         let delivery_count = decode::delivery_count(&delivery, &mut state.ignore_delivery_count);
         let Some(channel) = &state.channel else { return Ok(None) };
+        let is_standalone = channel.session.endpoint.standalone;
         let senders = SenderPolicy::of(&channel.session);
         let decoded = decode::message(&self.client, &self.reference, senders, delivery);
-        let requeue =
-            Action::RequeueAt { due: received_at + self.config.ack_wait, outlives_stream: false };
         let (message, verified) = match decoded {
             Ok(Some(decoded)) => decoded,
             Ok(None) => {
@@ -282,7 +293,8 @@ impl Consumer {
             Err(error @ ReceiveError::Refused { reason: RefusalReason::MissingUserId, .. })
                 if state.owns_queue =>
             {
-                self.send(state, id, requeue);
+                let due = received_at + self.config.ack_wait;
+                self.send(state, id, Action::RequeueAt { due, outlives_stream: false });
                 return Err(error);
             }
             Err(error) => {
@@ -290,19 +302,17 @@ impl Consumer {
                 return Err(error);
             }
         };
-        let max_deliveries = self.config.max_deliver;
+
         let info = DeliveryInfo {
             delivery_count,
-            max_deliveries,
+            max_deliveries: self.config.max_deliver,
             ack_wait: None,
             sequence: None,
             ordered: self.config.ordered,
         };
         state.in_flight.insert(id);
-        let is_standalone =
-            state.channel.as_ref().is_some_and(|current| current.session.endpoint.standalone);
-        let event =
-            (is_standalone && self.reference.stream == StreamName::Events).then(|| message.clone());
+        let writes_dead_letters = is_standalone && self.reference.stream == StreamName::Events;
+        let event = writes_dead_letters.then(|| message.clone());
         let acker = AmqpAcker { consumer: Arc::clone(self), id, received_at, event };
         Ok(Some(Delivery::new(message, info, Box::new(acker)).with_sender_verified(verified)))
     }
@@ -324,6 +334,7 @@ impl Consumer {
                 }
             }
             Action::Reject => channel.reject(id.tag),
+            // Closing the channel returns all messages at once, which keeps their order.
             Action::Requeue | Action::RequeueAt { .. } if resigning => return true,
             // A lost nak has the same effect as a delivered one, so naks are not counted.
             Action::Requeue => return channel.requeue(id.tag),
@@ -359,19 +370,8 @@ impl Consumer {
                 tags.push(delivery.delivery_tag);
             }
         }
-        {
-            let state = &mut *self.state.lock();
-            if let Some(current) = state.channel.as_mut().filter(|_| state.generation == generation)
-            {
-                let delayed = current.delayed.extract_if(.., |delayed| !delayed.outlives_stream);
-                tags.extend(delayed.map(|delayed| delayed.tag));
-                for tag in &tags {
-                    current.requeue(*tag);
-                }
-            }
-        }
-        *self.client.requeued.lock().entry(self.reference.clone()).or_default() +=
-            tags.len() as u64;
+        let count = self.state.lock().requeue_unreceived(generation, tags);
+        *self.client.requeued.lock().entry(self.reference.clone()).or_default() += count;
         let _ = self.round_trip(&session, &channel, CONSUME, deadline).await;
     }
 
@@ -390,6 +390,7 @@ impl Consumer {
         let generation = state.generation;
         let delayed = state.channel.iter_mut().flat_map(|current| current.delayed.drain(..));
         unsettled.extend(delayed.map(|delayed| DeliveryId { generation, tag: delayed.tag }));
+        // The broker receives them back in the order in which it sent them.
         unsettled.sort_unstable_by_key(|id| id.tag);
         unsettled.into_iter().map(|id| u64::from(self.send(state, id, Action::Requeue))).sum()
     }
@@ -451,6 +452,7 @@ impl Consumer {
     }
 }
 
+/// How a delivery is settled on its channel.
 #[derive(Clone, Copy)]
 enum Action {
     Ack,
@@ -459,6 +461,7 @@ enum Action {
     RequeueAt { due: Instant, outlives_stream: bool },
 }
 
+/// The application's end of a consumer.
 struct DeliveryStream {
     consumer: Arc<Consumer>,
     _guard: StreamGuard,
@@ -483,11 +486,13 @@ impl Stream for DeliveryStream {
             && let Some(delivery) =
                 state.channel.as_mut().and_then(|current| current.poll_delivery(cx))
         {
-            let accepted = consumer.accept(state, delivery);
-            if let Some(item) =
-                accepted.inspect_err(|_| consumer.client.refused.increment()).transpose()
-            {
-                return Poll::Ready(Some(item));
+            match consumer.accept(state, delivery) {
+                Ok(Some(delivery)) => return Poll::Ready(Some(Ok(delivery))),
+                Ok(None) => {}
+                Err(error) => {
+                    consumer.client.refused.increment();
+                    return Poll::Ready(Some(Err(error)));
+                }
             }
         }
         state.waker = Some(cx.waker().clone());
@@ -499,285 +504,5 @@ impl Stream for DeliveryStream {
             }
         }
         Poll::Pending
-    }
-}
-
-/// Settles one delivery.
-struct AmqpAcker {
-    consumer: Arc<Consumer>,
-    id: DeliveryId,
-    received_at: Instant,
-    /// The delivered event, if this client may publish its dead letter itself.
-    event: Option<Message>,
-}
-
-impl AmqpAcker {
-    /// Publishes a dead letter, because a rejection cannot carry the reason. If that fails, the
-    /// event is rejected after all.
-    async fn terminate(&self, event: &Message, reason: Reason) -> Result<(), TransportError> {
-        // An event that will be redelivered must not get a dead letter yet.
-        let is_held = self.progress().await.is_ok();
-        let client = &self.consumer.client;
-        let letter = DeadLetter {
-            subject: Some(event.subject().clone()),
-            consumer: self.consumer.reference.clone(),
-            sequence: None,
-            deliveries: None,
-            reason: reason.kind(),
-            error: Some(reason.clone()),
-            time: client.clock.now(),
-        };
-        let letter = letter.to_message(Some(event), client.capabilities.limits());
-        let is_complete = letter.payload().len() == event.payload().len();
-        let is_stored = is_held
-            && is_complete
-            && append(client, &letter, &AppendOptions::default()).await.is_ok();
-        self.apply(&if is_stored { AckKind::Ack } else { AckKind::Terminate(reason) })
-    }
-
-    fn apply(&self, kind: &AckKind) -> Result<(), TransportError> {
-        let consumer = &self.consumer;
-        let state = &mut *consumer.state.lock();
-        if state.in_flight.len() >= consumer.max_in_flight {
-            state.wake();
-        }
-        if !state.in_flight.remove(&self.id) {
-            return Err(closed_error(Operation::Settle));
-        }
-        if state.in_flight.is_empty() || state.isolating {
-            consumer.changed.notify_one();
-        }
-        let superseded = consumer.reference.stream == StreamName::Nodes
-            && state.channel.as_ref().is_some_and(|current| self.id.tag < current.newest_tag);
-        let mut result = Ok(());
-        let action = match kind {
-            AckKind::Ack => Action::Ack,
-            AckKind::Terminate(_) => Action::Reject,
-            // A superseded declaration must not be redelivered.
-            AckKind::Nak { .. } if superseded => Action::Ack,
-            AckKind::Nak { delay: Some(delay) } if !delay.is_zero() => {
-                // The broker closes a channel that holds a delivery for longer than this.
-                let limit = consumer.client.options.consumer_timeout;
-                if self.received_at.elapsed().saturating_add(*delay) < limit {
-                    // The next subscriber of a work queue must receive this message first.
-                    let outlives_stream = consumer.reference.stream == StreamName::Events;
-                    Action::RequeueAt { due: Instant::now() + *delay, outlives_stream }
-                } else {
-                    let detail = format!(
-                        "a delay of {delay:?} plus the handling time exceeds consumer_timeout \
-                         ({limit:?}); the message was requeued immediately"
-                    );
-                    result = Err(TransportError::new(ErrorKind::Invalid, Operation::Settle)
-                        .with_detail(detail));
-                    Action::Requeue
-                }
-            }
-            AckKind::Nak { .. } => Action::Requeue,
-        };
-        if !consumer.send(state, self.id, action) {
-            return Err(consumer.channel_lost(Operation::Settle));
-        }
-        result
-    }
-}
-
-#[async_trait]
-impl Acker for AmqpAcker {
-    async fn settle(mut self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
-        if let Some(event) = self.event.take()
-            && let AckKind::Terminate(reason) = kind
-        {
-            // Spawned so that the delivery is settled even if the caller stops waiting.
-            let runtime = self.consumer.client.slot.runtime().clone();
-            let task = runtime.spawn(async move { self.terminate(&event, reason).await });
-            return task.await.unwrap_or_else(|_| Err(runtime_shutdown_error(Operation::Settle)));
-        }
-        self.apply(&kind).map_err(|error| error.with_subject(self.consumer.reference.to_string()))
-    }
-
-    /// RabbitMQ has no ack deadline to extend, so this only checks that the channel is open.
-    async fn progress(&self) -> Result<(), TransportError> {
-        let mut state = self.consumer.state.lock();
-        if state.in_flight.contains(&self.id) && state.channel_of(self.id).is_some() {
-            return Ok(());
-        }
-        Err(self.consumer.channel_lost(Operation::Progress))
-    }
-
-    async fn revoked(&self) {
-        let replaced = {
-            let mut state = self.consumer.state.lock();
-            if state.channel_of(self.id).is_none() {
-                return;
-            }
-            Arc::clone(&state.replaced).notified_owned()
-        };
-        replaced.await;
-    }
-
-    fn release(self: Box<Self>) {
-        // If the channel is lost, the broker has requeued the message already.
-        let _ = self.apply(&AckKind::Nak { delay: None });
-    }
-}
-
-/// The background task of a consumer.
-struct Task {
-    consumer: Arc<Consumer>,
-    registration: Registration,
-}
-
-impl Task {
-    async fn run(
-        mut self,
-        session: Arc<Session>,
-        deadline: Instant,
-        ready: oneshot::Sender<Result<(), TransportError>>,
-    ) {
-        if let Err(error) = self.consumer.start(Arc::clone(&session), deadline).await {
-            drop(self);
-            let _ = ready.send(Err(error));
-            return;
-        }
-        let _ = ready.send(Ok(()));
-        let result = self.maintain(session).await;
-        self.consumer.state.lock().end = Some(result.err());
-    }
-
-    /// Runs until the client closes, the queue is gone, or the stream has been dropped and all its
-    /// deliveries are settled.
-    async fn maintain(&mut self, mut session: Arc<Session>) -> Result<(), TransportError> {
-        let consumer = &*Arc::clone(&self.consumer);
-        let mut stream_dropped = false;
-        loop {
-            if consumer.state.lock().channel.is_none() {
-                match self.stand_by(session).await? {
-                    Some(next) => session = next,
-                    None => return Ok(()),
-                }
-                continue;
-            }
-            let (next_deadline, cancelled, settled, may_fetch) = {
-                let state = &mut *consumer.state.lock();
-                let Some(current) = &mut state.channel else { return Ok(()) };
-                current.send_due(Instant::now());
-                let held = state.in_flight.len() + current.delayed.len() + current.fetched.len();
-                let may_fetch = held < consumer.max_in_flight
-                    && current.isolation.as_ref().is_some_and(|isolation| !isolation.is_waiting());
-                (current.next_deadline(), current.cancelled, held == 0, may_fetch)
-            };
-            if stream_dropped && settled {
-                self.confirm_acks(&session).await;
-                if consumer.config.ordered {
-                    consumer.resign(deadline(CANCEL_TIMEOUT)).await;
-                }
-                return Ok(());
-            }
-            if !session.is_open() || cancelled && !stream_dropped {
-                if session.is_open() {
-                    tracing::warn!(consumer = %consumer.reference, "consumer cancelled by the broker");
-                }
-                consumer.state.lock().set_channel(None);
-                match self.reopen(session).await? {
-                    Some(next) => session = next,
-                    None => return Ok(()),
-                }
-                continue;
-            }
-            let timer = async {
-                match next_deadline {
-                    Some(deadline) => sleep_until(deadline).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                biased;
-                () = consumer.client.slot.wait_for_stage(CloseStage::Draining) => return Ok(()),
-                () = self.registration.stream_dropped(), if !stream_dropped => {
-                    stream_dropped = true;
-                    if !consumer.config.ordered {
-                        consumer.cancel(deadline(CANCEL_TIMEOUT)).await;
-                    }
-                    self.registration.unregister();
-                }
-                _ = session.status.closed() => {}
-                () = std::future::ready(()), if may_fetch => {
-                    if let Err(error) = consumer.fetch(consumer.client.default_deadline()).await {
-                        tracing::debug!(%error, "fetch failed");
-                        if let Some(current) = &mut consumer.state.lock().channel {
-                            current.cancelled = true;
-                        }
-                    }
-                }
-                () = consumer.changed.notified() => {}
-                () = timer => {}
-            }
-        }
-    }
-
-    /// Returns the session of the new channel, or `None` if the stream or the client has closed.
-    async fn reopen(
-        &mut self,
-        session: Arc<Session>,
-    ) -> Result<Option<Arc<Session>>, TransportError> {
-        let consumer = &*self.consumer;
-        let open = |session: Arc<Session>, deadline| async move {
-            consumer.open(Arc::clone(&session), deadline).await.map(|()| session)
-        };
-        self.registration.resubscribe(session, open, is_fatal).await
-    }
-
-    /// Waits for the next round of the election, and takes part in it.
-    async fn stand_by(
-        &mut self,
-        session: Arc<Session>,
-    ) -> Result<Option<Arc<Session>>, TransportError> {
-        if self.consumer.state.lock().resigning {
-            return Ok(None);
-        }
-        let client = &self.consumer.client;
-        tokio::select! {
-            biased;
-            () = client.slot.wait_for_stage(CloseStage::Closing) => return Ok(None),
-            () = self.registration.stream_dropped() => return Ok(None),
-            () = tokio::time::sleep(election::poll_delay()) => {}
-        }
-        match self.consumer.open(Arc::clone(&session), client.default_deadline()).await {
-            Ok(()) => Ok(Some(session)),
-            Err(_) => self.reopen(session).await,
-        }
-    }
-
-    /// Keeps the consumer visible to `flush` and `close` until the broker has its acknowledgements.
-    async fn confirm_acks(&self, session: &Session) {
-        let consumer = &self.consumer;
-        while consumer.unconfirmed_acks() > 0 && session.is_open() {
-            let result = tokio::select! {
-                result = consumer.flush(CONSUME, deadline(CANCEL_TIMEOUT)) => result,
-                () = consumer.client.slot.wait_for_stage(CloseStage::Draining) => return,
-            };
-            if !result.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
-                return;
-            }
-        }
-    }
-}
-
-impl Drop for Task {
-    /// Ends the stream. This also runs when the runtime shuts down.
-    fn drop(&mut self) {
-        let mut state = self.consumer.state.lock();
-        state.end.get_or_insert_with(|| Some(runtime_shutdown_error(CONSUME)));
-        state.set_channel(None);
-    }
-}
-
-/// Returns whether retrying cannot help. A `NotFound` error that says "inaccessible" is not fatal:
-/// it means that the queue is on a RabbitMQ node that is stopped.
-fn is_fatal(error: &TransportError) -> bool {
-    match error.kind() {
-        ErrorKind::Denied => true,
-        ErrorKind::NotFound => !error.to_string().contains("inaccessible"),
-        _ => false,
     }
 }

@@ -301,17 +301,13 @@ fn invalid(detail: impl Into<String>) -> TransportError {
     TransportError::new(ErrorKind::Invalid, Operation::Connect).with_detail(detail.into())
 }
 
-pub(super) fn connect_error(
-    kind: ErrorKind,
-    cause: impl std::error::Error + Send + Sync + 'static,
-) -> TransportError {
-    TransportError::new(kind, Operation::Connect).with_detail(cause.to_string()).with_source(cause)
-}
-
 fn login_error(target: &Target<'_>, error: &lapin::Error) -> TransportError {
     use AMQPErrorKind::{Hard, Soft};
-    let error_with =
-        |kind, detail: &str| connect_error(kind, error.clone()).with_detail(sanitize(detail));
+    let error_with = |kind, detail: &str| {
+        TransportError::new(kind, Operation::Connect)
+            .with_detail(sanitize(detail))
+            .with_source(error.clone())
+    };
     let not_amqp =
         || error_with(ErrorKind::Invalid, &format!("the peer does not use AMQP 0-9-1: {error}"));
     let reply = match error.kind() {

@@ -108,8 +108,10 @@ impl Session {
         endpoint: &Endpoint,
         options: &AmqpOptions,
     ) -> Result<Arc<Self>, TransportError> {
-        let invalid = |error| connection::connect_error(ErrorKind::Invalid, error);
-        options.validate().map_err(|error| invalid(error).with_subject(endpoint.to_string()))?;
+        options.validate().map_err(|detail| {
+            let error = TransportError::new(ErrorKind::Invalid, Operation::Connect);
+            error.with_detail(detail).with_subject(endpoint.to_string())
+        })?;
         endpoint.connect_any(id, |server| Self::open_at(id, endpoint, server, options)).await
     }
 

@@ -184,7 +184,19 @@ impl Session {
             Ok(confirmation) => return Ok(confirmation),
             Err(error) => error,
         };
-        let cause = self.status.convert(&error, operation);
+        self.check_resend(&error, operation, publication)?;
+        let _guard = publisher.lock_route(&publication.route).await;
+        Box::pin(self.trial_or_declare(operation, deadline, publication)).await
+    }
+
+    /// Succeeds if a message that failed on the shared channel may be sent again on a trial channel.
+    fn check_resend(
+        &self,
+        error: &lapin::Error,
+        operation: Operation,
+        publication: &Publication,
+    ) -> Result<(), TransportError> {
+        let cause = self.status.convert(error, operation);
         // `InvalidChannelState` means that the channel was closed before the message was sent.
         let unsent =
             matches!(error.kind(), lapin::ErrorKind::InvalidChannelState(_, "basic.publish"));
@@ -192,19 +204,18 @@ impl Session {
             return Err(cause);
         }
         // Any message on the channel may have caused the error.
-        publisher.accepted_routes.write().clear();
+        self.publisher.accepted_routes.write().clear();
         // The broker's error states the size, and every message of that size is rejected.
         let own_size = format!("message size {} ", publication.payload.len());
         if cause.kind() == ErrorKind::TooLarge && cause.to_string().contains(&own_size) {
             return Err(cause);
         }
-        if is_request && !unsent {
+        if operation == Operation::Request && !unsent {
             return Err(TransportError::new(ErrorKind::Disconnected, operation)
                 .with_detail("the broker closed the request channel before confirming this request")
                 .with_source(cause));
         }
-        let _guard = publisher.lock_route(&publication.route).await;
-        Box::pin(self.trial_or_declare(operation, deadline, publication)).await
+        Ok(())
     }
 
     /// Like [`trial`](Self::trial), but tries again after declaring a missing exchange.

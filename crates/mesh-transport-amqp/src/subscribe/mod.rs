@@ -274,11 +274,14 @@ impl<T: Send> Task<T> {
         self.router.buffer.end(error);
     }
 
+    /// Buffers the queue's messages and serves flushes, until the subscription stops or is lost.
     async fn read(&mut self, queue: &mut ActiveQueue) -> Exit {
         let operation = self.router.config.operation;
-        let (client, session) = (Arc::clone(&self.registration.client), Arc::clone(&queue.session));
+        let client = Arc::clone(&self.registration.client);
+        let session = Arc::clone(&queue.session);
         let mut draining = pin!(client.slot.wait_for_stage(CloseStage::Draining));
         let mut closed = pin!(session.status.closed());
+        // Completes when the queue is empty. It runs only while a flush is pending.
         let mut barrier = pin!(Fuse::terminated());
         loop {
             if self.pending_flush.is_some() && barrier.is_terminated() {
