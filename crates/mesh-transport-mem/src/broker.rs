@@ -44,8 +44,6 @@ pub struct Statistics {
     pub pending_requests: usize,
     /// The total number of replies that arrived after their caller stopped waiting.
     pub late_replies: u64,
-    /// The total number of replies that were denied by permissions.
-    pub denied_replies: u64,
     /// Pending consumer deadlines.
     pub timers: usize,
 }
@@ -66,7 +64,6 @@ pub(crate) struct Broker {
     pub(crate) pending: PendingRequests,
     pub(crate) streams: RwLock<Vec<Arc<Stream>>>,
     pub(crate) late_replies: AtomicU64,
-    pub(crate) denied_replies: AtomicU64,
     timer: Timer,
     clients: Mutex<BTreeMap<u64, Weak<Client>>>,
     last_id: AtomicU64,
@@ -91,7 +88,6 @@ impl Broker {
             pending: PendingRequests::default(),
             streams: RwLock::default(),
             late_replies: AtomicU64::new(0),
-            denied_replies: AtomicU64::new(0),
             timer: Timer::default(),
             clients: Mutex::default(),
             last_id: AtomicU64::new(0),
@@ -169,7 +165,6 @@ impl Broker {
             subscriptions: self.subscribers.len(),
             pending_requests: self.pending.len(),
             late_replies: self.late_replies.load(Ordering::Relaxed),
-            denied_replies: self.denied_replies.load(Ordering::Relaxed),
             timers: self.timer.len(),
         }
     }

@@ -331,7 +331,6 @@ impl Replier for MemoryReplier {
         // A real server reports a denied reply asynchronously.
         if let Err(error) = ports.authorize(&reply, Operation::Reply) {
             tracing::warn!(%subject, %error, "reply was denied");
-            ports.0.broker.denied_replies.fetch_add(1, Ordering::Relaxed);
             subscriber.report(ReceiveError::ReplyFailed { subject, error });
         } else if !ports.send(reply).await? {
             ports.0.broker.late_replies.fetch_add(1, Ordering::Relaxed);

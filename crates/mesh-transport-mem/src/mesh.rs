@@ -39,27 +39,9 @@ use crate::users::{User, UserAccess, Users};
 /// let streams = mail.streams()?;
 /// let event = |subject: &str| Subject::new(subject).map(|subject| Message::new(subject, "{}"));
 /// assert!(streams.append(event("mesh.events.mail.sent")?, Default::default()).await.is_ok());
-/// assert!(streams.append(event("mesh.events.mail.lost")?, Default::default()).await.is_err());
-/// # Ok(())
-/// # }
-/// ```
 ///
-/// A `Denied` error names the missing manifest entry:
-///
-/// ```
-/// # use mesh_core::manifest::{Mesh, ModuleManifest};
-/// # use mesh_core::message::Message;
-/// # use mesh_core::subject::Subject;
-/// # use mesh_transport_mem::InMemoryMesh;
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
-/// # let node = "n1".parse()?;
-/// # let files = Mesh::on_one_node(&node, [ModuleManifest::parse("mail.toml", mail)?])?;
-/// # let mesh = InMemoryMesh::start(files).await?;
-/// # let mail = mesh.module(&node, &"mail".parse()?)?;
-/// let event = Message::new(Subject::new("mesh.events.mail.lost")?, "{}");
-/// let result = mail.streams()?.append(event, Default::default()).await;
+/// // A `Denied` error names the missing manifest entry.
+/// let result = streams.append(event("mesh.events.mail.lost")?, Default::default()).await;
 /// assert_eq!(
 ///     result.err().ok_or("the append was allowed")?.to_string(),
 ///     r#"append mesh.events.mail.lost: denied (mail.toml:3 needs emits = ["sent", "lost"])"#

@@ -46,7 +46,7 @@ impl SubscriptionRegistry {
     }
 
     /// Returns whether all subscriptions are established in `session`.
-    pub fn all_in_session(&self, session: u64) -> bool {
+    pub(crate) fn all_in_session(&self, session: u64) -> bool {
         self.inner.lock().sessions.values().all(|current| *current == session)
     }
 

@@ -190,7 +190,7 @@ impl<S: Session> ConnectionSlot<S> {
     }
 
     /// Returns the error for an operation that finds no session.
-    pub fn disconnected_error(&self, operation: Operation) -> TransportError {
+    fn disconnected_error(&self, operation: Operation) -> TransportError {
         let error = TransportError::new(ErrorKind::Disconnected, operation);
         match &*self.phase.borrow() {
             Phase::Disconnected(cause) => {

@@ -312,7 +312,8 @@ impl Consumer {
         reader.waker = None;
         if others_waiting && self.last_reader == Some(id) && !reader.yielded {
             // For fairness, the reader that was served last yields once.
-            (reader.yielded, reader.waiting) = (true, true);
+            reader.yielded = true;
+            reader.waiting = true;
             effects.wakers.push(waker.clone());
             return Some(Next::Pending);
         }
@@ -331,7 +332,8 @@ impl Consumer {
         self.deliveries += 1;
         let unacked = self.unacked.entry(sequence).or_default();
         unacked.deliveries += 1;
-        let (delivery_count, config) = (unacked.deliveries, self.spec.config);
+        let delivery_count = unacked.deliveries;
+        let config = self.spec.config;
         let deadline = now.saturating_add(config.ack_wait);
         self.set(sequence, State::Delivered { reader: id }, Some(deadline), effects);
         let info = DeliveryInfo {
@@ -341,11 +343,8 @@ impl Consumer {
             sequence: Some(sequence),
             ordered: config.ordered,
         };
-        Some(Next::Message(
-            message,
-            info,
-            DeliveryTag { instance: self.instance, sequence, delivery_count },
-        ))
+        let tag = DeliveryTag { instance: self.instance, sequence, delivery_count };
+        Some(Next::Message(message, info, tag))
     }
 
     /// Takes the oldest redelivery, or else a new message if `max_ack_pending` allows it.

@@ -105,10 +105,8 @@ impl Stream {
         effects: &mut Effects,
     ) -> Result<AppendAck, TransportError> {
         let state = &mut *self.lock(now);
-        if self.discard_settled
-            && ((state.log.last() + 1).is_multiple_of(DISCARD_INTERVAL)
-                || state.exceeded_limit(message).is_some())
-        {
+        let is_trim_due = (state.log.last() + 1).is_multiple_of(DISCARD_INTERVAL);
+        if self.discard_settled && (is_trim_due || state.exceeded_limit(message).is_some()) {
             state.discard_settled(effects);
         }
         let subject = message.subject();
@@ -119,10 +117,8 @@ impl Stream {
         };
         let replaces = state.spec.retention == Retention::NewestPerSubject;
         if replaces && append.operation == Operation::Publish {
-            return error(
-                ErrorKind::Invalid,
-                "this stream accepts only appends, not plain publishes".to_owned(),
-            );
+            let detail = "this stream accepts only appends, not plain publishes";
+            return error(ErrorKind::Invalid, detail.to_owned());
         }
         if let Some(sequence) = append.id.and_then(|id| state.ids.get(id)) {
             return Ok(AppendAck { stream: self.name, sequence: Some(*sequence), duplicate: true });
@@ -133,16 +129,15 @@ impl Stream {
         }
         let size = log::size(message);
         if let Some(max) = state.spec.max_message_bytes.filter(|max| size > *max) {
-            return error(
-                ErrorKind::TooLarge,
-                format!(
-                    "the message is {size} bytes including headers; the stream's maximum is {max}"
-                ),
+            let detail = format!(
+                "the message is {size} bytes including headers; the stream's maximum is {max}"
             );
+            return error(ErrorKind::TooLarge, detail);
         }
         if let Some(limit) = state.exceeded_limit(message) {
             return error(ErrorKind::Full, format!("{}: {limit} reached", self.name));
         }
+
         if replaces {
             state.purge(subject, u64::MAX, effects);
         }

@@ -1,5 +1,6 @@
 //! Creating streams and consumers from a topology, and detecting drift.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -10,75 +11,82 @@ use mesh_core::topology::{ConsumerSpec, DeliverFrom, Retention, StreamSpec, Topo
 
 use super::{Consumer, Effects, State, Stream};
 
+type Validation = Result<(), TransportError>;
+
 /// Rejects a topology that a real server would reject.
-fn validate(topology: &Topology, existing: &[Arc<Stream>]) -> Result<(), TransportError> {
-    let reject = |kind, object: &dyn fmt::Display, detail: &'static str| {
-        Err(TransportError::new(kind, Operation::Assert)
-            .with_subject(object.to_string())
-            .with_detail(detail))
-    };
-    let mut claimed: Vec<(_, Filter)> = Vec::new();
-    for stream in existing {
-        if topology.stream(stream.name).is_none() {
-            let subjects = &stream.state.lock().spec.subjects;
-            claimed.extend(subjects.iter().map(|filter| (stream.name, filter.clone())));
-        }
-    }
-    for stream in topology.streams() {
-        for filter in &stream.subjects {
-            if claimed.iter().any(|(_, other)| other.overlaps(filter)) {
-                return reject(
-                    ErrorKind::Invalid,
-                    &stream.name,
-                    "subjects overlap with another stream",
-                );
-            }
-        }
-        let own = stream.subjects.iter();
-        claimed.extend(own.map(|filter| (stream.name, filter.clone())));
-    }
+fn validate(topology: &Topology, existing: &[Arc<Stream>]) -> Validation {
+    validate_subjects(topology, existing)?;
     for consumer in topology.consumers() {
-        let ConsumerSpec { reference, filters, .. } = consumer;
-        let known = existing.iter().any(|stream| stream.name == reference.stream);
-        if !known && topology.stream(reference.stream).is_none() {
-            return reject(ErrorKind::NotFound, reference, "the stream does not exist");
-        }
-        let nested = filters.iter().enumerate().any(|(index, filter)| {
-            let others = filters.iter().enumerate();
-            others.filter(|(other, _)| *other != index).any(|(_, other)| other.contains(filter))
-        });
-        if filters.is_empty() || nested {
-            return reject(
-                ErrorKind::Invalid,
-                reference,
-                "the consumer has no filters, or one of its filters contains another",
-            );
-        }
+        validate_consumer(consumer, topology, existing)?;
     }
     for stream in topology.streams() {
-        let mut names: Vec<_> = topology
-            .consumers()
-            .iter()
-            .filter(|consumer| consumer.reference.stream == stream.name)
-            .map(|consumer| consumer.reference.consumer.clone())
-            .collect();
-        if let Some(existing) = existing.iter().find(|known| known.name == stream.name) {
-            names.extend(existing.state.lock().consumers.keys().cloned());
-        }
-        names.sort();
-        names.dedup();
-        if names.len() > stream.max_consumers as usize {
-            return reject(ErrorKind::Invalid, &stream.name, "consumer limit reached");
-        }
-        if stream.retention == Retention::WorkQueue && names.len() > 1 {
-            return reject(
-                ErrorKind::Invalid,
-                &stream.name,
-                "a work queue can have only one consumer",
-            );
-        }
+        validate_consumer_count(stream, topology, existing)?;
     }
     Ok(())
+}
+
+/// Checks that no two streams, old or new, would store the same subject.
+fn validate_subjects(topology: &Topology, existing: &[Arc<Stream>]) -> Validation {
+    let mut claimed: Vec<Filter> = Vec::new();
+    for stream in existing.iter().filter(|stream| topology.stream(stream.name).is_none()) {
+        claimed.extend_from_slice(&stream.state.lock().spec.subjects);
+    }
+    for stream in topology.streams() {
+        let is_claimed = |filter: &Filter| claimed.iter().any(|other| other.overlaps(filter));
+        if stream.subjects.iter().any(is_claimed) {
+            let detail = "subjects overlap with another stream";
+            return reject(ErrorKind::Invalid, &stream.name, detail);
+        }
+        claimed.extend_from_slice(&stream.subjects);
+    }
+    Ok(())
+}
+
+fn validate_consumer(
+    consumer: &ConsumerSpec,
+    topology: &Topology,
+    existing: &[Arc<Stream>],
+) -> Validation {
+    let ConsumerSpec { reference, filters, .. } = consumer;
+    let known = existing.iter().any(|stream| stream.name == reference.stream);
+    if !known && topology.stream(reference.stream).is_none() {
+        return reject(ErrorKind::NotFound, reference, "the stream does not exist");
+    }
+    let nested = filters.iter().enumerate().any(|(index, filter)| {
+        let others = filters.iter().enumerate();
+        others.filter(|(other, _)| *other != index).any(|(_, other)| other.contains(filter))
+    });
+    if filters.is_empty() || nested {
+        let detail = "the consumer has no filters, or one of its filters contains another";
+        return reject(ErrorKind::Invalid, reference, detail);
+    }
+    Ok(())
+}
+
+/// Counts the stream's existing consumers together with those of the topology.
+fn validate_consumer_count(
+    stream: &StreamSpec,
+    topology: &Topology,
+    existing: &[Arc<Stream>],
+) -> Validation {
+    let references = topology.consumers().iter().map(|consumer| &consumer.reference);
+    let own = references.filter(|reference| reference.stream == stream.name);
+    let mut names = BTreeSet::from_iter(own.map(|reference| reference.consumer.clone()));
+    if let Some(existing) = existing.iter().find(|known| known.name == stream.name) {
+        names.extend(existing.state.lock().consumers.keys().cloned());
+    }
+    if names.len() > stream.max_consumers as usize {
+        return reject(ErrorKind::Invalid, &stream.name, "consumer limit reached");
+    }
+    if stream.retention == Retention::WorkQueue && names.len() > 1 {
+        return reject(ErrorKind::Invalid, &stream.name, "a work queue can have only one consumer");
+    }
+    Ok(())
+}
+
+fn reject(kind: ErrorKind, object: &dyn fmt::Display, detail: &'static str) -> Validation {
+    let error = TransportError::new(kind, Operation::Assert);
+    Err(error.with_subject(object.to_string()).with_detail(detail))
 }
 
 /// The changes that [`reconcile`] may make.

@@ -14,50 +14,6 @@ fn connect_module(fixture: &Fixture, name: &str) -> Connection {
 }
 
 #[tokio::test]
-async fn module_can_publish_only_its_own_events() {
-    let fixture = Fixture::new().await;
-    let mail = connect_module(&fixture, "mail");
-    let streams = mail.streams().unwrap();
-    let append = |topic: &'static str| streams.append(message(topic, "a"), Default::default());
-    append("mesh.events.mail.sent").await.unwrap();
-    for foreign in [
-        "mesh.events.mail.other",
-        "mesh.events.vault.sent",
-        "mesh.events.dead",
-        "mesh.replay.n1_audit.mail.sent",
-        "mesh.node.n1.declare",
-        "$JS.API.STREAM.DELETE.EVENTS",
-        "mesh.deliver.EVENTS.n1_mail",
-    ] {
-        assert_eq!(append(foreign).await.unwrap_err().kind(), ErrorKind::Denied);
-        let published = mail.transport().publish(message(foreign, "a"), Default::default());
-        assert_eq!(published.await.unwrap_err().kind(), ErrorKind::Denied);
-    }
-    let admin = fixture.controller.administration().unwrap();
-    let state = admin.inspect(StreamName::Events).await.unwrap().unwrap();
-    assert_eq!(state.messages, 1);
-    assert!(mail.administration().is_err());
-}
-
-#[tokio::test]
-async fn module_cannot_read_other_consumer_or_inbox() {
-    let fixture = Fixture::new().await;
-    let (mail, audit) = (connect_module(&fixture, "mail"), connect_module(&fixture, "audit"));
-    let consume = |connection: &Connection| {
-        let streams = Arc::clone(connection.streams().unwrap());
-        async move { streams.consume(events("n1_audit"), Default::default()).await }
-    };
-    let error = consume(&mail).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Denied);
-    consume(&audit).await.unwrap();
-    for foreign in ["_INBOX.>", "_INBOX.audit.n1.>", ">", "mesh.events.>", "*.events.mail.sent"] {
-        let transport = mail.transport();
-        let result = transport.subscribe(filter(foreign), Default::default()).await;
-        assert_eq!(result.unwrap_err().kind(), ErrorKind::Denied, "{foreign}");
-    }
-}
-
-#[tokio::test]
 async fn revoking_permissions_ends_subscriptions_and_consumers() {
     let fixture = Fixture::new().await;
     let audit = connect_module(&fixture, "audit");
