@@ -58,8 +58,8 @@ pub enum HandlerOutcome {
     Retry,
     /// The handler fails permanently, so the event is dead-lettered.
     Reject,
-    /// The process crashes before the handler completes. The event then runs alone, and a second
-    /// crash makes it a dead letter.
+    /// The process crashes before the handler completes. After two crashes the event runs alone, and
+    /// a third makes it a dead letter.
     Crash,
     /// The handler succeeds, but the process crashes before it sends the ack.
     CrashBeforeAck,

@@ -83,9 +83,15 @@ impl Module {
                 ))
             }
         };
-        let (schedule, behaviour, interruptions) = Default::default();
-        let world = Arc::clone(world);
-        Self { instance, schedule, behaviour, world, manifest, store, interruptions }
+        Self {
+            instance,
+            schedule: Schedule::default(),
+            behaviour: Mutex::default(),
+            world: Arc::clone(world),
+            manifest,
+            store,
+            interruptions: Arc::default(),
+        }
     }
 
     /// Spawns a task that runs the module's process and restarts it whenever it ends.
@@ -120,8 +126,13 @@ impl Module {
             .seed(derive_seed(settings.seed, format_args!("{} {generation}", self.instance)))
             .dedup_store(store.clone())
             .build()?;
-        let (broker, running) = (Mutex::new(Some(broker)), Mutex::default());
-        let process = Arc::new(Process { module: Arc::clone(self), link, store, running, broker });
+        let process = Arc::new(Process {
+            module: Arc::clone(self),
+            link,
+            store,
+            running: Mutex::default(),
+            broker: Mutex::new(Some(broker)),
+        });
         let _exit = ExitGuard(&process);
         tokio::select! {
             biased;
@@ -251,6 +262,8 @@ impl Process {
             HandlerInput::Event { module, event: name, body: event.data().clone(), attempt };
         let crashes = self.module.interruptions_of(&pattern, &key);
         let reaction = self.module.react(&format!("{key} {attempt} {crashes} {pattern}"), &input);
+
+        // Unless the handler reaches its end, the guard traces a failure.
         self.running.lock().push(key.clone());
         let mut guard = RunGuard { process: &self, key: &key, kind: TraceKind::HandlerFailed };
         let world = &self.module.world;
@@ -262,11 +275,15 @@ impl Process {
         for (ToolRef { module, tool }, body) in reaction.calls {
             self.request(ToolRequest::new(module, tool), &body).await.map_err(retry)?;
         }
+
         if reaction.outcome == HandlerOutcome::Crash {
             self.link.crash();
         }
+        // An injected fault may also have crashed the process.
+        if self.link.is_crashed() {
+            return Err(HandlerError::retry(CRASHED));
+        }
         match reaction.outcome {
-            _ if self.link.is_crashed() => return Err(HandlerError::retry(CRASHED)),
             HandlerOutcome::Success => {}
             HandlerOutcome::CrashBeforeAck => {
                 world.crash_before_ack.lock().insert((self.link.principal.clone(), key.clone()));
@@ -370,6 +387,7 @@ impl ProcessStore {
 #[async_trait]
 impl DedupStore for ProcessStore {
     async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
+        // The simulation counts interruptions itself, so the wrapped store always sees none.
         let interruptions = self.interruptions.lock().get(run).copied().unwrap_or(0);
         let stored = RunHistory { interruptions: 0, ..expected.clone() };
         let stored = match self.store()?.begin(run, &stored).await? {

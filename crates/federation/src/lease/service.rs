@@ -1,11 +1,17 @@
 //! The running state of a facade: command handlers, source subscriptions, expiry and failover.
 //!
 //! Every command takes the same steps: it locks the lease, plans the change against the table,
-//! writes it to the store, and then applies it to the table. The store is therefore never behind the
-//! table, and a confirmed change survives a failover.
+//! writes it to the store, and then applies it to the table. A confirmed change therefore survives a
+//! failover.
 //!
-//! Only the *active* gateway of a realm may do this: the one that holds the forwarder lock and has
-//! loaded all stored leases. Without a store, a gateway is always active.
+//! Only the *active* gateway of a realm may do this. Without a store, a gateway is always active.
+//! With one, `run_election` moves it between these states:
+//!
+//! | State | Holds the forwarder lock | `loaded` | Next state |
+//! |---|---|---|---|
+//! | standby | no | no | restoring, when it acquires the lock |
+//! | restoring | yes | no | active, when all stored leases are in the table |
+//! | active | yes | yes | standby, when it loses the lock; the table is then cleared |
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -501,7 +507,9 @@ impl LeaseService {
     /// Resumes the stored leases that the policy allows, and notifies their sinks that events may
     /// have been missed.
     async fn restore(self: &Arc<Self>, store: &LeaseStore) -> Result<(), FederationError> {
-        let (mut denied, mut gone) = (Vec::new(), Vec::new());
+        // These leases are ended afterwards, because only an active gateway may change the store.
+        let mut denied = Vec::new();
+        let mut gone = Vec::new();
         for lease in store.load(self.host.realm(), self.limits.max_lifetime).await? {
             if self.is_denied(&lease) {
                 denied.push(lease);
@@ -512,7 +520,8 @@ impl LeaseService {
                 self.state.lock().table.insert(lease);
                 continue;
             }
-            let (id, lease) = (lease.id(), Arc::new(lease));
+            let id = lease.id();
+            let lease = Arc::new(lease);
             let source = self.subscribe_source(&lease.source).await;
             match &source {
                 Ok(_) => {

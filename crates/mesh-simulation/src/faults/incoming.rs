@@ -18,7 +18,7 @@ use mesh_core::port::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::injector::{Effects, Link, Revoke};
+use super::injector::{Link, Revoke};
 use super::plan::InjectionPoint;
 use crate::trace::{self, Observer, TraceEvent, TraceKind};
 
@@ -323,8 +323,11 @@ impl Revoke for Abandoned {
 pub(super) fn wrap<T: Inbound>(context: &Context, incoming: Incoming<T>) -> Incoming<T> {
     let link = &context.link;
     let inner = Arc::new(Mutex::new(Some(incoming)));
-    let (deliveries, added) = Default::default();
-    let abandoned = Arc::new(Abandoned { link: Arc::clone(link), deliveries, added });
+    let abandoned = Arc::new(Abandoned {
+        link: Arc::clone(link),
+        deliveries: Mutex::default(),
+        added: Notify::new(),
+    });
     link.subscriptions.add(&inner);
     link.unacked.add(&abandoned);
     if link.is_crashed() {
@@ -351,6 +354,11 @@ pub(super) fn wrap<T: Inbound>(context: &Context, incoming: Incoming<T>) -> Inco
 
 type Item<T> = Result<T, ReceiveError>;
 
+/// A subscription with faults.
+///
+/// Each item of the wrapped subscription is lost, or enters one of two buffers. `delayed` keeps the
+/// order of arrival, and also holds the items without a fault. An item in `reordered` waits for later
+/// ones to overtake it. An outage empties both buffers.
 struct Subscriber<T> {
     context: Context,
     /// Empty after a crash.
@@ -360,11 +368,19 @@ struct Subscriber<T> {
     last_outage: u64,
     /// Delayed items in arrival order, each with its release time.
     delayed: VecDeque<(Duration, Item<T>)>,
-    /// Items held back for reordering, each with the number of items that must still overtake it
-    /// and its latest release time.
-    reordered: VecDeque<(u8, Duration, T)>,
+    reordered: VecDeque<Reordered<T>>,
+    /// A `slow` fault stops reading until this time.
     paused_until: Duration,
     state: State,
+}
+
+/// An item that is held back.
+struct Reordered<T> {
+    inbound: T,
+    /// The number of items that must still overtake it.
+    behind: u8,
+    /// The time at which it is released in any case.
+    deadline: Duration,
 }
 
 enum State {
@@ -392,42 +408,49 @@ impl<T: Inbound> Subscriber<T> {
                     return Some(Err(ReceiveError::Interrupted));
                 }
             }
+
             let now = link.clock.monotonic();
             let next_expiry = self.abandoned.expire(now);
             if let Some(item) = self.pop_ready(now) {
                 return Some(item);
             }
-            if let (State::Draining(error), true) = (&mut self.state, self.delayed.is_empty()) {
+            if self.delayed.is_empty()
+                && let State::Draining(error) = &mut self.state
+            {
                 let error = error.take();
                 self.state = State::Finished;
                 return error.map(Err);
             }
-            let paused = Some(self.paused_until).filter(|until| *until > now);
+
             let has_capacity = self.delayed.len() + self.reordered.len() < MAX_BUFFERED;
-            let delayed = self.delayed.front().map(|(at, _)| *at);
-            let reordered = self.reordered.iter().map(|(_, at, _)| *at).min();
-            let wake = [delayed, reordered, paused, next_expiry].into_iter().flatten().min();
-            let should_read = self.is_open() && has_capacity && paused.is_none();
-            if let Some(item) = self.wait(wake.map(|at| at.saturating_sub(now)), should_read).await
-            {
+            let should_read = self.is_open() && has_capacity && self.paused_until <= now;
+            let wake = self.next_release(now).into_iter().chain(next_expiry).min();
+            let timeout = wake.map(|at| at.saturating_sub(now));
+            if let Some(item) = self.wait(timeout, should_read).await {
                 self.accept(item);
             }
         }
         None
     }
 
+    /// Returns the time at which a buffered item becomes due or the pause ends.
+    fn next_release(&self, now: Duration) -> Option<Duration> {
+        let delayed = self.delayed.front().map(|(at, _)| *at);
+        let reordered = self.reordered.iter().map(|held| held.deadline).min();
+        let paused = Some(self.paused_until).filter(|until| *until > now);
+        [delayed, reordered, paused].into_iter().flatten().min()
+    }
+
     fn pop_ready(&mut self, now: Duration) -> Option<Item<T>> {
-        let flush = !self.is_open() && self.delayed.is_empty();
-        let ready = self
-            .reordered
-            .iter()
-            .position(|(remaining, at, _)| flush || *remaining == 0 || *at <= now);
-        if let Some((_, _, inbound)) = ready.and_then(|index| self.reordered.remove(index)) {
-            return Some(Ok(inbound));
+        let nothing_can_overtake = !self.is_open() && self.delayed.is_empty();
+        let is_ready =
+            |held: &Reordered<T>| nothing_can_overtake || held.behind == 0 || held.deadline <= now;
+        if let Some(index) = self.reordered.iter().position(is_ready) {
+            return self.reordered.remove(index).map(|held| Ok(held.inbound));
         }
         let (_, item) = self.delayed.pop_front_if(|(at, _)| *at <= now)?;
-        for (remaining, _, _) in &mut self.reordered {
-            *remaining = remaining.saturating_sub(1);
+        for held in &mut self.reordered {
+            held.behind = held.behind.saturating_sub(1);
         }
         Some(item)
     }
@@ -462,12 +485,16 @@ impl<T: Inbound> Subscriber<T> {
             Err(error) => return delayed.push_back((last, Err(error))),
         };
         let effects = context.link.inject(T::POINT, inbound.message().subject());
-        match effects {
-            Effects { crash: true, .. } => return context.link.crash(),
-            Effects { restarted: true, .. } => return,
-            _ if effects.disconnected || effects.dropped => return inbound.lose(abandoned),
-            _ => {}
+        if effects.crash {
+            return context.link.crash();
         }
+        if effects.restarted {
+            return;
+        }
+        if effects.disconnected || effects.dropped {
+            return inbound.lose(abandoned);
+        }
+
         let now = context.link.clock.monotonic();
         let release = now.saturating_add(effects.delay).max(last);
         let copies: Vec<_> =
@@ -475,7 +502,8 @@ impl<T: Inbound> Subscriber<T> {
         let inbound = inbound.intercept(context, abandoned);
         match effects.reorder {
             Some((behind, within)) => {
-                self.reordered.push_back((behind, now.saturating_add(within), inbound));
+                let deadline = now.saturating_add(within);
+                self.reordered.push_back(Reordered { inbound, behind, deadline });
             }
             None => delayed.push_back((release, Ok(inbound))),
         }

@@ -442,22 +442,30 @@ impl TestMesh {
             self.dead_letters.lock()[index] = stored.sequence;
             let Ok(letter) = DeadLetter::parse(&stored.message) else { continue };
             // A cutover moves the source's dead letters, which may be in the log already.
-            let is_same = |event: &TraceEvent| matches!(&event.kind, TraceKind::DeadLettered(logged) if **logged == letter);
-            if index > 0 && self.log.read(|log| log.iter().any(is_same)) {
+            if index > 0 && self.is_logged(&letter) {
                 continue;
             }
-            let mut instances = self.composition.mesh().instances();
-            let Some(instance) = instances
-                .find(|i| self.composition.mesh().consumer_name(i) == letter.consumer.consumer)
-            else {
-                continue;
-            };
+            let Some(instance) = self.consumer_of(&letter) else { continue };
             let subject =
                 letter.subject.clone().unwrap_or_else(|| stored.message.subject().clone());
             let kind = TraceKind::DeadLettered(Box::new(letter));
             let event = TraceEvent::new(self.clock.monotonic(), &instance.into(), kind);
             self.log.push(event.with_message(&subject, stored.message.headers()));
         }
+    }
+
+    fn is_logged(&self, letter: &DeadLetter) -> bool {
+        let is_same = |event: &TraceEvent| match &event.kind {
+            TraceKind::DeadLettered(logged) => **logged == *letter,
+            _ => false,
+        };
+        self.log.read(|log| log.iter().any(is_same))
+    }
+
+    /// Returns an instance of the module that failed to handle the event in `letter`.
+    fn consumer_of(&self, letter: &DeadLetter) -> Option<Instance> {
+        let mesh = self.composition.mesh();
+        mesh.instances().find(|instance| mesh.consumer_name(instance) == letter.consumer.consumer)
     }
 }
 
