@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use std::{fs, future, io, thread};
 
 use async_trait::async_trait;
-use mesh_control::controller::{NodeStatus, Rollout, Status};
+use mesh_control::controller::{NodeState, NodeStatus, Status};
 use mesh_control::host::{Host, HostDir, Process, ProcessState, Runtime, RuntimeError};
 use mesh_core::name::ModuleName;
 use mesh_transport_util::SystemClock;
@@ -113,7 +113,7 @@ fn register(dir: &Path, node: &str) -> Result<HostDir> {
 
 fn wait_for_rollout(dir: &Path, version: &str) -> Result {
     let is_complete = |node: &NodeStatus| {
-        node.rollout == Rollout::Complete
+        node.state == NodeState::Complete
             && node.modules.iter().any(|module| module.version.as_deref() == Some(version))
     };
     let deadline = Instant::now() + TIMEOUT;

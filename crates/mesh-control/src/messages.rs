@@ -22,9 +22,9 @@ use serde::{Deserialize, Serialize};
 use crate::signed::{self, SignError, SigningKey, VerifyError, VerifyingKey};
 
 /// The time between a host's heartbeats.
-pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time without a heartbeat after which a node is quiet.
-pub const QUIET_AFTER: Duration = Duration::from_secs(30);
+pub(crate) const QUIET_AFTER: Duration = Duration::from_secs(30);
 /// The maximum size of a [`Signed`] message's body.
 pub const MAX_BODY_BYTES: usize = 120 * 1024;
 /// The maximum size of a build's log.
@@ -35,7 +35,7 @@ pub const MAX_ERROR_BYTES: usize = 512;
 pub const MAX_OUTPUT_BYTES: usize = 16 * 1024;
 /// The command in `mesh.ask.<node>.declare`, which asks the controller to publish the node's
 /// declaration again. The request and the reply are `{}`.
-pub const ASK_DECLARE: &str = "declare";
+pub(crate) const ASK_DECLARE: &str = "declare";
 
 /// A message body with an Ed25519 signature in the `x-signature` header.
 pub trait Signed: Serialize + DeserializeOwned {

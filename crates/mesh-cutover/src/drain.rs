@@ -38,8 +38,12 @@ const CLOSE_CONCURRENCY: usize = 2;
 /// The next step for one user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
+    /// Goes back to "may not write", because the queue has a message or a process thinks that it
+    /// may not read.
     AllowReading,
+    /// Takes transitions 2 and 3.
     DenyReadingAndClose,
+    /// Takes transition 3, and leaves the permissions as they are.
     Close,
 }
 
@@ -53,7 +57,8 @@ impl Cutover {
     ) -> Result<()> {
         let deadline = self.deadline();
         while self.repeats(self.drain_once(record, abandon).await, deadline).await? {}
-        for user in self.users.iter().filter(|user| record.restart_only.contains(&user.name)) {
+        // A restart-only module may start on the target once it has nothing left on the source.
+        for user in self.users_in(&record.restart_only) {
             if record.stopped && (user.consumer.is_none() || record.drained.contains(&user.name)) {
                 self.promote(user).await?;
             }
@@ -61,6 +66,7 @@ impl Cutover {
         Ok(())
     }
 
+    /// Surveys the brokers, and takes every step whose guard holds.
     async fn drain_once(
         &self,
         record: &mut Record,
@@ -70,6 +76,7 @@ impl Cutover {
         self.update(record, |record| observe(record, &survey, self.ports.clock.now())).await?;
         self.move_to_target(&survey).await?;
         if self.deny_writing(record, &survey).await? {
+            // The survey shows the former permissions, so the later guards need a new one.
             return Ok(Round::Repeat);
         }
         let mut has_advanced = false;
@@ -79,6 +86,7 @@ impl Cutover {
                 has_advanced = true;
             }
         }
+        // No queue stays empty while a restart-only module can publish on the source.
         if record.stopped {
             has_advanced |= self.prove_drained(record, &survey).await?;
             if survey.users.iter().all(|seen| seen.is_switched(record)) {
@@ -96,10 +104,8 @@ impl Cutover {
         let is_exempt = |user: &User| !record.stopped && record.restart_only.contains(&user.name);
         let unfenced = survey.users.iter().filter(|seen| seen.may_write() && !is_exempt(seen.user));
         let changed = all(unfenced.map(|seen| {
-            self.restrict(
-                seen.user,
-                Restrictions { deny_append: true, deny_consume: !seen.may_read() },
-            )
+            let restrictions = Restrictions { deny_append: true, deny_consume: !seen.may_read() };
+            self.restrict(seen.user, restrictions)
         }));
         Ok(!changed.await?.is_empty())
     }
@@ -113,9 +119,9 @@ impl Cutover {
         if proven.is_empty() || !survey.publishers().all(|seen| seen.is_closed(record)) {
             return Ok(false);
         }
-        let unchanged = all(survey
-            .publishers()
-            .chain(proven.iter().copied())
+        // A restriction that was lifted during the survey would make its counts worthless.
+        let involved = survey.publishers().chain(proven.iter().copied());
+        let unchanged = all(involved
             .map(|seen| async { Ok(self.restrictions(seen.user).await? == seen.restrictions) }));
         if !unchanged.await?.contains(&false) {
             record.drained.extend(proven.iter().map(|seen| seen.user.name.clone()));
@@ -129,7 +135,14 @@ impl Cutover {
 
     /// Takes each user's next step. Returns whether there was any.
     async fn take_steps(&self, record: &mut Record, survey: &Survey<'_>) -> Result<bool> {
-        let steps = next_steps(record, survey, self.ports.clock.now());
+        let now = self.ports.clock.now();
+        let publishers_have_moved = survey.publishers().all(|seen| has_moved(seen, record));
+        let mut steps = Vec::new();
+        for seen in &survey.users {
+            if let Some(step) = next_step(seen, record, now, publishers_have_moved) {
+                steps.push((seen, step));
+            }
+        }
         // Only connections that were listed after the latest denial count.
         let forget = |record: &mut Record| {
             for (seen, _) in steps.iter().filter(|(_, step)| *step == Step::DenyReadingAndClose) {
@@ -199,6 +212,7 @@ fn observe(record: &mut Record, survey: &Survey<'_>, now: Timestamp) {
         if seen.may_write() {
             record.closing.remove(name);
         }
+        // A publisher without a fence can reach any queue.
         if seen.may_write() && seen.user.appends {
             record.drained.clear();
         } else if !seen.is_queue_drained() {
@@ -222,42 +236,46 @@ fn observe(record: &mut Record, survey: &Survey<'_>, now: Timestamp) {
     record.stopped |= restart_only.all(|seen| !seen.on_source() && seen.source_ready() == 0);
 }
 
-fn next_steps<'s, 'u>(
-    record: &Record,
-    survey: &'s Survey<'u>,
-    now: Timestamp,
-) -> Vec<(&'s Observation<'u>, Step)> {
-    let publishers_have_moved = survey.publishers().all(|seen| {
-        let has_moved = seen.answers.list.iter().all(|answer| answer.marker && !answer.busy);
-        seen.is_closed(record) || seen.has_answered() && has_moved
-    });
-    let next_step = |seen: &Observation<'_>| {
-        let name = &seen.user.name;
-        let has_queue = seen.user.consumer.is_some();
-        let reads_queue = has_queue && seen.may_read();
-        let is_misinformed = reads_queue
-            && seen.answers.list.iter().any(|answer| answer.queue == QueueAccess::Denied);
-        let is_denied = seen.restrictions.is_some_and(|it| it.deny_consume);
-        if is_misinformed || is_denied && seen.source_ready() > 0 {
-            return Some(Step::AllowReading);
-        }
+/// Returns whether a publisher can no longer add an event to the source.
+fn has_moved(seen: &Observation<'_>, record: &Record) -> bool {
+    let follows_marker = seen.answers.list.iter().all(|answer| answer.marker && !answer.busy);
+    seen.is_closed(record) || (seen.has_answered() && follows_marker)
+}
 
-        let silent_since = record.silent_since.get(name).copied().map(Timestamp::from_millis);
-        let is_unresponsive = !record.restart_only.contains(name)
-            && silent_since.is_some_and(|since| now >= since.saturating_add(MAX_SILENCE));
-        if !seen.answers.are_idle() || !(seen.has_answered() || is_unresponsive) {
-            return None;
-        }
-        if reads_queue && publishers_have_moved && seen.source_ready() == 0 {
-            return Some(Step::DenyReadingAndClose);
-        }
-        // A running reader is closed only once, unless the other consumers would wait for it.
-        let is_due = if reads_queue {
-            seen.user.appends && (is_unresponsive || !seen.on_source())
-        } else {
-            seen.user.appends || has_queue
-        };
-        (is_due && !record.closing.contains_key(name)).then_some(Step::Close)
+/// Applies guards 2 and 3 to one user.
+fn next_step(
+    seen: &Observation<'_>,
+    record: &Record,
+    now: Timestamp,
+    publishers_have_moved: bool,
+) -> Option<Step> {
+    let name = &seen.user.name;
+    let has_queue = seen.user.consumer.is_some();
+    let reads_queue = has_queue && seen.may_read();
+    let is_queue_empty = seen.source_ready() == 0;
+
+    let is_misinformed =
+        reads_queue && seen.answers.list.iter().any(|answer| answer.queue == QueueAccess::Denied);
+    let is_denied = seen.restrictions.is_some_and(|it| it.deny_consume);
+    if is_misinformed || (is_denied && !is_queue_empty) {
+        return Some(Step::AllowReading);
+    }
+
+    let silent_since = record.silent_since.get(name).copied().map(Timestamp::from_millis);
+    let is_unresponsive = !record.restart_only.contains(name)
+        && silent_since.is_some_and(|since| now >= since.saturating_add(MAX_SILENCE));
+    let is_idle = seen.answers.are_idle() && (seen.has_answered() || is_unresponsive);
+    if !is_idle {
+        return None;
+    }
+    if reads_queue && publishers_have_moved && is_queue_empty {
+        return Some(Step::DenyReadingAndClose);
+    }
+    // A running reader is closed only once, unless the other consumers would wait for it.
+    let is_due = if reads_queue {
+        seen.user.appends && (is_unresponsive || !seen.on_source())
+    } else {
+        seen.user.appends || has_queue
     };
-    survey.users.iter().filter_map(|seen| Some((seen, next_step(seen)?))).collect()
+    (is_due && !record.closing.contains_key(name)).then_some(Step::Close)
 }

@@ -1,23 +1,30 @@
-//! Moving dead letters to the target, and removing the mesh from the source.
+//! Removing the mesh from the source.
+//!
+//! | Step | Why it comes here |
+//! |---|---|
+//! | 1. Repeat the proofs of `switch`, and wait for the nodes | Days may have passed since `switch` |
+//! | 2. Check the modules' credentials | After step 4, a missing one would block both directions |
+//! | 3. Move the dead letters | If the target is full, the operator can still roll back |
+//! | 4. Record `Finishing` | **From here on, there is no rollback** |
+//! | 5. Replace the credentials, and wait for the processes and nodes | They leave the source before it refuses them |
+//! | 6. Remove the users, move what remains, and record `left_behind` | Nobody can publish, so this reading is final |
+//! | 7. Remove the controller's user | Step 6 reads the queues as that user |
+//! | 8. Delete the marker, and record `Finished` | No process follows the marker any more |
+//!
+//! A repeated `finish` skips steps 1 to 4 if the phase is `Finishing`. It also skips 5 and 6 if
+//! `left_behind` is set, because step 7 may have removed its access to the source.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_bus::dead_letters::{Cursor, ScanError, Selection, content_id};
-use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::identity::Principal;
-use mesh_core::message::PublishId;
-use mesh_core::port::{AppendOptions, ErrorKind, Limits, Operation, Reason, TransportError};
-use mesh_core::topology::ConsumerRef;
+use mesh_core::port::ErrorKind;
 
 use crate::hosts::advise_on_nodes;
 use crate::{
-    ACCOUNTS, Command, Cutover, CutoverError, Phase, Record, Result, SOURCE, Status, User,
-    UserState, WaitingKind, all, blocked, broker,
+    ACCOUNTS, Command, Cutover, CutoverError, Phase, Record, Result, SOURCE, Status, UserState,
+    WaitingKind, all, blocked, broker,
 };
-
-/// Prevents `DeadLetter::to_message` from dropping the body of an oversized event.
-const NO_LIMITS: Limits = Limits { max_payload: usize::MAX, max_header_bytes: usize::MAX };
 
 impl Cutover {
     /// Completes the handovers, moves the dead letters to the target, makes the target credentials
@@ -36,13 +43,14 @@ impl Cutover {
         if record.phase != Phase::Finished && record.left_behind.is_none() {
             self.note_abandoned(&mut record, abandon).await?;
         }
+        // Steps 1 to 4. If one of them fails, a rollback is still possible.
         if matches!(record.phase, Phase::Switching | Phase::Switched) {
             let status = self.complete_switch(&mut record, abandon).await?;
             if !status.complete {
                 return Ok(advise_on_nodes(status));
             }
             self.check_credentials().await?;
-            self.import(None).await?;
+            self.import_dead_letters().await?;
             self.update(&mut record, |record| record.phase = Phase::Finishing).await?;
         }
         self.leave_source(&mut record).await
@@ -76,6 +84,7 @@ impl Cutover {
         self.leave_source(&mut record).await
     }
 
+    /// Puts the abandoned users in the record. They must be offline, because their queues are read.
     async fn note_abandoned(
         &self,
         record: &mut Record,
@@ -83,8 +92,9 @@ impl Cutover {
     ) -> Result<()> {
         let survey = self.survey(record).await.checked()?;
         for name in abandon.iter().map(Principal::amqp_user) {
-            let is_new = record.phase != Phase::Finishing || !record.abandoned.contains(&name);
-            if is_new && survey.state(&name)? != UserState::Offline {
+            // A user that was abandoned before step 4 may since have started on the target.
+            let was_checked = record.phase == Phase::Finishing && record.abandoned.contains(&name);
+            if !was_checked && survey.state(&name)? != UserState::Offline {
                 let message = format!("{name} is connected; stop it or remove it from `--abandon`");
                 return Err(blocked("user-connected", message));
             }
@@ -93,16 +103,23 @@ impl Cutover {
         Ok(())
     }
 
+    /// Refuses to give up a source that still works, or events that the operator has not given up.
     async fn check_source_lost(&self, record: &Record) -> Result<()> {
         let mut survey = self.survey(record).await;
-        survey.target_error.take().map_or(Ok(()), Err)?;
+        if let Some(error) = survey.target_error.take() {
+            return Err(error);
+        }
         for name in &record.abandoned {
+            // This refuses an unknown user.
             survey.state(name)?;
         }
         // A failure of only the management API does not mean that the messages are lost.
         let is_unreachable =
             self.ports.source.as_ref().is_err_and(|error| error.kind() != ErrorKind::Denied);
-        let lacks_queue = matches!(&survey.source_error, Some(CutoverError::Broker { step, .. }) if step == SOURCE);
+        let lacks_queue = match &survey.source_error {
+            Some(CutoverError::Broker { step, .. }) => step == SOURCE,
+            _ => false,
+        };
         if !is_unreachable && !lacks_queue {
             return Err(blocked(
                 "source-reachable",
@@ -135,12 +152,12 @@ impl Cutover {
             self.wait(record, self.deadline()).await?;
         }
         let status = self.survey(record).await.checked()?.status;
+        // `finish` does not wait for a drained module to be started, or for a process to arm.
         let mut kinds = status.waiting_for.iter().map(|waiting| waiting.kind);
         let is_ready = kinds.all(|kind| matches!(kind, WaitingKind::Start | WaitingKind::Arming));
         Ok(Status { complete: record.phase == Phase::Switched && is_ready, ..status })
     }
 
-    /// In the phase `Finishing`, a credential that cannot be replaced would block both directions.
     async fn check_credentials(&self) -> Result<()> {
         for user in self.users.iter().filter(|user| user.is_module()) {
             if let Some(reason) = self.ports.credentials.check(&user.principal).await {
@@ -150,26 +167,30 @@ impl Cutover {
         Ok(())
     }
 
-    /// Takes the steps that cannot be undone.
+    /// Takes steps 5 to 8, which cannot be undone.
     async fn leave_source(&self, record: &mut Record) -> Result<Status> {
+        if record.phase != Phase::Finishing {
+            return Ok(self.outcome(record, Phase::Finished).await);
+        }
         let mut warnings = Vec::new();
-        if record.phase == Phase::Finishing {
-            if record.left_behind.is_none() {
-                let status = self.replace_credentials(record).await?;
-                if !status.complete {
-                    return Ok(advise_on_nodes(status));
-                }
-                // The final status does not read the source.
-                warnings
-                    .extend(status.warnings.into_iter().filter(|it| it.code == "source-node-down"));
+        if record.left_behind.is_none() {
+            let status = self.replace_credentials(record).await?;
+            if !status.complete {
+                return Ok(advise_on_nodes(status));
             }
+            // The final status does not read the source, so it would lack these.
+            warnings = status.warnings;
+            warnings.retain(|warning| warning.code == "source-node-down");
             if !record.source_lost {
                 self.remove_users(record).await?;
-                self.remove_controller(record).await?;
             }
-            self.delete_marker().await?;
-            self.update(record, |record| record.phase = Phase::Finished).await?;
         }
+        if !record.source_lost {
+            self.remove_controller(record).await?;
+        }
+        self.delete_marker().await?;
+        self.update(record, |record| record.phase = Phase::Finished).await?;
+
         let mut status = self.outcome(record, Phase::Finished).await;
         status.warnings.extend(warnings);
         Ok(status)
@@ -178,10 +199,10 @@ impl Cutover {
     /// Replaces the credentials, and waits until every process and node has applied them.
     async fn replace_credentials(&self, record: &Record) -> Result<Status> {
         // If the source was lost before `switch` or during a rollback, the target is still closed.
-        self.move_to_target(&self.survey(record).await.checked()?).await?;
-        for user in self.users.iter().filter(|user| record.staged.contains(&user.name)) {
-            // As in `arm`, only a module must have credentials.
-            if user.is_module() || self.ports.credentials.check(&user.principal).await.is_none() {
+        let survey = self.survey(record).await.checked()?;
+        self.move_to_target(&survey).await?;
+        for user in self.users_in(&record.staged) {
+            if self.delivers_to(user).await {
                 self.promote(user).await?;
             }
         }
@@ -190,16 +211,14 @@ impl Cutover {
 
     /// Removes the users, and reads the queues for the last time.
     async fn remove_users(&self, record: &mut Record) -> Result<()> {
-        if record.left_behind.is_some() {
-            return Ok(());
-        }
         all(self.users.iter().map(|user| self.remove_user(&user.principal))).await?;
         // A fence may have vanished since the last count. Nobody can publish any more.
         let mut left_behind = 0;
-        for (_, consumer) in self.consumers() {
-            left_behind += self.import(Some(consumer)).await?;
+        for (user, consumer) in self.consumers() {
+            left_behind += self.import_backlog(user, consumer).await?;
         }
-        record.left_behind = Some(left_behind + self.import(None).await?);
+        left_behind += self.import_dead_letters().await?;
+        record.left_behind = Some(left_behind);
         self.save(record).await
     }
 
@@ -216,90 +235,5 @@ impl Cutover {
 
     async fn remove_user(&self, user: &Principal) -> Result<()> {
         self.ports.accounts.remove_user(user).await.map_err(broker(ACCOUNTS))
-    }
-
-    pub(crate) async fn abandon(&self, user: &User) -> Result<()> {
-        let Some(consumer) = &user.consumer else { return Ok(()) };
-        let (name, kept) = (&user.name, self.import(Some(consumer)).await?);
-        if kept > 0 {
-            let message = format!(
-                "{kept} events of {name} are too large or unreadable, and remain on the source; \
-                 start the module, or remove them from its queue"
-            );
-            return Err(blocked("backlog-not-moved", message));
-        }
-        Ok(())
-    }
-
-    /// Moves a consumer's backlog, or else the source's dead letters, to the target's dead letters.
-    /// Returns the number of messages that stay because they could not be replayed there.
-    async fn import(&self, backlog: Option<&ConsumerRef>) -> Result<u64> {
-        let (source, target, selection) = (self.source()?, self.target()?, Selection::default());
-        let (mut moved, mut kept) = (0, 0);
-        let scan = async {
-            let mut cursor = match backlog {
-                Some(consumer) => Cursor::backlog(source, &selection, consumer.clone()).await?,
-                None => Cursor::open(source, &selection).await?,
-            };
-            while let Some(entry) = cursor.next().await? {
-                let abandoned = backlog.map(|consumer| DeadLetter {
-                    subject: Some(entry.message.subject().clone()),
-                    consumer: consumer.clone(),
-                    sequence: None,
-                    deliveries: None,
-                    reason: DeadLetterReason::Terminated,
-                    error: Some(Reason::new("abandoned in a cutover")),
-                    time: self.ports.clock.now(),
-                });
-                let letter = abandoned.or(entry.letter.ok());
-                let message =
-                    letter.map(|letter| letter.to_message(Some(&entry.message), &NO_LIMITS));
-                let Some(message) =
-                    message.filter(|message| DeadLetter::replay(message, 0).is_ok())
-                else {
-                    kept += 1;
-                    continue;
-                };
-                let id = PublishId::new(format!("cutover.{}", content_id(&message, 32))).ok();
-                match target
-                    .streams()?
-                    .append(message, AppendOptions { id, ..Default::default() })
-                    .await
-                {
-                    Ok(_) => {
-                        cursor.remove().await?;
-                        moved += 1;
-                    }
-                    Err(error)
-                        if matches!(error.kind(), ErrorKind::TooLarge | ErrorKind::Invalid) =>
-                    {
-                        kept += 1;
-                    }
-                    Err(error) => return Err(error.into()),
-                }
-            }
-            cursor.close().await
-        };
-        let result = match scan.await {
-            Ok(()) | Err(ScanError::Missing) => Ok(()),
-            Err(ScanError::Transport(error)) if error.kind() == ErrorKind::Full => {
-                let message = "the target's EVENTS_DEAD is full, and the other messages remain on \
-                    the source; make room with `mesh dlq`, or start the module that you abandon";
-                return Err(blocked("dead-letters-full", message));
-            }
-            Err(ScanError::Transport(error)) => Err(error),
-            Err(other) => Err(TransportError::new(ErrorKind::Broker, Operation::Consume)
-                .with_detail(other.to_string())),
-        };
-        result.map_err(broker("moving messages to the target's dead letters"))?;
-        if moved > 0 {
-            let user = self
-                .users
-                .iter()
-                .find(|user| backlog.is_some() && user.consumer.as_ref() == backlog);
-            let step = if backlog.is_some() { "abandoned" } else { "imported" };
-            self.report(step, user, format!("messages moved to dead letters: {moved}"));
-        }
-        Ok(kept)
     }
 }

@@ -11,6 +11,18 @@ use crate::{Command, StorageError};
 const VERSION: u64 = 2;
 
 /// The stage that a cutover has reached.
+///
+/// ```text
+///        arm                    switch                       finish
+/// Idle ──────▶ Arming ─▶ Armed ────────▶ Switching ⇄ Switched ───────▶ Finishing ─▶ Finished
+///  ▲             │         │                 │          │
+///  ├─────────────┴─────────┘     (unordered) ▼          │ rollback
+///  └─────────────────────────────────── RollingBack ◀───┘
+/// ```
+///
+/// A command records an `-ing` phase before its first change, and the next phase after its last.
+/// Repeating an interrupted command therefore finds its work. `Switched` returns to `Switching` if
+/// the proof that the source is drained no longer holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]

@@ -1,10 +1,14 @@
 #![doc = include_str!("../README.md")]
 
+// `journal` has the phases. `switch`, `drain`, `finish` and `rollback` have the commands' steps.
+// A step that waits runs in rounds (`wait`): it surveys both brokers (`status`), which yields an
+// `observation` of each user, and acts on that. Only what the brokers cannot show is journalled.
 mod drain;
 #[cfg(all(feature = "files", unix))]
 mod files;
 mod finish;
 mod hosts;
+mod import;
 mod journal;
 mod observation;
 mod plan;
@@ -119,12 +123,45 @@ pub struct Cutover {
 struct User {
     principal: Principal,
     name: String,
+    /// Whether it publishes to a stream, as a module with `emits`, a host and a builder do.
     appends: bool,
     is_ordered: bool,
     consumer: Option<ConsumerRef>,
 }
 
 impl User {
+    /// Creates a user that neither appends nor consumes.
+    fn new(principal: Principal) -> Self {
+        let name = principal.amqp_user();
+        Self { principal, name, appends: false, is_ordered: false, consumer: None }
+    }
+
+    fn list(mesh: &Mesh) -> Vec<Self> {
+        let mut users = Vec::new();
+        for instance in mesh.instances() {
+            let Some(module) = mesh.module(&instance.module) else { continue };
+            let manifest = &module.manifest;
+            let consumer = ConsumerRef::new(StreamName::Events, instance.consumer());
+            users.push(Self {
+                appends: !manifest.emits.is_empty(),
+                is_ordered: manifest.delivery.ordered,
+                consumer: (!manifest.consumes.is_empty()).then_some(consumer),
+                ..Self::new(instance.into())
+            });
+        }
+        let appender = |principal| Self { appends: true, ..Self::new(principal) };
+        for node in mesh.nodes() {
+            users.push(appender(Principal::Host { node: node.clone() }));
+            if mesh.builders().contains(node) {
+                users.push(appender(Principal::Builder { node: node.clone() }));
+            }
+        }
+        for (name, _) in mesh.people() {
+            users.push(Self::new(Principal::Person { name: name.clone() }));
+        }
+        users
+    }
+
     fn is_module(&self) -> bool {
         matches!(self.principal, Principal::Module { .. })
     }
@@ -134,42 +171,14 @@ impl Cutover {
     /// Creates an orchestrator. It makes no request.
     #[must_use]
     pub fn new(mesh: Mesh, ports: Ports) -> Self {
-        let mut users = Vec::new();
-        let mut add = |principal: Principal, appends, consumer| {
-            let is_ordered = matches!(&principal, Principal::Module { module, .. }
-                if mesh.module(module).is_some_and(|module| module.manifest.delivery.ordered));
-            users.push(User {
-                name: principal.amqp_user(),
-                principal,
-                appends,
-                is_ordered,
-                consumer,
-            });
-        };
-        for instance in mesh.instances() {
-            let Some(module) = mesh.module(&instance.module) else { continue };
-            let consumer = ConsumerRef::new(StreamName::Events, instance.consumer());
-            let consumer = (!module.manifest.consumes.is_empty()).then_some(consumer);
-            add(instance.into(), !module.manifest.emits.is_empty(), consumer);
-        }
-        for node in mesh.nodes() {
-            add(Principal::Host { node: node.clone() }, true, None);
-            if mesh.builders().contains(node) {
-                add(Principal::Builder { node: node.clone() }, true, None);
-            }
-        }
-        for (name, _) in mesh.people() {
-            add(Principal::Person { name: name.clone() }, false, None);
-        }
-        let timeout = Duration::from_secs(60);
         Self {
+            users: User::list(&mesh),
             mesh,
             ports,
             hosts: None,
-            users,
             restart_only: BTreeSet::new(),
             reported: Default::default(),
-            timeout,
+            timeout: Duration::from_secs(60),
             observer: Box::new(|_| {}),
         }
     }
@@ -248,6 +257,16 @@ impl Cutover {
 
     fn consumers(&self) -> impl Iterator<Item = (&User, &ConsumerRef)> {
         self.users.iter().filter_map(|user| Some((user, user.consumer.as_ref()?)))
+    }
+
+    fn users_in<'a>(&'a self, names: &'a BTreeSet<String>) -> impl Iterator<Item = &'a User> {
+        self.users.iter().filter(|user| names.contains(&user.name))
+    }
+
+    /// Returns whether the cutover replaces this user's credential. It always does for a module.
+    /// Any other user may never have been given one.
+    async fn delivers_to(&self, user: &User) -> bool {
+        user.is_module() || self.ports.credentials.check(&user.principal).await.is_none()
     }
 
     fn source(&self) -> Result<&Connection> {

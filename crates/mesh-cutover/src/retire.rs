@@ -11,6 +11,35 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two readings that is not a gap.
 const MAX_INTERVAL: Duration = Duration::from_secs(30);
 
+/// What the readings have shown so far.
+#[derive(Default)]
+struct Watch {
+    /// The latest reading and its monotonic time, unless it has failed.
+    previous: Option<(Duration, Activity)>,
+    users: BTreeSet<String>,
+    connections_created: u64,
+    /// The reason for the latest gap in the observation.
+    gap: String,
+}
+
+impl Watch {
+    /// Adds a reading, and returns whether there was certainly no client since the previous one.
+    fn observe(&mut self, activity: Activity, now: Duration) -> bool {
+        let (time, before) = self.previous.take().unwrap_or_else(|| (now, activity.clone()));
+        let created = activity.connections_created.checked_sub(before.connections_created);
+        let has_restarted = created.is_none() || activity.uptime < before.uptime;
+        let is_gap = has_restarted || now - time > MAX_INTERVAL;
+        if is_gap {
+            self.gap = "the broker restarted, or the observation was suspended".to_owned();
+        }
+        self.connections_created += created.unwrap_or(0);
+        self.users.extend(activity.connections.iter().map(|user| user.escape_debug().to_string()));
+        let is_quiet = !is_gap && created == Some(0) && activity.connections.is_empty();
+        self.previous = Some((now, activity));
+        is_quiet
+    }
+}
+
 /// Observes a broker until it has had no clients for `quiet`, and for another 10 s, because its
 /// connection counter lags. Then checks that it has no shovels or federation upstreams, and no
 /// messages outside the `disposable` queues, which are named as in [`Remains`]. It changes nothing.
@@ -28,50 +57,35 @@ pub async fn retire(
     timeout: Duration,
 ) -> Result<Retirement> {
     let deadline = clock.monotonic().saturating_add(timeout);
-    let (mut users, mut connections_created, mut reason) = (BTreeSet::new(), 0, String::new());
-    let (mut last, mut since) = (None::<(Duration, Activity)>, None);
+    let mut watch = Watch::default();
+    let mut quiet_since = None;
     loop {
-        let (result, now) = (accounts.activity().await, clock.monotonic());
-        let previous = last.take();
+        let result = accounts.activity().await;
+        let now = clock.monotonic();
         let is_quiet = match result {
+            Ok(activity) => watch.observe(activity, now),
             Err(error) if error.kind() == ErrorKind::Denied => return Err(broker(ACCOUNTS)(error)),
             Err(error) => {
-                reason = format!("the broker could not be read: {error}");
+                watch.previous = None;
+                watch.gap = format!("the broker could not be read: {error}");
                 false
             }
-            Ok(activity) => {
-                let (time, before) = previous.unwrap_or_else(|| (now, activity.clone()));
-                let created = activity.connections_created.checked_sub(before.connections_created);
-                let is_gap = created.is_none()
-                    || activity.uptime < before.uptime
-                    || now - time > MAX_INTERVAL;
-                if is_gap {
-                    reason = "the broker restarted, or the observation was suspended".to_owned();
-                }
-                connections_created += created.unwrap_or(0);
-                users.extend(
-                    activity.connections.iter().map(|user| user.escape_debug().to_string()),
-                );
-                let is_quiet = !is_gap && created == Some(0) && activity.connections.is_empty();
-                last = Some((now, activity));
-                is_quiet
-            }
         };
-        since = is_quiet.then(|| since.unwrap_or(now));
-        match since {
+        quiet_since = is_quiet.then(|| quiet_since.unwrap_or(now));
+        match quiet_since {
             Some(since) if now - since >= quiet.saturating_add(STATISTICS_LAG) => {
                 // Clients from before the quiet period do not count.
-                users.clear();
-                connections_created = 0;
+                watch = Watch::default();
                 break;
             }
             None if now >= deadline => break,
             _ => clock.sleep(INTERVAL).await,
         }
     }
+    let Watch { users, connections_created, gap, .. } = watch;
     let had_clients = !users.is_empty() || connections_created > 0;
-    if since.is_none() && !had_clients {
-        return Ok(Retirement::Unknown { reason });
+    if quiet_since.is_none() && !had_clients {
+        return Ok(Retirement::Unknown { reason: gap });
     }
 
     let Remains { mut messages, links } = accounts.remains().await.map_err(broker(ACCOUNTS))?;

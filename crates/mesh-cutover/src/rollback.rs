@@ -1,5 +1,13 @@
 //! Returning the mesh to the source. No connection is closed, and no step waits for a handler
 //! before the source delivers again.
+//!
+//! 1. Record `RollingBack`, and allow writing to the source, so that publishers have a broker.
+//! 2. Close EVENTS and delete the marker, which moves the publishers.
+//! 3. Let the ordered modules read their queues, once the target has counted its last events.
+//! 4. Wait until the target is drained, withdraw the target credentials, and record `Idle`.
+//!
+//! EVENTS stays open, and step 3 waits, while a restart-only publisher still needs the target.
+//! `is_returning` is set until the traffic has moved, so that the controller can resume that part.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,6 +39,13 @@ struct Run {
     handed_back: BTreeSet<String>,
 }
 
+/// What a rollback does about the order of events.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    Keep,
+    Ignore,
+}
+
 /// Whether the target accepts events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Events {
@@ -41,15 +56,26 @@ enum Events {
 impl Cutover {
     /// Returns all traffic to the source, drains the target and withdraws the target credentials.
     ///
-    /// With `unordered`, it also works in the middle of `switch`, and starts while the target is
-    /// down. Events on the source can then overtake those on the target.
+    /// # Errors
+    /// Fails in the middle of `switch`, and once `finish` has started to replace credentials. After
+    /// `switch`, it fails if a broker is down, if the source blocks publishers, or if a restart-only
+    /// publisher has to be stopped first. Nothing has changed in these cases.
+    pub async fn rollback(&self) -> Result<Status> {
+        self.roll_back(Order::Keep).await
+    }
+
+    /// Like [`rollback`](Self::rollback), but also works in the middle of `switch`, and starts while
+    /// the target is down. Events on the source can overtake those on the target.
     ///
     /// # Errors
     /// Fails once `finish` has started to replace credentials, and after `switch` if the source is
-    /// down or blocks publishers. Without `unordered`, it also fails in the middle of `switch`, and
-    /// after it if the target is down or a restart-only publisher has to be stopped first. Nothing has
-    /// changed in these cases.
-    pub async fn rollback(&self, unordered: bool) -> Result<Status> {
+    /// down or blocks publishers. Nothing has changed in these cases.
+    pub async fn rollback_unordered(&self) -> Result<Status> {
+        self.roll_back(Order::Ignore).await
+    }
+
+    async fn roll_back(&self, order: Order) -> Result<Status> {
+        let unordered = order == Order::Ignore;
         let mut phases =
             vec![Phase::Idle, Phase::Arming, Phase::Armed, Phase::Switched, Phase::RollingBack];
         phases.extend(unordered.then_some(Phase::Switching));
@@ -69,6 +95,7 @@ impl Cutover {
             }
         }
         let status = self.outcome(&record, Phase::Idle).await;
+        // The journal names the restart-only modules until they are all running on the source.
         if status.complete && status.errors.is_empty() && !record.restart_only.is_empty() {
             self.save(&Record::default()).await?;
         }
@@ -118,7 +145,9 @@ impl Cutover {
     /// Checks the brokers, journals the rollback, and allows writing to the source.
     async fn start_rollback(&self, record: &mut Record) -> Result<()> {
         let mut survey = self.survey(record).await;
-        survey.source_error.take().map_or(Ok(()), Err)?;
+        if let Some(error) = survey.source_error.take() {
+            return Err(error);
+        }
         if record.phase != Phase::RollingBack {
             self.check_rollback(record, &survey).await?;
             record.phase = Phase::RollingBack;
@@ -140,11 +169,10 @@ impl Cutover {
     async fn hand_back(&self, record: &mut Record) -> Result<()> {
         // In an unordered rollback, the armed processes return to the source by themselves.
         if self.ports.target.is_err() {
-            return if record.unordered {
-                self.restore(&record.restart_only).await
-            } else {
-                Ok(())
-            };
+            if record.unordered {
+                self.restore(&record.restart_only).await?;
+            }
+            return Ok(());
         }
         let deadline = self.deadline();
         let mut run = Run::default();
@@ -155,11 +183,8 @@ impl Cutover {
     async fn hand_back_once(&self, record: &mut Record, run: &mut Run) -> Result<Round> {
         let survey = self.survey(record).await.checked()?;
         let remaining = self.keep_restart_only_on_target(record, &survey, run).await?;
-        let events = if remaining.iter().any(|seen| seen.user.appends) {
-            Events::Open
-        } else {
-            Events::Closed
-        };
+        let is_in_use = remaining.iter().any(|seen| seen.user.appends);
+        let events = if is_in_use { Events::Open } else { Events::Closed };
         if run.events != Some(events) {
             self.move_to_source(record, &survey, events).await?;
             run.events = Some(events);
@@ -173,10 +198,9 @@ impl Cutover {
             return Ok(Round::Repeat);
         }
 
-        for seen in
-            survey.users.iter().filter(|seen| seen.target.is_some_and(|it| it.backlog() == 0))
-        {
-            if run.handed_back.insert(seen.user.name.clone()) {
+        for seen in &survey.users {
+            let is_drained = seen.target.is_some_and(|consumer| consumer.backlog() == 0);
+            if is_drained && run.handed_back.insert(seen.user.name.clone()) {
                 self.report("handed-back", Some(seen.user), "has nothing left on the target");
             }
         }
@@ -250,8 +274,8 @@ impl Cutover {
 
     async fn disarm(&self, record: &mut Record) -> Result<()> {
         self.restore(&record.staged).await?;
-        *record =
-            Record { restart_only: std::mem::take(&mut record.restart_only), ..Record::default() };
+        let restart_only = std::mem::take(&mut record.restart_only);
+        *record = Record { restart_only, ..Record::default() };
         self.save(record).await
     }
 
@@ -312,7 +336,7 @@ impl Cutover {
     }
 
     async fn restore(&self, names: &BTreeSet<String>) -> Result<()> {
-        for user in self.users.iter().filter(|user| names.contains(&user.name)) {
+        for user in self.users_in(names) {
             let result = self.ports.credentials.restore(&user.principal).await;
             result.map_err(storage(format!("restoring the credential of {}", user.name)))?;
             self.report("restored", Some(user), "has only its source credential");

@@ -83,6 +83,7 @@ impl Cutover {
         }
     }
 
+    /// Reads both brokers. What cannot be read stays empty, and its error is in the survey.
     pub(crate) async fn survey(&self, record: &Record) -> Survey<'_> {
         let phase = record.phase;
         let mut users: Vec<_> = self.users.iter().map(Observation::new).collect();
@@ -135,23 +136,7 @@ impl Cutover {
         if source_error.is_none() && target_error.is_none() && stopped_nodes.is_empty() {
             status.warnings.extend(self.dead_letters_on_idle_broker(phase).await);
         }
-        for (code, error) in
-            [("source-unreachable", &source_error), ("target-unreachable", &target_error)]
-        {
-            if let Some(error @ CutoverError::Broker { step, .. }) = error {
-                let message = format!("{step} failed: {}", error.source().unwrap_or(error));
-                status.errors.push(Finding::new(code, &message));
-                status.waiting_for.push(Waiting { kind: WaitingKind::Broker, user: None, message });
-            }
-        }
-        if !status.errors.is_empty() {
-            status.next = Some(Command::Status);
-            status.warnings.extend(outage_advice(
-                phase,
-                source_error.as_ref(),
-                target_error.as_ref(),
-            ));
-        }
+        add_outages(&mut status, source_error.as_ref(), target_error.as_ref());
         status.complete = status.waiting_for.is_empty();
         Survey { users, status, source_error, target_error }
     }
@@ -179,12 +164,10 @@ impl Cutover {
                 self.ports.clients.clients().await.unwrap_or_default()
             }
             _ if record.restart_only.is_empty() => Default::default(),
-            _ => self
-                .ports
-                .clients
-                .clients()
-                .await
-                .map_err(broker("listing the target broker's clients"))?,
+            _ => {
+                let clients = self.ports.clients.clients().await;
+                clients.map_err(broker("listing the target broker's clients"))?
+            }
         };
         let clients = &clients;
         let reads = all(users.iter_mut().map(|seen| async move {
@@ -357,6 +340,21 @@ fn load(
     })
 }
 
+/// Adds each unreachable broker to the status, with advice for its phase.
+fn add_outages(status: &mut Status, source: Option<&CutoverError>, target: Option<&CutoverError>) {
+    for (code, error) in [("source-unreachable", source), ("target-unreachable", target)] {
+        if let Some(error @ CutoverError::Broker { step, .. }) = error {
+            let message = format!("{step} failed: {}", error.source().unwrap_or(error));
+            status.errors.push(Finding::new(code, &message));
+            status.waiting_for.push(Waiting { kind: WaitingKind::Broker, user: None, message });
+        }
+    }
+    if !status.errors.is_empty() {
+        status.next = Some(Command::Status);
+        status.warnings.extend(outage_advice(status.phase, source, target));
+    }
+}
+
 fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
     let mut status = Status {
         complete: false,
@@ -404,6 +402,12 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
         let fenced = seen.restrictions.map(|restrictions| restrictions.deny_append);
         status.users.push(UserStatus { user, state: seen.state, fenced });
     }
+    add_warnings(&mut status, record, users);
+    status
+}
+
+/// Adds the warnings about a rollback that holds modules, and about what `finish` has given up.
+fn add_warnings(status: &mut Status, record: &Record, users: &[Observation<'_>]) {
     let is_held = |seen: &Observation<'_>| seen.restrictions.is_some_and(|it| it.deny_consume);
     if record.phase == Phase::RollingBack && !record.is_returning && users.iter().any(is_held) {
         let message = "ordered modules receive no new events, and are unhealthy, until the restart-only \
@@ -423,5 +427,4 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
         );
         status.warnings.push(Finding::new("left-behind", message));
     }
-    status
 }

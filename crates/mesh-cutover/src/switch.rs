@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use mesh_bus::genesis::{Genesis, Mode};
 use mesh_core::identity::Principal;
+use mesh_core::port::Connection;
+use mesh_core::topology::Topology;
 
+use crate::status::Survey;
 use crate::{
     Command, Cutover, CutoverError, Phase, Record, Result, Status, TARGET, User, UserState,
     WaitingKind, blocked, broker, storage,
@@ -20,51 +23,72 @@ impl Cutover {
     /// # Errors
     /// Returns [`CutoverError::Blocked`] with the blockers of [`plan`](Self::plan).
     pub async fn arm(&self) -> Result<Status> {
-        let mut record =
-            self.begin(Command::Arm, &[Phase::Idle, Phase::Arming, Phase::Armed]).await?;
+        let phases = [Phase::Idle, Phase::Arming, Phase::Armed];
+        let mut record = self.begin(Command::Arm, &phases).await?;
         let topology = self.topology()?;
         let target = self.target()?;
         if record.phase == Phase::Idle {
-            let deadline = self.deadline();
-            if self.hosts.is_some() {
-                self.wait(&record, deadline).await?;
-            }
-            let blockers = self.plan().await?.blockers;
-            if !blockers.is_empty() {
-                return Err(CutoverError::Blocked(blockers));
-            }
+            let status = self.wait_until_armable(&record).await?;
             // A process that has yet to notice the rollback would leave in the middle of `switch`.
-            let status = self.wait(&record, deadline).await?.status;
             if status.waiting_for.iter().any(|waiting| waiting.kind == WaitingKind::Disconnection) {
                 return Ok(status);
             }
-            let (controller, modules) = (self.source()?.principal().amqp_user(), self.modules()?);
-            record = Record { phase: Phase::Arming, controller, modules, ..Record::default() };
+            record = Record {
+                phase: Phase::Arming,
+                controller: self.source()?.principal().amqp_user(),
+                modules: self.modules()?,
+                ..Record::default()
+            };
         }
-        for user in &self.users {
-            if user.is_module() || self.ports.credentials.check(&user.principal).await.is_none() {
-                record.staged.insert(user.name.clone());
-            }
-        }
-        let survey = self.survey(&record).await.checked()?;
-        for name in &self.restart_only {
-            survey.state(name)?;
-            record.restart_only.insert(name.clone());
-        }
-        self.save(&record).await?;
-
-        let report = Genesis::new(&topology).with_fence(true).run(target, Mode::Create).await;
-        report.error.map_or(Ok(()), |error| Err(broker(TARGET)(error.source)))?;
-        self.close_events().await?;
-        self.delete_marker().await?;
-        for user in self.users.iter().filter(|user| record.staged.contains(&user.name)) {
-            let result = self.ports.credentials.stage(&user.principal).await;
-            result.map_err(storage(format!("staging the credential of {}", user.name)))?;
-            self.report("staged", Some(user), "has both credentials");
+        // The users are journalled first, so that a rollback finds every staged credential.
+        self.record_users(&mut record).await?;
+        // The target must refuse events before any process can connect to it.
+        self.prepare_target(target, &topology).await?;
+        for user in self.users_in(&record.staged) {
+            self.stage(user).await?;
         }
         record.phase = Phase::Armed;
         self.save(&record).await?;
         Ok(self.outcome(&record, Phase::Armed).await)
+    }
+
+    /// Waits for outstanding builds, refuses the plan's blockers, and then waits for the processes
+    /// of an earlier cutover to leave the target.
+    async fn wait_until_armable(&self, record: &Record) -> Result<Status> {
+        let deadline = self.deadline();
+        if self.hosts.is_some() {
+            self.wait(record, deadline).await?;
+        }
+        let blockers = self.plan().await?.blockers;
+        if !blockers.is_empty() {
+            return Err(CutoverError::Blocked(blockers));
+        }
+        Ok(self.wait(record, deadline).await?.status)
+    }
+
+    /// Journals who gets a target credential, and who needs a restart.
+    async fn record_users(&self, record: &mut Record) -> Result<()> {
+        for user in &self.users {
+            if self.delivers_to(user).await {
+                record.staged.insert(user.name.clone());
+            }
+        }
+        let survey = self.survey(record).await.checked()?;
+        for name in &self.restart_only {
+            // This refuses an unknown user.
+            survey.state(name)?;
+            record.restart_only.insert(name.clone());
+        }
+        self.save(record).await
+    }
+
+    async fn prepare_target(&self, target: &Connection, topology: &Topology) -> Result<()> {
+        let report = Genesis::new(topology).with_fence(true).run(target, Mode::Create).await;
+        if let Some(error) = report.error {
+            return Err(broker(TARGET)(error.source));
+        }
+        self.close_events().await?;
+        self.delete_marker().await
     }
 
     /// Waits until every user is armed, moves the traffic, and proves that the source is drained.
@@ -89,27 +113,35 @@ impl Cutover {
             if !survey.status.complete {
                 return Ok(survey.status);
             }
-            let has_consumers = survey
-                .users
-                .iter()
-                .all(|seen| seen.user.consumer.is_none() || seen.target.is_some());
-            if !has_consumers || !self.is_events_closed().await? {
-                return Err(blocked(
-                    "target-changed",
-                    "on the target, a consumer is missing or EVENTS is open; repeat `arm`",
-                ));
-            }
-            // A module may have been upgraded since `arm`.
-            for seen in survey.users.iter().filter(|seen| seen.state == UserState::Armed) {
-                record.restart_only.remove(&seen.user.name);
-            }
-            record.phase = Phase::Switching;
-            record.stopped = record.restart_only.is_empty();
-            record.switched_at = self.ports.clock.now().as_millis();
-            self.save(&record).await?;
+            self.start_switch(&mut record, &survey).await?;
         }
         self.drain(&mut record, &BTreeSet::new()).await?;
         Ok(self.outcome(&record, Phase::Switched).await)
+    }
+
+    /// Checks that the target is as `arm` left it, and records the phase `Switching`.
+    async fn start_switch(&self, record: &mut Record, survey: &Survey<'_>) -> Result<()> {
+        let lacks_consumer =
+            survey.users.iter().any(|seen| seen.user.consumer.is_some() && seen.target.is_none());
+        if lacks_consumer || !self.is_events_closed().await? {
+            let message = "on the target, a consumer is missing or EVENTS is open; repeat `arm`";
+            return Err(blocked("target-changed", message));
+        }
+        // A module may have been upgraded since `arm`.
+        for seen in survey.users.iter().filter(|seen| seen.state == UserState::Armed) {
+            record.restart_only.remove(&seen.user.name);
+        }
+        record.phase = Phase::Switching;
+        record.stopped = record.restart_only.is_empty();
+        record.switched_at = self.ports.clock.now().as_millis();
+        self.save(record).await
+    }
+
+    async fn stage(&self, user: &User) -> Result<()> {
+        let result = self.ports.credentials.stage(&user.principal).await;
+        result.map_err(storage(format!("staging the credential of {}", user.name)))?;
+        self.report("staged", Some(user), "has both credentials");
+        Ok(())
     }
 
     pub(crate) async fn promote(&self, user: &User) -> Result<()> {

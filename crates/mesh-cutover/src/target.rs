@@ -17,8 +17,9 @@ impl Cutover {
             return Ok(());
         }
         self.create_marker().await?;
-        all(survey.users.iter().map(|seen| self.ask(seen.user, None, seen.answers.on_source())))
-            .await?;
+        // A request makes each process look for the marker now.
+        let users = survey.users.iter();
+        all(users.map(|seen| self.ask(seen.user, None, seen.answers.on_source()))).await?;
         self.open_events().await?;
         self.report("opened", None, "new events go to the target");
         Ok(())
@@ -37,10 +38,8 @@ impl Cutover {
         let paused = survey.users.iter().filter(|seen| seen.target.is_some_and(|it| it.paused));
         let consumers = paused.filter_map(|seen| seen.user.consumer.as_ref());
         let admin = self.target_admin()?;
-        all(consumers.map(|consumer| admin.set_paused(consumer, false)))
-            .await
-            .map(drop)
-            .map_err(broker(TARGET))
+        let resumed = all(consumers.map(|consumer| admin.set_paused(consumer, false))).await;
+        resumed.map(drop).map_err(broker(TARGET))
     }
 
     async fn create_marker(&self) -> Result<()> {
@@ -52,11 +51,8 @@ impl Cutover {
             deliver_from: DeliverFrom::New,
             legacy: false,
         });
-        self.target_admin()?
-            .assert(&topology, DriftMode::Report)
-            .await
-            .map(drop)
-            .map_err(broker(TARGET))
+        let created = self.target_admin()?.assert(&topology, DriftMode::Report).await;
+        created.map(drop).map_err(broker(TARGET))
     }
 
     pub(crate) async fn delete_marker(&self) -> Result<()> {

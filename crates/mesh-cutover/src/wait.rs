@@ -45,21 +45,16 @@ impl Cutover {
     /// Returns whether there is another round, and if so waits for it.
     pub(crate) async fn repeats(&self, round: Result<Round>, deadline: Duration) -> Result<bool> {
         let has_time = self.ports.clock.monotonic() < deadline;
+        let is_connected = self.ports.target.is_ok();
         match round {
             Ok(Round::Repeat) if has_time => {}
             // The target may be restarting or electing a leader.
             Err(CutoverError::Broker { step, source })
-                if has_time
-                    && step == TARGET
-                    && source.is_retryable()
-                    && self.ports.target.is_ok() =>
+                if has_time && step == TARGET && source.is_retryable() && is_connected =>
             {
                 let message = format!("{step} failed: {source}");
-                self.report_conditions(&[Waiting {
-                    kind: WaitingKind::Broker,
-                    user: None,
-                    message,
-                }]);
+                let condition = Waiting { kind: WaitingKind::Broker, user: None, message };
+                self.report_conditions(&[condition]);
             }
             other => return other.map(|_| false),
         }
@@ -82,23 +77,23 @@ impl Cutover {
         // Other conditions usually end within the first interval.
         let is_first_backlog = reported.messages.is_empty()
             && conditions.iter().any(|it| it.kind == WaitingKind::Backlog);
-        if now < *reported.latest.get_or_insert(now) + REPORT_INTERVAL && !is_first_backlog {
+        let is_due = now >= *reported.latest.get_or_insert(now) + REPORT_INTERVAL;
+        if !is_due && !is_first_backlog {
             return;
         }
         reported.latest = Some(now);
         reported.messages.retain(|_, time| now < *time + REPEAT_INTERVAL);
-        for Waiting { kind, user, message } in
-            conditions.iter().filter(|it| it.kind != WaitingKind::Proof)
-        {
-            if *reported.messages.entry(message.clone()).or_insert(now) == now {
+        for Waiting { kind, user, message } in conditions {
+            // A proof only waits for the other conditions.
+            if *kind == WaitingKind::Proof {
+                continue;
+            }
+            let reported_at = *reported.messages.entry(message.clone()).or_insert(now);
+            if reported_at == now {
                 let step = if *kind == WaitingKind::Backlog { "draining" } else { "waiting" };
-                let text =
-                    user.as_ref().and_then(|user| message.strip_prefix(user)).unwrap_or(message);
-                (self.observer)(&Progress {
-                    step,
-                    user: user.clone(),
-                    message: text.trim_start().to_owned(),
-                });
+                let without_user = user.as_ref().and_then(|user| message.strip_prefix(user));
+                let message = without_user.unwrap_or(message).trim_start().to_owned();
+                (self.observer)(&Progress { step, user: user.clone(), message });
             }
         }
     }

@@ -217,6 +217,7 @@ fn find_missing(
             remove(&account.file)?;
             store.remove(&account.login)?;
         }
+        // The order of the arms matters: a revocation on either broker takes precedence.
         match store.state(account.login.as_str()) {
             Some(State::Revoked) => {}
             _ if source_state == Some(State::Revoked) => {
@@ -232,8 +233,8 @@ fn find_missing(
             }
             _ => {
                 check_writable(&account.file, Overwrite::Replace)?;
-                missing
-                    .push((account, on_source.map(|record| record.recipients).unwrap_or_default()));
+                let recipients = on_source.map(|record| record.recipients).unwrap_or_default();
+                missing.push((account, recipients));
             }
         }
     }

@@ -1,7 +1,22 @@
 //! Carries out a plan.
 //!
-//! If hosts replace a module, the brokers are updated twice. Before the rollout, they get everything
-//! but that module's removals. Afterwards, they get those too, or else its previous manifest.
+//! [`Project::apply`] takes these steps:
+//!
+//! 1. **Check the approvals.** Nothing changes if one is missing.
+//! 2. **Hold back the removals** of each module that hosts replace. Its old and new releases run
+//!    side by side during the rollout, so the brokers must serve both.
+//! 3. **Update the brokers** ([`BrokerUpdate`]), and record the files as applied. The controller
+//!    reads that record, and starts the rollout.
+//! 4. **Follow the rollout** until each release has succeeded or been undone.
+//! 5. **Update the brokers again:** with the removals after a success, or with the previous
+//!    manifests after a failure.
+//! 6. **Wait for the nodes**, and report each one.
+//!
+//! A mesh without hosts needs only steps 1 and 3.
+//!
+//! The secret stores are locked while a plan is made or applied, but not during the rollout, when
+//! the controller may need them. Another command can therefore run between two steps, and each
+//! step that takes the lock first checks that the applied files are still those that it expects.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +40,7 @@ use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::{Event, Step};
 use crate::files::MeshFiles;
-use crate::plan::{self, Facts, Plan, changes_servers};
+use crate::plan::{self, Facts, Plan};
 use crate::project::{BrokerKind, Project, now, remove};
 use crate::rollout::Follower;
 use crate::{issued, releases};
@@ -105,37 +120,69 @@ impl Project {
     /// error, planning and applying again completes the work.
     pub async fn apply(&self, plan: &Plan, approvals: &[Approval]) -> Result<Applied> {
         check_approvals(plan, approvals)?;
-        let interim = Box::pin(self.plan_rollout(plan)).await?;
-        let first = interim.as_ref().unwrap_or(plan);
-        let mut applied = self.apply_to_brokers(first, approvals).await?;
-        // The stores are unlocked by now, because the controller may need them.
+        let interim = Box::pin(self.plan_without_removals(plan)).await?;
+        let first_plan = interim.as_ref().unwrap_or(plan);
+        let mut applied = self.apply_to_brokers(first_plan, approvals).await?;
+
         if self.can_roll_out(plan, applied.outcome) {
-            Box::pin(self.roll_out(first, plan, approvals, &mut applied)).await?;
+            Box::pin(self.roll_out(first_plan.new_files(), plan, approvals, &mut applied)).await?;
         } else if interim.is_some() {
             self.note("the removals wait for the rollout; run `mesh apply` again to make them");
         }
         Ok(applied)
     }
 
-    /// Follows the rollout of `current`, which is `plan` without the removals that have to wait.
+    /// Plans the files that are in effect during the rollout. Returns `None` if `plan` has no
+    /// removal that must wait.
+    async fn plan_without_removals(&self, plan: &Plan) -> Result<Option<Plan>> {
+        let Some(old) = plan.old_files() else { return Ok(None) };
+        if plan.changes_servers() || !self.controller_dir().exists() {
+            return Ok(None);
+        }
+        let Some(files) = releases::during_rollout(old, plan.new_files())? else {
+            return Ok(None);
+        };
+        self.plan_from(old, files).await.map(Some)
+    }
+
+    /// Returns whether there is a rollout to follow. If it starts only later, a note says when.
+    fn can_roll_out(&self, plan: &Plan, outcome: Outcome) -> bool {
+        // A change of the servers needs `up` to be stopped, so there is no controller to wait for.
+        if plan.changes_servers() {
+            if plan.outgrown().is_none() {
+                self.note("the next `mesh up` uses the new NATS settings");
+            }
+            return false;
+        }
+        let has_hosts = plan.new.has_hosts() || plan.old.iter().any(Deployment::has_hosts);
+        let is_live = matches!(outcome, Outcome::Live | Outcome::Drifted | Outcome::Unconfirmed);
+        if !has_hosts || !is_live {
+            return false;
+        }
+        let has_controller = self.controller_dir().exists();
+        if !has_controller {
+            self.note("hosts start their modules once `mesh up` runs the controller");
+        }
+        has_controller
+    }
+
+    /// Takes steps 4 to 6. `current` is what step 3 has applied.
     async fn roll_out(
         &self,
-        current: &Plan,
+        current: &MeshFiles,
         plan: &Plan,
         approvals: &[Approval],
         applied: &mut Applied,
     ) -> Result<()> {
         self.emit(Event::Step(Step::RollOut));
-        let current = current.new_files();
         let mut follower = Follower::new(self, current.mesh());
-        let Some(failed) = follower.releases().await else {
+        let Some(failed) = follower.wait_for_releases().await else {
             applied.outcome = Outcome::Incomplete;
             return Ok(());
         };
         // After another `apply`, the controller's results are about other releases.
-        if self.applied_sources()?.unwrap_or_default().releases.modules
-            != current.sources.releases.modules
-        {
+        let latest = self.applied_sources()?.unwrap_or_default();
+        if latest.releases.modules != current.sources.releases.modules {
             return Err(superseded());
         }
 
@@ -146,37 +193,11 @@ impl Project {
         } else if current.sources != plan.new_files().sources {
             applied.add(self.make_removals(current, plan, approvals).await?);
         }
-        if !follower.nodes().await {
+
+        if !follower.wait_for_nodes().await {
             applied.outcome = Outcome::Incomplete;
         }
         Ok(())
-    }
-
-    /// Plans the files that are in effect during the rollout, unless they are those of `plan`.
-    async fn plan_rollout(&self, plan: &Plan) -> Result<Option<Plan>> {
-        let old = plan.old.as_ref().filter(|old| !changes_servers(old, &plan.new));
-        let Some(old) = old.filter(|_| self.controller_dir().exists()) else { return Ok(None) };
-        let Some(files) = releases::during_rollout(&old.files, plan.new_files())? else {
-            return Ok(None);
-        };
-        self.plan_from(&old.files, files).await.map(Some)
-    }
-
-    fn can_roll_out(&self, plan: &Plan, outcome: Outcome) -> bool {
-        // A change of the servers needs `up` to be stopped, so there is no controller to wait for.
-        if plan.old.as_ref().is_some_and(|old| changes_servers(old, &plan.new)) {
-            if plan.outgrown().is_none() {
-                self.note("the next `mesh up` uses the new NATS settings");
-            }
-            return false;
-        }
-        let has_hosts = plan.old.iter().chain([&plan.new]).any(Deployment::has_hosts);
-        let is_live = matches!(outcome, Outcome::Live | Outcome::Drifted | Outcome::Unconfirmed);
-        let has_controller = self.controller_dir().exists();
-        if has_hosts && is_live && !has_controller {
-            self.note("hosts start their modules once `mesh up` runs the controller");
-        }
-        has_hosts && is_live && has_controller
     }
 
     /// Applies the rest of `plan` after its releases have succeeded.
@@ -186,9 +207,10 @@ impl Project {
         plan: &Plan,
         approvals: &[Approval],
     ) -> Result<Applied> {
-        let rest = self.plan_from(current, plan.new_files().sources.clone().parse()?).await?;
+        let files = plan.new_files().sources.clone().parse()?;
+        let rest = self.plan_from(current, files).await?;
         // A removed pattern may have collected events since the plan was approved.
-        if rest.required_approvals().iter().all(|needed| approvals.contains(needed)) {
+        if rest.missing_approval(approvals).is_none() {
             return self.apply_to_brokers(&rest, approvals).await;
         }
         self.note(
@@ -209,8 +231,8 @@ impl Project {
             let release = self.controller().accepted_release(module.clone()).await?;
             restored.extend(release.map(|release| (module.clone(), release)));
         }
-        let mut plan =
-            self.plan_from(current, releases::after_failure(current, &restored)?).await?;
+        let files = releases::after_failure(current, &restored)?;
+        let mut plan = self.plan_from(current, files).await?;
         // The events of a pattern that only the failed release had go with it. That takes `Prune`,
         // which must not extend to anything else.
         plan.changes
@@ -233,6 +255,7 @@ impl Project {
         }
     }
 
+    /// Locks the stores, and runs a [`BrokerUpdate`] if the plan is approved and up to date.
     pub(crate) async fn apply_to_brokers(
         &self,
         plan: &Plan,
@@ -241,17 +264,20 @@ impl Project {
         check_approvals(plan, approvals)?;
         let stores = Stores::lock(self, "mesh apply").await?;
         self.check_current(plan).await?;
+        // The plan may come from a clone of this project with another observer or timeout.
         let new = Deployment { project: self.clone(), ..plan.new.clone() };
-        let run = Run { plan, new: &new, approvals, stores, applied: Applied::default() };
-        Box::pin(run.update_brokers()).await
+        let applied = Applied::default();
+        let update = BrokerUpdate { plan, new: &new, approvals, stores, applied };
+        Box::pin(update.run()).await
     }
 
+    /// Refuses a plan for another mesh, or one that depends on something that has changed.
     async fn check_current(&self, plan: &Plan) -> Result<()> {
         self.check_applied(plan.old_files())?;
         let is_current = plan.new.project.mesh_file() == self.mesh_file()
             && Deployment::new(self, plan.new.files.clone())?.primary == plan.new.primary
             && Facts::gather(plan.old.as_ref(), &plan.new).await? == plan.facts;
-        is_current.then_some(()).ok_or_else(superseded)
+        if is_current { Ok(()) } else { Err(superseded()) }
     }
 }
 
@@ -259,8 +285,9 @@ fn superseded() -> Error {
     Error::refused("another command has changed the bus in the meantime", "run this command again")
 }
 
+/// Refuses a missing approval, and one that cannot be acted on.
 fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
-    if let Some(missing) = plan.required_approvals().iter().find(|it| !approvals.contains(it)) {
+    if let Some(missing) = plan.missing_approval(approvals) {
         let change = match missing {
             Approval::TakeOver => "taking over existing users",
             Approval::Prune => "discarding a backlog, a grant or an enrolment",
@@ -287,7 +314,15 @@ fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
 }
 
 /// The part of `apply` that holds the lock on the secret stores.
-struct Run<'a> {
+///
+/// Each step can be repeated, so applying the files again completes an interrupted update. The
+/// order of the steps keeps these invariants:
+///
+/// - A consumer or queue exists before any user may publish its events, so none is dropped.
+/// - The files are recorded after the accounts, so `status` shows an interrupted run as unapplied.
+/// - A stream grows after the reload that raises its account's limit.
+/// - Consumers are deleted last, because that cannot be undone.
+struct BrokerUpdate<'a> {
     plan: &'a Plan,
     new: &'a Deployment,
     approvals: &'a [Approval],
@@ -295,26 +330,26 @@ struct Run<'a> {
     applied: Applied,
 }
 
-impl Run<'_> {
-    async fn update_brokers(mut self) -> Result<Applied> {
+impl BrokerUpdate<'_> {
+    async fn run(mut self) -> Result<Applied> {
         let facts = self.plan.facts;
         self.prepare_state_dir().await?;
+        // During a cutover, an import would lift the restrictions on the source's users.
         if self.new.is_on_amqp() && !facts.is_cutover_active {
             self.update_amqp().await?;
         }
-        // Consumers come first, so that they receive the first event that the new permissions allow.
         if facts.is_nats_running {
             self.update_consumers().await?;
         }
         let is_nats_live = self.new.has_nats() && self.update_accounts().await?;
+
         // Until a broker has had the mesh's accounts, there is nothing that other commands could undo.
         let is_unstarted = self.plan.old.is_none() && !self.new.is_on_amqp();
         if self.applied.outcome == Outcome::NeedsReload && is_unstarted {
             return Ok(self.applied);
         }
-        // Saved after the accounts, so that `status` reports an interrupted run as unapplied.
         self.new.project.save_applied(&self.new.files)?;
-        // A stream can grow only after the reload has raised the account's limit.
+
         if is_nats_live {
             self.update_streams().await?;
         }
@@ -348,30 +383,35 @@ impl Run<'_> {
 
     /// Follows a change of the credentials' directory or of the NATS servers.
     async fn prepare_state_dir(&mut self) -> Result<()> {
-        let project = &self.new.project;
         let Some(old) = &self.plan.old else { return Ok(()) };
         cluster::check_members(self.new).await?;
         if self.plan.outgrown().is_some() {
             growth::leave_server(old, self.new).await?;
-        } else if changes_servers(old, self.new) {
-            let is_up =
-                project.bus_dir().is_supervised()? || project.controller().is_running().await;
-            if is_up && old.has_nats() {
-                let hint =
-                    "stop `mesh up` and any members, run this command again, and start `mesh up`";
-                return Err(Error::refused("cannot change the servers of a running bus", hint));
-            }
-            if is_up {
-                self.limit_to(Outcome::NeedsRestart);
-            }
-            // The floors describe the streams of the former servers.
-            remove(&project.floors_file())?;
-            // Without a target, a rotation would not reach these secrets.
-            if !self.new.has_nats() {
-                self.forget_target(old)?;
-            }
+        } else if self.plan.changes_servers() {
+            self.replace_servers(old).await?;
         }
         issued::relocate(old, self.new)
+    }
+
+    /// Forgets the former NATS servers, which must be stopped.
+    async fn replace_servers(&mut self, old: &Deployment) -> Result<()> {
+        let project = &self.new.project;
+        let is_up = project.bus_dir().is_supervised()? || project.controller().is_running().await;
+        if is_up && old.has_nats() {
+            let hint =
+                "stop `mesh up` and any members, run this command again, and start `mesh up`";
+            return Err(Error::refused("cannot change the servers of a running bus", hint));
+        }
+        if is_up {
+            self.limit_to(Outcome::NeedsRestart);
+        }
+        // The floors describe the streams of the former servers.
+        remove(&project.floors_file())?;
+        // Without a target, a rotation would not reach these secrets.
+        if !self.new.has_nats() {
+            self.forget_target(old)?;
+        }
+        Ok(())
     }
 
     /// Tells the operator which members to start.
@@ -400,6 +440,7 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Updates RabbitMQ: first what the files add, then the accounts, and then what they remove.
     async fn update_amqp(&mut self) -> Result<()> {
         self.begin(Step::UpdateAmqp);
         let amqp = Amqp::new(self.new)?;
@@ -408,19 +449,30 @@ impl Run<'_> {
             self.new.project.note(LAVINMQ_WARNING.to_owned());
         }
         self.take_over_users(&amqp, &export).await?;
-        if let Some(old) = self.plan.old.as_ref().filter(|old| plan::changes_vhost(old, self.new)) {
+        self.leave_old_vhost().await?;
+        self.create_queues(&amqp).await?;
+
+        let synced = accounts::sync(self.new, BrokerKind::Amqp, &mut self.stores).await?;
+        self.record(BrokerKind::Amqp, synced);
+
+        self.remove_bindings(&amqp).await?;
+        self.remove_old_access(&amqp).await?;
+        self.check_queues().await
+    }
+
+    async fn leave_old_vhost(&mut self) -> Result<()> {
+        if let Some(old) = &self.plan.old
+            && plan::changes_vhost(old, self.new)
+        {
             let users = self.stores.get(BrokerKind::Amqp)?.users().cloned().collect();
             Amqp::new(old)?.remove_users(&users).await?;
         }
-        self.create_queues(&amqp).await?;
-        let synced = accounts::sync(self.new, BrokerKind::Amqp, &mut self.stores).await?;
-        self.record(BrokerKind::Amqp, synced);
-        self.remove_bindings(&amqp).await?;
-        if let Some(old) = &self.plan.old {
-            self.remove_old_access(&amqp, old).await?;
-        }
+        Ok(())
+    }
 
-        // RabbitMQ cannot update a queue. That fails an edit of its limits, but not a takeover.
+    /// Records the queues whose arguments differ from the files. RabbitMQ cannot update a queue,
+    /// which fails an edit of its limits, but not a takeover.
+    async fn check_queues(&mut self) -> Result<()> {
         let drift = reconcile(self.new, BrokerKind::Amqp, Vec::new()).await?;
         let has_new_limits =
             self.plan.old.iter().any(|old| old.bus().events != self.new.bus().events);
@@ -457,6 +509,7 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// Removes the approved bindings, and reads the definitions back to confirm that.
     async fn remove_bindings(&self, amqp: &Amqp<'_>) -> Result<()> {
         let mut unbound = self.approved_changes();
         unbound.retain(|change| matches!(change, Change::Unbind { .. }));
@@ -478,25 +531,24 @@ impl Run<'_> {
 
     /// Deletes the queues of removed tools and callers, and disconnects the users that have lost a
     /// permission, because an open channel would keep it.
-    async fn remove_old_access(&self, amqp: &Amqp<'_>, old: &Deployment) -> Result<()> {
+    async fn remove_old_access(&self, amqp: &Amqp<'_>) -> Result<()> {
+        let Some(old) = &self.plan.old else { return Ok(()) };
         let before = amqp_layout(old)?;
         let after = amqp_layout(self.new)?;
         for queue in queues::obsolete(&before, &after) {
             amqp.api.delete_queue(&queue).await.map_err(api_error)?;
         }
         let composition = self.new.files.composition();
-        for change in Diff::new(composition, old.files.composition()).users {
-            let Some(user) = composition.user(change.name).filter(|_| change.widens()) else {
-                continue;
-            };
+        // A user has lost a permission if going back to the old files would widen it.
+        let reversed = Diff::new(composition, old.files.composition());
+        for change in reversed.users.into_iter().filter(|change| change.widens()) {
+            let Some(user) = composition.user(change.name) else { continue };
             let login = user.principal().amqp_user();
+            let is_own = |row: &&serde_json::Value| row["user"] == login;
             let has_other_rules = ["permissions", "topic_permissions"].iter().any(|section| {
-                let is_own = |row: &&serde_json::Value| row["user"] == login;
-                before
-                    .rows(section)
-                    .iter()
-                    .filter(is_own)
-                    .ne(after.rows(section).iter().filter(is_own))
+                let old_rules = before.rows(section).iter().filter(is_own);
+                let new_rules = after.rows(section).iter().filter(is_own);
+                old_rules.ne(new_rules)
             });
             if has_other_rules {
                 amqp.disconnect(user.principal()).await?;
@@ -510,8 +562,8 @@ impl Run<'_> {
         let mut settings = Vec::new();
         for change in self.approved_changes() {
             // A change that was safe in the plan is not approved if it has become risky since.
-            if let Change::Update(drift @ DriftReport { status: DriftStatus::NeedsApproval, .. }) =
-                change
+            if let Change::Update(drift) = change
+                && drift.status == DriftStatus::NeedsApproval
             {
                 settings.push(change::setting(&drift));
             }
@@ -525,11 +577,12 @@ impl Run<'_> {
         let synced = match accounts::sync(self.new, BrokerKind::Nats, &mut self.stores).await {
             Ok(synced) => synced,
             Err(error) => {
-                self.limit_to(match error.kind {
+                let outcome = match error.kind {
                     ErrorKind::NeedsRestart => Outcome::NeedsRestart,
                     ErrorKind::NeedsReload => Outcome::NeedsReload,
                     _ => return Err(error),
-                });
+                };
+                self.limit_to(outcome);
                 self.new.project.note(error.message);
                 return Ok(false);
             }
@@ -543,7 +596,9 @@ impl Run<'_> {
 
         let is_stopped = self.new.runs_nats() && !self.plan.facts.is_nats_running;
         if is_stopped || activation == Activation::NoServer {
-            if !self.new.is_on_amqp() || self.plan.facts.is_cutover_active {
+            // A stopped server does not matter while it is only the target of a future cutover.
+            let needs_nats = !self.new.is_on_amqp() || self.plan.facts.is_cutover_active;
+            if needs_nats {
                 self.limit_to(Outcome::Saved);
             }
             return Ok(false);
@@ -552,7 +607,9 @@ impl Run<'_> {
             self.limit_to(Outcome::NeedsRestart);
             return Ok(false);
         }
-        if activation.require_quorum()? != Activation::Live && removes_access {
+        // A member that has not confirmed is harmless, unless it still allows what was removed.
+        let is_confirmed = activation.require_quorum()? == Activation::Live;
+        if removes_access && !is_confirmed {
             self.limit_to(Outcome::Unconfirmed);
         }
         Ok(true)
@@ -621,7 +678,9 @@ pub(crate) async fn reconcile(
         }
     }
     plan::close(controller).await;
-    report.error.map_or(Ok(()), Err)?;
+    if let Some(error) = report.error {
+        return Err(error.into());
+    }
     report.drift.retain(|drift| drift.status != DriftStatus::Reconciled);
     Ok(report.drift)
 }
@@ -641,19 +700,16 @@ pub(crate) async fn record_seat(old: Option<&Deployment>, new: &Deployment) -> R
     let credential =
         CredentialProvider::from_file(new.project.controller_credential(BrokerKind::Nats));
     let seats = NatsSeats::connect(credential, NatsOptions::default()).await.map_err(seat_error)?;
-    let is_outdated = |stored: &str| {
-        Claim::parse(stored)
-            .zip(claim.as_ref())
-            .is_none_or(|(stored, claim)| !stored.has_same_holder(claim))
+    let is_outdated = |stored: &str| match (Claim::parse(stored), &claim) {
+        (Some(stored), Some(claim)) => !stored.has_same_holder(claim),
+        _ => true,
     };
     // A record that remains already names the right holder.
     let _ = seats.release(&seat, is_outdated).await.map_err(seat_error)?;
     if let Some(claim) = &claim {
         let replicas = new.files.composition().topology().replicas();
-        let _ = seats
-            .take(&seat, &serde_json::json!(claim).to_string(), replicas)
-            .await
-            .map_err(seat_error)?;
+        let record = serde_json::json!(claim).to_string();
+        let _ = seats.take(&seat, &record, replicas).await.map_err(seat_error)?;
     }
     let _ = seats.close(Duration::from_secs(5)).await;
     Ok(())

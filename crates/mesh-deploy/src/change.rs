@@ -77,8 +77,7 @@ pub enum Change {
 
 impl Change {
     /// Returns the approval without which no part of the plan is applied.
-    #[must_use]
-    pub fn required_approval(&self) -> Option<Approval> {
+    pub(crate) fn required_approval(&self) -> Option<Approval> {
         match self {
             Self::TakeOver { .. } => Some(Approval::TakeOver),
             Self::Withdraw { .. } => Some(Approval::Prune),

@@ -412,24 +412,7 @@ impl Session {
         let mut rotation = Rotation::stage(store, targets.clone(), options, now())?;
 
         let logins = Vec::from_iter(accounts.iter().map(|account| account.login.clone()));
-        let adopted = Adopted::new(deployment).filter(|_| broker == BrokerKind::Nats);
-        let if_cancelled = adopted.map(|server| server.rollback(store)).transpose()?;
-        let activation = broker::publish(deployment, broker, store, &logins).await;
-        if let Some(guard) = if_cancelled {
-            if activation.is_err() {
-                deployment.project.note(
-                    "the accounts file has the old secrets again; a server that has loaded the new \
-                     ones refuses these users until you repeat this command or it loads that file",
-                );
-            }
-            guard.disarm();
-        }
-        let activation = activation.and_then(Activation::require_quorum);
-        if activation.is_err() {
-            // Returns to the old secrets. If that fails too, the next `apply` does it.
-            let _ = broker::submit(deployment, broker, store).await;
-        }
-        self.report.activation.merge(activation?);
+        self.report.activation.merge(publish_staged(deployment, broker, store, &logins).await?);
 
         rotation.commit(store, now())?;
         for (target, original) in targets.iter().zip(originals) {
@@ -468,6 +451,33 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Gives a broker the staged secrets of `logins`, or else returns it to the old ones.
+async fn publish_staged(
+    deployment: &Deployment,
+    broker: BrokerKind,
+    store: &SecretStore,
+    logins: &[UserName],
+) -> Result<Activation> {
+    let adopted = Adopted::new(deployment).filter(|_| broker == BrokerKind::Nats);
+    let if_cancelled = adopted.map(|server| server.rollback(store)).transpose()?;
+    let activation = broker::publish(deployment, broker, store, logins).await;
+    if let Some(guard) = if_cancelled {
+        if activation.is_err() {
+            deployment.project.note(
+                "the accounts file has the old secrets again; a server that has loaded the new \
+                 ones refuses these users until you repeat this command or it loads that file",
+            );
+        }
+        guard.disarm();
+    }
+    let activation = activation.and_then(Activation::require_quorum);
+    if activation.is_err() {
+        // If this fails too, the next `apply` returns to the old secrets.
+        let _ = broker::submit(deployment, broker, store).await;
+    }
+    activation
 }
 
 /// Returns the full names of the selected users that the mesh files define.

@@ -1,4 +1,8 @@
 //! Connects the orchestrator of `mesh-cutover` to a project's brokers, files and controller.
+//!
+//! Each command opens the journal, connects to both brokers in a [`Session`], runs one command of
+//! the orchestrator, and closes the connections whatever the result. A command that changes
+//! anything holds the journal's lock throughout, so only one runs at a time.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -98,8 +102,10 @@ impl Cutover {
     /// A cutover freezes the mesh files, so `apply` could not complete or revert the rollout.
     async fn refuse_during_rollout(&self) -> Result<()> {
         let releases = self.project.controller().status().await.unwrap_or_default().releases;
-        let is_starting = !self.project.cutover_phase()?.is_active();
-        match releases.iter().find(|release| release.is_active && is_starting) {
+        if self.project.cutover_phase()?.is_active() {
+            return Ok(());
+        }
+        match releases.iter().find(|release| release.is_active) {
             Some(release) => Err(Error::refused(
                 format!("cannot start a cutover during the rollout of {}", release.module),
                 "wait for it with `mesh apply`, then run this command again",
@@ -132,6 +138,7 @@ impl Cutover {
         self.clean_up(&session, session.orchestrator.finish_without_source(&abandon).await).await
     }
 
+    /// Closes the session of a `finish`. If that is complete, deletes what a rollback would need.
     async fn clean_up(
         &self,
         session: &Session,
@@ -148,13 +155,13 @@ impl Cutover {
     /// Returns to RabbitMQ, and keeps the order of events.
     pub async fn rollback(&self) -> Result<Status> {
         let session = self.open(self.lock_journal().await?).await?;
-        session.close(session.orchestrator.rollback(false).await).await
+        session.close(session.orchestrator.rollback().await).await
     }
 
     /// Returns to RabbitMQ at once, also during a switch or with NATS down. Events can be reordered.
     pub async fn rollback_unordered(&self) -> Result<Status> {
         let session = self.open(self.lock_journal().await?).await?;
-        session.close(session.orchestrator.rollback(true).await).await
+        session.close(session.orchestrator.rollback_unordered().await).await
     }
 
     /// Checks that the source has no clients at all for the period `quiet`, and then no messages,
@@ -207,7 +214,9 @@ impl Cutover {
                 Ok(journal) => return Ok(journal),
                 Err(error) => error,
             };
-            if self.project.cutover_phase()? != Phase::RollingBack || Instant::now() >= deadline {
+            // The controller holds the lock briefly when it resumes a rollback.
+            let may_be_controller = self.project.cutover_phase()? == Phase::RollingBack;
+            if !may_be_controller || Instant::now() >= deadline {
                 let hint = "`mesh cutover status` shows the progress";
                 return Err(Error::refused(error_chain(&*error), hint));
             }
@@ -239,6 +248,7 @@ impl Cutover {
             mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default()),
             mesh_transport_nats::connect(controller(BrokerKind::Nats), Default::default()),
         );
+        // With split accounts, the modules' processes answer only in their own account.
         let requests = if target.is_ok() && deployment.bus().isolation == Isolation::Split {
             let edge = CredentialProvider::from_file(project.controller_edge_credential());
             mesh_transport_nats::connect(edge, Default::default()).await
@@ -272,8 +282,8 @@ impl Cutover {
         for account in project.applied_deployment()?.accounts(BrokerKind::Nats) {
             let is_delivered = issued::read(&account.file, &account, BrokerKind::Nats).is_some();
             for file in [account.encrypted_file(), account.file] {
-                let waiting =
-                    project.target_credentials_dir().join(file.file_name().unwrap_or_default());
+                let name = file.file_name().unwrap_or_default();
+                let waiting = project.target_credentials_dir().join(name);
                 if !is_delivered && waiting.exists() {
                     issued::write(&file, &issued::read_text(&waiting)?)?;
                     project.note(format!(

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use mesh_bus::secrets::State;
-use mesh_control::controller::{NodeStatus, Rollout};
+use mesh_control::controller::{NodeState, NodeStatus};
 
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};
@@ -53,7 +53,7 @@ impl Deployment {
     fn can_connect(&self, node: &NodeStatus) -> bool {
         let secret = self.secret(&format!("host.{}", node.name)).ok().flatten();
         let is_revoked = secret.is_some_and(|record| record.state == State::Revoked);
-        node.rollout != Rollout::NotEnrolled && !is_revoked
+        node.state != NodeState::NotEnrolled && !is_revoked
     }
 }
 

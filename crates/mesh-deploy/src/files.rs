@@ -221,11 +221,9 @@ impl MeshFiles {
         has_same_manifests && key(&self.file) == key(&other.file)
     }
 
-    /// Checks the files as `mesh check` does.
-    ///
-    /// # Errors
-    /// Fails if a manifest is invalid, or the files contradict each other.
-    pub fn require_valid(&self) -> Result<()> {
+    /// Fails, as `mesh check` does, if a manifest is invalid or the files contradict each other.
+    #[cfg(unix)]
+    pub(crate) fn require_valid(&self) -> Result<()> {
         let mut errors = self.manifest_errors();
         if errors.is_empty() {
             // Composing tolerates errors between files, such as a call to an unknown tool.
@@ -242,6 +240,7 @@ impl MeshFiles {
         self.resolve().iter().flat_map(Mesh::warnings).map(ToString::to_string).collect()
     }
 
+    #[cfg(unix)]
     fn resolve(&self) -> Result<Mesh, Diagnostics> {
         let manifests: Vec<_> =
             self.mesh().modules().map(|module| module.manifest.clone()).collect();

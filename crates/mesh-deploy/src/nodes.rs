@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mesh_bus::secrets::{Endpoint, Method, SecretStore, State};
-use mesh_control::controller::{GrantDisposal, NewToken, Rollout};
+use mesh_control::controller::{GrantDisposal, NewToken, NodeState};
 use mesh_control::messages::{Digest, Membership, NodeKeys};
 use mesh_core::credential::{EnrolmentToken, Secret};
 use mesh_core::identity::Principal;
@@ -153,7 +153,7 @@ impl Project {
     async fn check_enrolment(&self, node: &NodeName, if_enrolled: IfEnrolled) -> Result<()> {
         let nodes = self.controller().status().await?.nodes;
         let is_enrolled =
-            nodes.iter().any(|it| it.name == *node && it.rollout != Rollout::NotEnrolled);
+            nodes.iter().any(|it| it.name == *node && it.state != NodeState::NotEnrolled);
         if is_enrolled && if_enrolled == IfEnrolled::Refuse {
             return Err(Error::refused(format!("node {node} is already enrolled"), REPLACE_HINT));
         }

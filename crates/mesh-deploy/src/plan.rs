@@ -1,7 +1,12 @@
 //! Decides what `apply` will do.
 //!
-//! [`Project::plan`] gathers facts from the state directory and the brokers. The decisions are the
-//! functions [`check_transition`] and [`Plan::required_approvals`], which do no I/O.
+//! [`Project::plan`] takes these steps, none of which changes a broker or a credential:
+//!
+//! 1. Read the current files (`new`) and those last applied (`old`), and gather the [`Facts`].
+//! 2. Refuse the edits that no approval makes safe ([`check_transition`], which does no I/O).
+//! 3. List the changes that follow from the files alone ([`Plan::new`]).
+//! 4. Add the differences from each broker.
+//! 5. Add a loss for each backlog that a moved or renamed module would leave behind.
 
 use std::time::Duration;
 
@@ -85,6 +90,15 @@ impl Plan {
         all.into_iter().filter(|approval| needed.contains(approval)).collect()
     }
 
+    /// Returns the first required approval that is not in `approvals`.
+    pub(crate) fn missing_approval(&self, approvals: &[Approval]) -> Option<Approval> {
+        self.required_approvals().into_iter().find(|needed| !approvals.contains(needed))
+    }
+
+    pub(crate) fn changes_servers(&self) -> bool {
+        self.old.as_ref().is_some_and(|old| changes_servers(old, &self.new))
+    }
+
     /// Returns the old deployment if a cluster replaces its server, which has carried events.
     pub(crate) fn outgrown(&self) -> Option<&Deployment> {
         let old = self.old.as_ref()?;
@@ -102,10 +116,9 @@ impl Plan {
         if let Some(old) = &old {
             notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
             let mut losses = rollout::losses(old.files.mesh(), new.files.mesh());
-            losses.extend(left_behind(old, &new, facts).map(str::to_owned));
+            losses.extend(left_behind(old, &new, facts));
             changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
-        }
-        if old.is_none() {
+        } else {
             let users =
                 new.accounts(new.primary).into_iter().filter(|account| !account.is_optional());
             changes.extend(users.map(|account| create_user(&account)));
@@ -116,21 +129,17 @@ impl Plan {
     /// Requires approval to move or rename a module in a way that leaves its backlog behind.
     fn check_orphans(&mut self) {
         let Some(old) = self.old.as_ref().map(|old| old.files.mesh()) else { return };
-        for change in self.changes.clone() {
+        let new = self.new.files.mesh();
+        let mut losses = Vec::new();
+        for change in &self.changes {
             if let Change::Delete { consumer, backlog, .. } = change
                 && consumer.stream == StreamName::Events
             {
                 // An assignment cannot name a consumer while NATS is only a cutover's target.
-                let loss = orphaned(
-                    old,
-                    self.new.files.mesh(),
-                    self.new.primary,
-                    &consumer.consumer,
-                    backlog,
-                );
-                self.changes.extend(loss.map(|description| Change::Withdraw { description }));
+                losses.extend(orphaned(old, new, self.new.primary, &consumer.consumer, *backlog));
             }
         }
+        self.changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
     }
 
     /// Refuses a new address of an adopted server, unless the mesh's events were found there.
@@ -162,14 +171,14 @@ impl Plan {
             self.changes.retain(|change| *change != create_user(&takeover.account));
             self.changes.push(Change::TakeOver { user: takeover.account.login.to_string() });
         }
-        if let Some(old) = self.old.as_ref().filter(|_| !is_new_vhost) {
-            self.changes
-                .extend(export.drifted_users(old)?.into_iter().map(|user| Change::Reset { user }));
+        let on_same_vhost = self.old.as_ref().filter(|_| !is_new_vhost);
+        if let Some(old) = on_same_vhost {
+            let drifted = export.drifted_users(old)?;
+            self.changes.extend(drifted.into_iter().map(|user| Change::Reset { user }));
         }
 
         // A new address or pin goes into every credential, so it must lead to the same broker.
-        let has_moved = !is_new_vhost
-            && self.old.as_ref().is_some_and(|old| old.bus().amqp != self.new.bus().amqp);
+        let has_moved = on_same_vhost.is_some_and(|old| old.bus().amqp != self.new.bus().amqp);
         let mut controller = None;
         if has_moved || export.admits(&self.new.bus().controller_amqp_user(), store) {
             controller = Some(connect(&self.new, BrokerKind::Amqp).await?);
@@ -186,10 +195,9 @@ impl Plan {
     async fn compare_with_nats(&mut self) -> Result<()> {
         // A new `advertise` goes into every credential, so it must lead to the running server.
         let bus = self.new.bus();
-        let is_renamed = self
-            .old
-            .iter()
-            .any(|old| old.bus().listen == bus.listen && old.bus().advertise != bus.advertise);
+        let old_bus = self.old.as_ref().map(Deployment::bus);
+        let is_renamed =
+            old_bus.is_some_and(|old| old.listen == bus.listen && old.advertise != bus.advertise);
         let controller = if is_renamed {
             connect_as_configured(&self.new, BrokerKind::Nats).await?
         } else {
@@ -197,8 +205,11 @@ impl Plan {
         };
         let report = self.new.genesis().run(&controller, Mode::DryRun).await;
         close(controller).await;
-        report.error.map_or(Ok(()), Err)?;
-        self.check_address(!report.missing.contains(&Resource::Stream(StreamName::Events)))?;
+        if let Some(error) = report.error {
+            return Err(error.into());
+        }
+        let has_found_events = !report.missing.contains(&Resource::Stream(StreamName::Events));
+        self.check_address(has_found_events)?;
 
         // A target that has never been used follows the files without anything to decide.
         if self.new.is_on_amqp() && !self.facts.may_hold_events {
@@ -229,9 +240,11 @@ fn orphaned(
     let owner = old.modules().find(|module| module.consumers().contains(name))?;
     let module = &owner.manifest.name;
     let consuming = || new.modules().filter(|it| !it.consumers().is_empty());
-    let is_renamed = |it: &&AssignedModule| {
-        let is_similar = it.manifest.consumes.iter().any(|it| owner.manifest.consumes.contains(it));
-        is_similar && old.module(&it.manifest.name).is_none()
+    // A new module that shares a pattern with the owner is taken to be the owner under another name.
+    let is_renamed = |candidate: &&AssignedModule| {
+        let mut patterns = candidate.manifest.consumes.iter();
+        let shares_pattern = patterns.any(|pattern| owner.manifest.consumes.contains(pattern));
+        shares_pattern && old.module(&candidate.manifest.name).is_none()
     };
     let successor = consuming()
         .find(|it| it.manifest.name == *module)
@@ -275,6 +288,7 @@ impl Project {
         Ok(plan)
     }
 
+    /// Plans `files`, and releases `stores` as soon as it has read them.
     pub(crate) async fn plan_files(&self, files: MeshFiles, mut stores: Stores) -> Result<Plan> {
         let new = Deployment::new(self, files)?;
         let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
@@ -291,6 +305,7 @@ impl Project {
         }
         // A cluster without a leader takes long to answer, and must not delay a revocation.
         drop(stores);
+
         if let Some(old) = plan.outgrown() {
             growth::check(old).await?;
             let note = "the cluster starts without the history of handled events, and the bus is \
@@ -310,10 +325,12 @@ impl Facts {
     pub(crate) async fn gather(old: Option<&Deployment>, new: &Deployment) -> Result<Self> {
         let project = &new.project;
         let current = old.unwrap_or(new);
-        let is_nats_running = match Adopted::new(new) {
-            _ if !new.has_nats() || changes_servers(current, new) => false,
-            Some(server) => server.is_running().await?,
-            None => own::is_running(new)?,
+        let is_nats_running = if !new.has_nats() || changes_servers(current, new) {
+            false
+        } else if let Some(server) = Adopted::new(new) {
+            server.is_running().await?
+        } else {
+            own::is_running(new)?
         };
         Ok(Self {
             is_cutover_active: project.cutover_phase()?.is_active(),
@@ -357,42 +374,50 @@ pub(crate) fn changes_vhost(old: &Deployment, new: &Deployment) -> bool {
 }
 
 /// Describes what a mesh loses with its virtual host, or with a NATS server that it has used.
-fn left_behind(
-    old: &Deployment,
-    new: &Deployment,
-    facts: Facts,
-) -> impl Iterator<Item = &'static str> {
-    let source =
-        changes_vhost(old, new).then_some("all queued events stay behind in the old virtual host");
-    let leaves_target = old.is_on_amqp() && facts.may_hold_events && changes_servers(old, new);
+fn left_behind(old: &Deployment, new: &Deployment, facts: Facts) -> Vec<String> {
+    let mut losses = Vec::new();
+    if changes_vhost(old, new) {
+        losses.push("all queued events stay behind in the old virtual host".to_owned());
+    }
+    if facts.may_hold_events && old.is_on_amqp() && changes_servers(old, new) {
+        losses.push("any dead letters stay behind on the former target".to_owned());
+    }
     let has_realms = old.files.composition().users().iter().any(|it| it.account().is_federation());
-    let leaves_realms = has_realms && facts.may_hold_events && growth::is_growth(old, new);
-    source
-        .into_iter()
-        .chain(leaves_target.then_some("any dead letters stay behind on the former target"))
-        .chain(leaves_realms.then_some("any state that gateways keep on the bus stays behind"))
+    if facts.may_hold_events && has_realms && growth::is_growth(old, new) {
+        losses.push("any state that gateways keep on the bus stays behind".to_owned());
+    }
+    losses
 }
 
 /// Refuses the edits that no approval makes safe.
 fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) -> Result<()> {
+    check_use_of_amqp(old, new)?;
+    let Some(old) = old else { return Ok(()) };
+    check_fixed_settings(old, new, facts)?;
+    check_stored_events(old, new, facts)
+}
+
+/// Refuses a move from NATS to AMQP, and the assignments that AMQP cannot serve.
+fn check_use_of_amqp(old: Option<&Deployment>, new: &Deployment) -> Result<()> {
     let adds_amqp = new.bus().amqp.is_some() && old.is_none_or(|old| old.bus().amqp.is_none());
     if adds_amqp && !old.unwrap_or(new).is_on_amqp() {
         let hint = "remove `[bus.amqp]`, or start a mesh for RabbitMQ in another directory";
         return Err(Error::refused("this mesh already runs on NATS", hint));
     }
-    let needs_nats = new
-        .files
-        .mesh()
-        .modules()
-        .find(|module| module.consumer.is_some() || module.start_from.is_some());
-    if let Some(module) = needs_nats.filter(|_| new.is_on_amqp()) {
+    let needs_nats = |it: &&AssignedModule| it.consumer.is_some() || it.start_from.is_some();
+    if new.is_on_amqp()
+        && let Some(module) = new.files.mesh().modules().find(needs_nats)
+    {
         let message = format!("the assignment of {} needs NATS", module.manifest.name);
         let hint =
             "remove `consumer`, `shared = true` and `start_from` until `mesh cutover finish`";
         return Err(Error::refused(message, hint));
     }
-    let Some(old) = old else { return Ok(()) };
+    Ok(())
+}
 
+/// Refuses to change what a cutover or an existing mesh depends on.
+fn check_fixed_settings(old: &Deployment, new: &Deployment, facts: Facts) -> Result<()> {
     if facts.is_cutover_active && !old.files.is_same_except_event_limits(&new.files) {
         return Err(frozen("change anything but `[bus.events]`"));
     }
@@ -403,10 +428,16 @@ fn check_transition(old: Option<&Deployment>, new: &Deployment, facts: Facts) ->
             hint,
         ));
     }
-    if old.bus().controller != new.bus().controller && (old.is_on_amqp() || facts.may_hold_events) {
+    let has_been_used = old.is_on_amqp() || facts.may_hold_events;
+    if has_been_used && old.bus().controller != new.bus().controller {
         let hint = "restore `controller` under `[bus]`";
         return Err(Error::refused("cannot rename the controller of an existing mesh", hint));
     }
+    Ok(())
+}
+
+/// Refuses the edits that would strand or lose events on NATS.
+fn check_stored_events(old: &Deployment, new: &Deployment, facts: Facts) -> Result<()> {
     // A rollback has drained the target, so it can be given up.
     let replaces_target = old.is_on_amqp() && changes_servers(old, new);
     if !facts.may_hold_events || replaces_target {

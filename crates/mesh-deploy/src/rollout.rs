@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use mesh_control::controller::{NodeStatus, ReleaseStatus, Rollout, Status};
+use mesh_control::controller::{NodeState, NodeStatus, ReleaseStatus, Status};
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::{ModuleName, NodeName};
 
@@ -16,13 +16,14 @@ impl NodeOutcome {
     /// Returns `None` if the node is worth waiting for.
     fn of(node: &NodeStatus, is_late: bool) -> Option<Self> {
         let is_stable = node.modules.iter().all(|module| module.is_stable || !module.is_managed);
-        let (state, ok, detail) = match node.rollout {
-            Rollout::NotEnrolled => ("not enrolled", true, Some("see `mesh node token`".into())),
+        // A node that is absent does not fail `apply`, because the controller updates it later.
+        let (state, ok, detail) = match node.state {
+            NodeState::NotEnrolled => ("not enrolled", true, Some("see `mesh node token`".into())),
             _ if node.is_quiet => ("quiet", true, Some("it catches up when it returns".into())),
-            Rollout::Failed => ("failed", false, node.detail.clone()),
-            Rollout::Complete if is_stable => ("complete", true, None),
+            NodeState::Failed => ("failed", false, node.detail.clone()),
+            NodeState::Complete if is_stable => ("complete", true, None),
             _ if is_late => ("timed out", false, node.detail.clone()),
-            Rollout::Complete | Rollout::Pending => return None,
+            NodeState::Complete | NodeState::Pending => return None,
         };
         // The detail is about the first module that has failed.
         let failed = node.modules.iter().find(|module| !ok && !module.output.is_empty());
@@ -33,7 +34,7 @@ impl NodeOutcome {
 
 /// Returns whether the node has a host, or modules that only a host starts.
 pub(crate) fn needs_host(node: &NodeStatus) -> bool {
-    node.rollout != Rollout::NotEnrolled || node.modules.iter().any(|module| module.is_managed)
+    node.state != NodeState::NotEnrolled || node.modules.iter().any(|module| module.is_managed)
 }
 
 /// Follows the controller, and reports its progress as events.
@@ -61,18 +62,18 @@ impl<'a> Follower<'a> {
 
     /// Waits until each module's rollout has succeeded or been undone. Returns the modules whose
     /// rollouts have failed, or `None` if one is still unfinished.
-    pub(crate) async fn releases(&mut self) -> Option<Vec<ModuleName>> {
+    pub(crate) async fn wait_for_releases(&mut self) -> Option<Vec<ModuleName>> {
         self.progressed_at = Instant::now();
         loop {
             let status = self.next_status().await?;
             status.releases.iter().for_each(|release| self.report(release));
             let active = Vec::from_iter(status.releases.iter().filter(|release| release.is_active));
             if active.is_empty() {
+                // The status lists a release that is not active only if it has failed.
                 return Some(status.releases.into_iter().map(|release| release.module).collect());
             }
-            if !self.is_late()
-                && !active.iter().all(|release| has_only_quiet_nodes(&status, release))
-            {
+            let is_hopeless = active.iter().all(|release| has_only_quiet_nodes(&status, release));
+            if !self.is_late() && !is_hopeless {
                 continue;
             }
             for ReleaseStatus { module, online, .. } in active {
@@ -88,7 +89,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Reports each node's outcome as it becomes known, and returns whether all are acceptable.
-    pub(crate) async fn nodes(&mut self) -> bool {
+    pub(crate) async fn wait_for_nodes(&mut self) -> bool {
         self.progressed_at = Instant::now();
         let mut reported = BTreeMap::new();
         while let Some(status) = self.next_status().await {
@@ -99,7 +100,8 @@ impl<'a> Follower<'a> {
         false
     }
 
-    /// Returns `None` while a node is worth waiting for.
+    /// Emits the outcomes that differ from those in `reported`. Returns whether all nodes are
+    /// acceptable, or `None` while one is worth waiting for.
     fn report_nodes(
         &self,
         status: &Status,
@@ -112,16 +114,19 @@ impl<'a> Follower<'a> {
                 self.project.emit(Event::Node(outcome.clone()));
             }
         }
-        outcomes.into_iter().try_fold(true, |is_ok, outcome| Some(outcome?.ok && is_ok))
+        let outcomes: Vec<_> = outcomes.into_iter().collect::<Option<_>>()?;
+        Some(outcomes.iter().all(|outcome| outcome.ok))
     }
 
+    /// Emits a release's status if it has changed, which also counts as progress.
     fn report(&mut self, release: &ReleaseStatus) {
         let previous = self.releases.insert(release.module.clone(), release.clone());
         if previous.as_ref() == Some(release) {
             return;
         }
         self.progressed_at = Instant::now();
-        if release.failure.is_some() && previous.is_none_or(|it| it.failure.is_none()) {
+        let had_failed = previous.is_some_and(|previous| previous.failure.is_some());
+        if release.failure.is_some() && !had_failed {
             self.project.emit(Event::ReleaseFailed(release.clone()));
         }
         self.project.emit(Event::Release(release.clone()));
@@ -156,7 +161,7 @@ impl<'a> Follower<'a> {
 fn has_only_quiet_nodes(status: &Status, release: &ReleaseStatus) -> bool {
     let has_module = |node: &&NodeStatus| node.modules.iter().any(|it| it.name == release.module);
     let mut nodes = status.nodes.iter().filter(has_module);
-    let is_absent = |node: &NodeStatus| node.is_quiet || node.rollout == Rollout::NotEnrolled;
+    let is_absent = |node: &NodeStatus| node.is_quiet || node.state == NodeState::NotEnrolled;
     nodes.clone().any(|node| node.is_quiet) && nodes.all(is_absent)
 }
 
@@ -183,7 +188,8 @@ fn withdrawals(old: &Mesh, new: &Mesh) -> Vec<String> {
         for module in mesh.modules() {
             let provided = module.manifest.requires.iter().filter_map(|it| mesh.provider_of(it));
             for (provider, provision) in provided {
-                let (name, from) = (&module.manifest.name, &provider.manifest.name);
+                let name = &module.manifest.name;
+                let from = &provider.manifest.name;
                 grants.extend(module.nodes.iter().map(|node| {
                     format!("{name} on {node} loses its grant of {} from {from}", provision.name)
                 }));

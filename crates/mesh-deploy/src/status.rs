@@ -7,7 +7,7 @@ use std::collections::HashSet;
 
 use mesh_bus::adoption::{ManagedAccounts, check_idle};
 use mesh_bus::genesis::{self, Alarm, ONE_ACCOUNT_WARNING, Report};
-use mesh_control::controller::{self, NodeStatus, ReleaseFailure, ReleaseStatus, Rollout};
+use mesh_control::controller::{self, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus};
 use mesh_core::manifest::Isolation;
 use mesh_core::port::{BrokerAccounts as _, Connection, QueueInfo};
 use mesh_core::time::Timestamp;
@@ -145,11 +145,8 @@ impl Project {
         let (mut bus, leftovers) = inspected.map_err(|error| {
             let is_own = server.is_some() && deployment.runs_nats();
             if is_own && self.bus_dir().has_server().is_ok_and(|runs| !runs) {
-                return Error::new(
-                    ErrorKind::NotRunning,
-                    "the bus is not running",
-                    servers::START_HINT,
-                );
+                let message = "the bus is not running";
+                return Error::new(ErrorKind::NotRunning, message, servers::START_HINT);
             }
             alarms.iter().for_each(|alarm| self.note(format!("{}; {}", alarm.message, alarm.hint)));
             error
@@ -233,20 +230,8 @@ async fn inspect_queues(
         status.alarms.retain(|alarm| !doubts.contains(&alarm.message));
         return Ok(Vec::new());
     }
-    for spec in deployment.files.composition().topology().consumers() {
-        let doubt = Alarm::no_dead_letter_argument(&spec.reference.to_string());
-        if !spec.legacy && !status.alarms.contains(&doubt) {
-            continue;
-        }
-        let queue = amqp.api.queue(&spec.reference).await.map_err(api_error)?;
-        status.alarms.retain(|alarm| *alarm != doubt);
-        let expected = AmqpExchange::EventsDead.as_str();
-        if queue.is_some_and(|queue| queue.dead_letter_exchange.as_deref() != Some(expected)) {
-            let message = format!("{} has no dead-letter exchange {expected}", spec.reference);
-            let hint = "rejected events are lost: run `mesh apply`, and remove other policies from the queue";
-            status.alarms.push(Alarm::new(message, hint));
-        }
-    }
+    check_dead_letter_exchanges(deployment, &amqp, &mut status.alarms).await?;
+
     let export = amqp.export().await?;
     status.alarms.extend(access_alarms(deployment, &export)?);
     if export.is_lavinmq()
@@ -271,6 +256,29 @@ async fn inspect_queues(
     let checked = [Report::POLICIES_UNSUPPORTED, Report::LISTING_UNSUPPORTED];
     status.genesis.unsupported.retain(|check| !checked.contains(check));
     Ok(leftovers)
+}
+
+/// Replaces the doubts about dead-letter exchanges with what the queues' policies show.
+async fn check_dead_letter_exchanges(
+    deployment: &Deployment,
+    amqp: &Amqp<'_>,
+    alarms: &mut Vec<Alarm>,
+) -> Result<()> {
+    for spec in deployment.files.composition().topology().consumers() {
+        let doubt = Alarm::no_dead_letter_argument(&spec.reference.to_string());
+        if !spec.legacy && !alarms.contains(&doubt) {
+            continue;
+        }
+        let queue = amqp.api.queue(&spec.reference).await.map_err(api_error)?;
+        alarms.retain(|alarm| *alarm != doubt);
+        let expected = AmqpExchange::EventsDead.as_str();
+        if queue.is_some_and(|queue| queue.dead_letter_exchange.as_deref() != Some(expected)) {
+            let message = format!("{} has no dead-letter exchange {expected}", spec.reference);
+            let hint = "rejected events are lost: run `mesh apply`, and remove other policies from the queue";
+            alarms.push(Alarm::new(message, hint));
+        }
+    }
+    Ok(())
 }
 
 /// Warns if LavinMQ's dead-letter queue has a size limit, and has used half of it.
@@ -387,8 +395,8 @@ fn release_alarm(release: &ReleaseStatus) -> Option<Alarm> {
 fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
     let name = &node.name;
     let detail = node.detail.as_deref().unwrap_or("no reason was reported");
-    Some(match node.rollout {
-        Rollout::NotEnrolled if rollout::needs_host(node) => Alarm::new(
+    Some(match node.state {
+        NodeState::NotEnrolled if rollout::needs_host(node) => Alarm::new(
             format!("node {name} is not enrolled, so its modules are not started"),
             format!("enrol it with `mesh node token {name}`, or delete it from the mesh file"),
         ),
@@ -396,7 +404,7 @@ fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
             format!("node {name} is quiet: its host sends no heartbeats"),
             format!("start `mesh up --join` there, or use `mesh node token {name} --replace`"),
         ),
-        Rollout::Failed => Alarm::new(
+        NodeState::Failed => Alarm::new(
             format!("node {name} has failed: {detail}"),
             "see `mesh logs MODULE` and the log of its host",
         ),

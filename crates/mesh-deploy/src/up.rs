@@ -16,7 +16,7 @@ use std::{fs, future};
 
 use mesh_bus::genesis::ONE_ACCOUNT_WARNING;
 use mesh_bus::supervisor::{Command, LogSink, Shutdown, Supervisor};
-use mesh_control::controller::{Rollout, Status};
+use mesh_control::controller::{NodeState, Status};
 use mesh_control::host::HostDir;
 use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
@@ -393,7 +393,7 @@ impl Up {
 
         // Joining again would undo `remove_node`, or take the place of a replacement machine.
         let is_enrolled =
-            status.nodes.iter().any(|it| it.name == *node && it.rollout != Rollout::NotEnrolled);
+            status.nodes.iter().any(|it| it.name == *node && it.state != NodeState::NotEnrolled);
         if joined.is_some() && !is_enrolled {
             let hint = "enrol it again with `mesh node token NODE | mesh up --join --token-file -`, \
                         or delete .mesh/host and pass another --node";

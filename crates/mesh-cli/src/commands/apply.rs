@@ -68,23 +68,37 @@ pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
     let plan = runtime::block_on(project.plan())?;
     print_plan(&plan, &approvals, shell)?;
     if args.dry_run {
-        return shell.print(&NotApplied::DryRun).map(|()| Exit::Success);
+        shell.print(&NotApplied::DryRun)?;
+        return Ok(Exit::Success);
     }
-    for approval in plan.required_approvals() {
-        let refusal = match approval {
-            Approval::Prune => (!args.prune).then_some(NotApplied::NeedsPrune),
-            _ if args.yes || confirm(&approval) => None,
-            _ => Some(NotApplied::Declined),
-        };
-        if let Some(refusal) = refusal {
-            return shell.print(&refusal).map(|()| Exit::Failed);
-        }
-        approvals.push(approval);
+    if let Err(refusal) = obtain_approvals(&plan, args, &mut approvals) {
+        shell.print(&refusal)?;
+        return Ok(Exit::Failed);
     }
 
     let applied = runtime::block_on(project.apply(&plan, &approvals))?;
     shell.print(&Output(&applied))?;
     Ok(Exit::success_if(applied.outcome.is_success()))
+}
+
+/// Adds the approvals that the plan requires, from the flags or else by asking.
+fn obtain_approvals(
+    plan: &Plan,
+    args: &Apply,
+    approvals: &mut Vec<Approval>,
+) -> Result<(), NotApplied> {
+    for approval in plan.required_approvals() {
+        // A loss cannot be undone, so neither `--yes` nor an answer at the prompt approves it.
+        if approval == Approval::Prune {
+            if !args.prune {
+                return Err(NotApplied::NeedsPrune);
+            }
+        } else if !args.yes && !confirm(&approval) {
+            return Err(NotApplied::Declined);
+        }
+        approvals.push(approval);
+    }
+    Ok(())
 }
 
 fn print_plan(plan: &Plan, approvals: &[Approval], shell: &mut Shell) -> Result<(), Failure> {
@@ -167,17 +181,25 @@ impl fmt::Display for Output<'_> {
                 writeln!(f, "deleted {}", describe_backlog(*broker, consumer, *backlog))?;
             }
         }
-        for drift in applied.drift.iter().filter(|_| applied.outcome != Outcome::Live) {
-            write_change(f, &Change::Update(drift.clone()), &[])?;
-            drift
-                .hint
-                .iter()
-                .try_for_each(|hint| writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint)))?;
+        if applied.outcome != Outcome::Live {
+            for drift in &applied.drift {
+                write_change(f, &Change::Update(drift.clone()), &[])?;
+                if let Some(hint) = &drift.hint {
+                    writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
+                }
+            }
         }
         for part in &applied.unverified {
             writeln!(f, "{WARNING}not verified{WARNING:#}: {part}")?;
         }
         write_unconfirmed(f, &applied.activation)?;
+        self.write_outcome(f)
+    }
+}
+
+impl Output<'_> {
+    fn write_outcome(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(applied) = self;
         let (style, label, detail) = match applied.outcome {
             Outcome::Live if applied.drift.is_empty() => {
                 (GOOD, "applied", "the bus matches the mesh files")

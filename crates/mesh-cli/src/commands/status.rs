@@ -162,11 +162,19 @@ impl fmt::Display for Output {
             let reason = group.reason;
             writeln!(f, "  {consumer}, {reason}: {} since {}", group.count, group.oldest)?;
         }
+        self.write_findings(f)
+    }
+}
+
+impl Output {
+    /// Writes what follows the tables: notes, alarms and the verdict.
+    fn write_findings(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(mesh @ mesh_deploy::Status { server, bus: status, .. }) = self;
         mesh.leftovers.iter().try_for_each(|change| write_change(f, change, &[]))?;
-        write_notes(f, &status.genesis, mesh.warning)?;
-        mesh.unenforced
-            .iter()
-            .try_for_each(|text| writeln!(f, "{WARNING}warning{WARNING:#}: {text}"))?;
+        write_notes(f, &status.genesis)?;
+        for warning in mesh.warning.iter().chain(&mesh.unenforced) {
+            writeln!(f, "{WARNING}warning{WARNING:#}: {warning}")?;
+        }
         if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
             writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
         }
@@ -233,8 +241,8 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// Writes the unmanaged resources, the unsupported checks and the layout warning.
-fn write_notes(f: &mut fmt::Formatter<'_>, report: &Report, warning: Option<&str>) -> fmt::Result {
+/// Writes the unmanaged resources and the unsupported checks.
+fn write_notes(f: &mut fmt::Formatter<'_>, report: &Report) -> fmt::Result {
     for resource in &report.unmanaged {
         write!(f, "{WARNING}unmanaged{WARNING:#} {}", Printable(&resource.object.to_string()))?;
         match resource.pending {
@@ -244,11 +252,10 @@ fn write_notes(f: &mut fmt::Formatter<'_>, report: &Report, warning: Option<&str
             None => writeln!(f)?,
         }
     }
-    report
-        .unsupported
-        .iter()
-        .try_for_each(|check| writeln!(f, "{FAINT}not checked{FAINT:#}: {check}"))?;
-    warning.iter().try_for_each(|warning| writeln!(f, "{WARNING}warning{WARNING:#}: {warning}"))
+    for check in &report.unsupported {
+        writeln!(f, "{FAINT}not checked{FAINT:#}: {check}")?;
+    }
+    Ok(())
 }
 
 /// Writes the table of members, and whether one of them can be restarted.

@@ -32,7 +32,7 @@ impl fmt::Display for Nodes<'_> {
 }
 
 fn row(node: &NodeStatus) -> [String; 4] {
-    let state = if node.is_quiet { "quiet".to_owned() } else { label(node.rollout) };
+    let state = if node.is_quiet { "quiet".to_owned() } else { label(node.state) };
     let last_seen = cell(node.last_seen_secs.map(|seconds| format!("{seconds}s ago")));
     let prefix = if node.is_quiet { "last reported: " } else { "" };
     let modules = Vec::from_iter(node.modules.iter().map(describe)).join(", ");

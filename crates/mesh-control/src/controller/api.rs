@@ -132,11 +132,12 @@ pub struct NodeStatus {
     /// The node's name.
     pub name: NodeName,
     /// The progress towards the desired state.
-    pub rollout: Rollout,
+    #[serde(rename = "rollout")]
+    pub state: NodeState,
     /// Whether the node has applied a declaration that matches the desired state. Its modules may
     /// still be starting or failing.
     pub is_current: bool,
-    /// What the rollout is waiting for, or why it has failed.
+    /// What the node is waiting for, or why it has failed.
     pub detail: Option<String>,
     /// Whether the node is enrolled and has been silent for 30 s while the controller was running.
     pub is_quiet: bool,
@@ -155,7 +156,7 @@ pub struct NodeStatus {
 /// A node's progress towards the desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Rollout {
+pub enum NodeState {
     /// The node has no host.
     NotEnrolled,
     /// A grant, the node's report, its turn in a rollout or a module's start is outstanding.

@@ -30,19 +30,25 @@ pub(super) fn declare(
     max_bytes: usize,
 ) {
     let Some(mut host) = node.host.take() else { return };
-    let spec = seal(node, &host, inputs).map_err(|error| error.to_string()).and_then(|spec| {
-        match serde_json::to_vec(&spec).map_err(|error| error.to_string())?.len() {
-            size if size <= max_bytes => Ok(spec),
-            size => Err(format!("the declaration has {size} bytes; the limit is {max_bytes}")),
-        }
-    });
     host.inputs = Some(inputs.plan.digest);
-    host.failure = spec.as_ref().err().cloned();
-    if let Ok(spec) = spec {
-        let revision = next_revision(&host, fresh);
-        host.declared = Some(Declared { revision, spec, is_reported: false });
+    let sealed = seal(node, &host, inputs).map_err(|error| error.to_string());
+    match sealed.and_then(|spec| check_size(spec, max_bytes)) {
+        Ok(spec) => {
+            let revision = next_revision(&host, fresh);
+            host.declared = Some(Declared { revision, spec, is_reported: false });
+            host.failure = None;
+        }
+        Err(failure) => host.failure = Some(failure),
     }
     node.host = Some(host);
+}
+
+fn check_size(spec: NodeSpec, max_bytes: usize) -> Result<NodeSpec, String> {
+    let size = serde_json::to_vec(&spec).map_err(|error| error.to_string())?.len();
+    if size > max_bytes {
+        return Err(format!("the declaration has {size} bytes; the limit is {max_bytes}"));
+    }
+    Ok(spec)
 }
 
 fn next_revision(host: &HostRecord, fresh: DeclarationRevision) -> DeclarationRevision {
@@ -64,6 +70,7 @@ fn seal(
     for (module, user) in &inputs.plan.modules {
         modules.extend(match user {
             Some(user) => Some(seal_module(node, host, inputs, module, user)?),
+            // A module whose credential is revoked keeps what was declared before.
             None => host.spec(&module.name).cloned(),
         });
     }
@@ -117,6 +124,7 @@ fn seal_module(
     let release = if inputs.moving.contains(name) || rollout::has_release(host, name, target) {
         Some(target)
     } else if let Some(previous) = previous.filter(|spec| spec.run.is_some()) {
+        // Until its turn, the process stays as it is, but still receives credentials and grants.
         let ModuleSpec { credentials, grants, .. } = without_process;
         return Ok(ModuleSpec { credentials, grants, ..previous.clone() });
     } else {

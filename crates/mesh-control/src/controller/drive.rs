@@ -1,4 +1,8 @@
 //! The loop that commits the reconciler's changes and runs its tasks.
+//!
+//! Each round reads the desired state, commits one batch of changes, and starts the tasks that are
+//! due. Tasks outlive the round that starts them. They follow only from committed records, so
+//! nothing reaches a node or a provider that a restarted controller would not know about.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -35,35 +39,55 @@ enum Dependency {
     Deployment,
 }
 
+impl Dependency {
+    fn of(task: &Task) -> Self {
+        match task {
+            Task::PublishDeclaration(_, side) | Task::PublishBuild(_, side) => Self::Broker(*side),
+            Task::CallProvider(_, key) => Self::Provider(key.provider.clone()),
+            Task::RemoveToken(..) => Self::Deployment,
+        }
+    }
+
+    fn new_limit(&self) -> Arc<Semaphore> {
+        Arc::new(Semaphore::new(match self {
+            Self::Broker(_) => BATCH,
+            Self::Provider(_) => 16,
+            Self::Deployment => 1,
+        }))
+    }
+}
+
 impl Controller {
     /// Reconciles periodically. It never returns.
     pub(super) async fn drive(&self) {
-        let (mut running, mut limits) = (FuturesUnordered::new(), BTreeMap::new());
-        let mut is_busy = false;
+        let mut running = FuturesUnordered::new();
+        let mut limits = BTreeMap::new();
+        let mut has_more = false;
         loop {
             let round = async {
-                if is_busy {
+                if has_more {
                     tokio::task::yield_now().await;
                 } else {
                     self.clock().sleep(POLL_INTERVAL).await;
+                    // Both failures here become warnings in the status, and the next round retries.
                     _ = self.refresh().await;
                 }
                 self.transact(|state| Ok(self.next_batch(state))).await.unwrap_or(false)
             };
+            // The tasks are polled while the round waits. They never end it, which would cancel
+            // its commit.
             let tasks = async {
                 while running.next().await.is_some() {}
                 pending().await
             };
-            is_busy = tokio::select! { biased; is_busy = round => is_busy, never = tasks => never };
+            has_more = tokio::select! {
+                biased;
+                has_more = round => has_more,
+                never = tasks => never,
+            };
             for task in self.due_tasks() {
-                let (dependency, permits) = match &task {
-                    Task::PublishDeclaration(_, side) | Task::PublishBuild(_, side) => {
-                        (Dependency::Broker(*side), BATCH)
-                    }
-                    Task::CallProvider(_, key) => (Dependency::Provider(key.provider.clone()), 16),
-                    Task::RemoveToken(..) => (Dependency::Deployment, 1),
-                };
-                let limit = limits.entry(dependency).or_insert(Arc::new(Semaphore::new(permits)));
+                let dependency = Dependency::of(&task);
+                let limit = limits.entry(dependency).or_insert_with_key(Dependency::new_limit);
                 running.push(self.attempt(task, Arc::clone(limit)));
             }
         }
@@ -74,53 +98,65 @@ impl Controller {
         let Actions { changes, outcomes, .. } = reconcile(state, self.now());
         // A rollout's batch is committed whole, because its first part would count as under way.
         let is_moving = |change: &Change| matches!(change, Change::Declare(it) if !it.is_empty());
-        let (mut changes, others): (Vec<_>, Vec<_>) =
+        let (mut batch, others): (Vec<_>, Vec<_>) =
             changes.into_iter().partition(|(_, changes)| changes.iter().any(is_moving));
-        let is_busy = others.len() > BATCH;
-        changes.extend(others.into_iter().take(BATCH));
+        let has_more = others.len() > BATCH;
+        batch.extend(others.into_iter().take(BATCH));
+
         // All nodes share the counter, so a node that is removed and added repeats no revision.
-        let version = self.version.fetch_add(u64::from(!changes.is_empty()), Ordering::Relaxed);
+        let version = self.version.fetch_add(u64::from(!batch.is_empty()), Ordering::Relaxed);
         let fresh = DeclarationRevision { epoch: self.epoch, version };
-        let links = [&self.ports.target].into_iter().chain(&self.ports.source);
-        let payloads = links.map(|it| it.streams.transport().capabilities().limits().max_payload);
-        // The revision and the node's name are outside the content.
-        let max_bytes =
-            payloads.map(|it| it.saturating_sub(256)).fold(MAX_DECLARATION_BYTES, Ord::min);
-        let writes = changes.into_iter().map(|(name, changes)| {
+        let max_bytes = self.max_declaration_bytes();
+        let writes = batch.into_iter().map(|(name, changes)| {
             state.edit(&name, |node| {
                 for change in changes {
-                    match (change, state.plans.get(&name)) {
-                        (Change::Declare(moving), Some(plan)) => {
+                    match change {
+                        Change::Declare(moving) => {
+                            let Some(plan) = state.plans.get(&name) else { continue };
                             declare(node, &Inputs { state, plan, moving }, fresh, max_bytes);
                         }
-                        (Change::SetGrant(key, grant), _) => node.set_grant(&key, Some(grant)),
-                        (Change::Forget, _) => node.forget(GrantDisposal::Withdraw),
-                        (Change::Declare(_), None) => {}
+                        Change::SetGrant(key, grant) => node.set_grant(&key, Some(grant)),
+                        Change::Forget => node.forget(GrantDisposal::Withdraw),
                     }
                 }
             })
         });
-        (writes.chain(outcomes).collect(), is_busy)
+        (writes.chain(outcomes).collect(), has_more)
+    }
+
+    /// Returns the size of the largest content that every broker can carry.
+    fn max_declaration_bytes(&self) -> usize {
+        let links = [&self.ports.target].into_iter().chain(&self.ports.source);
+        let payloads = links.map(|it| it.streams.transport().capabilities().limits().max_payload);
+        // The revision and the node's name are outside the content.
+        payloads.map(|it| it.saturating_sub(256)).fold(MAX_DECLARATION_BYTES, Ord::min)
     }
 
     /// Returns the tasks that are neither running nor waiting for a retry, and marks them running.
     fn due_tasks(&self) -> Vec<Task> {
-        let (mut state, now) = (self.state.lock(), self.now());
+        let mut state = self.state.lock();
+        let now = self.now();
         let quiet = state.observed.keys().filter(|name| state.is_quiet(name, now));
         gauge!(QUIET).set(quiet.count() as f64);
-        let tasks: BTreeSet<Task> = reconcile(&state, now).tasks.into_iter().collect();
-        state.attempts.retain(|task, attempt| attempt.retry_at.is_none() || tasks.contains(task));
-        let due = tasks.into_iter().filter(|task| {
-            let retry_at = state.attempts.get(task).map_or(Some(now.monotonic), |it| it.retry_at);
-            let is_due = retry_at.is_some_and(|time| time <= now.monotonic);
+
+        let needed: BTreeSet<Task> = reconcile(&state, now).tasks.into_iter().collect();
+        // A failed task is forgotten once its cause has gone. A running one removes itself.
+        state.attempts.retain(|task, attempt| attempt.retry_at.is_none() || needed.contains(task));
+        let mut due = Vec::new();
+        for task in needed {
+            let is_due = match state.attempts.get(&task) {
+                Some(attempt) => attempt.retry_at.is_some_and(|time| time <= now.monotonic),
+                None => true,
+            };
             if is_due {
                 state.attempts.entry(task.clone()).or_default().retry_at = None;
+                due.push(task);
             }
-            is_due
-        });
-        due.collect()
+        }
+        due
     }
 
+    /// Runs a task, and schedules its retry if it fails.
     async fn attempt(&self, task: Task, limit: Arc<Semaphore>) {
         let _permit = limit.acquire().await;
         let result = self.execute(&task).await;
@@ -134,7 +170,8 @@ impl Controller {
             tracing::warn!(error, "cannot {task}; retrying");
         }
         attempt.retry_at = Some(self.now().monotonic + RETRY.max_delay(attempt.failures));
-        (attempt.failures, attempt.error) = (attempt.failures.saturating_add(1), Some(error));
+        attempt.failures = attempt.failures.saturating_add(1);
+        attempt.error = Some(error);
         state.attempts.insert(task, attempt);
     }
 }

@@ -13,12 +13,14 @@
 //! # }
 //! ```
 
+// The way from a desired state to a node: `plan` indexes it by node, `rollout` and `reconcile`
+// compare it with the `records`, `drive` commits the changes, and `tasks` publishes them. The
+// reports come back through `receive` and `validate`. Only `drive`, `tasks` and `receive` wait.
 mod api;
 mod catalog;
 mod declare;
 mod drive;
 mod logs;
-mod memory;
 mod plan;
 mod ports;
 mod receive;
@@ -44,7 +46,6 @@ use metrics::{Unit, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
 pub use self::api::*;
-pub use self::memory::MemoryStore;
 pub use self::ports::*;
 use self::records::{BuildRecord, ControllerRecord, NodeRecord, Token, Write};
 pub use self::sqlite::*;
@@ -104,7 +105,9 @@ impl Controller {
         for (key, value) in records {
             state.install(Write::decode(&key, &value).ok_or_else(|| corrupt(&key))?, now);
         }
-        own.epoch = own.epoch.saturating_add(1).max(now.wall.as_millis().try_into().unwrap_or(0));
+        // The clock keeps the epoch increasing even if the store was restored from a backup.
+        let now_millis = now.wall.as_millis().try_into().unwrap_or(0);
+        own.epoch = own.epoch.saturating_add(1).max(now_millis);
         let record = (CONTROLLER_RECORD.to_owned(), Some(serde_json::to_string(&own)?));
         ports.store.commit(vec![record]).await?;
         Ok(Self {
@@ -268,7 +271,8 @@ impl Controller {
             self.set_error(WRITE_STORE, result.as_ref().err());
             result.map_err(ControllerError::Unavailable)?;
         }
-        let (mut state, now) = (self.state.lock(), self.now());
+        let mut state = self.state.lock();
+        let now = self.now();
         writes.into_iter().for_each(|write| state.install(write, now));
         Ok(value)
     }
@@ -291,7 +295,10 @@ impl Controller {
     /// Sets or clears the warning about an operation, and logs the start of a failure.
     fn set_error(&self, operation: &str, error: Option<impl fmt::Display>) {
         let errors = &mut self.state.lock().errors;
-        let Some(error) = error else { return drop(errors.remove(operation)) };
+        let Some(error) = error else {
+            errors.remove(operation);
+            return;
+        };
         metrics::counter!(ERRORS).increment(1);
         if errors.insert(operation.to_owned(), error.to_string()).is_none() {
             tracing::error!(%error, "cannot {operation}; retrying");

@@ -80,7 +80,8 @@ fn plan_module(desired: &Desired, manifest: &ModuleManifest) -> ModulePlan {
             provision: provision.name.clone(),
             provider: provider.manifest.name.clone(),
         };
-        let (contributes, fields) = (required.contributes.clone(), provision.credential.clone());
+        let contributes = required.contributes.clone();
+        let fields = provision.credential.clone();
         let digest = Digest::compute(json!([key, contributes.as_str(), fields]).to_string());
         Some(GrantPlan { key, contributes, fields, digest })
     });

@@ -95,6 +95,7 @@ impl Controller {
         }
     }
 
+    /// Acknowledges a message from CONTROL after its commit, and only then queues any reply.
     async fn settle(&self, link: &Link, delivery: Delivery, replies: &mpsc::Sender<Message>) {
         self.state.lock().last_delivery = self.now().monotonic;
         let mut reply = None;
@@ -150,7 +151,8 @@ impl Controller {
         let (request, inbox) = holder.map_err(ControllerError::Refused)?;
         // The credential may be newer than the last poll. A failure must not block the queue.
         _ = self.refresh().await;
-        let (key, now) = (self.key.verifying_key(), self.now().wall);
+        let key = self.key.verifying_key();
+        let now = self.now().wall;
         let result = self.transact(|state| validate::enrolment(state, &request, key, now)).await;
         let decision = match &result {
             Ok(membership) => EnrolmentDecision::Accepted(Box::new(membership.clone())),

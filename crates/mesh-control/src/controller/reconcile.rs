@@ -32,22 +32,12 @@ pub(super) enum Change {
 
 pub(super) fn reconcile(state: &State, now: Now) -> Actions {
     let mut actions = Actions::default();
-    let mut moving: BTreeMap<NodeName, BTreeSet<ModuleName>> = BTreeMap::new();
-    for step in rollout::steps(state, now) {
-        let module = step.status.module;
-        for node in step.batch {
-            moving.entry(node).or_default().insert(module.clone());
-        }
-        actions.outcomes.extend(step.record.map(|it| Write::Release(module, Some(Box::new(it)))));
-    }
-    let removed =
-        state.releases.keys().filter(|it| !state.desired.releases.modules.contains_key(*it));
-    actions.outcomes.extend(removed.map(|module| Write::Release(module.clone(), None)));
-
+    let mut moving = advance_rollouts(state, now, &mut actions.outcomes);
     for (name, node) in &state.nodes {
         let moving = moving.remove(name).unwrap_or_default();
         let changes = match state.plans.get(name) {
             Some(plan) => changes(plan, node, moving, state.is_quiet(name, now)),
+            // The node has left the mesh files.
             None if is_forgotten(node) => Vec::new(),
             None => vec![Change::Forget],
         };
@@ -56,10 +46,7 @@ pub(super) fn reconcile(state: &State, now: Now) -> Actions {
         }
         actions.tasks.extend(publications(state, name));
         actions.tasks.extend(provider_calls(state, name, node));
-        let has_reported = node.host.as_ref().is_some_and(|host| host.report.is_some());
-        let tokens = node.tokens.iter();
-        let obsolete = tokens.filter(|(_, token)| has_reported || now.wall >= token.issued.expires);
-        actions.tasks.extend(obsolete.map(|(id, _)| Task::RemoveToken(name.clone(), id.clone())));
+        actions.tasks.extend(token_removals(name, node, now));
     }
     let side = state.sides()[0];
     for (number, record) in &state.builds {
@@ -70,12 +57,46 @@ pub(super) fn reconcile(state: &State, now: Now) -> Actions {
     actions
 }
 
+/// Adds the rollouts' outcomes, and returns the modules that move on each node now.
+fn advance_rollouts(
+    state: &State,
+    now: Now,
+    outcomes: &mut Vec<Write>,
+) -> BTreeMap<NodeName, BTreeSet<ModuleName>> {
+    let mut moving: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for step in rollout::steps(state, now) {
+        let module = step.status.module;
+        for node in step.batch {
+            moving.entry(node).or_default().insert(module.clone());
+        }
+        if let Some(record) = step.record {
+            outcomes.push(Write::Release(module, Some(Box::new(record))));
+        }
+    }
+    for module in state.releases.keys() {
+        if !state.desired.releases.modules.contains_key(module) {
+            outcomes.push(Write::Release(module.clone(), None));
+        }
+    }
+    moving
+}
+
+/// A token's user stays until the host has reported, because the host may repeat its enrolment.
+fn token_removals(name: &NodeName, node: &NodeRecord, now: Now) -> impl Iterator<Item = Task> {
+    let has_reported = node.host.as_ref().is_some_and(|host| host.report.is_some());
+    let tokens = node.tokens.iter();
+    let obsolete =
+        tokens.filter(move |(_, token)| has_reported || now.wall >= token.issued.expires);
+    obsolete.map(|(id, _)| Task::RemoveToken(name.clone(), id.clone()))
+}
+
 fn is_forgotten(node: &NodeRecord) -> bool {
     node.host.is_none()
         && node.tokens.values().all(|token| token.issued.expires == Timestamp::UNIX_EPOCH)
         && node.grants.iter().all(|(_, grant)| *grant == Grant::Withdrawing)
 }
 
+/// Requests a node's new grants, declares its plan, and withdraws the grants that are out of use.
 fn changes(
     plan: &NodePlan,
     node: &NodeRecord,
@@ -107,6 +128,7 @@ fn changes(
     changes
 }
 
+/// Sends a declaration to each broker once, and again if the host asks or seems to have lost it.
 fn publications(state: &State, name: &NodeName) -> impl Iterator<Item = Task> {
     state.sides().iter().filter_map(move |side| {
         let (host, observed) = (state.host(name)?, state.observed.get(name)?);

@@ -178,7 +178,8 @@ impl NodeRecord {
     /// Makes all tokens unusable. Each stays until its user has been removed.
     pub(super) fn expire_tokens(&mut self) {
         for token in self.tokens.values_mut() {
-            (token.issued.expires, token.reply) = (Timestamp::UNIX_EPOCH, None);
+            token.issued.expires = Timestamp::UNIX_EPOCH;
+            token.reply = None;
         }
     }
 

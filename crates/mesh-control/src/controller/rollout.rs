@@ -23,8 +23,8 @@ use mesh_core::name::{ModuleName, NodeName};
 
 use super::records::{Halted, HostRecord, ReleaseRecord};
 use super::state::{Now, State};
-use super::status::check_node;
-use super::{Release, ReleaseFailure, ReleaseStatus, Rollout};
+use super::status::{Obstacle, check_node};
+use super::{Release, ReleaseFailure, ReleaseStatus};
 use crate::messages::{ModuleReport, ModuleState};
 
 /// A batch has at most one in this many of the online nodes, but at least one node.
@@ -72,36 +72,37 @@ pub(super) fn accepted<'a>(state: &'a State, module: &ModuleName) -> Option<&'a 
 
 /// Returns the next step of each module that hosts run.
 pub(super) fn steps(state: &State, now: Now) -> impl Iterator<Item = Step> {
-    state.desired.releases.modules.iter().map(move |(module, desired)| {
-        let accept = || ReleaseRecord { accepted: desired.clone(), halted: None };
-        match phase(state, module, desired) {
-            Phase::Converging => {
-                let is_recorded =
-                    state.releases.get(module).is_some_and(|it| it.accepted == *desired);
-                let step = Replicas::new(state, module, desired, now).converge();
-                Step { record: (!is_recorded).then(accept), ..step }
-            }
-            Phase::Trying(record) => {
-                let replicas = Replicas::new(state, module, desired, now);
-                let mut step = replicas.try_next_batch();
-                if let Some(failure) =
-                    replicas.find_failure().or_else(|| replicas.find_lost_nodes())
-                {
-                    let halted = Some(Halted { attempt: state.desired.releases.attempt, failure });
-                    step.batch.clear();
-                    step.record = Some(ReleaseRecord { halted, ..record.clone() });
-                } else if replicas.has_passed() {
-                    step.record = Some(accept());
-                }
-                step
-            }
-            Phase::Halted(record, failure) => {
-                let mut step = Replicas::new(state, module, &record.accepted, now).converge();
-                step.status.failure = Some(failure.clone());
-                step
-            }
+    let desired = &state.desired.releases.modules;
+    desired.iter().map(move |(module, release)| step(state, module, release, now))
+}
+
+fn step(state: &State, module: &ModuleName, desired: &Release, now: Now) -> Step {
+    let accept = || ReleaseRecord { accepted: desired.clone(), halted: None };
+    match phase(state, module, desired) {
+        Phase::Converging => {
+            // A module's first release is accepted untried, because there is none to return to.
+            let is_recorded = state.releases.get(module).is_some_and(|it| it.accepted == *desired);
+            let step = Replicas::new(state, module, desired, now).converge();
+            Step { record: (!is_recorded).then(accept), ..step }
         }
-    })
+        Phase::Trying(record) => {
+            let replicas = Replicas::new(state, module, desired, now);
+            let mut step = replicas.try_next_batch();
+            if let Some(failure) = replicas.find_failure().or_else(|| replicas.find_lost_nodes()) {
+                let halted = Some(Halted { attempt: state.desired.releases.attempt, failure });
+                step.batch.clear();
+                step.record = Some(ReleaseRecord { halted, ..record.clone() });
+            } else if replicas.has_passed() {
+                step.record = Some(accept());
+            }
+            step
+        }
+        Phase::Halted(record, failure) => {
+            let mut step = Replicas::new(state, module, &record.accepted, now).converge();
+            step.status.failure = Some(failure.clone());
+            step
+        }
+    }
 }
 
 /// A module on one enrolled node.
@@ -126,6 +127,7 @@ impl Replica<'_> {
     }
 }
 
+/// A module on all its enrolled nodes, compared with the release that they are moving to.
 struct Replicas<'a> {
     state: &'a State,
     module: &'a ModuleName,
@@ -176,10 +178,13 @@ impl<'a> Replicas<'a> {
     fn try_next_batch(&self) -> Step {
         let stable = self.online_with_target().filter(|replica| replica.is_stable()).count();
         let is_batch_under_way = self.online_with_target().count() > stable;
-        let size = match stable {
-            _ if is_batch_under_way || !self.knows_who_is_offline() => 0,
-            0 => 1,
-            _ => self.batch_size(),
+        let size = if is_batch_under_way || !self.knows_who_is_offline() {
+            0
+        } else if stable == 0 {
+            // One node tries the release alone, so a broken one takes down no other.
+            1
+        } else {
+            self.batch_size()
         };
         let mut waiting = Vec::from_iter(self.online().filter(|it| !it.has_target && it.can_move));
         // A node that has missed a heartbeat goes last. Among the others, trying the release where
@@ -199,7 +204,7 @@ impl<'a> Replicas<'a> {
             // The error remains after a restart, so a crash between two reports also counts.
             let reason = report.and_then(|report| report.error.clone()).or_else(|| {
                 let obstacle = check_node(self.state, replica.node, self.now).err();
-                obstacle.filter(|(state, _)| *state == Rollout::Failed).map(|(_, reason)| reason)
+                obstacle.filter(Obstacle::is_failure).map(|obstacle| obstacle.detail)
             })?;
             Some(ReleaseFailure {
                 version: self.target.version.clone(),
@@ -237,6 +242,7 @@ impl<'a> Replicas<'a> {
             && self.online().all(|replica| replica.has_target && replica.is_stable())
     }
 
+    /// Moves the nodes to an accepted release. A failure does not stop this.
     fn converge(&self) -> Step {
         let count = |state| self.online_with_target().filter(|it| it.is(state)).count();
         let running = count(ModuleState::Running);
@@ -244,6 +250,7 @@ impl<'a> Replicas<'a> {
         let is_batch_under_way = self.online_with_target().count() > running + failed;
 
         let waiting = self.all.iter().filter(|replica| !replica.has_target && replica.can_move);
+        // A node whose process is not working has nothing to lose, so it joins the batch at once.
         let (mut working, mut batch): (Vec<_>, Vec<_>) = waiting.partition(|it| it.is_stable());
         working.retain(|replica| replica.is_online);
         // If the target has only failed so far, the last working nodes keep what they have.

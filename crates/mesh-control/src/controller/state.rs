@@ -169,7 +169,8 @@ impl State {
 
     pub(super) fn set_desired(&mut self, desired: Arc<Desired>) {
         if !Arc::ptr_eq(&self.desired, &desired) {
-            (self.plans, self.desired) = (plan_nodes(&desired), desired);
+            self.plans = plan_nodes(&desired);
+            self.desired = desired;
         }
     }
 

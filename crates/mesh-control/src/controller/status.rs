@@ -5,7 +5,7 @@ use mesh_core::name::NodeName;
 use super::plan::NodePlan;
 use super::records::{Grant, GrantKey, HostRecord, NodeRecord};
 use super::state::{Now, State, Task};
-use super::{ModuleStatus, NodeStatus, Rollout, Status, rollout};
+use super::{ModuleStatus, NodeState, NodeStatus, Status, rollout};
 use crate::messages::{DeclarationResult, ModuleState};
 
 const MAX_WARNINGS: usize = 20;
@@ -14,8 +14,25 @@ const GRANT_FAILURES: u32 = 6;
 /// The restarts of a host after which a module is suspected of killing it.
 const HOST_RESTARTS: u32 = 3;
 
-/// The reason why a rollout is not complete.
-type Obstacle = (Rollout, String);
+/// The reason why a node is pending or has failed.
+pub(super) struct Obstacle {
+    state: NodeState,
+    pub detail: String,
+}
+
+impl Obstacle {
+    fn pending(detail: impl Into<String>) -> Self {
+        Self { state: NodeState::Pending, detail: detail.into() }
+    }
+
+    fn failed(detail: impl Into<String>) -> Self {
+        Self { state: NodeState::Failed, detail: detail.into() }
+    }
+
+    pub(super) fn is_failure(&self) -> bool {
+        self.state == NodeState::Failed
+    }
+}
 
 pub(super) fn status(state: &State, now: Now) -> Status {
     let names = state.desired.mesh.nodes().iter();
@@ -47,17 +64,20 @@ fn task_error(state: &State, task: &Task) -> Option<String> {
 
 fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus {
     let host = state.host(name);
-    let (mut rollout, mut detail, mut is_current) = (Rollout::NotEnrolled, None, false);
+    let mut node_state = NodeState::NotEnrolled;
+    let mut detail = None;
+    let mut is_current = false;
     if let Some((record, host)) = state.nodes.get(name).zip(host) {
         let applied = check_declaration(plan, host).and(check_secrets(state, name, plan, record));
         is_current = applied.is_ok();
+        let confirmed = applied.and(check_heartbeat(state, name, host));
+        let running = check_node(state, name, now).and_then(|()| check_modules(state, plan, host));
         // A failed module takes precedence, because it may be the provider of a missing grant.
-        let modules = check_node(state, name, now).and_then(|()| check_modules(state, plan, host));
-        (rollout, detail) = match (modules, applied.and(check_heartbeat(state, name, host))) {
-            (Err(obstacle @ (Rollout::Failed, _)), _) | (_, Err(obstacle)) | (Err(obstacle), _) => {
-                (obstacle.0, Some(obstacle.1))
-            }
-            _ => (Rollout::Complete, None),
+        let has_failed = running.as_ref().is_err_and(Obstacle::is_failure);
+        let result = if has_failed { running } else { confirmed.and(running) };
+        (node_state, detail) = match result {
+            Ok(()) => (NodeState::Complete, None),
+            Err(obstacle) => (obstacle.state, Some(obstacle.detail)),
         };
     }
     let reports = host.and_then(|host| host.report.as_ref()).map_or(&[][..], |it| &it.modules);
@@ -79,7 +99,7 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
     let last_seen = state.observed.get(name).and_then(|observed| observed.last_seen);
     NodeStatus {
         name: name.clone(),
-        rollout,
+        state: node_state,
         is_current,
         detail,
         is_quiet: state.is_quiet(name, now),
@@ -98,23 +118,22 @@ pub(super) fn check_node(state: &State, name: &NodeName, now: Now) -> Result<(),
             "several hosts use its keys, as after a machine was cloned; stop the copy and delete \
              its host directory, or lock out both with `mesh node token {name} --replace`"
         );
-        return Err((Rollout::Failed, reason));
+        return Err(Obstacle::failed(reason));
     }
     if state.observed.get(name).is_some_and(|host| host.restarts >= HOST_RESTARTS) {
-        let reason = "its host keeps restarting before its modules are stable".to_owned();
-        return Err((Rollout::Failed, reason));
+        return Err(Obstacle::failed("its host keeps restarting before its modules are stable"));
     }
     let node = state.plans.get(name).zip(state.host(name));
     node.map_or(Ok(()), |(plan, host)| check_declaration(plan, host))
 }
 
 fn check_declaration(plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle> {
-    let waiting = || (Rollout::Pending, "waiting for the node's report".to_owned());
+    let waiting = || Obstacle::pending("waiting for the node's report");
     if host.inputs != Some(plan.digest) {
         return Err(waiting());
     }
     if let Some(failure) = &host.failure {
-        return Err((Rollout::Failed, failure.clone()));
+        return Err(Obstacle::failed(failure));
     }
     let (declared, report) =
         host.declared.as_ref().zip(host.report.as_ref()).ok_or_else(waiting)?;
@@ -126,7 +145,7 @@ fn check_declaration(plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle>
         DeclarationResult::Applied | DeclarationResult::AlreadyApplied => true,
     };
     match &report.error {
-        Some(error) if is_relevant && declared.is_reported => Err((Rollout::Failed, error.clone())),
+        Some(error) if is_relevant && declared.is_reported => Err(Obstacle::failed(error)),
         _ if is_applied => Ok(()),
         _ => Err(waiting()),
     }
@@ -139,7 +158,7 @@ fn check_heartbeat(state: &State, name: &NodeName, host: &HostRecord) -> Result<
         Some(observed) if observed.applied > host.revision() => "the node has a newer declaration",
         Some(_) => return Ok(()),
     };
-    Err((Rollout::Pending, detail.to_owned()))
+    Err(Obstacle::pending(detail))
 }
 
 fn check_secrets(
@@ -151,7 +170,7 @@ fn check_secrets(
     if let Some((module, _)) =
         plan.modules.iter().find(|(it, user)| it.release.is_some() && user.is_none())
     {
-        return Err((Rollout::Failed, format!("module {} has no valid credential", module.name)));
+        return Err(Obstacle::failed(format!("module {} has no valid credential", module.name)));
     }
     for key @ GrantKey { module, provision, .. } in plan.missing_grants(node) {
         let is_managed =
@@ -162,7 +181,7 @@ fn check_secrets(
             Some(error) => error,
             None => format!("waiting for the grant of {provision} for {module}"),
         };
-        return Err((Rollout::Pending, detail));
+        return Err(Obstacle::pending(detail));
     }
     Ok(())
 }
@@ -175,7 +194,7 @@ fn check_modules(state: &State, plan: &NodePlan, host: &HostRecord) -> Result<()
         let Some(target) = rollout::target(state, name).filter(|_| user.is_some()) else {
             continue;
         };
-        let pending = |detail| Err((Rollout::Pending, detail));
+        let pending = |detail: String| Err(Obstacle::pending(detail));
         if !rollout::has_release(host, name, target) {
             result = pending(format!("waiting for its turn to run {name} {}", target.version));
             continue;
@@ -184,7 +203,7 @@ fn check_modules(state: &State, plan: &NodePlan, host: &HostRecord) -> Result<()
             Some((ModuleState::Running, _)) => {}
             Some((ModuleState::Failed, error)) => {
                 let error = error.unwrap_or("no reason reported");
-                return Err((Rollout::Failed, format!("module {name} failed: {error}")));
+                return Err(Obstacle::failed(format!("module {name} failed: {error}")));
             }
             _ => result = pending(format!("waiting for {name} to be ready")),
         }

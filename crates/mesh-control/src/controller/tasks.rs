@@ -46,9 +46,11 @@ impl Controller {
             declared.zip(resends).filter(|_| state.sides().contains(&side))
         };
         let Some((declared, resends)) = current else { return Ok(()) };
-        let (revision, content) = (declared.revision, JsonText::from_value(&declared.spec)?);
+        let revision = declared.revision;
+        let content = JsonText::from_value(&declared.spec)?;
         let message = Declaration { node: name.clone(), revision, content }.sign(&self.key)?;
-        let (connection, mut options) = (self.connection(side), AppendOptions::default());
+        let connection = self.connection(side);
+        let mut options = AppendOptions::default();
         if connection.transport().capabilities().has(Capability::Sequences) {
             // After a conflict, the retry of this task reads the sequence again.
             let position = Position::LastBySubject(message.subject().clone());
@@ -117,8 +119,8 @@ impl Controller {
             return Ok(self.edit(name, |node| node.set_grant(key, None)).await?);
         }
         let Some((plan, keys)) = grant.and(wanted) else { return Ok(()) };
-        let (request, fields) =
-            (&GrantRequest::new(provision.clone(), plan.contributes)?, &plan.fields);
+        let request = &GrantRequest::new(provision.clone(), plan.contributes)?;
+        let fields = &plan.fields;
         let granted =
             self.call(|client| async move { client.grant(&key.provider, request, fields).await });
         let handover = Handover::new(provision, granted.await?).encode();
@@ -134,6 +136,7 @@ impl Controller {
             // The node may have been removed or replaced during the call.
             let is_wanted = node.grant(key) != Some(&Grant::Withdrawing);
             if let Some(host) = node.host.as_mut().filter(|host| is_wanted && host.keys == keys) {
+                // This forces a new declaration, which carries the grant.
                 host.inputs = None;
                 node.set_grant(key, Some(Grant::Granted { inputs: plan.digest, handover }));
             }

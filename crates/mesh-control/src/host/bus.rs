@@ -41,7 +41,8 @@ impl Host {
     {
         const FAILED: &str = "cannot connect; retrying while the modules keep running. If the login \
             is refused, the node may have been removed: enrol it again with a new token";
-        let (mut last_error, mut attempt) = (LastError::default(), 0_u32);
+        let mut last_error = LastError::default();
+        let mut attempt = 0_u32;
         loop {
             let result = connect().await.map_err(|error| error.to_string());
             last_error.log(&result, FAILED);
@@ -124,13 +125,17 @@ impl Host {
     fn report_result(&self, result: DeclarationResult, refusal: Option<String>) {
         tracing::info!(?result, error = refusal, "received a declaration");
         self.status.send_modify(|status| {
-            (status.result, status.refusal) = (Some(result), refusal);
+            status.result = Some(result);
+            status.refusal = refusal;
             status.received += 1;
         });
     }
 
+    /// Sends a report at first, and then whenever the status has changed. It never returns.
     async fn send_reports(&self, connection: &Connection) {
-        let (mut last_error, mut streak) = (LastError::default(), 0_u32);
+        let mut last_error = LastError::default();
+        // The number of reports since the last declaration or the last long calm.
+        let mut streak = 0_u32;
         loop {
             // One report after the modules have started is better than two.
             let is_settled = |status: &Status| {
@@ -145,10 +150,13 @@ impl Host {
                 self.clock.sleep(RETRY_DELAY).await;
                 continue;
             }
+
+            // The pause grows with the streak, but a new declaration ends it.
             streak = streak.saturating_add(1);
             let pause = REPORTS.max_delay(streak.saturating_sub(REPORT_BURST)) - REPORTS.min;
             let is_prompted = |status: &Status| status.received != sent.received;
             timeout(&*self.clock, pause, self.wait_until(is_prompted)).await;
+
             let stable_at = self.clock.monotonic() + REPORTS.max;
             self.wait_until(|status| *status != sent).await;
             if is_prompted(&self.status.borrow()) || self.clock.monotonic() >= stable_at {
@@ -158,7 +166,8 @@ impl Host {
     }
 
     pub(super) async fn report(&self, to: &Connection, status: Status) -> Result<(), HostError> {
-        let (now, node) = (self.clock.now().as_millis().try_into().unwrap_or(0), self.node.clone());
+        let now = self.clock.now().as_millis().try_into().unwrap_or(0);
+        let node = self.node.clone();
         let counter = self.blocking(move |dir| {
             let counter = dir.record.lock().counter.saturating_add(1).max(now);
             // A full disk must not prevent the report. The time still orders the counters.
@@ -209,8 +218,9 @@ impl Host {
         };
         let mut reports = self.confirmed.subscribe();
         while reports.wait_for(|report| report.as_ref().is_some_and(is_needed)).await.is_ok() {
-            let (requests, request) = (connection.requests()?, Message::new(subject.clone(), "{}"));
-            let _ = requests.request(Responder::Controller, request, RETRY_DELAY).await;
+            let request = Message::new(subject.clone(), "{}");
+            let _ =
+                connection.requests()?.request(Responder::Controller, request, RETRY_DELAY).await;
             self.clock.sleep(ASK_INTERVAL).await;
         }
         Ok(())

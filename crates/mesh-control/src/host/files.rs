@@ -24,7 +24,8 @@ type Files = Vec<(PathBuf, Secret)>;
 impl Declared {
     /// Decrypts and checks the declared files.
     pub(super) fn open(&self, dir: &HostDir, node: &NodeName) -> Result<Files, HostError> {
-        let (host, builder) = (self.spec.host.as_ref(), self.spec.builder.as_ref());
+        let host = self.spec.host.as_ref();
+        let builder = self.spec.builder.as_ref();
         let mut files = Vec::new();
         let mut users = vec![
             (Principal::Host { node: node.clone() }, dir.credential_path(), host),
@@ -37,8 +38,9 @@ impl Declared {
                 let grant = grant.open(&dir.sealing).map_err(HostError::invalid)?;
                 files.push((root.join(PROVISIONS).join(format!("{provision}.json")), grant));
             }
-            files
-                .extend(module.manifest.iter().map(|it| (root.join(MANIFEST), Secret::new(&**it))));
+            if let Some(manifest) = &module.manifest {
+                files.push((root.join(MANIFEST), Secret::new(manifest.as_str())));
+            }
             // Secrets are only checked here. They stay sealed on the disk.
             open_secrets(module, dir)?;
             users.push((user, root.join(CREDENTIAL), Some(&module.credentials)));
@@ -64,7 +66,9 @@ impl Declared {
             [PROVISIONS, STATE].iter().try_for_each(|name| create_dir(&root.join(name)))?;
         }
         files.iter().try_for_each(|(path, document)| write(path, document))?;
+
         let mut existing = vec![dir.builder_credential_path()];
+        // The host keeps its own credential even if the declaration has none.
         existing.extend(self.spec.host.as_ref().map(|_| dir.credential_path()));
         existing.extend(list(&dir.root.join(MODULES)).map(|root| root.join(CREDENTIAL)));
         existing.extend(Vec::from_iter(existing.iter().map(|path| staged_path(path))));

@@ -91,6 +91,11 @@ impl HostError {
 }
 
 /// Applies a node's declarations. See the [module documentation](self) for an example.
+// The loops in `bus` and `modules` share only two channels, so the modules run without a broker:
+//
+//   receive_declarations ── declared ──▶ converge ── status ──▶ send_reports
+//
+// A declaration is on the disk before it enters `declared` or is acknowledged.
 #[derive(Debug)]
 pub struct Host {
     dir: Arc<HostDir>,
@@ -130,8 +135,8 @@ impl Host {
         runtime: Arc<dyn Runtime>,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, HostError> {
-        let identity = dir.identity().ok_or_else(|| HostError::NotJoined(dir.root.clone()));
-        let (node, controller_key) = identity?;
+        let (node, controller_key) =
+            dir.identity().ok_or_else(|| HostError::NotJoined(dir.root.clone()))?;
         let declared = dir.record.lock().declared.clone();
         Ok(Self {
             declared: watch::Sender::new(declared),
@@ -162,6 +167,8 @@ impl Host {
             () = self.stay_connected(connect) => {}
         }
         join_all(self.runtime.list().iter().map(|name| self.runtime.stop(name))).await;
+
+        // This report tells a rollout not to wait for the node.
         let mut status = self.status.borrow().clone();
         status.modules.values_mut().for_each(|module| module.state = ModuleState::Stopped);
         let Some(connection) = self.connection.lock().take() else { return };

@@ -1,4 +1,16 @@
 //! Convergence on the stored declaration, and supervision of the modules.
+//!
+//! ```text
+//!             ready             ready for `stable_for`
+//!  Starting ─────────▶ Running ────────────────────────▶ Running and stable
+//!     │                   │                                  │      ▲
+//!     │ exits, or is      │ exits                      exits │      │ ready for `stable_for`
+//!     ▼ not ready in time ▼                                  ▼      │
+//!     └───────────────────┴─────────────────────────────────▶ Failed
+//! ```
+//!
+//! A process that exits is restarted with a backoff. Its last error stays in the report until the
+//! release changes, so that the controller also learns of a crash between two reports.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -30,15 +42,20 @@ impl Host {
     /// Applies each stored declaration. It never returns.
     pub(super) async fn converge(&self) {
         let mut declarations = self.declared.subscribe();
-        let (mut tasks, mut last_error) = (Tasks::new(), LastError::default());
+        let mut tasks = Tasks::new();
+        let mut last_error = LastError::default();
         loop {
-            let (latest, mut failed) = (declarations.borrow_and_update().clone(), false);
+            let latest = declarations.borrow_and_update().clone();
+            let mut failed = false;
             if let Some(declared) = latest {
-                let (copy, node) = (declared.clone(), self.node.clone());
+                let copy = declared.clone();
+                let node = self.node.clone();
                 let result = self.blocking(move |dir| copy.install(dir, &node)).await;
                 failed = last_error.log(&result, "cannot write the declared files; retrying");
-                self.update_tasks(&declared, result.err().map(|it| it.to_string()), &mut tasks);
+                let file_error = result.err().map(|error| error.to_string());
+                self.update_tasks(&declared, file_error, &mut tasks);
             }
+            // The tasks borrow the host, so they are polled here instead of being spawned.
             let run_tasks = poll_fn(|context| {
                 tasks.retain(|_, task| task.poll_unpin(context).is_pending());
                 Poll::Pending
@@ -51,6 +68,7 @@ impl Host {
         }
     }
 
+    /// Restarts the modules whose release has changed, and stops those that are not declared.
     fn update_tasks<'a>(&'a self, new: &Declared, error: Option<String>, tasks: &mut Tasks<'a>) {
         let mut status = self.status.borrow().clone();
         let mut previous = std::mem::take(&mut status.modules);

@@ -37,11 +37,11 @@ fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
             assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
 
             context.publish(held).await;
-            assert_waits(context.impatient().rollback(false).await, &[Backlog; 2]);
+            assert_waits(context.impatient().rollback().await, &[Backlog; 2]);
             assert!(active.health().standby != standby.health().standby);
             context.publish(2).await;
             context.assert_delivers(OTHER_KEY + 1).await;
-            assert_complete(cutover.rollback(false).await, Phase::Idle);
+            assert_complete(cutover.rollback().await, Phase::Idle);
             context.assert_mailed(&[OTHER_KEY, held, 1, OTHER_KEY + 1, held, 2]).await;
         });
     }
@@ -74,11 +74,11 @@ fn rollback_changes_nothing_until_a_restart_only_publisher_has_stopped() {
         let start = || broker(context.rehearsal.connect_restart_only(user("n1.shop")).unwrap());
 
         let shop = start();
-        assert_fails(cutover.rollback(false).await, "n1.shop cannot change brokers while it runs");
+        assert_fails(cutover.rollback().await, "n1.shop cannot change brokers while it runs");
         assert_complete(cutover.status().await, Phase::Switched);
         shop.publish("sold", &1).await.unwrap();
         shop.close(SECOND).await;
-        assert_eq!(cutover.rollback(false).await.unwrap().phase, Phase::Idle);
+        assert_eq!(cutover.rollback().await.unwrap().phase, Phase::Idle);
         start().publish("sold", &2).await.unwrap();
         context.assert_mailed(&[1, 2]).await;
     });
@@ -90,7 +90,7 @@ fn restart_only_module_returns_to_the_source_without_the_target() {
         let cutover = cutover.with_restart_only(&only("n1.mail"));
         cutover.arm().await.unwrap();
         cutover.switch(NOBODY).await.unwrap();
-        context.with_target(down()).rollback(true).await.unwrap();
+        context.with_target(down()).rollback_unordered().await.unwrap();
         context.rehearsal.target().broker().disconnect(&user("n1.shop"));
         let _mail = context.restart_only_mail().await;
         context.assert_delivers(1).await;
@@ -107,7 +107,7 @@ fn ordered_module_waits_only_once_for_a_target_that_is_down() {
         for name in ["n1.shop", "n1.mail"] {
             context.rehearsal.target().broker().disconnect(&user(name));
         }
-        context.with_target(down()).rollback(true).await.unwrap();
+        context.with_target(down()).rollback_unordered().await.unwrap();
         let _mail = context.subscribe(connection, context.mailed.clone()).await;
         context.assert_delivers(1).await;
     });
@@ -160,7 +160,7 @@ fn switched_mesh_runs_and_finishes_without_the_source() {
         context.assert_delivers(1).await;
         assert!(mail.health().is_healthy() && context.shop.health().is_healthy());
 
-        cutover.rollback(false).await.unwrap_err();
+        cutover.rollback().await.unwrap_err();
         cutover.finish(NOBODY).await.unwrap_err();
         let status = cutover.status().await.unwrap();
         assert_eq!((status.phase, status.next), (Phase::Switched, Some(Command::Status)));

@@ -78,7 +78,7 @@ fn rollback_holds_an_ordered_module_back_until_its_last_event_is_counted() {
             context.publish(2).await;
             context.mail().await
         };
-        let (status, _mail) = tokio::join!(cutover.rollback(false), restart_mail);
+        let (status, _mail) = tokio::join!(cutover.rollback(), restart_mail);
         assert_complete(status, Phase::Idle);
         context.assert_mailed(&[1, 2]).await;
     });

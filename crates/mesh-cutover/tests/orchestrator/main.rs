@@ -224,7 +224,7 @@ fn commands_can_be_repeated_but_not_reordered() {
         assert_complete(cutover.arm().await, Phase::Armed);
         assert_fails(cutover.finish(NOBODY).await, "run `switch`");
         for _ in 0..2 {
-            assert_complete(cutover.rollback(false).await, Phase::Idle);
+            assert_complete(cutover.rollback().await, Phase::Idle);
         }
         assert_complete(cutover.arm().await, Phase::Armed);
         context.switch().await;
@@ -235,7 +235,7 @@ fn commands_can_be_repeated_but_not_reordered() {
         for _ in 0..2 {
             assert_complete(cutover.finish(NOBODY).await, Phase::Finished);
         }
-        assert_fails(cutover.rollback(true).await, "replaces the source credentials");
+        assert_fails(cutover.rollback_unordered().await, "replaces the source credentials");
     });
 }
 
@@ -244,7 +244,7 @@ fn connection_left_by_a_rollback_does_not_count_as_armed() {
     scenario(async |context, cutover| {
         let _mail = context.mail().await;
         context.switch().await;
-        assert_complete(cutover.rollback(false).await, Phase::Idle);
+        assert_complete(cutover.rollback().await, Phase::Idle);
         // By now, the processes have stopped using the target, but are still connected to it.
         context.clock.sleep(SECOND * 3 / 2).await;
         assert_complete(cutover.arm().await, Phase::Armed);
@@ -274,7 +274,7 @@ fn offline_module_delays_only_its_own_handover() {
         context.publish(2).await;
         let status = assert_waits(cutover.finish(NOBODY).await, &[Start]);
         assert_eq!(codes(&status.warnings), ["unread-backlog"]);
-        assert_fails(cutover.rollback(false).await, "--unordered");
+        assert_fails(cutover.rollback().await, "--unordered");
         let _mail = context.mail().await;
         assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
         context.assert_mailed(&[1, 2]).await;
@@ -322,7 +322,7 @@ fn missing_credential_blocks_arm_and_keeps_finish_reversible() {
         assert_fails(broken.arm().await, "n1.shop: deleted");
         context.switch().await;
         broken.finish(NOBODY).await.unwrap_err();
-        assert_complete(cutover.rollback(false).await, Phase::Idle);
+        assert_complete(cutover.rollback().await, Phase::Idle);
     });
 }
 
@@ -335,7 +335,7 @@ fn arm_forgets_an_interrupted_rollback() {
         cutover.arm().await.unwrap();
         let (credentials, ports) = (Arc::new(Deleted), context.rehearsal.ports());
         let broken = Cutover::new(mesh(""), Ports { credentials, target: down(), ..ports });
-        assert_fails(broken.rollback(true).await, "restoring");
+        assert_fails(broken.rollback_unordered().await, "restoring");
         cutover.arm().await.unwrap();
         assert_waits(cutover.switch(&only("n1.mail")).await, &[Stop]);
     });
@@ -375,14 +375,14 @@ fn restart_only_module_is_restarted_in_both_directions() {
 
         mail.close(SECOND).await;
         context.publish(2).await;
-        assert_waits(cutover.rollback(false).await, &[Start]);
+        assert_waits(cutover.rollback().await, &[Start]);
         context.publish(3).await;
         let mail = context.restart_only_mail().await;
-        assert_waits(cutover.rollback(false).await, &[Stop]);
+        assert_waits(cutover.rollback().await, &[Stop]);
         mail.close(SECOND).await;
-        assert_waits(cutover.rollback(false).await, &[Disconnection, Start, Disconnection]);
+        assert_waits(cutover.rollback().await, &[Disconnection, Start, Disconnection]);
         let _mail = context.restart_only_mail().await;
-        assert_complete(cutover.rollback(false).await, Phase::Idle);
+        assert_complete(cutover.rollback().await, Phase::Idle);
         context.assert_mailed(&[1, 2, 3]).await;
     });
 }
@@ -413,14 +413,14 @@ fn unordered_rollback_restores_the_source_while_the_target_is_down() {
         context.switch().await;
         mail.close(SECOND).await;
         context.publish(1).await;
-        assert_fails(context.with_target(down()).rollback(false).await, "--unordered");
-        assert_waits(context.with_target(down()).rollback(true).await, &[Down]);
+        assert_fails(context.with_target(down()).rollback().await, "--unordered");
+        assert_waits(context.with_target(down()).rollback_unordered().await, &[Down]);
         context.rehearsal.target().broker().disconnect(&user("n1.shop"));
         context.publish(2).await;
-        let status = assert_waits(cutover.rollback(false).await, &[Start]);
+        let status = assert_waits(cutover.rollback().await, &[Start]);
         assert_eq!(status.consumers[1].target_backlog, Some(1));
         let _mail = context.mail().await;
-        assert_complete(cutover.rollback(false).await, Phase::Idle);
+        assert_complete(cutover.rollback().await, Phase::Idle);
         context.mailed.lock().sort_unstable();
         context.assert_mailed(&[1, 2]).await;
     });

@@ -53,7 +53,7 @@ fn disarming_with_an_unacknowledged_event_strands_it() {
             let mail = context.mail().await;
             context.switch().await;
             context.publish(SLOW).await;
-            context.impatient().rollback(false).await.unwrap();
+            context.impatient().rollback().await.unwrap();
             if path == Path::Shortcut {
                 context.rehearsal.ports().credentials.restore(&user("n1.mail")).await.unwrap();
             }

@@ -12,8 +12,8 @@ use std::{env, fs, path};
 
 use async_trait::async_trait;
 use mesh_control::controller::{
-    Build, Controller, ControllerError, GrantDisposal, Logs, NewBuild, NewToken, NodeStatus,
-    Release, Rollout, Status,
+    Build, Controller, ControllerError, GrantDisposal, Logs, NewBuild, NewToken, NodeState,
+    NodeStatus, Release, Status,
 };
 use mesh_control::messages::{Membership, NodeKeys};
 use mesh_control::signed::VerifyingKey;
@@ -167,7 +167,7 @@ impl Hosts for ControllerClient {
     async fn lagging_nodes(&self) -> Result<Vec<NodeName>, StorageError> {
         let status = self.status().await?;
         let is_done = |node: &NodeStatus| {
-            node.rollout == Rollout::NotEnrolled
+            node.state == NodeState::NotEnrolled
                 || node.is_current && node.broker.as_deref() == Some("nats")
         };
         Ok(status.nodes.into_iter().filter(|node| !is_done(node)).map(|node| node.name).collect())

@@ -133,7 +133,7 @@ impl Text {
 }
 
 fn node_state(node: &NodeStatus) -> (String, f64) {
-    let state = if node.is_quiet { "quiet".to_owned() } else { json_name(node.rollout) };
+    let state = if node.is_quiet { "quiet".to_owned() } else { json_name(node.state) };
     (format!("{},{}", label("node", &node.name), label("state", state)), 1.0)
 }
 

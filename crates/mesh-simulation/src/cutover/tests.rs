@@ -108,7 +108,7 @@ async fn execute(accounts: &Arc<Accounts>, command: Command) -> bool {
     let result = match command {
         Arm => cutover.arm().await,
         Switch => cutover.switch(&nobody).await,
-        Rollback => cutover.rollback(false).await,
+        Rollback => cutover.rollback().await,
         _ => cutover.finish(&nobody).await,
     };
     // `arm` does not wait for the processes.

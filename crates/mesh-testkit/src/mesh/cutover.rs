@@ -59,7 +59,7 @@ impl TestMesh {
         let status = match step {
             CutoverStep::Arm => self.run_until(cutover.arm()).await?,
             CutoverStep::Switch => self.run_until(cutover.switch(&skipped_users)).await?,
-            CutoverStep::Rollback => self.run_until(cutover.rollback(false)).await?,
+            CutoverStep::Rollback => self.run_until(cutover.rollback()).await?,
             CutoverStep::Finish => self.run_until(cutover.finish(&skipped_users)).await?,
         };
         if !status.complete {

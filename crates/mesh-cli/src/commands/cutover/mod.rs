@@ -98,9 +98,8 @@ async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Ex
     let result = match verb {
         Verb::Plan(_) => {
             let plan = cutover.plan().await?;
-            return shell
-                .print(&Output(&plan))
-                .map(|()| Exit::success_if(plan.blockers.is_empty()));
+            shell.print(&Output(&plan))?;
+            return Ok(Exit::success_if(plan.blockers.is_empty()));
         }
         Verb::Retire { quiet } => return retire(cutover, *quiet, shell).await,
         Verb::Arm(_) => cutover.arm().await,
@@ -112,6 +111,7 @@ async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Ex
         Verb::Rollback { unordered: true } => cutover.rollback_unordered().await,
     };
     let status = match result {
+        // An unmet precondition is an answer (exit code 1), not a failure of the command (2).
         Err(error) if error.kind == ErrorKind::Blocked => {
             shell.print_error(&Failure::from(error));
             return Ok(Exit::Failed);
@@ -121,13 +121,15 @@ async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Ex
     // `arm` does not wait for the processes to connect.
     let is_done =
         if let Verb::Arm(_) = verb { status.phase == Phase::Armed } else { status.complete };
-    shell.print(&Output(&status)).map(|()| Exit::success_if(is_done))
+    shell.print(&Output(&status))?;
+    Ok(Exit::success_if(is_done))
 }
 
 async fn retire(cutover: &Cutover, quiet: Duration, shell: &mut Shell) -> Result<Exit, Failure> {
     shell.print_note(&format!("waiting until the source has had no clients for {quiet:?}"));
     let result = cutover.retire(quiet).await?;
-    shell.print(&Output(&result)).map(|()| match result {
+    shell.print(&Output(&result))?;
+    Ok(match result {
         Retirement::Proven => Exit::Success,
         Retirement::Disproven { .. } => Exit::Failed,
         _ => Exit::Error,

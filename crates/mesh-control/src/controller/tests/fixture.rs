@@ -1,7 +1,7 @@
 //! A controller on an in-memory mesh, with a provider and a scripted host for node `n1`.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use async_trait::async_trait;
 use mesh_bus::secrets::Identity;
@@ -22,6 +22,41 @@ use crate::signed::Declaration;
 
 pub(super) const NEEDS_DB: &str = "requires = [{ provision = 'sql' }]";
 const DB: &str = "name = 'db'\nversion = '1'\nprovides = [{ name = 'sql', credential = ['url'] }]";
+
+#[derive(Debug, Default)]
+pub(super) struct MemoryStore {
+    records: Mutex<BTreeMap<String, String>>,
+    is_unavailable: AtomicBool,
+}
+
+impl MemoryStore {
+    pub(super) fn set_available(&self, is_available: bool) {
+        self.is_unavailable.store(!is_available, Ordering::Relaxed);
+    }
+
+    fn check(&self) -> Result<(), PortError> {
+        if self.is_unavailable.load(Ordering::Relaxed) { Err("simulated outage")? } else { Ok(()) }
+    }
+}
+
+#[async_trait]
+impl ControlStore for MemoryStore {
+    async fn load(&self) -> Result<BTreeMap<String, String>, PortError> {
+        self.check().map(|()| self.records.lock().clone())
+    }
+
+    async fn commit(&self, changes: Vec<(String, Option<String>)>) -> Result<(), PortError> {
+        self.check()?;
+        let mut records = self.records.lock();
+        for (key, value) in changes {
+            match value {
+                Some(value) => records.insert(key, value),
+                None => records.remove(&key),
+            };
+        }
+        Ok(())
+    }
+}
 
 /// Returns a mesh in which `n1` is a builder and runs `web`, and `n2` runs the provider `db`.
 pub(super) fn desired(version: &str, extra: &str) -> Desired {

@@ -79,8 +79,8 @@ async fn enrolment_and_rollout_survive_kill_at_every_step() {
             f.run(10).await;
             let n1 = f.n1().await;
             assert_eq!(
-                (n1.rollout, n1.modules[0].version.as_deref()),
-                (Rollout::Complete, Some(version))
+                (n1.state, n1.modules[0].version.as_deref()),
+                (NodeState::Complete, Some(version))
             );
         }
         f.ports.calls.lock().dedup();
@@ -116,15 +116,15 @@ async fn declaration_changes_only_with_its_inputs() {
 async fn cloned_host_fails_its_node_but_a_restarted_one_does_not() {
     let f = Fixture::joined().await;
     for (process, expected) in
-        [(1, Rollout::Complete), (2, Rollout::Complete), (1, Rollout::Failed)]
+        [(1, NodeState::Complete), (2, NodeState::Complete), (1, NodeState::Failed)]
     {
         let heartbeat = message("mesh.control.n1.alive", &format!(r#"{{"process":{process}}}"#));
         f.client.transport().publish(heartbeat, <_>::default()).await.unwrap();
         sleep(HEARTBEAT_INTERVAL / 2).await;
-        assert_eq!(f.n1().await.rollout, expected);
+        assert_eq!(f.n1().await.state, expected);
     }
     sleep(QUIET_AFTER).await;
-    assert_eq!(f.n1().await.rollout, Rollout::Complete);
+    assert_eq!(f.n1().await.state, NodeState::Complete);
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,7 +145,7 @@ async fn store_outage_loses_nothing() {
     f.ports.store.set_available(true);
     f.run(2).await;
     let status = f.controller.status().await.unwrap();
-    assert_eq!((status.nodes[0].rollout, status.warnings.len()), (Rollout::Failed, 0));
+    assert_eq!((status.nodes[0].state, status.warnings.len()), (NodeState::Failed, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,11 +160,11 @@ async fn restored_controller_overtakes_node() {
     f.apply(desired("1", ""));
     f.restart().await;
     // The restored report is out of date, both before and after the first heartbeat.
-    assert_eq!(f.n1().await.rollout, Rollout::Pending);
+    assert_eq!(f.n1().await.state, NodeState::Pending);
     f.run(2).await;
-    assert_eq!(f.n1().await.rollout, Rollout::Pending);
+    assert_eq!(f.n1().await.state, NodeState::Pending);
     f.run(30).await;
-    assert_eq!((&*f.web().unwrap().version, f.n1().await.rollout), ("1", Rollout::Complete));
+    assert_eq!((&*f.web().unwrap().version, f.n1().await.state), ("1", NodeState::Complete));
 }
 
 #[tokio::test(start_paused = true)]
@@ -173,7 +173,7 @@ async fn oversized_declaration_fails_rollout() {
     f.apply(desired("2", &format!("run.env.LARGE = '{}'", "x".repeat(600_000))));
     f.run(2).await;
     let n1 = f.n1().await;
-    assert_eq!((n1.rollout, f.received.len()), (Rollout::Failed, 1));
+    assert_eq!((n1.state, f.received.len()), (NodeState::Failed, 1));
     assert!(n1.detail.unwrap().ends_with("the limit is 524288"));
 }
 
@@ -182,13 +182,13 @@ async fn grants_follow_requirements_and_nodes() {
     let mut f = Fixture::joined().await;
     f.apply(desired("2", NEEDS_DB));
     f.run(5).await;
-    assert_eq!((&*f.web().unwrap().version, f.n1().await.rollout), ("1", Rollout::Pending));
+    assert_eq!((&*f.web().unwrap().version, f.n1().await.state), ("1", NodeState::Pending));
     assert!(f.n1().await.detail.unwrap().contains("no responders"));
     f.run(30).await;
     assert_eq!(f.controller.status().await.unwrap().warnings.len(), 1);
     let _provider = f.start_provider().await;
     f.run(20).await;
-    assert_eq!(f.n1().await.rollout, Rollout::Complete);
+    assert_eq!(f.n1().await.state, NodeState::Complete);
 
     // A replacement gets the same grant, sealed to its own key.
     f.controller.remove_node(node("n1"), GrantDisposal::Keep).await.unwrap();
@@ -268,7 +268,7 @@ async fn invalid_reports_are_refused() {
     f.send(signed(REPORT, &Report { applied, ..good }, &f.key)).await;
     assert_eq!(f.n1().await.applied, applied);
     f.run(5).await;
-    assert_eq!(f.n1().await.rollout, Rollout::Complete);
+    assert_eq!(f.n1().await.state, NodeState::Complete);
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,7 +340,7 @@ async fn subscriptions_resume_after_denial() {
     broker.set_permissions(&principal, &Permissions::for_controller());
     f.run(20).await;
     let status = f.controller.status().await.unwrap();
-    assert_eq!((status.nodes[0].rollout, status.warnings.len()), (Rollout::Complete, 0));
+    assert_eq!((status.nodes[0].state, status.warnings.len()), (NodeState::Complete, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -151,7 +151,7 @@ async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut pl
     }
     wait_until(|| {
         let node = plane.node("n2");
-        node.rollout == Rollout::Complete && node.modules[0].restarts == 1
+        node.state == NodeState::Complete && node.modules[0].restarts == 1
     });
     plane.expect_next("n1.web", "handled n2");
     assert_eq!(plane.starts("n1.web"), ["1"]);

@@ -9,7 +9,7 @@ mod modules;
 mod probe;
 mod rollout;
 
-use mesh_control::controller::Rollout;
+use mesh_control::controller::NodeState;
 use mesh_core::port::ConsumerState;
 use mesh_core::topology::{ConsumerRef, StreamName};
 use rustix::process::test_kill_process;
