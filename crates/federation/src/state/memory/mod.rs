@@ -38,20 +38,10 @@ impl Default for MemoryKvLimits {
     }
 }
 
-/// The current size of a [`MemoryKv`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MemoryUsage {
-    /// The number of entries, including expired ones that have not been removed yet.
-    pub(crate) entries: usize,
-    /// The total size of their keys and values.
-    pub(crate) bytes: usize,
-}
-
 /// A key-value store in the memory of this process. Clones share the same entries.
 ///
 /// Entries are never evicted: a full store rejects new keys with [`Full`](StoreErrorKind::Full).
-/// Expired entries are removed by writes, watches and [`reclaim`](Self::reclaim), so the store
-/// needs no background task.
+/// Expired entries are removed by writes and watches, so the store needs no background task.
 #[derive(Clone)]
 pub(crate) struct MemoryKv {
     clock: Arc<dyn Clock>,
@@ -76,13 +66,10 @@ impl Table {
         }
     }
 
-    /// Removes the expired entries and returns their number.
-    fn expire(&mut self, now: Duration) -> usize {
-        let before = self.entries.len();
+    fn expire(&mut self, now: Duration) {
         while let Some(key) = self.entries.expired(now) {
             self.remove(key);
         }
-        before - self.entries.len()
     }
 }
 
@@ -95,17 +82,9 @@ impl MemoryKv {
         Self { clock, limits, table: Arc::new(Mutex::new(table)) }
     }
 
-    /// Returns the current size.
-    pub(crate) fn usage(&self) -> MemoryUsage {
-        let table = self.table.lock();
-        MemoryUsage { entries: table.entries.len(), bytes: table.bytes }
-    }
-
-    /// Removes the expired entries and returns their number.
-    ///
-    /// Call this periodically to free memory while the store is idle.
-    pub(crate) fn reclaim(&self) -> usize {
-        self.table.lock().expire(self.clock.monotonic())
+    /// Returns the number of entries, including expired ones that have not been removed yet.
+    pub(crate) fn entries(&self) -> usize {
+        self.table.lock().entries.len()
     }
 }
 
@@ -197,7 +176,7 @@ impl KeyValue for MemoryKv {
 impl fmt::Debug for MemoryKv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryKv")
-            .field("usage", &self.usage())
+            .field("entries", &self.entries())
             .field("limits", &self.limits)
             .finish_non_exhaustive()
     }
