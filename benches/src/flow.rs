@@ -14,7 +14,7 @@ use tokio::time::{interval, sleep, timeout};
 
 use crate::Result;
 use crate::load::{TIMEOUT, percentile};
-use crate::project::{Project, manifest};
+use crate::project::{Bus, Project, manifest};
 
 const FAILING: usize = 3000;
 const HEALTHY: usize = 3000;
@@ -34,7 +34,7 @@ pub(crate) async fn run() -> Result {
         "| Consumer | Healthy p50 ms | Healthy p99 ms | Pause after `kill -9` |\n|---|--:|--:|--:|"
     );
     for (name, settings) in [("Default", ""), ("Ordered", "delivery.ordered = true")] {
-        let project = Project::ring(2)?;
+        let project = Project::ring(2, Bus::Default)?;
         fs::write(project.path().join("m1.toml"), manifest(1, 2) + settings)?;
         project.mesh("apply --yes")?;
         let credential = project.credentials().join("n1.m0.json");

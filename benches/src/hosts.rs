@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::Result;
-use crate::project::Project;
+use crate::project::{Bus, Project};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -51,7 +51,8 @@ impl Runtime for NoOpRuntime {
 pub(crate) fn run(runtime: &tokio::runtime::Runtime, count: usize) -> Result {
     let (dir, nodes) = (tempfile::tempdir()?, Vec::from_iter((1..=count).map(|n| format!("n{n}"))));
     write_manifest(dir.path(), "1")?;
-    let project = timed("start `mesh up`", || Project::start(dir, &mesh_file(&nodes)))?;
+    let project =
+        timed("start `mesh up`", || Project::start(dir, &mesh_file(&nodes), Bus::Default))?;
     let dir = project.path();
     let hosts: Vec<_> = timed(&format!("register {count} hosts"), || {
         nodes.iter().map(|node| register(dir, node)).collect()

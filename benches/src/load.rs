@@ -59,7 +59,7 @@ pub(crate) enum Workload {
 
 impl Workload {
     /// Publishes one event and waits for its handler, or makes one call.
-    pub(crate) async fn run_once(self, client: &dyn Client) -> Result {
+    async fn run_once(self, client: &dyn Client) -> Result {
         let order = Order { number: rand::random(), note: "x".repeat(980) };
         match self {
             Self::Events => {
@@ -106,12 +106,12 @@ impl Workload {
     pub(crate) async fn measure(
         self,
         client: &Arc<dyn Client>,
-        broker: Option<Process>,
+        brokers: &[Process],
         duration: Duration,
     ) -> Result<Sample> {
         let cpu_times = || -> Result<_> {
-            let broker = broker.map(Process::cpu_time).transpose()?;
-            Ok((Process::current().cpu_time()?, broker.unwrap_or_default()))
+            let brokers = brokers.iter().map(|broker| broker.cpu_time());
+            Ok((Process::current().cpu_time()?, brokers.sum::<Result<Duration>>()?))
         };
         self.run_for(client, IN_FLIGHT, WARM_UP).await?;
         let sequential = self.run_for(client, 1, WARM_UP).await?;

@@ -6,6 +6,7 @@
 
 mod capacity;
 mod clients;
+mod endurance;
 mod flow;
 mod hosts;
 mod load;
@@ -19,6 +20,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::project::Bus;
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
@@ -44,12 +47,22 @@ enum Command {
     Capacity {
         #[arg(default_values_t = [10, 100, 1000], value_parser = clap::value_parser!(u16).range(1..))]
         modules: Vec<u16>,
+        /// Measure only this kind of bus.
+        #[arg(long, value_enum, default_values_t = [Bus::Default, Bus::SyncInterval, Bus::Cluster])]
+        bus: Vec<Bus>,
     },
-    /// Measure memory while idle, and then under constant load.
-    Soak {
-        #[arg(default_value_t = 20)]
-        minutes: u32,
+    /// Check a mesh of three languages through a cutover, deployments and kills.
+    Endurance {
+        /// The least number of events. The default takes about 22 minutes.
+        #[arg(default_value_t = 1_000_000)]
+        events: usize,
+        /// Plot the timeline in this SVG file.
+        #[arg(long)]
+        plot: Option<PathBuf>,
     },
+    /// Run a Rust module for `endurance`.
+    #[command(hide = true)]
+    EnduranceModule,
     /// Measure a rollout and the controller's memory.
     Hosts {
         #[arg(default_value_t = 1000)]
@@ -77,8 +90,11 @@ fn run(Arguments { filters, rounds, plot, command }: Arguments) -> Result {
     let runtime = tokio::runtime::Runtime::new()?;
     match command {
         None => runtime.block_on(table::run(&filters, rounds, plot.as_deref())),
-        Some(Command::Capacity { modules }) => runtime.block_on(capacity::run(&modules)),
-        Some(Command::Soak { minutes }) => runtime.block_on(capacity::soak(minutes)),
+        Some(Command::Capacity { modules, bus }) => runtime.block_on(capacity::run(&bus, &modules)),
+        Some(Command::Endurance { events, plot }) => {
+            endurance::run(&runtime, events, plot.as_deref())
+        }
+        Some(Command::EnduranceModule) => runtime.block_on(endurance::run_module()),
         Some(Command::Hosts { count }) => hosts::run(&runtime, count),
         Some(Command::Flow) => runtime.block_on(flow::run()),
         Some(Command::Consume { project }) => runtime.block_on(flow::consume(&project)),

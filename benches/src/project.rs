@@ -1,66 +1,92 @@
-//! A temporary project directory, and the `mesh up` that serves it.
+//! A temporary project directory, and the `mesh` processes that serve it.
 
-use std::io::{self, BufRead as _, BufReader};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::{env, fs, thread};
+use std::time::{Duration, Instant};
+use std::{env, io, thread};
 
+use clap::ValueEnum;
 use mesh_bus::dir::BusDir;
+use mesh_bus::monitor::Monitor;
 use mesh_tests::servers::{Port, install};
+use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::Result;
 use crate::usage::Process;
 
-/// Runs `mesh up` until standard input ends, so that it also stops if this process is killed.
-const UP: &str = r#""$0" up --no-host & exec >&-; trap '' INT TERM HUP; read -r _; kill $!; wait"#;
+/// Runs a command until standard input ends, so that it also stops if this process is killed.
+const SERVE: &str = r#""$0" "$@" & read -r _; kill $! 2>/dev/null; wait"#;
+/// How long a daemon may take to become ready. The first start of a large mesh issues many credentials.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+const MEMBERS: [&str; 3] = ["a", "b", "c"];
 
 /// Returns the manifest of module `m<index>` in a ring of `count` modules. Each module consumes the
 /// events of the previous one and calls the tool of the next.
 pub(crate) fn manifest(index: usize, count: usize) -> String {
-    let (previous, next) = ((index + count - 1) % count, (index + 1) % count);
+    let previous = (index + count - 1) % count;
+    let next = (index + 1) % count;
     format!(
         "name = 'm{index}'\nversion = '1'\nemits = ['placed']\nconsumes = ['m{previous}.placed']\n\
          calls = ['m{next}.echo']\ntools = [{{ name = 'echo', description = 'Returns its input.' }}]\n"
     )
 }
 
-/// A running mesh with default settings. Dropping it stops the mesh and removes its files.
+/// The NATS servers of a project.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Bus {
+    /// One server that syncs every event to disk.
+    Default,
+    /// One server that syncs every two minutes.
+    SyncInterval,
+    /// Three servers with their default settings.
+    Cluster,
+}
+
+/// A running mesh. Dropping it stops the mesh and removes its files.
 pub(crate) struct Project {
-    up: Child,
-    dir: TempDir,
-    _ports: [Port; 2],
+    up: Daemon,
+    /// The running members of a cluster, by name.
+    members: BTreeMap<&'static str, Daemon>,
+    /// The ports of each server: client, monitor, route and admin.
+    ports: Vec<[Port; 4]>,
+    pub(crate) dir: TempDir,
 }
 
 impl Project {
-    /// Runs `mesh up` in `dir`. `mesh_file` lacks the `bus` table.
-    pub(crate) fn start(dir: TempDir, mesh_file: &str) -> Result<Self> {
-        let ports = [Port::reserve()?, Port::reserve()?];
-        let [listen, monitor] = ports.each_ref().map(Port::address);
-        let bus = format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'");
-        fs::write(dir.path().join("mesh.toml"), format!("{mesh_file}\n{bus}\n"))?;
-        let mut command = Command::new("sh");
-        command.args(["-c", UP]).arg(mesh_binary()?).current_dir(&dir).env("NO_COLOR", "1");
-        command.env("MESH_NATS_SERVER", install::ensure_nats_server()?).env("MESH_LOG", "warn");
-        let up = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let mut project = Self { up, dir, _ports: ports };
-        let mut stdout = BufReader::new(project.up.stdout.take().ok_or("no pipe from `mesh up`")?);
-        let mut lines = (&mut stdout).lines().map_while(io::Result::ok);
-        lines.find(|line| line.starts_with("ready")).ok_or("`mesh up` failed to start")?;
-        thread::spawn(move || io::copy(&mut stdout, &mut io::sink()));
+    /// Runs `mesh up` in `dir`. `mesh_file` names no NATS server.
+    pub(crate) fn start(dir: TempDir, mesh_file: &str, bus: Bus) -> Result<Self> {
+        let members: &[_] = if bus == Bus::Cluster { &MEMBERS } else { &[] };
+        let mut ports = Vec::new();
+        for _ in 0..members.len().max(1) {
+            ports.push([Port::reserve()?, Port::reserve()?, Port::reserve()?, Port::reserve()?]);
+        }
+        fs::write(dir.path().join("mesh.toml"), mesh_file.to_owned() + &bus_tables(bus, &ports))?;
+
+        let up = Daemon::start(dir.path(), "up --no-host", "up.log")?;
+        let mut project = Self { up, members: BTreeMap::new(), ports, dir };
+        for name in members {
+            project.up.wait_for(&format!("members/{name}"))?;
+            project.start_member(name)?;
+        }
+        project.up.wait_for("ready: ")?;
         Ok(project)
     }
 
     /// Starts a mesh of `count` modules with the [`manifest`] of a ring.
-    pub(crate) fn ring(count: usize) -> Result<Self> {
-        let (dir, mut mesh_file) = (tempfile::tempdir()?, "nodes = [{ name = 'n1' }]\n".to_owned());
+    pub(crate) fn ring(count: usize, bus: Bus) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let mut mesh_file = "nodes = [{ name = 'n1' }]\n".to_owned();
         for index in 0..count {
             fs::write(dir.path().join(format!("m{index}.toml")), manifest(index, count))?;
             mesh_file += &format!(
                 "[[assignments]]\nmodule = 'm{index}'\nmanifest = 'm{index}.toml'\nnodes = ['n1']\n"
             );
         }
-        Self::start(dir, &mesh_file)
+        Self::start(dir, &mesh_file, bus)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -71,32 +97,140 @@ impl Project {
         self.path().join(".mesh/credentials")
     }
 
-    /// Runs a `mesh` command, which must succeed.
-    pub(crate) fn mesh(&self, arguments: &str) -> Result {
-        let mut command = Command::new(mesh_binary()?);
-        let output = command.args(arguments.split(' ')).current_dir(&self.dir).output()?;
-        if output.status.success() {
-            return Ok(());
-        }
-        let output = String::from_utf8([output.stdout, output.stderr].concat())?;
-        Err(format!("`mesh {arguments}` failed:\n{output}").into())
+    /// Runs a `mesh` command, which must succeed, and returns its standard output.
+    pub(crate) fn mesh(&self, arguments: &str) -> Result<String> {
+        run_mesh(self.path(), arguments)
     }
 
     pub(crate) fn controller(&self) -> Result<Process> {
-        Ok(Process(fs::read_to_string(self.path().join(".mesh/controller/lock"))?.trim().parse()?))
+        let lock = fs::read_to_string(self.path().join(".mesh/controller/lock"))?;
+        Ok(Process(lock.trim().parse()?))
     }
 
-    pub(crate) fn server(&self) -> Result<Process> {
-        let report = BusDir::new(self.path().join(".mesh/bus")).report()?;
+    /// Returns the single nats-server, or those of the cluster.
+    pub(crate) fn servers(&self) -> Result<Vec<Process>> {
+        if self.members.is_empty() {
+            return Ok(vec![self.server_in(".mesh/bus")?]);
+        }
+        self.members.keys().map(|name| self.server_in(&member_dir(name))).collect()
+    }
+
+    fn server_in(&self, dir: &str) -> Result<Process> {
+        let report = BusDir::new(self.path().join(dir)).report()?;
         Ok(Process(report.and_then(|report| report.pid).ok_or("nats-server is not running")?))
+    }
+
+    /// Starts a member of the cluster without waiting for it.
+    pub(crate) fn start_member(&mut self, name: &'static str) -> Result {
+        let arguments = format!("bus run --dir {}", member_dir(name));
+        self.members.insert(name, Daemon::start(self.path(), &arguments, &format!("{name}.log"))?);
+        Ok(())
+    }
+
+    /// Kills the nats-server of a member.
+    pub(crate) fn kill_member(&mut self, name: &str) -> Result {
+        self.server_in(&member_dir(name))?.kill()?;
+        self.members.remove(name);
+        Ok(())
+    }
+
+    /// Returns the member of the cluster that leads the stream `EVENTS`.
+    pub(crate) async fn events_leader(&self) -> Result<&'static str> {
+        let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+        let [_, monitor, ..] = &self.ports[0];
+        let monitor = Monitor::new(monitor.address());
+        let report: Value = monitor.get("/jsz?accounts=true&streams=true").await?;
+        let accounts = list(&report["account_details"]);
+        let mut streams = accounts.iter().flat_map(|account| list(&account["stream_detail"]));
+        let events = streams.find(|stream| stream["name"] == "EVENTS").unwrap_or_default();
+        let leader = MEMBERS.into_iter().find(|name| events["cluster"]["leader"] == *name);
+        Ok(leader.ok_or("EVENTS has no leader")?)
     }
 }
 
-impl Drop for Project {
+fn member_dir(name: &str) -> String {
+    format!(".mesh/bus/members/{name}")
+}
+
+/// Returns the tables of the mesh file that describe `bus`.
+fn bus_tables(bus: Bus, ports: &[[Port; 4]]) -> String {
+    let mut tables = String::new();
+    for (name, ports) in MEMBERS.iter().zip(ports) {
+        let [client, monitor, route, admin] = ports.each_ref().map(Port::address);
+        tables += &match bus {
+            Bus::Cluster => format!(
+                "\n[[bus.servers]]\nname = '{name}'\nclient = '{client}'\n\
+                 route = '{route}'\nadmin = '{admin}'\n"
+            ),
+            Bus::SyncInterval => format!("\n[bus]\nlisten = '{client}'\nsync_interval = '2m'\n"),
+            Bus::Default => format!("\n[bus]\nlisten = '{client}'\n"),
+        };
+        tables += &format!("monitor = '{monitor}'\n");
+    }
+    tables
+}
+
+/// A `mesh` command that runs until this value is dropped.
+pub(crate) struct Daemon {
+    shell: Child,
+    log: PathBuf,
+}
+
+impl Daemon {
+    /// Starts the command in `dir`, and appends its output to the file `log` there.
+    pub(crate) fn start(dir: &Path, arguments: &str, log: &str) -> Result<Self> {
+        let log = dir.join(log);
+        let output = File::options().create(true).append(true).open(&log)?;
+        let shell = Command::new("sh")
+            .args(["-c", SERVE])
+            .arg(mesh_binary()?)
+            .args(arguments.split(' '))
+            .current_dir(dir)
+            .env("MESH_NATS_SERVER", install::ensure_nats_server()?)
+            .env("MESH_BIN", mesh_binary()?)
+            // Ctrl-C must not end the shell before it has stopped the command.
+            .process_group(0)
+            .stdin(Stdio::piped())
+            .stdout(output.try_clone()?)
+            .stderr(output)
+            .spawn()?;
+        Ok(Self { shell, log })
+    }
+
+    /// Waits until the command has printed `text`.
+    pub(crate) fn wait_for(&self, text: &str) -> Result {
+        let start = Instant::now();
+        loop {
+            let output = fs::read_to_string(&self.log)?;
+            if output.contains(text) {
+                return Ok(());
+            }
+            let has_failed = output.lines().any(|line| line.starts_with("error: "));
+            if has_failed || start.elapsed() > START_TIMEOUT {
+                return Err(format!("`mesh` did not print {text:?}:\n{output}").into());
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+impl Drop for Daemon {
     fn drop(&mut self) {
         // Waiting closes standard input.
-        let _ = self.up.wait();
+        let _ = self.shell.wait();
     }
+}
+
+/// Runs a `mesh` command in `dir`, which must succeed, and returns its standard output.
+pub(crate) fn run_mesh(dir: &Path, arguments: &str) -> Result<String> {
+    let mut command = Command::new(mesh_binary()?);
+    let output = command.args(arguments.split(' ')).current_dir(dir).output()?;
+    let stdout = String::from_utf8(output.stdout)?;
+    if output.status.success() {
+        return Ok(stdout);
+    }
+    let stderr = String::from_utf8(output.stderr)?;
+    Err(format!("`mesh {arguments}` failed:\n{stdout}{stderr}").into())
 }
 
 pub(crate) fn mesh_binary() -> io::Result<PathBuf> {

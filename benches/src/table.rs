@@ -25,7 +25,7 @@ use crate::clients::sdk::{Connector, Ring, pair};
 use crate::clients::service::Services;
 use crate::clients::{amqp, nats, postgres};
 use crate::load::{Client, Sample, Workload};
-use crate::project::{Project, manifest, mesh_binary};
+use crate::project::{Bus, Project, manifest, mesh_binary};
 use crate::usage::Process;
 use crate::{Result, plot};
 
@@ -192,8 +192,9 @@ async fn sample_in_child(
         Job { backend, workload, variant, dir: path, url, database: String::new(), broker: None };
     match backend {
         Backend::MeshUp => {
-            let project = Project::ring(2)?;
-            (job.dir, job.broker) = (project.credentials(), Some(project.server()?));
+            let project = Project::ring(2, Bus::Default)?;
+            job.dir = project.credentials();
+            job.broker = project.servers()?.pop();
             job.spawn().await
         }
         Backend::Nats { fsync } => {
@@ -321,7 +322,7 @@ pub(crate) async fn sample(job: Job) -> Result {
             }
         }
     };
-    let sample = job.workload.measure(&client, job.broker, SAMPLE_DURATION).await?;
+    let sample = job.workload.measure(&client, job.broker.as_slice(), SAMPLE_DURATION).await?;
     println!("{}", serde_json::to_string(&sample)?);
     Ok(())
 }

@@ -1,8 +1,9 @@
-//! The CPU time and memory of a process.
+//! A process, with its CPU time and memory.
 
 use std::fs;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 use crate::Result;
@@ -14,6 +15,27 @@ pub(crate) struct Process(pub(crate) u32);
 impl Process {
     pub(crate) fn current() -> Self {
         Self(std::process::id())
+    }
+
+    /// Returns the first 15 bytes of the program's name.
+    pub(crate) fn name(self) -> Result<String> {
+        Ok(fs::read_to_string(format!("/proc/{}/comm", self.0))?)
+    }
+
+    pub(crate) fn children(self) -> Result<Vec<Self>> {
+        let mut children = Vec::new();
+        for thread in fs::read_dir(format!("/proc/{}/task", self.0))? {
+            // A thread that has just ended has no file.
+            let ids = fs::read_to_string(thread?.path().join("children")).unwrap_or_default();
+            children.extend(ids.split_whitespace().flat_map(str::parse).map(Self));
+        }
+        Ok(children)
+    }
+
+    /// Sends `SIGKILL`.
+    pub(crate) fn kill(self) -> Result {
+        let pid = Pid::from_raw(self.0.try_into()?).ok_or("invalid process ID")?;
+        Ok(kill_process(pid, Signal::KILL)?)
     }
 
     /// Returns the user and system time of all threads.
