@@ -8,7 +8,7 @@ mod test;
 
 use std::process::ExitCode;
 
-use process::{cargo, command, run};
+use process::{cargo, command, run, tool};
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -18,10 +18,13 @@ Usage: cargo xtask <TASK>
 Tasks:
   test [FILTER]...           Install the brokers and run all but the slow tests
   test --full [FILTER]...    Also run the slow tests; without a filter, also test the oldest
-                             supported brokers, check each Cargo feature and run cargo-deny
+                             supported brokers, each Cargo feature, the licences and the book
   lint                       Check formatting, clippy, documentation and crate dependencies
+  audit                      Check the dependencies for security advisories; needs the network
+  book                       Build the documentation into target/book
   demo                       Move a running mesh from a private RabbitMQ to a private nats-server
   bench [ARG]...             Compare the SDK with hand-written code; see `bench --help` for more
+  bench endurance            Check a million events through a cutover, deployments and kills
   bench cutover RATE [SVG]   Measure the delays of a cutover at RATE events a second, and plot it
   fuzz [SECONDS] [TARGET]... Run fuzz targets (default: all, 30 seconds each)";
 
@@ -33,6 +36,8 @@ fn main() -> ExitCode {
         ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
         ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
         ["lint"] => lint::all(),
+        ["audit"] => lint::deny("advisories"),
+        ["book"] => book(),
         ["demo"] => run_with_mesh("cutover-demo", "-p mesh-tests", &[]),
         ["bench", "cutover", rest @ ..] => bench("cutover-demo", &[&["--bench"], rest].concat()),
         ["bench", arguments @ ..] => bench("mesh-benches", arguments),
@@ -53,6 +58,10 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn book() -> Result {
+    run(&mut tool("mdbook", "0.5.4", "build docs")?)
 }
 
 /// Builds `mesh` and `program` with the Cargo `options`, and runs `program`.

@@ -35,21 +35,20 @@ pub(crate) fn cargo(arguments: &str) -> Command {
     command(env!("CARGO"), arguments)
 }
 
-/// Returns a command for the cargo subcommand `name`. Installs `version` under `target/tools` if
-/// the subcommand is not available.
-pub(crate) fn cargo_tool(name: &str, version: &str, arguments: &str) -> Result<Command> {
-    let subcommand = format!("{name} {arguments}");
-    if cargo(&format!("{name} --version")).output()?.status.success() {
-        return Ok(cargo(&subcommand));
+/// Returns a command for the program of the crate `name`. Installs `version` under `target/tools`
+/// unless the program is on `PATH`.
+pub(crate) fn tool(name: &str, version: &str, arguments: &str) -> Result<Command> {
+    if command(name, "--help").output().is_ok() {
+        return Ok(command(name, arguments));
     }
     let tools = root().join("target/tools");
-    let program = tools.join(format!("bin/cargo-{name}"));
+    let program = tools.join("bin").join(name);
     if !program.exists() {
         // These tools run for seconds, so optimising them would cost more than it saves.
-        let install = format!("install --debug --locked cargo-{name}@{version} --root");
+        let install = format!("install --debug --locked {name}@{version} --root");
         run(cargo(&install).arg(tools).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }
-    Ok(command(program, &subcommand))
+    Ok(command(program, arguments))
 }
 
 /// Prints and runs a command. Fails if the command does.
@@ -62,7 +61,8 @@ pub(crate) fn run(command: &mut Command) -> Result {
 
 /// Like [`run`], but also returns the lines that the command has printed to standard output.
 pub(crate) fn run_and_record(command: &mut Command) -> Result<(Result, Vec<String>)> {
-    let ((reader, writer), (sender, lines)) = (io::pipe()?, mpsc::channel());
+    let (reader, writer) = io::pipe()?;
+    let (sender, lines) = mpsc::channel();
     thread::spawn(move || {
         for line in BufReader::new(reader).split(b'\n').map_while(io::Result::ok) {
             let line = String::from_utf8_lossy(&line).into_owned();

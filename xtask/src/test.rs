@@ -5,8 +5,8 @@ use std::env;
 use std::process::Command;
 use std::time::Instant;
 
-use crate::Result;
-use crate::process::{cargo, cargo_tool, command, run, run_and_record};
+use crate::process::{cargo, command, run, run_and_record};
+use crate::{Result, lint};
 
 /// Every invocation selects the whole workspace, because a subset would enable different features
 /// and compile the dependencies again.
@@ -41,7 +41,8 @@ pub(crate) fn default(filters: &[&str]) -> Result {
     timed(tests.args(["--skip", "full_tier"]).args(filters))
 }
 
-/// Runs both tiers. Without `filters`, also checks the oldest brokers, features and dependencies.
+/// Runs both tiers. Without `filters`, also checks the oldest brokers, the features, the
+/// dependencies and the book.
 pub(crate) fn full(filters: &[&str]) -> Result {
     timed(tests("", "")?.env("MESH_TEST_FULL", "1").args(filters))?;
     if !filters.is_empty() {
@@ -56,14 +57,9 @@ pub(crate) fn full(filters: &[&str]) -> Result {
     timed(tests("--oldest-nats", "--test program")?.arg("control::adoption::"))?;
     timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))?;
 
-    let each_feature = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
-    run(&mut cargo_tool("hack", "0.6.45", each_feature)?)?;
-    // Advisories come last because only they need network access.
-    for checks in ["bans licenses sources", "advisories"] {
-        let arguments = format!("--locked check --hide-inclusion-graph {checks}");
-        run(&mut cargo_tool("deny", "0.20.2", &arguments)?)?;
-    }
-    Ok(())
+    lint::each_feature()?;
+    lint::deny("bans licenses sources")?;
+    crate::book()
 }
 
 /// Compiles the tests and returns a command that runs `targets` under `with-brokers`. Further

@@ -8,6 +8,7 @@ mod events;
 mod examples;
 mod federation;
 mod grants;
+mod links;
 mod manifests;
 mod meshes;
 mod mx_vectors;
