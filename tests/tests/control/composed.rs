@@ -36,9 +36,9 @@ struct ComposedBus {
 
 impl ComposedBus {
     /// Starts a server. `extra` is appended to the mesh file.
-    async fn start(extra: &str, version: Option<(u32, u32, u32)>) -> Self {
-        let (text, manifests) =
-            (format!("{MESH}{extra}"), MANIFESTS.map(|(file, text)| Source { file, text }));
+    async fn start(extra: &str) -> Self {
+        let text = format!("{MESH}{extra}");
+        let manifests = MANIFESTS.map(|(file, text)| Source { file, text });
         let mesh = Composition::new(
             Source { file: "mesh.toml", text: &text },
             &manifests,
@@ -47,7 +47,8 @@ impl ComposedBus {
         .unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut store = SecretStore::create(dir.path().join("store"), "test").unwrap();
-        let (mut secrets, mut verifiers) = (BTreeMap::new(), BTreeMap::new());
+        let mut secrets = BTreeMap::new();
+        let mut verifiers = BTreeMap::new();
         for name in mesh.users().iter().map(|user| user.name().to_owned()) {
             let minted = store.mint(
                 &name.parse().unwrap(),
@@ -57,17 +58,17 @@ impl ComposedBus {
             verifiers.insert(name.clone(), store.verifier(&name).unwrap());
             secrets.insert(name, minted.unwrap());
         }
-        let (composition, certificate) = (mesh.clone(), Certificate::local().unwrap());
+        let composition = mesh.clone();
+        let certificate = Certificate::local().unwrap();
         let pin: Fingerprint = certificate.fingerprint().parse().unwrap();
         let config = NatsConfig::composed(move |paths| {
-            let (text, (cert, key)) =
-                (|path: &Path| path.display().to_string(), paths.certificate.as_ref().unwrap());
+            let text = |path: &Path| path.display().to_string();
+            let (cert, key) = paths.certificate.as_ref().unwrap();
             let overrides = ServerOverrides {
                 listen: Some(paths.client),
                 monitor: Some(paths.monitoring),
                 tls: Some((text(cert), text(key))),
                 store_dir: Some(text(&paths.store)),
-                server_version: version,
                 base_dir: None,
             };
             composition.render_nats(&verifiers, &overrides).unwrap()
@@ -102,7 +103,7 @@ async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
     for table in
         ["", &one_account, responses, &format!("{one_account}{responses}account_prefix = 'P_'")]
     {
-        let bus = ComposedBus::start(&format!("[bus]\n{table}"), Some((2, 15, 1))).await;
+        let bus = ComposedBus::start(&format!("[bus]\n{table}")).await;
         let client = async || RawNats::connect(&bus.server).await.unwrap();
         for (user, secret) in &bus.secrets {
             client().await.login(user, secret.login().password().expose()).await.unwrap();
@@ -137,10 +138,11 @@ async fn every_layout_admits_only_its_users_and_opens_no_other_listener() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn generated_secrets_grant_the_permissions_of_the_manifest() {
-    let bus = ComposedBus::start("", None).await;
+    let bus = ComposedBus::start("").await;
     let broker = async |user| Broker::builder(dial(&bus.credential(user)).await).build().unwrap();
-    let (shop, mail, log) =
-        (broker("shop.n1").await, broker("mail.n1").await, broker("log.n1").await);
+    let shop = broker("shop.n1").await;
+    let mail = broker("mail.n1").await;
+    let log = broker("log.n1").await;
     shop.handle("echo", |_: ToolCall| async { Ok(json!(7)) }).await.unwrap();
     assert_eq!(mail.request::<_, _, Value>(("shop", "echo"), &()).await.unwrap(), 7);
     assert!(matches!(
@@ -158,7 +160,7 @@ async fn generated_secrets_grant_the_permissions_of_the_manifest() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_tier_sixty_simultaneous_logins_succeed() {
-    let bus = ComposedBus::start("", None).await;
+    let bus = ComposedBus::start("").await;
     let login = |_| {
         let options = NatsOptions { connect_timeout: TIMEOUT, ..NatsOptions::default() };
         connect(

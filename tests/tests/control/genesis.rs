@@ -45,24 +45,10 @@ async fn genesis_creates_everything_once() {
     let before = snapshot().await;
     for mode in [Mode::DryRun, Mode::Create, Mode::Reconcile] {
         let again = bus.genesis(mode).await;
-        assert_eq!(
-            (again.created, again.drift, again.existing, again.epoch),
-            (vec![], vec![], RESOURCES, first.epoch)
-        );
+        assert_eq!((again.created, again.drift, again.existing), (vec![], vec![], RESOURCES));
     }
     assert_eq!(snapshot().await, before);
     assert_eq!(bus.receive(1).await, ["2"]);
-}
-
-#[tokio::test]
-async fn epoch_is_the_creation_time_of_nodes() {
-    let bus = TestBus::provisioned().await;
-    let created = bus.info("NODES").await["created"].as_str().unwrap().parse().ok();
-    bus.server.server().restart().await.unwrap();
-    let bus = TestBus::attach(bus.server).await;
-    assert_eq!(bus.genesis(Mode::Create).await.epoch, created);
-    bus.call("DELETE", "NODES", Value::Null).await;
-    assert!(bus.genesis(Mode::Create).await.epoch > created);
 }
 
 #[tokio::test]
@@ -84,7 +70,9 @@ async fn closed_events_stream_rejects_publishers_until_genesis_completes() {
 
 #[tokio::test]
 async fn deleted_consumer_is_recreated_after_its_recorded_floor() {
-    let (bus, topology, dir) = (TestBus::empty().await, topology(), tempfile::tempdir().unwrap());
+    let bus = TestBus::empty().await;
+    let topology = topology();
+    let dir = tempfile::tempdir().unwrap();
     let genesis = Genesis::new(&topology).with_floors(FloorFile::new(dir.path().join("floors")));
     let shop = bus.connect("shop.n1").await;
     // The first round starts at the consumer's creation, and the second at its ack floor.
@@ -190,9 +178,7 @@ async fn genesis_on_rabbitmq_reports_unsupported_checks() {
     assert!(dry_run.unsupported.contains(&Report::DRIFT_UNSUPPORTED));
     let created = genesis.run(&controller, Mode::Create).await;
     assert!(
-        created.is_converged()
-            && created.created.len() == dry_run.missing.len()
-            && created.epoch.is_none(),
+        created.is_converged() && created.created.len() == dry_run.missing.len(),
         "{created:?}"
     );
     let status = Status::inspect(&genesis, &controller, None).await.unwrap();

@@ -128,7 +128,8 @@ impl Progress<'_> {
 
     fn condition(&self) -> Option<Alarm> {
         let Self { status, config, since_ack } = self;
-        let (consumer, subscriber) = (&status.consumer, subscriber(&status.consumer));
+        let consumer = &status.consumer;
+        let subscriber = subscriber(&status.consumer);
         let pending = status.pending.filter(|pending| *pending > 0)?;
         if status.paused {
             return Some(Alarm::new(
@@ -200,9 +201,11 @@ fn subject_share(events: &Log) -> Option<Alarm> {
 
 /// Returns an alarm if the consumer's oldest unsettled event is about to age out.
 pub(super) fn expiry(status: &ConsumerStatus, max_age: Option<Duration>) -> Option<Alarm> {
-    let (age, limit) = (status.oldest_unsettled_seconds?, max_age?.as_secs());
+    let age = status.oldest_unsettled_seconds?;
+    let limit = max_age?.as_secs();
     (percent(age, limit) >= ALARM_PERCENT).then(|| {
-        let (consumer, left) = (&status.consumer, limit.saturating_sub(age));
+        let consumer = &status.consumer;
+        let left = limit.saturating_sub(age);
         Alarm::new(
             format!("unacknowledged events of consumer {consumer} start to age out in {left} s"),
             format!(
@@ -221,7 +224,8 @@ pub(super) async fn trimming(
 ) -> Result<Vec<Alarm>, TransportError> {
     let admin = &**connection.administration()?;
     let events = Log::inspect(admin, StreamName::Events).await?;
-    let (mut alarms, mut floors) = (Vec::new(), Floors::new(events.created));
+    let mut alarms = Vec::new();
+    let mut floors = Floors::new(events.created);
     if let Some(file) = genesis.floor_file(connection) {
         match file.read(admin, &events).await {
             Ok(recorded) => floors = recorded,
@@ -260,7 +264,8 @@ async fn largest_backlog(
     consumers: &[AckFloor],
     full: &BTreeMap<Subject, u64>,
 ) -> Result<Option<Alarm>, TransportError> {
-    let (mut threshold, mut alarm) = (full.values().sum::<u64>() / 10, None);
+    let mut threshold = full.values().sum::<u64>() / 10;
+    let mut alarm = None;
     for floor in consumers {
         let matches = |subject| floor.filters.iter().any(|filter| filter.matches(subject));
         let stored: u64 =
@@ -303,7 +308,8 @@ pub(super) async fn waiting_records(
     if age < FORWARDING_TIME && letters.count != Some(0) {
         return Ok(None);
     }
-    let (count, seconds) = (state.messages, age.as_secs());
+    let count = state.messages;
+    let seconds = age.as_secs();
     Ok(Some(Alarm::new(
         format!(
             "{count} failure records are waiting to become dead letters, for up to {seconds} s"

@@ -228,7 +228,8 @@ pub async fn oldest_unsettled(
 ) -> Result<Option<Unsettled>, TransportError> {
     let mut found = BTreeSet::new();
     for filter in &floor.filters {
-        let (from, filter) = (floor.sequence.saturating_add(1), Some(filter.clone()));
+        let from = floor.sequence.saturating_add(1);
+        let filter = Some(filter.clone());
         if let Some(event) = admin.read(StreamName::Events, Position::Next { from, filter }).await?
         {
             found.insert(Unsettled { sequence: event.sequence, time: event.time });

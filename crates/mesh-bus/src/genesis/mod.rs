@@ -4,9 +4,6 @@
 //! interrupted, and reports drift according to each setting's [`DriftPolicy`]. [`Status`] is a
 //! read-only health report. A [`FloorFile`] lets genesis recreate a deleted event consumer where it
 //! left off.
-//!
-//! The epoch of the controller's declarations (protocol §2) is the creation time of the NODES
-//! stream. It needs no separate storage, and it increases when the stream is recreated.
 
 mod alarms;
 mod drift;

@@ -82,7 +82,8 @@ mod tests {
     use super::*;
 
     fn topology(modules: usize) -> Topology {
-        let (node, consumes) = ("n1".parse().unwrap(), [Filter::new("shop.>").unwrap()]);
+        let node = "n1".parse().unwrap();
+        let consumes = [Filter::new("shop.>").unwrap()];
         (0..modules).fold(Topology::new().with_node(&node), |topology, number| {
             let module = ModuleName::new(format!("m{number}")).unwrap();
             topology.with_module(&node, &module, &consumes).unwrap()

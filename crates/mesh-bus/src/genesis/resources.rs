@@ -194,7 +194,8 @@ impl DeadLetters {
             stream::iter(first.max((last + 1).saturating_sub(MAX_DEAD_LETTERS))..=last)
                 .map(|sequence| admin.read(StreamName::EventsDead, Position::Sequence(sequence)))
                 .buffered(CONCURRENT_REQUESTS);
-        let (mut groups, mut read) = (BTreeMap::new(), 0);
+        let mut groups = BTreeMap::new();
+        let mut read = 0;
         while let Some(message) = messages.next().await {
             let letter = match if_supported(message) {
                 Ok(None) => return Ok(summary),
@@ -212,7 +213,8 @@ impl DeadLetters {
             };
             let new = u64::from(ignore_before.is_none_or(|limit| time >= limit));
             summary.new += new;
-            let (consumer, reason) = (consumer.consumer.to_string(), reason.as_str());
+            let consumer = consumer.consumer.to_string();
+            let reason = reason.as_str();
             let group = groups.entry((consumer.clone(), reason));
             let group = group.or_insert(DeadLetterGroup {
                 consumer,

@@ -6,7 +6,6 @@ use mesh_core::port::{
     Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
     TransportError,
 };
-use mesh_core::time::Timestamp;
 use mesh_core::topology::{
     ConsumerRef, ConsumerSpec, DeliverFrom, SeatAddress, StreamName, Topology,
 };
@@ -46,9 +45,6 @@ pub struct Report {
     pub drift: Vec<DriftReport>,
     /// The resources that are not in the topology, if the broker can list them.
     pub unmanaged: Vec<Unmanaged>,
-    /// The epoch of the controller's declarations, which is the creation time of the NODES stream
-    /// (protocol §2). `None` if the broker does not report it.
-    pub epoch: Option<Timestamp>,
     /// The checks that this broker does not support.
     pub unsupported: Vec<&'static str>,
     /// The error that ended the run. Running genesis again continues from where it stopped.
@@ -237,12 +233,6 @@ impl<'a> Genesis<'a> {
         }
 
         report.unmanaged = self.unmanaged(admin, &existing).await?;
-        report.epoch = if_supported(admin.inspect(StreamName::Nodes).await)?
-            .flatten()
-            .and_then(|state| state.created);
-        if report.epoch.is_none() && existing.contains(&Resource::Stream(StreamName::Nodes)) {
-            report.unsupported.push("epoch: this broker reports no creation time");
-        }
         Ok(())
     }
 
@@ -330,7 +320,8 @@ impl<'a> Genesis<'a> {
         drift: Vec<Drift>,
         mode: Mode,
     ) -> Result<Vec<DriftReport>, GenesisError> {
-        let (mut reports, mut updates) = (Vec::new(), Vec::new());
+        let mut reports = Vec::new();
+        let mut updates = Vec::new();
         for drift in drift {
             let approves = |approval: &Approval| {
                 approval.object == drift.object && approval.field == drift.field

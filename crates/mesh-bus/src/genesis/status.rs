@@ -70,7 +70,8 @@ impl Status {
         let mut requests = Vec::new();
         for spec in genesis.topology.consumers() {
             let resource = Resource::Consumer(spec.reference.clone());
-            let (exists, floor) = (!missing.contains(&resource), floors.get(&resource).copied());
+            let exists = !missing.contains(&resource);
+            let floor = floors.get(&resource).copied();
             requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists, floor, now));
         }
         let mut consumers: Vec<ConsumerStatus> =

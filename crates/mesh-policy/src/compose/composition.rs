@@ -48,7 +48,8 @@ impl Composition {
         let (mesh, diagnostics) = Mesh::resolve_partial(&file, &valid);
         let invalid = rejected.iter().filter_map(|rejected| rejected.module.clone());
         let invalid: HashSet<String> = invalid.collect();
-        let (mut errors, mut warnings) = (Vec::new(), Vec::new());
+        let mut errors = Vec::new();
+        let mut warnings = Vec::new();
         for diagnostic in diagnostics {
             match &diagnostic.kind {
                 DiagnosticKind::UnknownNode { .. } => errors.push(diagnostic),
@@ -339,7 +340,8 @@ impl Manifests {
 
 /// Reports a manifest whose module is also defined by `other`.
 fn duplicate(manifest: &ModuleManifest, other: &Arc<str>) -> RejectedManifest {
-    let (module, earlier) = (manifest.name.clone(), Arc::clone(other));
+    let module = manifest.name.clone();
+    let earlier = Arc::clone(other);
     let kind = DiagnosticKind::DuplicateModule { module, earlier };
     let diagnostic = manifest.diagnostic(Severity::Error, "name", kind);
     RejectedManifest::new(Some(manifest.name.to_string()), diagnostic)

@@ -27,9 +27,6 @@ pub struct ServerOverrides {
     pub tls: Option<(String, String)>,
     /// The JetStream storage directory.
     pub store_dir: Option<String>,
-    /// The server's version, if known. Newer options are rendered only for servers that support
-    /// them, because one unknown key invalidates the whole file.
-    pub server_version: Option<(u32, u32, u32)>,
 }
 
 /// An error from rendering a nats-server configuration.
@@ -70,9 +67,6 @@ pub enum UnsafeConfig {
     #[error("monitoring address {0} is not a loopback address")]
     Monitoring(SocketAddr),
 }
-
-/// The first version with `feature_flags`. Version 2.12.8 rejects the whole file.
-const FEATURE_FLAGS_SINCE: (u32, u32, u32) = (2, 14, 0);
 
 /// The subjects that a member of a cluster does not import from routes: the stream and consumer
 /// APIs, except for `CONSUMER.MSG.NEXT`, because a pull must reach the consumer's leader.
@@ -130,7 +124,8 @@ pub(super) fn build_accounts(
     for user in users {
         match verifiers.verifier(user.name()) {
             Some(verifier) => {
-                let (name, account) = (user.name(), user.account());
+                let name = user.name();
+                let account = user.account();
                 accounts = accounts.with_user(name, account, &user.permissions(), &verifier)?;
             }
             None => missing.push(user.name().to_owned()),
@@ -193,9 +188,6 @@ fn render_server_settings(
         limits.memory_store,
         limits.file_store,
     );
-    if overrides.server_version.is_some_and(|version| version >= FEATURE_FLAGS_SINCE) {
-        text.push_str("feature_flags { js_ack_fc_v2: false }\n");
-    }
     Ok(text)
 }
 
@@ -328,8 +320,8 @@ impl Accounts {
                     );
                     text.push_str("    imports: [\n");
                     for ExportEntry { kind, subject, import_options, .. } in self.exports() {
-                        let (subject, bus) =
-                            (quoted("service subject", &subject)?, self.quoted_name(Account::Bus)?);
+                        let subject = quoted("service subject", &subject)?;
+                        let bus = self.quoted_name(Account::Bus)?;
                         _ = writeln!(
                             text,
                             "      {{ {kind}: {{ account: {bus}, subject: {subject} }}{import_options} }}"

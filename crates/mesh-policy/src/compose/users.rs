@@ -368,7 +368,8 @@ impl RealmUsers<'_> {
             let path = format!("{}.components[{index}]", self.path);
             let topic_fields = self.topic_fields(&path, grants);
             for (node_index, node) in nodes.iter().enumerate() {
-                let (node, module) = (node.clone(), module.clone());
+                let node = node.clone();
+                let module = module.clone();
                 let principal = Principal::Module { node, module };
                 let permissions = Permissions::for_realm(&principal, &self.realm.name, grants);
                 let permissions = permissions.unwrap_or_default();

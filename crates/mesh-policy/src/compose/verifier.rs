@@ -77,7 +77,8 @@ mod tests {
     fn rejects_plain_passwords_and_malformed_hashes() {
         assert_eq!(Verifier::bcrypt(HASH).unwrap().as_str(), HASH);
         let low_cost = HASH.replace("$04$", "$03$");
-        let (short, long) = (&HASH[..59], format!("{HASH}x"));
+        let short = &HASH[..59];
+        let long = format!("{HASH}x");
         for text in [
             "",
             "secret",

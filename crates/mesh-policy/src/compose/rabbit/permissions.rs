@@ -107,7 +107,9 @@ impl UserPermissions {
         write: impl Into<String>,
         read: impl Into<String>,
     ) -> Self {
-        let (configure, write, read) = (configure.into(), write.into(), read.into());
+        let configure = configure.into();
+        let write = write.into();
+        let read = read.into();
         Self { configure, write, read, topics: Vec::new() }
     }
 

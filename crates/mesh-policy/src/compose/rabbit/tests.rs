@@ -110,7 +110,8 @@ assignments = [{{ module = 'mail', manifest = 'mail.toml', nodes = ['n1'], legac
         let rows = definitions.rows(section).iter().filter(|row| row["user"] == user);
         rows.filter_map(|row| row[field].as_str()).collect()
     };
-    let (caller, server) = (definitions(true, false), definitions(false, true));
+    let caller = definitions(true, false);
+    let server = definitions(false, true);
     let server_named = r"^(?:amq\.gen\-[A-Za-z0-9_-]+)\z";
     let queues = r"^(?:n1\.stock\.events|serve\.stock\.count|serve\.stock\.price)\z";
     let keys = r"^(?:mail\.[^\x00-\x20\x7f]+)\z^(?:serve\.stock\.count|serve\.stock\.price)\z";

@@ -99,7 +99,8 @@ proptest! {
         }
         prop_assert_eq!(composed.topology(), &generated.mesh.topology().unwrap());
         let instances = generated.mesh.instances().count();
-        let (nodes, people) = (generated.mesh.nodes().len(), generated.mesh.people().len());
+        let nodes = generated.mesh.nodes().len();
+        let people = generated.mesh.people().len();
         let builders = generated.mesh.builders().len();
         prop_assert_eq!(composed.users().len(), 2 + nodes + builders + instances + people);
     }

@@ -51,10 +51,8 @@ fn invalid_manifest_affects_only_its_module() {
 #[test]
 fn cross_file_warnings_remove_no_grant() {
     let [mail, audit, db] = manifests();
-    let (audit_text, db_text) = (
-        audit.text.replace("name = 'count'", "name = 'counted'"),
-        db.text.replace("name = 'database'", "name = 'data'"),
-    );
+    let audit_text = audit.text.replace("name = 'count'", "name = 'counted'");
+    let db_text = db.text.replace("name = 'database'", "name = 'data'");
     let changed = [mail, Source { text: &audit_text, ..audit }, Source { text: &db_text, ..db }];
     let composed = compose(MESH, &changed);
     assert_eq!(rejection_messages(&composed), [""; 0]);

@@ -43,7 +43,6 @@ responses = {{ max = 1, expires = '1m' }}
         base_dir: Some("/srv/bus/".to_owned()),
         listen: Some("10.0.0.1:4222".parse().unwrap()),
         tls: Some(("/etc/a \"b\".pem".to_owned(), "/etc/key.pem".to_owned())),
-        server_version: Some((2, 15, 1)),
         ..ServerOverrides::default()
     };
     insta::assert_snapshot!(composed.render_nats(&hashes(&composed), &overrides).unwrap());

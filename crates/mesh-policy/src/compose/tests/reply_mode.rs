@@ -14,8 +14,8 @@ responses = { max = 2, expires = '1m' }
 
 #[test]
 fn responders_get_a_reply_limit_instead_of_inbox_grants() {
-    let (scoped, limited) =
-        (compose(MESH, &manifests()), compose(&format!("{MESH}{BUS}"), &manifests()));
+    let scoped = compose(MESH, &manifests());
+    let limited = compose(&format!("{MESH}{BUS}"), &manifests());
     let reply_grants = |composed: &Composition, user: &str| {
         let user = composed.user(user).unwrap();
         let mut filters = user.grants().iter().map(|grant| grant.rule.filter.as_str());
@@ -30,7 +30,8 @@ fn responders_get_a_reply_limit_instead_of_inbox_grants() {
     // replies only to trusted programs.
     for other in ["person.ada", "host.n1", "builder.n1", "controller", "controller-edge"] {
         assert_eq!(reply_grants(&limited, other).1, None, "{other}");
-        let (before, after) = (scoped.user(other).unwrap(), limited.user(other).unwrap());
+        let before = scoped.user(other).unwrap();
+        let after = limited.user(other).unwrap();
         assert_eq!(before.permissions(), after.permissions(), "{other}");
     }
 }
