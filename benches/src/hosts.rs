@@ -49,7 +49,8 @@ impl Runtime for NoOpRuntime {
 }
 
 pub(crate) fn run(runtime: &tokio::runtime::Runtime, count: usize) -> Result {
-    let (dir, nodes) = (tempfile::tempdir()?, Vec::from_iter((1..=count).map(|n| format!("n{n}"))));
+    let dir = tempfile::tempdir()?;
+    let nodes = Vec::from_iter((1..=count).map(|n| format!("n{n}")));
     write_manifest(dir.path(), "1")?;
     let project =
         timed("start `mesh up`", || Project::start(dir, &mesh_file(&nodes), Bus::Default))?;

@@ -80,7 +80,8 @@ impl Workload {
         in_flight: usize,
         duration: Duration,
     ) -> Result<Vec<Duration>> {
-        let (end, mut senders) = (Instant::now() + duration, JoinSet::<Result<_>>::new());
+        let end = Instant::now() + duration;
+        let mut senders = JoinSet::<Result<_>>::new();
         for _ in 0..in_flight {
             let client = Arc::clone(client);
             senders.spawn(async move {
@@ -115,9 +116,12 @@ impl Workload {
         };
         self.run_for(client, IN_FLIGHT, WARM_UP).await?;
         let sequential = self.run_for(client, 1, WARM_UP).await?;
-        let (before, start) = (cpu_times()?, Instant::now());
+        let before = cpu_times()?;
+        let start = Instant::now();
         let latencies = self.run_for(client, IN_FLIGHT, duration).await?;
-        let (elapsed, after, count) = (start.elapsed(), cpu_times()?, latencies.len() as f64);
+        let elapsed = start.elapsed();
+        let after = cpu_times()?;
+        let count = latencies.len() as f64;
         // Lets the last acknowledgements reach the broker.
         sleep(Duration::from_millis(100)).await;
         Ok(Sample {

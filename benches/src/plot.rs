@@ -22,7 +22,9 @@ pub(crate) fn throughput(bars: &[Bar]) -> Result<String> {
     // A single bar on its own scale would show nothing.
     let groups: Vec<_> = groups.filter(|group| group.len() > 1).collect();
     let rows: i32 = groups.iter().map(|group| group.len() as i32 * ROW_HEIGHT + GROUP_GAP).sum();
-    let (mut svg, mut y, font) = (String::new(), 44, ("sans-serif", 17));
+    let mut svg = String::new();
+    let mut y = 44;
+    let font = ("sans-serif", 17);
     let root = SVGBackend::with_string(&mut svg, (880, (y + rows) as u32)).into_drawing_area();
     // An opaque background keeps the text legible on dark pages.
     root.fill(&WHITE)?;

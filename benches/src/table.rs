@@ -116,7 +116,8 @@ pub(crate) struct Job {
 /// Prints the table, and plots it if `plot_file` is set.
 pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>) -> Result {
     install::ensure_nats_server()?;
-    let (rabbitmq, mut bars) = (OnceCell::new(), Vec::new());
+    let rabbitmq = OnceCell::new();
+    let mut bars = Vec::new();
     println!(
         "| Broker and workload | Client | Per second | Ratio (range) | p50 ms | p99 ms | Sequential ms \
          | Client CPU µs | Broker CPU µs | Client MB |\n|---|---|{}",
@@ -187,7 +188,8 @@ async fn sample_in_child(
     rabbitmq: &OnceCell<RabbitServer>,
 ) -> Result<Sample> {
     let dir = tempfile::tempdir()?;
-    let (path, url) = (dir.path().to_owned(), String::new());
+    let path = dir.path().to_owned();
+    let url = String::new();
     let mut job =
         Job { backend, workload, variant, dir: path, url, database: String::new(), broker: None };
     match backend {
@@ -224,7 +226,8 @@ async fn sample_in_child(
 }
 
 async fn start_nats(job: &Job, fsync: bool) -> Result<NatsServer> {
-    let (certificate, interval) = (Certificate::local()?, if fsync { "always" } else { "2m" });
+    let certificate = Certificate::local()?;
+    let interval = if fsync { "always" } else { "2m" };
     let config = NatsConfig::new().tls(certificate.clone()).with(format!(
         "jetstream {{ store_dir: {:?}, sync_interval: {interval:?} }}
         accounts {{ MESH {{ jetstream: enabled, users: [{{ user: open, password: open }}] }} }}

@@ -13,8 +13,10 @@ type Error = Box<dyn std::error::Error>;
 
 /// Starts a realm that uses the broker at `url` as the backbone and as its local bus.
 async fn start_realm(name: &str, url: &str) -> Result<RealmClient, Error> {
-    let (backbone, local) = (connect_endpoint(url).await?, connect_endpoint(url).await?);
-    let (config, outbound) = (EdgeConfig::new(name.parse()?), ResolvedClient::new(backbone));
+    let backbone = connect_endpoint(url).await?;
+    let local = connect_endpoint(url).await?;
+    let config = EdgeConfig::new(name.parse()?);
+    let outbound = ResolvedClient::new(backbone);
     Ok(RealmClient::start(config, outbound, local, RealmOptions::default()).await?)
 }
 

@@ -30,8 +30,8 @@ async fn start_realm(
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let backbone = InMemoryExactBroker::new(Arc::new(SystemClock::new()));
-    let (home, shop) =
-        (start_realm("home", &backbone).await?, start_realm("shop", &backbone).await?);
+    let home = start_realm("home", &backbone).await?;
+    let shop = start_realm("shop", &backbone).await?;
 
     let count = |call: Call| async move {
         let caller =

@@ -57,7 +57,8 @@ pub fn user_definitions(mesh: &Mesh) -> Definitions {
     let composition = Composition::from_mesh(mesh, mesh.bus(), &Default::default()).unwrap();
     let mut vhost = VhostBuilder::new("mesh").unwrap();
     for user in composition.users() {
-        let (principal, hash) = (user.principal().clone(), password_hash(user.principal()));
+        let principal = user.principal().clone();
+        let hash = password_hash(user.principal());
         let user = match user.name() {
             "controller" => VhostUser::controller(principal, hash),
             "controller-edge" => continue,
@@ -371,7 +372,8 @@ pub async fn request(connection: &Connection, subject: &str) -> Result<Message, 
 /// Replies to the next request with its own body, and returns the caller.
 pub async fn echo(calls: &mut Calls) -> Option<Principal> {
     let call = receive(calls).await;
-    let (caller, payload) = (call.caller().cloned(), call.message().payload().clone());
+    let caller = call.caller().cloned();
+    let payload = call.message().payload().clone();
     call.reply(Headers::default(), payload).await.unwrap();
     caller
 }

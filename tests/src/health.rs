@@ -37,11 +37,13 @@ pub async fn check_health_reporting(connection: Connection, proxy: &Proxy) {
     let health = broker.health();
     assert!(health.is_healthy() && health.subscriptions.is_empty() && health.tools.is_empty());
 
-    let (started, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (handler_started, handler_release) = (Arc::clone(&started), Arc::clone(&release));
+    let started = Arc::new(Notify::new());
+    let release = Arc::new(Notify::new());
+    let handler_started = Arc::clone(&started);
+    let handler_release = Arc::clone(&release);
     let handler = move |_| {
-        let (handler_started, handler_release) =
-            (Arc::clone(&handler_started), Arc::clone(&handler_release));
+        let handler_started = Arc::clone(&handler_started);
+        let handler_release = Arc::clone(&handler_release);
         async move {
             handler_started.notify_one();
             handler_release.notified().await;

@@ -68,8 +68,8 @@ impl Channels {
     }
 
     async fn consume(&self, queue: &str, no_ack: bool) -> Result<Consumer> {
-        let (options, arguments) =
-            (BasicConsumeOptions { no_ack, ..Default::default() }, FieldTable::default());
+        let options = BasicConsumeOptions { no_ack, ..Default::default() };
+        let arguments = FieldTable::default();
         Ok(self.consuming.basic_consume(queue.into(), "".into(), options, arguments).await?)
     }
 
@@ -114,7 +114,8 @@ impl Amqp {
         let sender = Channels::open(url).await?;
         let exclusive = QueueDeclareOptions { exclusive: true, ..Default::default() };
         let name = ShortString::from(format!("reply.{}", random_id()));
-        let (channel, exchange) = (&sender.consuming, RPC_EXCHANGE.into());
+        let channel = &sender.consuming;
+        let exchange = RPC_EXCHANGE.into();
         channel.queue_declare(name.clone(), exclusive, Default::default()).await?;
         channel
             .queue_bind(
@@ -165,7 +166,8 @@ impl Client for Amqp {
         if queue.await?.consumer_count() == 0 {
             return Err("no responders".into());
         }
-        let (id, (sender, reply)) = (random_id(), oneshot::channel());
+        let id = random_id();
+        let (sender, reply) = oneshot::channel();
         self.pending.lock().insert(id.as_str().into(), sender);
         let properties = properties(&REQUEST_HEADERS)
             .with_expiration("30000".into())

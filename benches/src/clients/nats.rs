@@ -77,7 +77,8 @@ impl Client for Nats {
     }
 
     async fn call(&self, order: &Order) -> Result<Order> {
-        let (headers, payload) = (headers(&REQUEST_HEADERS), serde_json::to_vec(order)?);
+        let headers = headers(&REQUEST_HEADERS);
+        let payload = serde_json::to_vec(order)?;
         let reply = self.client.request_with_headers(TOOL, headers, payload.into()).await?;
         Ok(serde_json::from_slice(&reply.payload)?)
     }

@@ -42,7 +42,8 @@ fn headers(list: &[Header<'_>]) -> HeaderMap {
 }
 
 async fn handle_events(mut subscriber: impl Subscriber) -> Result {
-    let (mut events, mut handler) = (pin!(subscriber.stream()), EventHandler::new());
+    let mut events = pin!(subscriber.stream());
+    let mut handler = EventHandler::new();
     while let Some(event) = events.try_next().await? {
         handler.handle(event.headers().get(EVENT_ID), event.payload())?;
         event.ack().await?;
@@ -64,7 +65,8 @@ impl OnNats {
             receiver.subscribe_with(CoreSubject::new(TOOL).queue_group("serve")).await?;
         receiver.client().flush().await?;
         spawn(async move {
-            let (mut calls, replies) = (pin!(calls.stream()), receiver.publisher(NatsPublish));
+            let mut calls = pin!(calls.stream());
+            let replies = receiver.publisher(NatsPublish);
             while let Some(call) = calls.try_next().await? {
                 let subject = call.headers().reply_to().ok_or("a request has no reply subject")?;
                 let body = BytesMut::from(&echo(call.payload())?[..]);
@@ -81,7 +83,8 @@ impl OnNats {
 #[async_trait]
 impl Client for OnNats {
     async fn publish(&self, order: &Order) -> Result {
-        let (id, body) = (random_id(), BytesMut::from(&serde_json::to_vec(order)?[..]));
+        let id = random_id();
+        let body = BytesMut::from(&serde_json::to_vec(order)?[..]);
         let message =
             OutgoingMessage::produced(EVENT, body).with_headers(headers(&event_headers(&id)));
         let options = JetStreamOptions { message_id: Some(id), ..Default::default() };
@@ -125,7 +128,8 @@ impl OnAmqp {
 async fn reply(replies: &LapinPublisher, call: LapinMessage) -> Result {
     let queue = call.headers().reply_to().ok_or("a request has no reply queue")?;
     let id = call.headers().correlation_id().ok_or("a request has no ID")?;
-    let (headers, body) = (headers(&[("correlation-id", id)]), echo(call.payload())?);
+    let headers = headers(&[("correlation-id", id)]);
+    let body = echo(call.payload())?;
     replies.publish(OutgoingMessage::new(queue, &body).with_headers(headers), None).await?;
     Ok(call.ack().await?)
 }

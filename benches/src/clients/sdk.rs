@@ -38,7 +38,8 @@ impl Connector<'_> {
             }
         };
         if let Some(dir) = stores {
-            let (file, clock) = (dir.join(format!("{name}.db")), Arc::clone(connection.clock()));
+            let file = dir.join(format!("{name}.db"));
+            let clock = Arc::clone(connection.clock());
             let store = Store::open(file, clock, StoreOptions::default()).await?;
             connection = connection.with_dedup_store(Arc::new(store));
         }

@@ -59,7 +59,8 @@ impl<V: Send + Sync, E: Clone + PartialEq + From<Busy> + Send> Cache<V, E> {
         max_waiters_per_realm: usize,
         listed: HashSet<RealmName>,
     ) -> Self {
-        let (values, failures) = (LruCache::new(CAPACITY), LruCache::new(CAPACITY));
+        let values = LruCache::new(CAPACITY);
+        let failures = LruCache::new(CAPACITY);
         let state = Mutex::new(State { values, failures, fetches: HashMap::new(), waiters: 0 });
         Self { clock, max_waiters, max_waiters_per_realm, listed, state }
     }
@@ -122,8 +123,8 @@ impl<V: Send + Sync, E: Clone + PartialEq + From<Busy> + Send> Cache<V, E> {
         let mut state = self.state.lock();
         let error = match result {
             Ok((value, ttl)) => {
-                let (value, expiry) =
-                    (Arc::new(value), now.saturating_add(ttl.clamp(MIN_TTL, MAX_TTL)));
+                let value = Arc::new(value);
+                let expiry = now.saturating_add(ttl.clamp(MIN_TTL, MAX_TTL));
                 let entry = Entry { value: Arc::clone(&value), last_fetch: now, expiry };
                 state.failures.pop(realm);
                 state.values.put(realm.clone(), entry);
@@ -235,7 +236,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_callers_share_one_fetch_and_are_limited_per_realm() {
-        let ((cache, _), a) = (cache(), realm("a"));
+        let (cache, _) = cache();
+        let a = realm("a");
         let (send, receive) = tokio::sync::oneshot::channel();
         let mut first = Box::pin(cache.get(&a, Cached, receive.map(|value| value.unwrap())));
         let mut second = Box::pin(cache.get(&a, Cached, pending()));
@@ -254,7 +256,8 @@ mod tests {
 
     #[tokio::test]
     async fn next_waiter_fetches_after_cancellation() {
-        let ((cache, _), a) = (cache(), realm("a"));
+        let (cache, _) = cache();
+        let a = realm("a");
         let mut first = Box::pin(cache.get(&a, Cached, pending()));
         let mut second = Box::pin(cache.get(&a, Cached, ready(Ok((2, SECOND)))));
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());

@@ -37,7 +37,8 @@ fn check_subscribe(body: &RawJson<'_>, remote: &Remote) {
         Ok(request) => request,
         Err(error) => return assert!(expected_codes.contains(&&*error.code), "{error:?}"),
     };
-    let (source, sink) = (&request.source, &request.sink_path);
+    let source = &request.source;
+    let sink = &request.sink_path;
     assert_eq!((&request.sink_realm, request.profile), (&remote.realm, remote.profile));
     assert_eq!([source.plane(), sink.plane()], [Plane::Emits; 2]);
     let mut segments = source.mount_segments().chain(source.component_path().split('.'));

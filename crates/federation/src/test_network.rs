@@ -128,7 +128,8 @@ impl Network {
     }
 
     pub(crate) async fn peer(&self) -> Peer {
-        let (connection, shop) = (self.backbone.connect(), realm("shop"));
+        let connection = self.backbone.connect();
+        let shop = realm("shop");
         let legacy = subscribe_to(&connection, LEGACY.subject(&shop).as_str()).await;
         let mailboxes =
             select_all([legacy, subscribe_to(&connection, MX.subject(&shop).as_str()).await]);
@@ -196,7 +197,8 @@ pub(crate) async fn echo(call: Call) -> Reply {
 
 /// Returns an MXENV/1 message from `shop` to `acme.com` with the body `[1]`.
 pub(crate) fn envelope(kind: MsgType, to: &str, id: &str) -> Envelope<'static> {
-    let (shop, acme) = (realm("shop"), realm("acme.com"));
+    let shop = realm("shop");
+    let acme = realm("acme.com");
     let to = Address::new(&acme, path(to)).into_owned();
     let mut envelope = Envelope::new(kind, Party::new(&shop, None).into_owned(), to);
     envelope.msg_id = Some(id.to_owned().into());

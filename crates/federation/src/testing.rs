@@ -265,7 +265,8 @@ impl FaultyTransport {
     }
 
     pub(crate) fn connection(&self) -> Connection {
-        let (principal, clock) = (self.inner.principal(), self.inner.clock());
+        let principal = self.inner.principal();
+        let clock = self.inner.clock();
         Connection::new(principal.clone(), Arc::clone(clock), Arc::new(self.clone()))
     }
 
@@ -308,7 +309,8 @@ impl Transport for FaultyTransport {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        let (mut faults, blocked) = (self.faults.subscribe(), (message.subject().clone(), None));
+        let mut faults = self.faults.subscribe();
+        let blocked = (message.subject().clone(), None);
         let faults = faults.wait_for(|faults| !faults.contains(&blocked)).await.unwrap().clone();
         if let Some((_, Some(kind))) = faults.iter().find(|fault| fault.0 == *message.subject()) {
             return Err(TransportError::new(*kind, Operation::Publish));
@@ -324,7 +326,8 @@ impl Transport for FaultyTransport {
         let messages = self.inner.transport().subscribe(filter, options).await?;
         let messages = messages.map(|item| match item {
             Ok(message) if message.payload() == "refuse" => {
-                let (subject, reason) = (message.subject().clone(), RefusalReason::Malformed);
+                let subject = message.subject().clone();
+                let reason = RefusalReason::Malformed;
                 Err(ReceiveError::Refused { subject, reason })
             }
             item => item,

@@ -154,7 +154,8 @@ mod tests {
 
     #[test]
     fn mode_is_not_applied_through_a_swapped_symlink() {
-        let (dir, done) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
+        let dir = tempfile::tempdir().unwrap();
+        let done = AtomicBool::new(false);
         let secret = NamedTempFile::new().unwrap();
         std::thread::scope(|scope| {
             scope.spawn(|| {

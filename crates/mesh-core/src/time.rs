@@ -107,7 +107,8 @@ impl FromStr for Timestamp {
     fn from_str(text: &str) -> Result<Self, TimestampError> {
         // jiff accepts more than RFC 3339 does, so the shape is checked first.
         let seconds_end = expect_shape(text, 0, "0000-00-00T00:00:00")?;
-        let (mut zone, mut millis) = (seconds_end, 0);
+        let mut zone = seconds_end;
+        let mut millis = 0;
         if let Some(fraction) = text[seconds_end..].strip_prefix('.') {
             expect_shape(text, seconds_end, ".0")?;
             let digits = fraction.bytes().take_while(u8::is_ascii_digit);

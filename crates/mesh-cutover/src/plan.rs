@@ -55,7 +55,8 @@ impl Cutover {
     /// Fails after `finish`, or if the source or the journal cannot be read. An unreachable target is
     /// a blocker.
     pub async fn plan(&self) -> Result<Plan> {
-        let (record, topology) = (self.load().await?, self.topology()?);
+        let record = self.load().await?;
+        let topology = self.topology()?;
         if record.phase == Phase::Finished {
             return Err(super::blocked("finished", "the cutover has already finished"));
         }
@@ -100,8 +101,9 @@ impl Cutover {
     async fn assess_user(&self, seen: &Observation<'_>, record: &Record, found: &mut Assessment) {
         let phase = record.phase;
         self.assess_sdk(seen, found);
-        let (user, name, Assessment { blockers, warnings, .. }) =
-            (seen.user, &seen.user.name, found);
+        let user = seen.user;
+        let name = &seen.user.name;
+        let Assessment { blockers, warnings, .. } = found;
         if let Principal::Module { module, .. } = &user.principal {
             if self.mesh.file().legacy_modules().contains(module) {
                 let text = "speaks only AMQP; replace its runtime and remove `legacy`";
@@ -205,7 +207,8 @@ impl Cutover {
                 changes.add(code, name, format!("the {limit} changes from {old} to {new}"));
             }
         };
-        let (events, config) = (self.mesh.bus().events, new.config);
+        let events = self.mesh.bus().events;
+        let config = new.config;
         let shared = format!("{} MiB for all consumers together", events.max_bytes >> 20);
         let separate = old.max_bytes.map(|max| format!("{} MiB per queue", max >> 20));
         compare("size-limit", "size limit", separate, Some(shared));
@@ -244,7 +247,8 @@ impl Cutover {
         }
         let queues = topology.amqp_queues().unwrap_or_default();
         for binding in &inventory.bindings {
-            let (name, source) = (&binding.destination, &binding.source);
+            let name = &binding.destination;
+            let source = &binding.source;
             let is_known = queues.iter().any(|known| known.queue.name == *name)
                 || QUEUE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
             if binding.to_exchange || !is_known {
@@ -282,7 +286,8 @@ impl Cutover {
         let [old, new] =
             [self.source()?, self.target()?].map(|side| side.transport().capabilities());
         let mut change = |code, text: String| found.changes.add(code, "mesh", text);
-        let (from, to) = (old.limits().max_payload, new.limits().max_payload);
+        let from = old.limits().max_payload;
+        let to = new.limits().max_payload;
         if from != to {
             change("payload-limit", format!("the payload limit changes from {from} to {to} bytes"));
         }

@@ -76,7 +76,9 @@ fn copy_dir(from: &Path, to: &Path, excluded: &[PathBuf]) -> Result<()> {
     DirBuilder::new().mode(0o700).create(to).map_err(Error::io(to))?;
     for entry in fs::read_dir(from).map_err(Error::io(from))? {
         let name = entry.map_err(Error::io(from))?.file_name();
-        let (from, to, name) = (from.join(&name), to.join(&name), name.to_string_lossy());
+        let from = from.join(&name);
+        let to = to.join(&name);
+        let name = name.to_string_lossy();
         let is_lock = ["lock", "floors.json.lock"].contains(&&*name)
             || (name.starts_with('.') && name.ends_with(".lock"));
         if is_lock || excluded.iter().any(|path| is_same_file(path, &from)) {

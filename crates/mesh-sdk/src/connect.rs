@@ -273,10 +273,12 @@ fn env_mismatches(
         Principal::Host { node } | Principal::Builder { node } => (Some(node), None),
         _ => (None, None),
     };
-    let (node, module) = (node.map(NodeName::as_str), module.map(ModuleName::as_str));
+    let node = node.map(NodeName::as_str);
+    let module = module.map(ModuleName::as_str);
     [("MESH_NODE", node), ("MESH_MODULE", module)].into_iter().filter_map(
         move |(variable, credential_value)| {
-            let (credential_value, env_value) = (credential_value?, read(variable)?);
+            let credential_value = credential_value?;
+            let env_value = read(variable)?;
             (env_value != credential_value).then_some(EnvMismatch {
                 variable,
                 env_value,
@@ -307,7 +309,8 @@ mod tests {
         let status = std::process::Command::new("mkfifo").arg(&pipe).status().unwrap();
         assert!(status.success());
         let connect_error = async |path: &Path| {
-            let (path, runtime) = (path.to_owned(), tokio::runtime::Handle::current());
+            let path = path.to_owned();
+            let runtime = tokio::runtime::Handle::current();
             let connecting = tokio::task::spawn_blocking(move || runtime.block_on(connect(path)));
             match tokio::time::timeout(std::time::Duration::from_secs(30), connecting).await {
                 Ok(result) => result.unwrap().unwrap_err().to_string(),

@@ -170,7 +170,8 @@ impl<S: Has<Tools>> Broker<S> {
             clock: Arc::clone(connection.clock()),
             timeout: ServeOptions::default().timeout,
             open: Box::new(move || {
-                let (requests, server) = (Arc::clone(&requests), Arc::clone(&shared));
+                let requests = Arc::clone(&requests);
+                let server = Arc::clone(&shared);
                 async move {
                     let filter = Filter::from(server.subject.clone());
                     let calls = requests.serve(filter, ServeOptions::default()).await?;
@@ -210,7 +211,8 @@ impl Server {
         match item {
             Err(ReceiveError::ReplyFailed { error, .. }) => self.report_failed_reply(error),
             Ok(call) if !is_authorized(&self.subject, call.caller(), is_scoped) => {
-                let (tool, caller) = (&self.subject, call.caller());
+                let tool = &self.subject;
+                let caller = call.caller();
                 tracing::warn!(%tool, ?caller, "dropped a call that only the controller may make");
             }
             _ => return true,

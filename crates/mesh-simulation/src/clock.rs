@@ -228,7 +228,8 @@ mod tests {
         let clock = ManualClock::starting_at(Timestamp::from_millis(0));
         let log = Arc::new(Mutex::new(Vec::new()));
         for (name, delays) in [("a", vec![5]), ("b", vec![1, 3]), ("c", vec![5]), ("d", vec![11])] {
-            let (clock, log) = (clock.clone(), Arc::clone(&log));
+            let clock = clock.clone();
+            let log = Arc::clone(&log);
             tokio::spawn(async move {
                 for delay in delays {
                     clock.sleep(SECOND * delay).await;

@@ -41,7 +41,8 @@ impl Executor {
     /// Fails if the tokio runtime cannot be created.
     pub fn new(clock: ManualClock) -> Result<Self, SimulationError> {
         let idle_waker = Arc::<Mutex<Option<Waker>>>::default();
-        let (park_waker, park_clock) = (Arc::clone(&idle_waker), clock.clone());
+        let park_waker = Arc::clone(&idle_waker);
+        let park_clock = clock.clone();
         // The hook runs when no task is ready. A task that it wakes runs before the thread parks.
         let runtime = Builder::new_current_thread()
             .on_thread_park(move || {

@@ -225,7 +225,8 @@ impl Process {
     async fn run(self: &Arc<Self>) -> Result<(), BoxError> {
         let Module { world, manifest, schedule, .. } = &*self.module;
         for filter in EventPattern::minimal_filters(&manifest.consumes) {
-            let (process, pattern) = (Arc::clone(self), filter.clone());
+            let process = Arc::clone(self);
+            let pattern = filter.clone();
             let handler = move |event| Arc::clone(&process).handle_event(pattern.clone(), event);
             self.broker()?.subscribe(filter, handler).await?;
         }

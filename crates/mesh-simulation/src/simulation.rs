@@ -142,7 +142,8 @@ impl Simulation {
             }
             MeshAction::RestartBroker | MeshAction::RestoreController => {}
         }
-        let (world, controller) = (Arc::clone(&self.world), Arc::clone(&self.controller));
+        let world = Arc::clone(&self.world);
+        let controller = Arc::clone(&self.controller);
         self.executor.run(async {
             tokio::spawn(async move {
                 world.clock.sleep(at.saturating_sub(world.now())).await;

@@ -197,8 +197,8 @@ impl Observer for World {
     /// Adds random latency and lets a random number of other tasks run first.
     async fn transit(&self) {
         let (yields, latency) = {
-            let (mut rng, Settings { max_yields, latency, .. }) =
-                (self.scheduler.lock(), &self.settings);
+            let mut rng = self.scheduler.lock();
+            let Settings { max_yields, latency, .. } = &self.settings;
             (rng.below(u64::from(*max_yields) + 1), rng.duration_between(Duration::ZERO, *latency))
         };
         self.clock.sleep(latency).await;
@@ -239,7 +239,8 @@ fn memory_user(user: &compose::User) -> Option<User> {
         compose::Account::Mesh => Account::Single,
         _ => return None,
     };
-    let (name, principal) = (user.name().to_owned(), user.principal().clone());
+    let name = user.name().to_owned();
+    let principal = user.principal().clone();
     Some(User { name, account, principal, permissions: user.permissions() })
 }
 

@@ -239,7 +239,8 @@ impl Table {
         let sql = format!("SELECT position, written_at FROM {name} ORDER BY position LIMIT ?1");
         let mut oldest = db.prepare_cached(&sql)?;
         let mut rows = oldest.query([max_rows])?;
-        let (mut last_position, mut evicted) = (None, 0);
+        let mut last_position = None;
+        let mut evicted = 0;
         while let Some(row) = rows.next()? {
             if row.get::<_, i64>(1)? > cutoff {
                 if self.rows <= self.capacity && !shrink {

@@ -105,7 +105,8 @@ impl Store {
         bucket: &BucketName,
         options: BucketOptions,
     ) -> Result<StoreBucket, StoreError> {
-        let (writer, clock) = (self.writer.clone(), Arc::clone(&self.clock));
+        let writer = self.writer.clone();
+        let clock = Arc::clone(&self.clock);
         StoreBucket::open(writer, clock, bucket.clone(), options).await
     }
 
@@ -130,7 +131,8 @@ impl DedupStore for Store {
     /// This write is not synced to disk. It survives a process crash, but after a power failure a
     /// handler that was running may not be reported as interrupted.
     async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
-        let (key, expected) = (RunDigest::new(run), expected.clone());
+        let key = RunDigest::new(run);
+        let expected = expected.clone();
         let begin = self.writer.execute(Durability::ProcessCrash, key.event, move |tables| {
             tables.dedup.begin(tables.locks, &key, &expected)
         });

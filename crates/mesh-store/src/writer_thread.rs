@@ -181,7 +181,8 @@ impl WriterThread {
             self.durability = durability;
         }
         self.db.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
-        let (db, changes_before) = (&self.db, self.db.total_changes());
+        let db = &self.db;
+        let changes_before = self.db.total_changes();
         let dedup = DedupTables::load(db, self.limits, |last_write| self.time.now(last_write))?;
         let now = dedup.now();
         let mut tables = Tables { db, dedup, kv: &mut self.kv, locks: &mut self.locks, now };

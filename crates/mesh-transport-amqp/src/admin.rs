@@ -86,7 +86,8 @@ impl Admin {
             }
         }
         for durable in &queues {
-            let (name, bindings) = (&durable.queue.name, &durable.queue.bindings);
+            let name = &durable.queue.name;
+            let bindings = &durable.queue.bindings;
             let lookup = || session.queue_info(ASSERT, deadline(TIMEOUT), name);
             if !create && lookup().await?.is_none() {
                 continue;
@@ -508,7 +509,8 @@ mod tests {
 
     #[test]
     fn inequivalent_arg_errors_are_parsed() {
-        let (yes, no) = (AMQPValue::Boolean(true), AMQPValue::Boolean(false));
+        let yes = AMQPValue::Boolean(true);
+        let no = AMQPValue::Boolean(false);
         let text = AMQPValue::LongString("it's".into());
         for (field, current, expected, value) in [
             ("x-delivery-limit", "'2'", None, Some(AMQPValue::LongLongInt(2))),

@@ -181,7 +181,8 @@ impl Registration {
     where
         F: Future<Output = Result<T, TransportError>>,
     {
-        let (slot, backoff) = (&self.client.slot, self.client.backoff());
+        let slot = &self.client.slot;
+        let backoff = self.client.backoff();
         // Keep backing off if the subscription was lost right after it was established.
         if self.subscribed_at.elapsed() >= backoff.max_delay(self.attempt) {
             self.attempt = 0;

@@ -123,7 +123,8 @@ pub async fn connect(
 
 /// Replaces lost sessions until the client is closed.
 async fn reconnect(client: Arc<Client>, provider: CredentialProvider, first: Option<Arc<Session>>) {
-    let (client, provider) = (&client, &provider);
+    let client = &client;
+    let provider = &provider;
     let open = |id| async move {
         Session::open(id, &provider.read_for(&client.principal)?, &client.options).await
     };

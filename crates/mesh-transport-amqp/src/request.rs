@@ -129,7 +129,8 @@ impl ReplyQueue {
         let queue =
             ActiveQueue::open(Arc::clone(session), REQUEST, deadline, &QueueKind::Replies, &[])
                 .await?;
-        let (name, pending) = (queue.name.clone(), Arc::new(Mutex::new(Ok(HashMap::new()))));
+        let name = queue.name.clone();
+        let pending = Arc::new(Mutex::new(Ok(HashMap::new())));
         let task = ReplyTask { client: Arc::clone(client), pending: Arc::clone(&pending) };
         // The caller's runtime may shut down before the client's.
         client.slot.runtime().spawn(task.run(queue));
@@ -141,7 +142,8 @@ impl ReplyQueue {
         subject: Subject,
         responder: Responder,
     ) -> Result<PendingReply<'_>, TransportError> {
-        let (id, (sender, receiver)) = (correlation_id(), oneshot::channel());
+        let id = correlation_id();
+        let (sender, receiver) = oneshot::channel();
         let mut pending = self.pending.lock();
         let request = (subject, responder, sender);
         pending.as_mut().map_err(|error| error.clone())?.insert(id.clone(), request);
@@ -260,7 +262,8 @@ pub(crate) async fn serve(
             Call::new(received.message, received.sender, replier).with_received_at(now)
         }))
     });
-    let (buffer, deadline) = (options.buffer.get(), deadline(options.timeout));
+    let buffer = options.buffer.get();
+    let deadline = deadline(options.timeout);
     subscriptions.start(handle, Config { operation, filter, queue, buffer, deadline }, decode).await
 }
 

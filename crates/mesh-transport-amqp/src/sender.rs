@@ -33,7 +33,8 @@ pub(crate) struct SenderPolicy<'a> {
 
 impl<'a> SenderPolicy<'a> {
     pub(crate) fn of(session: &'a Session) -> Self {
-        let (legacy, principal) = (&session.endpoint.legacy, &session.endpoint.principal);
+        let legacy = &session.endpoint.legacy;
+        let principal = &session.endpoint.principal;
         let mesh_logins =
             *legacy != LegacyModules::All || session.user.as_str() == principal.amqp_user();
         Self { legacy, mesh_logins, checks_keys: !session.consuming.is_lavinmq() }
@@ -131,7 +132,8 @@ mod tests {
     /// Evaluates `decide` without legacy modules, with the legacy module `old`, on a legacy bus, and
     /// on a broker whose logins are not principals.
     fn in_each_mode(decide: impl Fn(SenderPolicy<'_>) -> char) -> String {
-        let (none, all) = (LegacyModules::default(), LegacyModules::All);
+        let none = LegacyModules::default();
+        let all = LegacyModules::All;
         let old = LegacyModules::Listed([module_name("old")].into());
         let modes = [(&none, true), (&old, true), (&all, true), (&all, false)];
         let policies = modes.map(|(legacy, mesh_logins)| SenderPolicy {

@@ -286,7 +286,8 @@ mod tests {
             "a.a.aXaa...XXXXXX",
             "a..aaXXXXXXXXX",
         ] {
-            let (mut grants, reply) = (ReplyGrants::default(), Subject::new("reply").unwrap());
+            let mut grants = ReplyGrants::default();
+            let reply = Subject::new("reply").unwrap();
             for step in recording.chars() {
                 if step == 'a' {
                     grants.grant(&reply, BUDGET, Duration::ZERO);
@@ -300,7 +301,8 @@ mod tests {
 
     #[test]
     fn repeated_request_does_not_extend_grant() {
-        let (mut grants, reply) = (ReplyGrants::default(), Subject::new("reply").unwrap());
+        let mut grants = ReplyGrants::default();
+        let reply = Subject::new("reply").unwrap();
         let millis = Duration::from_millis;
         grants.grant(&reply, BUDGET, millis(0));
         grants.grant(&reply, BUDGET, millis(700));

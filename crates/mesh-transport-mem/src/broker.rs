@@ -183,7 +183,8 @@ impl Broker {
     ///
     /// As on a real server, a stream also stores plain publishes on its subjects.
     pub(crate) async fn publish(&self, publication: Publication) -> Result<bool, TransportError> {
-        let (origin, message) = (publication.origin, &publication.message);
+        let origin = publication.origin;
+        let message = &publication.message;
         let is_reply = self.pending.complete(origin, message);
         let Some(stream) = self.stream_for(origin, message.subject()) else {
             return Ok(self.subscribers.deliver(publication).await || is_reply);
@@ -206,7 +207,8 @@ impl Broker {
 
     /// A real server sends the acknowledgement to any reply address, without a permission check.
     fn send_publish_ack(&self, origin: Origin, reply: Subject, appended: &AppendAck) {
-        let (stream, sequence) = (appended.stream, appended.sequence.unwrap_or_default());
+        let stream = appended.stream;
+        let sequence = appended.sequence.unwrap_or_default();
         let ack = Message::new(reply, format!(r#"{{"stream":"{stream}","seq":{sequence}}}"#));
         self.pending.complete(origin, &ack);
         if let Some(stream) = self.stream_for(origin, ack.subject())
@@ -250,7 +252,8 @@ impl Broker {
         append: Append<'_>,
     ) -> Result<AppendAck, TransportError> {
         let mut effects = Effects::default();
-        let (time, now) = (self.clock.now(), self.clock.monotonic());
+        let time = self.clock.now();
+        let now = self.clock.monotonic();
         let appended = stream.append(message, append, time, now, &mut effects);
         self.apply(effects);
         appended
@@ -262,7 +265,8 @@ impl Broker {
         consumer: &ConsumerRef,
         change: impl FnOnce(&mut Consumer, &mut Log, &mut Effects) -> T,
     ) -> Option<T> {
-        let (stream, mut effects) = (self.stream(consumer.stream)?, Effects::default());
+        let stream = self.stream(consumer.stream)?;
+        let mut effects = Effects::default();
         let result = {
             let state = &mut *stream.lock(self.clock.monotonic());
             change(state.consumers.get_mut(&consumer.consumer)?, &mut state.log, &mut effects)
@@ -415,7 +419,8 @@ impl Client {
             reader.end.get().is_none()
         });
         self.broker.pending.fail_all(self.id, &interrupted(Operation::Request));
-        let (client, clock) = (Arc::downgrade(self), Arc::clone(&self.broker.clock));
+        let client = Arc::downgrade(self);
+        let clock = Arc::clone(&self.broker.clock);
         tokio::spawn(async move {
             clock.sleep(RECONNECT_DELAY).await;
             client.upgrade().inspect(|client| client.reconnect());

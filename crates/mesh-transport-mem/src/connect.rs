@@ -141,7 +141,8 @@ impl Ports {
         mode: Mode<'_>,
     ) -> Result<Vec<Drift>, TransportError> {
         let broker = self.admin(Operation::Assert)?;
-        let (created, discard_settled) = (broker.clock.now(), broker.discard_settled);
+        let created = broker.clock.now();
+        let discard_settled = broker.discard_settled;
         let mut effects = Effects::default();
         let drift = reconcile(
             &mut broker.streams.write(),
@@ -195,7 +196,8 @@ impl Transport for Ports {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        let (operation, subject) = (Operation::Publish, message.subject().clone());
+        let operation = Operation::Publish;
+        let subject = message.subject().clone();
         self.validate(&message, operation)?;
         options.check(&message).map_err(|error| {
             TransportError::from_message_error(error, operation, subject.as_str())
@@ -249,8 +251,11 @@ impl Requests for Ports {
         message: Message,
         timeout: Duration,
     ) -> Result<Message, TransportError> {
-        let (client, broker, operation) = (&self.0, &self.0.broker, Operation::Request);
-        let (sent_at, subject) = (broker.clock.monotonic(), message.subject().clone());
+        let client = &self.0;
+        let broker = &self.0.broker;
+        let operation = Operation::Request;
+        let sent_at = broker.clock.monotonic();
+        let subject = message.subject().clone();
         let error = |kind| TransportError::new(kind, operation).with_subject(&subject);
         client.check_open(operation)?;
         if message.reply().is_some() {
@@ -264,7 +269,8 @@ impl Requests for Ports {
             Inbox::for_principal(&client.principal).reply(&responder, broker.rng.lock().random());
         client.access.receive_reply(&address)?;
         let (reply, receiver) = oneshot::channel();
-        let (id, account) = (broker.next_id(), client.account);
+        let id = broker.next_id();
+        let account = client.account;
         let request = PendingRequest { id, client: client.id, account, sent_at, reply };
         let _pending = broker.pending.insert(address.clone(), request);
         // Check again, because a concurrent close may have failed the pending requests just before
@@ -284,7 +290,8 @@ impl Requests for Ports {
     }
 
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
-        let (ServeOptions { group, buffer, .. }, operation) = (options, Operation::Serve);
+        let ServeOptions { group, buffer, .. } = options;
+        let operation = Operation::Serve;
         self.0.check_open(operation)?;
         self.0.access.subscribe(&filter, Some(&group), operation)?;
         let Some(responder) = self.0.principal.responder_for(&filter) else {
@@ -346,7 +353,8 @@ impl Streams for Ports {
         message: Message,
         options: AppendOptions,
     ) -> Result<AppendAck, TransportError> {
-        let (broker, operation) = (&self.0.broker, Operation::Append);
+        let broker = &self.0.broker;
+        let operation = Operation::Append;
         // Yield first, so that the session cannot end between the checks and the append.
         coop::consume_budget().await;
         self.validate(&message, operation)?;

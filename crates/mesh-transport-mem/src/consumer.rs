@@ -102,7 +102,8 @@ impl futures_util::Stream for DeliveryStream {
         }
         let budget = ready!(coop::poll_proceed(context));
         let reader = self.reader.clone();
-        let (broker, handle) = (&reader.client.broker, &reader.handle);
+        let broker = &reader.client.broker;
+        let handle = &reader.handle;
         let now = broker.clock.monotonic();
         let next = broker.with_consumer(&handle.consumer, |consumer, log, effects| {
             consumer.next(handle.id, log, now, context.waker(), effects)

@@ -119,7 +119,8 @@ mod tests {
 
     #[tokio::test]
     async fn url_resolves_until_listener_is_dropped() {
-        let (one, two) = (mesh().await, mesh().await);
+        let one = mesh().await;
+        let two = mesh().await;
         let _one = one.listen(Some("one".parse().unwrap())).unwrap();
         let unnamed = two.listen(None).unwrap();
         let connections = |mesh: &InMemoryMesh| mesh.broker().statistics().connections;

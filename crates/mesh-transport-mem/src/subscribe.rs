@@ -169,7 +169,8 @@ impl Subscribers {
     }
 
     pub(crate) fn add(&self, subscriber: &Arc<Subscriber>) -> Result<(), TransportError> {
-        let (mut index, filter) = (self.0.lock(), &subscriber.filter);
+        let mut index = self.0.lock();
+        let filter = &subscriber.filter;
         let entry = index.filters.add(filter, Arc::clone(subscriber)).map_err(|full| {
             TransportError::new(ErrorKind::Broker, Operation::Subscribe)
                 .with_subject(filter)
@@ -218,7 +219,8 @@ impl Subscribers {
         }
 
         let mut undelivered = Undelivered(self, Some(&publication));
-        let (mut idle_yields, mut last_progress) = (0, None);
+        let mut idle_yields = 0;
+        let mut last_progress = None;
         loop {
             {
                 let mut index = self.0.lock();

@@ -35,7 +35,8 @@ impl Timer {
         if task.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
-        let (deadlines, changed) = (Arc::clone(&self.deadlines), Arc::clone(&self.changed));
+        let deadlines = Arc::clone(&self.deadlines);
+        let changed = Arc::clone(&self.changed);
         *task = Some(runtime.spawn(async move {
             loop {
                 let next = deadlines.lock().first().cloned();

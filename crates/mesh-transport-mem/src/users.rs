@@ -62,8 +62,8 @@ impl Users {
         let users = match self {
             Self::FromFiles { revoked } if revoked.contains(principal) => return Ok(None),
             Self::FromFiles { .. } => {
-                let (account, permissions) =
-                    (default_account(mesh, principal), mesh.permissions(principal)?);
+                let account = default_account(mesh, principal);
+                let permissions = mesh.permissions(principal)?;
                 return Ok(Some(UserAccess { account, login: Login::Principal, permissions }));
             }
             Self::Composed(users) => users,

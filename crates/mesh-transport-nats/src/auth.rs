@@ -14,7 +14,8 @@ pub(crate) fn client_options(auth: &Auth) -> Result<ConnectOptions, TransportErr
             ConnectOptions::with_nkey(login.password().expose().into())
         }
         Auth::Password(login) => {
-            let (user, password) = (login.user(), login.password().expose());
+            let user = login.user();
+            let password = login.password().expose();
             ConnectOptions::with_user_and_password(user.into(), password.into())
         }
         Auth::Token(token) => ConnectOptions::with_token(token.expose().into()),
@@ -36,7 +37,8 @@ pub(crate) fn client_options(auth: &Auth) -> Result<ConnectOptions, TransportErr
 /// Returns whether the user is a public nkey and the password is its seed. Mesh user names are
 /// lowercase, so they never look like a public nkey.
 fn is_nkey(login: &Login) -> Result<bool, TransportError> {
-    let (user, password) = (login.user(), login.password().expose());
+    let user = login.user();
+    let password = login.password().expose();
     if user_key(password).is_some_and(|key| key.public_key() == user) {
         Ok(true)
     } else if KeyPair::from_seed(password).is_ok() {

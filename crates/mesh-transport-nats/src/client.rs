@@ -166,7 +166,10 @@ async fn reconnect(
     members: Members,
     first: Arc<Session>,
 ) {
-    let (shared, provider, servers, members) = (&shared, &provider, &Mutex::new(servers), &members);
+    let shared = &shared;
+    let provider = &provider;
+    let servers = &Mutex::new(servers);
+    let members = &members;
     let backoff = Backoff { min: shared.options.reconnect_min, max: shared.options.reconnect_max };
     let open = |id| async move {
         let endpoint = &provider.read_for(&shared.principal)?;

@@ -33,7 +33,8 @@ async fn run(shared: Arc<Shared>, consumers: Arc<Consumers>, deadline: Instant) 
     }
     let before = slot.in_flight().finished_counts();
     let consumers = consumers.list();
-    let (mut naks, mut released) = (0, 0);
+    let mut naks = 0;
+    let mut released = 0;
     for consumer in &consumers {
         // If this times out, the server redelivers the remaining messages when their ack wait
         // expires.

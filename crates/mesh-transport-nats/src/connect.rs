@@ -113,7 +113,8 @@ impl Transport for Ports {
     }
 
     async fn flush(&self, timeout: Duration) -> Result<(), TransportError> {
-        let (slot, deadline) = (&self.handle.slot, deadline(timeout));
+        let slot = &self.handle.slot;
+        let deadline = deadline(timeout);
         slot.check_open(Operation::Flush)?;
         // Dropped subscriptions must be unsubscribed before the barrier, the round trip that
         // confirms that the server has processed everything sent so far.

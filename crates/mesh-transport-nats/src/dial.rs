@@ -138,7 +138,8 @@ impl Dialer<'_> {
             return Ok((Box::new(socket), info));
         }
         let mut info = read_info(&mut socket).await?;
-        let (required, available) = (info["tls_required"] == true, info["tls_available"] == true);
+        let required = info["tls_required"] == true;
+        let available = info["tls_available"] == true;
         let tls = match &self.endpoint.tls {
             Some(tls) if required || available => tls,
             Some(_) => {
@@ -182,7 +183,8 @@ impl Dialer<'_> {
         }
         // The relay terminates TLS.
         info["tls_required"] = false.into();
-        let (info, members) = (info.to_string(), self.members.clone());
+        let info = info.to_string();
+        let members = self.members.clone();
         members.update(info.as_bytes());
 
         let loopback_error = |cause: io::Error| {
@@ -237,7 +239,8 @@ async fn connect_once(options: ConnectOptions, server: &str) -> Result<Client, C
         let address = url.parse::<ServerAddr>();
         address.map_err(|error| ConnectError::with_source(ConnectErrorKind::ServerParse, error))
     };
-    let (server, unreachable) = (parse(server)?, parse("nats://127.0.0.1:0")?);
+    let server = parse(server)?;
+    let unreachable = parse("nats://127.0.0.1:0")?;
     let pool = [server.clone(), unreachable.clone()];
     let dialled = AtomicBool::new(false);
     let options = options.max_reconnects(1).reconnect_to_server_callback(move |_, _| {

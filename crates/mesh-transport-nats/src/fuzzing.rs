@@ -33,7 +33,8 @@ pub fn server_error(text: &str) {
         ServerError::Other => {}
         known => assert_eq!(ServerError::parse(&text.to_ascii_uppercase()), known),
     }
-    let (subject, queue) = (text.to_owned(), Some(text.to_owned()));
+    let subject = text.to_owned();
+    let queue = Some(text.to_owned());
     round_trip(Denial::Subscription { subject, queue, revoked: false });
 }
 

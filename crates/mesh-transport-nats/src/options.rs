@@ -86,7 +86,8 @@ impl NatsOptions {
                 return invalid(format!("{name} is {value}; the maximum is {MAX_CAPACITY}"));
             }
         }
-        let (min, max) = (self.reconnect_min, self.reconnect_max);
+        let min = self.reconnect_min;
+        let max = self.reconnect_max;
         if min > max {
             return invalid(format!("reconnect_min is {min:?}, above reconnect_max ({max:?})"));
         }

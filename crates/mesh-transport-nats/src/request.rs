@@ -27,7 +27,8 @@ pub(crate) async fn request(
     message: &Message,
     timeout: Duration,
 ) -> Result<Message, TransportError> {
-    let (operation, subject) = (Operation::Request, message.subject().as_str());
+    let operation = Operation::Request;
+    let subject = message.subject().as_str();
     shared.validate(message, operation)?;
     if message.reply().is_some() {
         let invalid = error(ErrorKind::Invalid, operation, subject);
@@ -54,7 +55,8 @@ pub(crate) async fn serve(
         return Err(denied.with_detail("only modules and the controller can serve requests"));
     };
     let queue = Arc::new(Queue::new(options.buffer.get()));
-    let (calls, connection) = (Arc::downgrade(&queue), handle.clone());
+    let calls = Arc::downgrade(&queue);
+    let connection = handle.clone();
     let mut decoder = Decoder::for_filter(filter);
     let decode = move |message| {
         let call = decoder.decode(message).and_then(|message| {

@@ -110,7 +110,8 @@ impl Session {
         dialer: &Dialer<'_>,
         counters: Arc<Counters>,
     ) -> Result<Arc<Self>, TransportError> {
-        let (principal, options) = (&dialer.endpoint.principal, dialer.options);
+        let principal = &dialer.endpoint.principal;
+        let options = dialer.options;
         let inbox = Inbox::for_principal(principal);
         let events = Arc::new(Events::new(&inbox, counters));
         let handler = Arc::clone(&events);
@@ -131,8 +132,10 @@ impl Session {
             session.require_reliable_consumers(Operation::Connect)?;
         }
 
-        let (operation, filter) = (Operation::Connect, session.inbox.filter());
-        let (key, subject) = (rand::random(), Subject::from(filter.as_str()));
+        let operation = Operation::Connect;
+        let filter = session.inbox.filter();
+        let key = rand::random();
+        let subject = Subject::from(filter.as_str());
         let kind = Kind::Subscribe { group: None };
         let accepted = session.pending.register(key, operation, subject.clone(), kind);
         let responses = client.subscribe(subject.clone()).await;
@@ -211,7 +214,8 @@ impl Session {
         mut message: OutboundMessage,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let (operation, key) = (Operation::Publish, rand::random());
+        let operation = Operation::Publish;
+        let key = rand::random();
         self.check_inbox(operation, &message.subject)?;
         message.reply = Some(self.inbox.echo(key).as_str().into());
         self.publish(operation, key, message, Until::Barrier, deadline).await.map(drop)
@@ -283,7 +287,8 @@ impl Session {
         deadline: Instant,
     ) -> Result<Subscription, TransportError> {
         with_deadline(operation, filter, deadline, async {
-            let (subject, group) = (Subject::from(filter), group.map(str::to_owned));
+            let subject = Subject::from(filter);
+            let group = group.map(str::to_owned);
             let register = |key, kind| self.pending.register(key, operation, subject.clone(), kind);
             let permit = self.barrier_permit(operation).await?;
             let key = rand::random();
@@ -590,7 +595,8 @@ impl Events {
                 return Some(());
             }
         }
-        let (subject, reply) = (self.marker_subject.clone(), self.marker_reply.clone());
+        let subject = self.marker_subject.clone();
+        let reply = self.marker_reply.clone();
         client.publish_with_reply(subject, reply, Bytes::new()).await.ok()?;
         let after = *rejections.wait_for(|now| now.markers > before.markers).await.ok()?;
         let caused_by_probe = u64::from(use_probe && after.probes == before.probes);

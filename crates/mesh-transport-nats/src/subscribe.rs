@@ -71,7 +71,8 @@ impl Interest {
         deadline: Instant,
     ) -> Result<Active, TransportError> {
         let overflows = session.overflows();
-        let (filter, group) = (self.filter.as_str(), self.group.as_ref().map(QueueGroup::as_str));
+        let filter = self.filter.as_str();
+        let group = self.group.as_ref().map(QueueGroup::as_str);
         let subscription = session.subscribe(self.operation, filter, group, deadline).await?;
         Ok(Active { session, subscription, overflows })
     }
@@ -92,7 +93,8 @@ pub(crate) async fn start<T: Send + 'static>(
     timeout: Duration,
     decode: impl FnMut(async_nats::Message) -> Option<Result<T, ReceiveError>> + Send + 'static,
 ) -> Result<Receiver<T>, TransportError> {
-    let (operation, deadline) = (interest.operation, deadline(timeout));
+    let operation = interest.operation;
+    let deadline = deadline(timeout);
     let attempt = |session| interest.subscribe(session, deadline);
     let active = handle.retry_on_disconnect(operation, interest.filter.as_str(), deadline, attempt);
     let active = active.await?;

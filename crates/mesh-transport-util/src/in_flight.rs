@@ -131,8 +131,10 @@ mod tests {
         let in_flight = InFlight::default();
         in_flight.begin().finish(Ok(())).unwrap();
         let before = in_flight.finished_counts();
-        let (one, two, three, four) =
-            (in_flight.begin(), in_flight.begin(), in_flight.begin(), in_flight.begin());
+        let one = in_flight.begin();
+        let two = in_flight.begin();
+        let three = in_flight.begin();
+        let four = in_flight.begin();
         assert!(!in_flight.is_idle());
         one.finish(Ok(())).unwrap();
         two.finish(failed(ErrorKind::Disconnected)).unwrap_err();

@@ -59,7 +59,8 @@ impl Link {
         let (pending_tx, pending_rx) = mpsc::channel(QUEUE_CAPACITY);
         let subscribers = Arc::new(Subscribers::default());
         let states = Arc::new(watch::Sender::new(ConnectionState::Connected));
-        let (registry, state_tx) = (Arc::clone(&subscribers), Arc::clone(&states));
+        let registry = Arc::clone(&subscribers);
+        let state_tx = Arc::clone(&states);
         let io_task = tokio::spawn(async move {
             let result = tokio::select! {
                 result = read_loop(reader, pending_rx, &registry) => result,

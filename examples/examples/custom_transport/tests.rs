@@ -136,8 +136,8 @@ async fn slow_consumer_is_disconnected_without_affecting_others() {
     wire::write(&mut stuck, &head.into()).await.unwrap();
     assert!(matches!(wire::read(&mut stuck).await.unwrap().head, Head::Done));
 
-    let (mail, shop) =
-        (connect(broker.address(), "mail").await, connect(broker.address(), "shop").await);
+    let mail = connect(broker.address(), "mail").await;
+    let shop = connect(broker.address(), "shop").await;
     let subscribing = mail.transport().subscribe(filter("test.a"), SubscribeOptions::default());
     let mut subscription = subscribing.await.unwrap();
     let body = "x".repeat(LARGE);

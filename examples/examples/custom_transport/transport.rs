@@ -63,7 +63,8 @@ impl Transport for TinyTransport {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        let (operation, subject) = (Operation::Publish, message.subject().as_str());
+        let operation = Operation::Publish;
+        let subject = message.subject().as_str();
         self.link.check_open(operation)?;
         message
             .check(self.capabilities.limits())

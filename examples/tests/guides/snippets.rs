@@ -34,7 +34,10 @@ fn assert_shows_output(guide: &str, example: &str, marker: &str) {
     let output = read(&format!("expected/{example}.txt"));
     let (_, shown) = output.split_once(marker).unwrap();
     let block = format!("```text\n{shown}```");
-    assert!(read(&format!("../docs/guides/{guide}")).contains(&block), "{guide} must show:\n{shown}");
+    assert!(
+        read(&format!("../docs/guides/{guide}")).contains(&block),
+        "{guide} must show:\n{shown}"
+    );
 }
 
 #[test]

@@ -102,7 +102,10 @@ fn check_size_limit(input: &[u8]) {
 
 /// Returns the maximum nesting depth of valid JSON.
 fn depth(text: &str) -> usize {
-    let (mut open, mut max_depth, mut in_string, mut escaped) = (0_usize, 0, false, false);
+    let mut open = 0_usize;
+    let mut max_depth = 0;
+    let mut in_string = false;
+    let mut escaped = false;
     for byte in text.bytes() {
         match byte {
             _ if escaped => escaped = false,

@@ -77,7 +77,8 @@ fn parse_all(
 
 /// A naive implementation of NATS matching.
 fn matches(filter: &Filter, subject: &Subject) -> bool {
-    let (mut words, mut tokens) = (filter.tokens(), subject.tokens());
+    let mut words = filter.tokens();
+    let mut tokens = subject.tokens();
     loop {
         match (words.next(), tokens.next()) {
             (Some(">"), Some(_)) | (None, None) => return true,
@@ -252,7 +253,8 @@ fn check_containment(filter: &Filter, others: &[Filter], subjects: &[Subject]) {
     assert_eq!(filter.as_subject().is_none(), filter.has_wildcard());
     for other in others {
         assert_eq!(filter.overlaps(other), other.overlaps(filter), "{filter} and {other}");
-        let (contains, overlap) = (filter.contains(other), filter.overlaps(other));
+        let contains = filter.contains(other);
+        let overlap = filter.overlaps(other);
         assert!(overlap || !contains, "{filter} and {other}");
         for subject in subjects.iter().filter(|subject| other.matches(subject)) {
             assert!(!contains || filter.matches(subject), "{filter}, {other} and {subject}");

@@ -54,7 +54,8 @@ struct SignedFixture {
 }
 
 static SIGNED: LazyLock<SignedFixture> = LazyLock::new(|| {
-    let (shop, acme) = (realm("shop"), realm("acme.com"));
+    let shop = realm("shop");
+    let acme = realm("acme.com");
     let path = |text| MxPath::new(text).expect("a path");
     let from = Party::new(&shop, Some(path("till.accepts.open"))).into_owned();
     let to = Address::new(&acme, path("mail.accepts.send")).into_owned();

@@ -107,7 +107,8 @@ async fn run() -> Result<ExitCode> {
     let undisturbed = rig.source.predecessor.is_connected().await;
     let logs = rig.stop().await;
 
-    let (totals, (publishes, calls)) = (logs.totals(&[]), logs.failures());
+    let totals = logs.totals(&[]);
+    let (publishes, calls) = logs.failures();
     let called = logs.records().filter(|(.., record)| matches!(record, Record::Called)).count();
     println!("\nFrom the modules' own logs (some events have two consumers):");
     println!("published {}, handled {}", totals.published, totals.handled);
@@ -259,7 +260,8 @@ fn plot(logs: &Logs, samples: &[Sample]) -> Result<String> {
         .x_label_area_size(44)
         .y_label_area_size(60)
         .build_cartesian_2d(0.0..seconds(period.end - period.start), 0.0..top)?;
-    let (font, whole) = (("sans-serif", 17), |value: &f64| format!("{value:.0}"));
+    let font = ("sans-serif", 17);
+    let whole = |value: &f64| format!("{value:.0}");
     let mut axes = chart.configure_mesh();
     axes.max_light_lines(0).disable_x_mesh().y_labels(7).label_style(font);
     axes.x_label_formatter(&whole).y_label_formatter(&whole);

@@ -146,7 +146,8 @@ impl Logs {
 
     /// Returns the errors of the failed publishes, and those of the failed calls.
     pub fn failures(&self) -> (Vec<String>, Vec<String>) {
-        let (mut publishes, mut calls) = (Vec::new(), Vec::new());
+        let mut publishes = Vec::new();
+        let mut calls = Vec::new();
         for (module, at, record) in self.records() {
             match record {
                 Record::PublishFailed(error) => publishes.push(format!("{at} {module}: {error}")),

@@ -150,7 +150,8 @@ impl Rig {
             }
         }
         for module in self.configs.iter().filter(|config| config.role != Role::Replica) {
-            let (name, file) = (&module.name, format!("modules/{}.toml", module.name));
+            let name = &module.name;
+            let file = format!("modules/{}.toml", module.name);
             mesh += &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{file}'\n");
             mesh += "nodes = ['n1']\n";
             self.write(&file, &module.manifest());
@@ -385,7 +386,8 @@ impl Rig {
     pub async fn stop(&mut self) -> &Logs {
         fs::remove_file(self.dir.path().join(TRAFFIC_FILE)).unwrap();
         self.wait_for_each(Role::Ring, now(), |record| matches!(record, Record::Idle)).await;
-        let (mut totals, mut changed) = (self.logs().totals(&[]), Instant::now());
+        let mut totals = self.logs().totals(&[]);
+        let mut changed = Instant::now();
         while totals.lost > 0 && changed.elapsed() < TIMEOUT {
             sleep(POLL_INTERVAL * 5).await;
             let previous = std::mem::replace(&mut totals, self.logs().totals(&[]));

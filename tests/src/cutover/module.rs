@@ -135,7 +135,8 @@ async fn connect_without_cutover(path: &Path, name: &str) -> Connection {
     let credential = Credential::parse(fs::read(path).unwrap()).unwrap();
     let dir = Path::new("state").join(name).join(credential.mesh().unwrap().as_str());
     fs::create_dir_all(&dir).unwrap();
-    let (file, clock) = (dir.join(format!("n1.{name}.db")), Arc::clone(connection.clock()));
+    let file = dir.join(format!("n1.{name}.db"));
+    let clock = Arc::clone(connection.clock());
     let store = Store::open(file, clock, StoreOptions::default()).await.unwrap();
     connection.with_dedup_store(Arc::new(store))
 }
@@ -161,7 +162,8 @@ impl Module {
     }
 
     async fn publish(&self, event: &str, number: u64) -> Result<(), PublishError> {
-        let (stream, started) = (format!("{}.{event}", self.config.name), now());
+        let stream = format!("{}.{event}", self.config.name);
+        let started = now();
         // A handler that runs again publishes its follow-up event with the same ID.
         let id = format!("{stream}-{number}").parse().unwrap();
         let data = (&stream, number);

@@ -51,7 +51,8 @@ impl Predecessor {
         let (sender, received) = watch::channel(());
         let task = tokio::spawn(async move {
             let mut round_trip = async move || {
-                let (exchange, options) = (PREDECESSOR.into(), Default::default());
+                let exchange = PREDECESSOR.into();
+                let options = Default::default();
                 let properties = BasicProperties::default();
                 channel.basic_publish(exchange, "".into(), options, b"1", properties).await.ok()?;
                 consumer.next().await?.ok()?.ack(Default::default()).await.ok()

@@ -14,7 +14,8 @@ pub(super) const PROBE: &str = "_INBOX.controller.probe.echo.1";
 /// Waits until each of one account's `probes` has received a new message from all of them. Routes
 /// preserve an account's order, so its earlier subscriptions and messages have then arrived too.
 pub(super) async fn exchange(probes: &mut [RawNats], round: usize) -> FixtureResult<()> {
-    let (mut received, expected) = (BTreeSet::new(), probes.len().pow(2));
+    let mut received = BTreeSet::new();
+    let expected = probes.len().pow(2);
     while received.len() < expected {
         for (member, probe) in probes.iter_mut().enumerate() {
             probe.publish(PROBE, None, &[], format!("{round} {member}").as_bytes()).await?;

@@ -84,7 +84,8 @@ async fn hand_written_fixture() -> Fixture {
 #[tokio::test]
 async fn events_reach_consumers_under_their_own_subject() {
     for fixture in [composed_fixture().await, hand_written_fixture().await] {
-        let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
+        let m1 = fixture.connect("n1.m1").await;
+        let m2 = fixture.connect("n1.m2").await;
         let mut m1_deliveries =
             try_consume(&m1, events_of("n1_m1"), &["mesh.events.m2.happened"]).await.unwrap();
         let mut m2_deliveries = try_consume(&m2, events_of("n1_m2"), &[HAPPENED]).await.unwrap();
@@ -145,7 +146,8 @@ async fn delivery_limit_produces_a_dead_letter() {
 async fn isolation_dead_letters_only_the_event_that_precedes_each_crash() {
     // The hand-written policy allows four deliveries.
     let fixture = hand_written_fixture().await;
-    let (controller, m1) = (fixture.connect("substrate").await, fixture.connect("n1.m1").await);
+    let controller = fixture.connect("substrate").await;
+    let m1 = fixture.connect("n1.m1").await;
     expect_error(consume_isolated(&m1, events_of("n1_m2"), 64).await, ErrorKind::Denied);
     append(&m1, HAPPENED, "poison").await;
     let mut healthy: HashSet<_> = (0..50).map(|number| number.to_string().into_bytes()).collect();
@@ -214,7 +216,8 @@ async fn hand_written_queues_are_reported_as_drift_and_left_unchanged() {
 #[tokio::test]
 async fn composed_queues_have_no_drift() {
     let fixture = composed_fixture().await;
-    let (controller, topology) = (fixture.connect("substrate").await, mesh().topology().unwrap());
+    let controller = fixture.connect("substrate").await;
+    let topology = mesh().topology().unwrap();
     let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
     assert_eq!(drift.unwrap(), []);
 }
@@ -222,7 +225,8 @@ async fn composed_queues_have_no_drift() {
 #[tokio::test]
 async fn denied_operations_fail_without_affecting_others() {
     for fixture in [composed_fixture().await, hand_written_fixture().await] {
-        let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
+        let m1 = fixture.connect("n1.m1").await;
+        let m2 = fixture.connect("n1.m2").await;
         let alice = fixture.connect("person.alice").await;
         let mut deliveries = consume(&m2, events_of("n1_m2")).await;
         expect_error(request(&m2, ECHO).await, ErrorKind::NoResponders);
@@ -264,7 +268,8 @@ async fn denied_operations_fail_without_affecting_others() {
 #[tokio::test]
 async fn account_cannot_declare_a_missing_queue() {
     let fixture = composed_fixture().await;
-    let (m1, m2) = (fixture.connect("n1.m1").await, fixture.connect("n1.m2").await);
+    let m1 = fixture.connect("n1.m1").await;
+    let m2 = fixture.connect("n1.m2").await;
     let _calls = serve(&m1, ECHO).await.unwrap();
     fixture.delete("queues", "reply.n1.m2").await;
     assert_contains(&expect_error(request(&m2, ECHO).await, ErrorKind::Denied), "reply.n1.m2");
@@ -340,7 +345,8 @@ async fn check_declarations(
     steps: Vec<(Message, Result<Freshness, VerifyError>)>,
 ) {
     let fixture = composed_fixture().await;
-    let (controller, host) = (fixture.connect("substrate").await, fixture.connect("host.n1").await);
+    let controller = fixture.connect("substrate").await;
+    let host = fixture.connect("host.n1").await;
     let mut deliveries = consume(&host, consumer(StreamName::Nodes, "n1")).await;
     let mut newest = None;
     // One at a time, because the queue keeps only its last message.
@@ -361,8 +367,10 @@ async fn check_declarations(
 
 #[tokio::test]
 async fn controller_account_without_the_signing_key_cannot_change_a_node() {
-    let (key, attacker_key) = (SigningKey::generate(), SigningKey::generate());
-    let (old, forged) = (signed(&key, "n1", 1000, 1), signed(&attacker_key, "n1", 9000, 1));
+    let key = SigningKey::generate();
+    let attacker_key = SigningKey::generate();
+    let old = signed(&key, "n1", 1000, 1);
+    let forged = signed(&attacker_key, "n1", 9000, 1);
     let for_n2 = signed(&key, "n2", 9000, 1).into_parts();
     let redirected = MessageParts { subject: old.subject().clone(), ..for_n2 };
     let steps = vec![
@@ -398,7 +406,8 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
     let order = json!({ "properties": {}, "routing_key": "order.1", "payload": "kept", "payload_encoding": "string" });
     management.post(&["exchanges", OTHER_VHOST, "orders", "publish"], &order).await.unwrap();
 
-    let (definitions, sections) = (definitions_for(&mesh()), compose::Definitions::sections());
+    let definitions = definitions_for(&mesh());
+    let sections = compose::Definitions::sections();
     let before = management.get(&["definitions"]).await.unwrap();
     assert!(!definitions.missing_in(&before, &sections).is_empty());
     management.post(&["definitions"], &definitions.to_json()).await.unwrap();
@@ -419,7 +428,8 @@ async fn full_tier_import_preserves_other_tenants_and_grants_only_declared_permi
             Endpoint::from_credential(&credential(&url, &server.fingerprint(), user)).unwrap();
         connect(endpoint, AmqpOptions::default()).await
     };
-    let (m1, m2) = (log_in("n1.m1", VHOST).await.unwrap(), log_in("n1.m2", VHOST).await.unwrap());
+    let m1 = log_in("n1.m1", VHOST).await.unwrap();
+    let m2 = log_in("n1.m2", VHOST).await.unwrap();
     append(&m1, HAPPENED, "1").await;
     ack(next(&mut consume(&m2, events_of("n1_m2")).await, "1").await).await;
     expect_error(try_append(&m2, HAPPENED, "forged").await, ErrorKind::Denied);

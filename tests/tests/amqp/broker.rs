@@ -71,7 +71,8 @@ fn event_id(number: u64) -> EventId {
 }
 
 async fn append_event(connection: &Connection, number: u64) {
-    let (now, data) = (connection.clock().now(), JsonText::from_value(&number).unwrap());
+    let now = connection.clock().now();
+    let data = JsonText::from_value(&number).unwrap();
     let event = Event::new(event_id(number), module_name("mail"), node("n1"), now, data);
     let mut message = Message::new(fixtures::subject(EVENT), event.data().as_bytes().clone());
     for (name, value) in event.headers() {
@@ -103,7 +104,8 @@ async fn full_tier_kills_under_load_lose_no_event_and_handle_none_twice() {
 
     let confirmed = AtomicU64::new(0);
     let publishers = (0..PUBLISHERS).map(async |publisher| {
-        let (connection, share) = (connect().await, EVENTS / PUBLISHERS);
+        let connection = connect().await;
+        let share = EVENTS / PUBLISHERS;
         let publish = async |number| {
             append_event(&connection, number).await;
             confirmed.fetch_add(1, Ordering::Relaxed);
@@ -173,7 +175,8 @@ async fn full_tier_memory_alarm_blocks_publishers_but_not_consumers() {
         server.control(&["set_vm_memory_high_watermark", "absolute", bytes]).await.unwrap();
     };
     let fixture = with_event_queue(Fixture::on(&server).await).await;
-    let (mail, other) = (fixture.connect("n1.mail").await, fixture.connect("n1.mail").await);
+    let mail = fixture.connect("n1.mail").await;
+    let other = fixture.connect("n1.mail").await;
     let states = StateRecorder::new(&mail);
     for _ in 0..20 {
         append(&mail, EVENT, "before").await;

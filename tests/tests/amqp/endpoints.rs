@@ -108,7 +108,8 @@ async fn plain_text_and_client_certificates_reach_the_broker() {
     params.distinguished_name.push(DnType::CommonName, "shop");
     let key = KeyPair::generate().unwrap();
     let certificate = write("cert.pem", params.signed_by(&key, &issuer).unwrap().pem());
-    let (ca, key) = (write("ca.pem", issuer.pem()), write("key.pem", key.serialize_pem()));
+    let ca = write("ca.pem", issuer.pem());
+    let key = write("key.pem", key.serialize_pem());
 
     let plain = Port::reserve().unwrap();
     let config = RabbitConfig::new().plain_listener(plain.address()).with(format!(

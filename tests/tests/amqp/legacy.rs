@@ -97,6 +97,7 @@ async fn legacy_module_interoperates_on_a_legacy_broker() {
 #[tokio::test]
 async fn legacy_module_interoperates_on_composed_definitions() {
     let mesh = resolve(MESH, [SHOP, BILLING]);
-    let (fixture, legacy) = (import(&definitions_for(&mesh)).await, mesh.file().legacy_modules());
+    let fixture = import(&definitions_for(&mesh)).await;
+    let legacy = mesh.file().legacy_modules();
     exchange_events_and_calls(&fixture, legacy).await;
 }

@@ -48,7 +48,8 @@ struct StateRecorder(Arc<Mutex<Vec<ConnectionState>>>);
 impl StateRecorder {
     fn new(connection: &Connection) -> Self {
         let recorded = Arc::<Mutex<Vec<_>>>::default();
-        let (mut states, list) = (connection.transport().states(), Arc::clone(&recorded));
+        let mut states = connection.transport().states();
+        let list = Arc::clone(&recorded);
         tokio::spawn(async move {
             while let Some(state) = states.next().await {
                 list.lock().push(state);

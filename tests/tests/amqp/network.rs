@@ -108,8 +108,8 @@ async fn flush_covers_acks_sent_after_the_stream_was_dropped() {
 async fn close_completes_pending_appends_before_the_runtime_stops() {
     const COUNT: usize = 500;
     let fixture = with_event_queue(Fixture::new().await).await;
-    let (endpoint, runtime) =
-        (Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap(), runtime());
+    let endpoint = Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap();
+    let runtime = runtime();
     let report = runtime.spawn(async move {
         let mail = connect(endpoint, options()).await.unwrap();
         let mut appends: Vec<_> = (0..COUNT).map(|_| Box::pin(append(&mail, EVENT, "1"))).collect();
@@ -156,7 +156,8 @@ async fn calls_from_another_runtime_fail_when_the_connections_runtime_stops() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replies_arrive_after_the_first_requests_runtime_stops() {
     let fixture = Fixture::new().await.with_exchanges().await;
-    let (mail, runtime) = (fixture.connect("n1.mail").await, runtime());
+    let mail = fixture.connect("n1.mail").await;
+    let runtime = runtime();
     let mut calls = serve(&mail, TOOL).await.unwrap();
     let caller = mail.clone();
     runtime.spawn(async move { request(&caller, TOOL).await });
@@ -187,7 +188,8 @@ async fn request_keeps_its_timeout_behind_a_slower_one() {
 async fn connection_closed_by_an_operator_is_reported_and_replaced() {
     let fixture = with_event_queue(Fixture::new().await).await;
     let mail = fixture.connect("n1.mail").await;
-    let (states, management) = (StateRecorder::new(&mail), fixture.host.management());
+    let states = StateRecorder::new(&mail);
+    let management = fixture.host.management();
     // The management API lists connections with a delay.
     let two_connections = async || loop {
         let all = management.get(&["vhosts", fixture.host.name(), "connections"]).await.unwrap();
@@ -212,7 +214,8 @@ async fn deleted_user_reconnects_with_a_new_credential() {
     let shared = Arc::clone(&current);
     let provider = CredentialProvider::from_fn(move || Endpoint::from_credential(&shared.lock()));
     let mail = connect(provider, options()).await.unwrap();
-    let (states, management) = (StateRecorder::new(&mail), fixture.host.management());
+    let states = StateRecorder::new(&mail);
+    let management = fixture.host.management();
     management.delete(&["users", &user]).await.unwrap();
     states.wait_for_disconnect(&format!("user '{user}' is deleted")).await;
     states.wait_for_disconnect("rejected the login").await;

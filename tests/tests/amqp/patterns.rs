@@ -39,11 +39,13 @@ async fn full_tier_permission_patterns_match_the_grants() {
     let server = RabbitServer::launch(RabbitConfig::new()).await.unwrap();
     let seed = RngSeed::Fixed(7);
     let mut runner = TestRunner::new(Config { rng_seed: seed, ..Config::default() });
-    let (mut total, mut allowed) = (0, 0);
+    let mut total = 0;
+    let mut allowed = 0;
     // Generate more meshes until enough of the checked operations turn out to be allowed.
     while total < MIN_CHECKS || (allowed <= 50 && total < 10 * MIN_CHECKS) {
         let generated = meshes().new_tree(&mut runner).unwrap().current();
-        let (fixture, checks) = (Fixture::empty(&server).await, build_checks(&generated));
+        let fixture = Fixture::empty(&server).await;
+        let checks = build_checks(&generated);
         fixture.host.import(&definitions_for(&generated.mesh)).await.unwrap();
         for batch in checks.chunks(BATCH_SIZE) {
             for (check, actual) in

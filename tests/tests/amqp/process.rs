@@ -56,7 +56,8 @@ async fn connection_leaves_no_thread_and_logs_no_secret_or_error() {
     if let (Ok(url), Ok(pin)) = (std::env::var(URL), std::env::var(PIN)) {
         return run_child(&url, &pin).await;
     }
-    let (fixture, secret) = (Fixture::new().await.with_exchanges().await, password("n1.mail"));
+    let fixture = Fixture::new().await.with_exchanges().await;
+    let secret = password("n1.mail");
     let output = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "process::connection_leaves_no_thread_and_logs_no_secret_or_error"])
         .env(URL, fixture.host.url_for("n1.mail", &secret))

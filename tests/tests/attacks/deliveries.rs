@@ -150,7 +150,8 @@ async fn emit_with_status_line(mode: Mode) -> AttackResult {
             "NATS/1.0 {status}\r\nx-event-id: {id}\r\nx-source: evil\r\nx-node: n1\r\n\
              x-time: 2026-01-02T03:04:05.678Z\r\ncontent-type: application/json\r\n\r\n"
         );
-        let (header_size, frame) = (head.len(), format!("{head}{{}}"));
+        let header_size = head.len();
+        let frame = format!("{head}{{}}");
         let size = frame.len();
         client.send(format!("HPUB mesh.events.evil.x {header_size} {size}\r\n{frame}\r\n")).await?;
         if next_event_id(&mut handled).await? != id {
@@ -193,7 +194,8 @@ async fn emit_duplicate_event(mode: Mode) -> AttackResult {
     for (id, broker_id) in [("same", "1"), ("same", "2"), ("other", "3")] {
         emit(&mut client, "evil", id, &[("Nats-Msg-Id", broker_id)]).await?;
     }
-    let (first, second) = (next_event_id(&mut handled).await?, next_event_id(&mut handled).await?);
+    let first = next_event_id(&mut handled).await?;
+    let second = next_event_id(&mut handled).await?;
     let mut inspector = Inspector::connect(&fixture).await?;
     match (inspector.message_count("EVENTS").await?, first.as_str(), second.as_str()) {
         (Some(3), "same", "other") | (Some(3), "other", "same") => Ok(Outcome::Ignored),

@@ -20,7 +20,8 @@ const CHECKS: &[(&str, Check)] = &[
 
 pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
     let trials = CHECKS.iter().map(|(name, check)| {
-        let (table, attacks) = (Arc::clone(table), attacks.to_vec());
+        let table = Arc::clone(table);
+        let attacks = attacks.to_vec();
         Trial::test(*name, move || {
             check(&table, &attacks).map_err(|error| Failed::from(error.to_string()))
         })

@@ -128,7 +128,8 @@ async fn fill_stream(
 ) -> AttackResult {
     let mut client = fixture.raw(attacker).await?;
     let mut length = max_size;
-    let (mut appended, mut response) = (0, Value::Null);
+    let mut appended = 0;
+    let mut response = Value::Null;
     while length > 0 && appended < 2_000 {
         response =
             append(fixture, &mut client, attacker, subject, &[], &vec![b'x'; length]).await?;

@@ -56,8 +56,10 @@ impl Report {
 
 /// Publishes the event `<module>.<event>` with `module` as its body.
 async fn emit(fixture: &MeshFixture, module: &str, event: &str) -> FixtureResult<()> {
-    let (user, subject) = (format!("{module}.n1"), format!("mesh.events.{module}.{event}"));
-    let (headers, mut client) = (event_headers(module, event), fixture.raw(&user).await?);
+    let user = format!("{module}.n1");
+    let subject = format!("mesh.events.{module}.{event}");
+    let headers = event_headers(module, event);
+    let mut client = fixture.raw(&user).await?;
     append(fixture, &mut client, &user, &subject, &headers, module.as_bytes()).await.map(drop)
 }
 

@@ -36,7 +36,8 @@ async fn log_in_for_denials(
     static SHARED: OnceCell<MeshCluster> = OnceCell::const_new();
     let Some(member) = mode.member.filter(|_| mode.reply_mode == ReplyPolicy::Scoped) else {
         let fixture = start_fixture(mode).await?;
-        let (client, user) = (fixture.raw(user).await?, fixture.user(user).clone());
+        let client = fixture.raw(user).await?;
+        let user = fixture.user(user).clone();
         return Ok((Some(fixture), client, user));
     };
     let launch = async || MeshCluster::launch_with(layout(&Setup::split())?, |_, file| file).await;

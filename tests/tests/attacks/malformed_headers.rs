@@ -55,7 +55,8 @@ async fn publish_malformed(client: &mut RawNats, subject: &str, reply: &str) -> 
 /// Returns a flag that is set when the connection is next lost.
 fn watch_disconnects(connection: &Connection) -> Arc<AtomicBool> {
     let disconnected = Arc::new(AtomicBool::new(false));
-    let (mut states, flag) = (connection.transport().states(), Arc::clone(&disconnected));
+    let mut states = connection.transport().states();
+    let flag = Arc::clone(&disconnected);
     tokio::spawn(async move {
         while let Some(state) = states.next().await {
             if matches!(state, ConnectionState::Disconnected(_)) {

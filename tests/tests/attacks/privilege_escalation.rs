@@ -79,7 +79,8 @@ async fn subscribe_all(
     let mut attempts = 0;
     for rule in other_rules.allowed().iter().filter(|rule| !own.allowed().contains(rule)) {
         let group = rule.group.as_ref().map(ToString::to_string);
-        let (filter, group) = (rule.filter.as_str(), group.as_deref());
+        let filter = rule.filter.as_str();
+        let group = group.as_deref();
         client.subscribe(filter, group).await?;
         let errors = client.flush().await?.errors;
         if errors != [subscribe_violation(filter, group)] {

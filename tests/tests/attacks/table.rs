@@ -84,8 +84,8 @@ impl Table {
     /// Checks that the document explains exactly those attacks that succeed in the split layout.
     pub fn check_explanations(&self) -> FixtureResult<()> {
         let split = |reply_mode| Mode::new(Isolation::Split, reply_mode);
-        let (scoped, unrestricted) =
-            (split(ReplyPolicy::Scoped), split(ReplyPolicy::AllowResponses));
+        let scoped = split(ReplyPolicy::Scoped);
+        let unrestricted = split(ReplyPolicy::AllowResponses);
         let succeeds = |name: &str, mode| self.expected(name, mode) == Some(Outcome::Succeeds);
         let names = || self.rows.iter().map(|(name, _)| name.as_str());
         let mut always: Vec<_> = names().filter(|name| succeeds(name, scoped)).collect();
@@ -173,7 +173,8 @@ pub fn key(name: &'static str, mode: Mode) -> (&'static str, usize) {
 fn parse_row(line: &str) -> Option<(String, Row)> {
     let cells: Vec<&str> = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ").collect();
     let [name, attacker, description, split, one_account] = cells.as_slice() else { return None };
-    let ([a, b], [c, d]) = (parse_cell(split)?, parse_cell(one_account)?);
+    let [a, b] = parse_cell(split)?;
+    let [c, d] = parse_cell(one_account)?;
     let row = Row {
         attacker: (*attacker).to_owned(),
         description: (*description).to_owned(),
@@ -198,7 +199,8 @@ fn format_cell(outcomes: &[Outcome]) -> String {
 }
 
 fn summary(rows: impl Iterator<Item = [Outcome; 4]>) -> String {
-    let (mut total, mut successes) = (0, [0; 4]);
+    let mut total = 0;
+    let mut successes = [0; 4];
     for outcomes in rows {
         total += 1;
         for (count, outcome) in successes.iter_mut().zip(outcomes) {

@@ -41,7 +41,8 @@ async fn trace_deliveries(mode: Mode, traces: &[&str]) -> FixtureResult<(MeshFix
     let mut inspector = Inspector::connect(&fixture).await?;
     // The topology of maintenance lacks this node.
     let mut controller = fixture.raw("controller").await?;
-    let (subject, headers) = ("mesh.node.new.declare", [("x-signature", "any")]);
+    let subject = "mesh.node.new.declare";
+    let headers = [("x-signature", "any")];
     append(&fixture, &mut controller, "controller", subject, &headers, b"declared").await?;
     let mut client = fixture.raw("evil.n1").await?;
     for headers in traces {

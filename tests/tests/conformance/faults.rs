@@ -101,7 +101,8 @@ impl Fixture {
         let faults = Faults::new(rules.into_iter().try_fold(Plan::new(1), Plan::with).unwrap());
         let backend = harness.start(&Topology::new().with_consumer(mail_consumer())).await.unwrap();
         let connect = async |name| backend.connect(module("n1", name), None).await.unwrap();
-        let (shop, mail) = (faults.wrap(connect("shop").await), faults.wrap(connect("mail").await));
+        let shop = faults.wrap(connect("shop").await);
+        let mail = faults.wrap(connect("mail").await);
         let direct = connect("mail").await;
         assert_eq!((mail.broker(), mail.system()), (direct.broker(), direct.system()));
         Self { backend, faults, shop, mail, direct }
@@ -243,8 +244,8 @@ async fn partition_interrupts_and_recovers(harness: &dyn Harness) {
     let partition = once(Fault::Partition { duration: Some(ACK_WAIT) }, Publish);
     let fixture = Fixture::new(harness, [partition.principal(filter("mail.*"))]).await;
     let mut states = fixture.mail.transport().states();
-    let (mut subscription, mut deliveries) =
-        (subscribe(&fixture.mail).await, consume(&fixture.mail).await);
+    let mut subscription = subscribe(&fixture.mail).await;
+    let mut deliveries = consume(&fixture.mail).await;
     assert!(states.next().await.unwrap().is_connected());
 
     assert_eq!(fixture.publish(&fixture.mail, "not sent").await, Err(Disconnected));

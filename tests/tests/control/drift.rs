@@ -248,7 +248,8 @@ fn every_policy_has_a_case() {
 
 #[tokio::test]
 async fn drift_is_handled_by_policy_and_loses_no_message() {
-    let (bus, topology) = (TestBus::empty().await, topology());
+    let bus = TestBus::empty().await;
+    let topology = topology();
     let shop = bus.connect("shop.n1").await;
     let mut covered = Vec::new();
     for (object, field, change, outcome, changes) in CASES {
@@ -258,8 +259,8 @@ async fn drift_is_handled_by_policy_and_loses_no_message() {
             continue;
         }
         covered.push(class);
-        let (case, changes) =
-            (format!("{object} {changes}"), serde_json::from_str(changes).unwrap());
+        let case = format!("{object} {changes}");
+        let changes = serde_json::from_str(changes).unwrap();
         bus.delete_streams().await;
         assert!(bus.genesis(Mode::Create).await.is_converged(), "{case}");
         if *change == Recreate && *object != MAIL {
@@ -270,7 +271,8 @@ async fn drift_is_handled_by_policy_and_loses_no_message() {
             fill(&bus, &shop).await;
             bus.reconfigure(object, changes, *change == Recreate).await;
         }
-        let (messages, config) = (stored(&bus).await, bus.info(object).await["config"].take());
+        let messages = stored(&bus).await;
+        let config = bus.info(object).await["config"].take();
 
         for mode in [Mode::DryRun, Mode::Create] {
             let status = status_of(&bus.genesis(mode).await, object, field).expect(&case);
@@ -303,8 +305,8 @@ async fn limit_is_not_lowered_below_the_usage() {
     fill(&bus, &bus.connect("shop.n1").await).await;
     let extra = json!({ "stream_name": "EVENTS", "config": { "durable_name": "n9_old", "ack_policy": "explicit" } });
     bus.call("CREATE", "EVENTS/n9_old", extra).await;
-    let (messages, bytes) =
-        (stored(&bus).await, bus.info("EVENTS").await["state"]["bytes"].as_u64().unwrap());
+    let messages = stored(&bus).await;
+    let bytes = bus.info("EVENTS").await["state"]["bytes"].as_u64().unwrap();
     for (field, topology, expected) in [
         ("max_bytes", with_events(|events| events.max_bytes = bytes - 1), NeedsApproval),
         ("max_bytes", with_events(|events| events.max_bytes = bytes), Reconciled),

@@ -73,7 +73,8 @@ pub(crate) fn layout() -> Layout {
 
 /// Returns a layout with one more person, who has no permissions.
 pub(crate) fn with_user(layout: &Layout, name: &str) -> Layout {
-    let (principal, no_permissions) = (person(name), permissions(&person(name), &[], &[]));
+    let principal = person(name);
+    let no_permissions = permissions(&person(name), &[], &[]);
     layout.clone().with_user(User::named(name, Account::Edge, principal, no_permissions).unwrap())
 }
 
@@ -222,7 +223,8 @@ pub(crate) struct SupervisedBus {
 
 impl SupervisedBus {
     pub(crate) fn new(layout: Layout) -> Self {
-        let (root, certificate) = (tempfile::tempdir().unwrap(), Certificate::local().unwrap());
+        let root = tempfile::tempdir().unwrap();
+        let certificate = Certificate::local().unwrap();
         for (name, pem) in [("cert", certificate.cert_pem()), ("key", certificate.key_pem())] {
             fs::write(root.path().join(name), pem).unwrap();
             fs::set_permissions(root.path().join(name), fs::Permissions::from_mode(0o600)).unwrap();
@@ -265,8 +267,9 @@ impl SupervisedBus {
 
     /// Returns the server's configuration for the current layout.
     pub(crate) fn config(&self) -> String {
-        let (root, listen, http) =
-            (self.root.path().display(), self.client.address(), self.monitor.address());
+        let root = self.root.path().display();
+        let listen = self.client.address();
+        let http = self.monitor.address();
         format!(
             "server_name: \"bus\"\nlisten: \"{listen}\"\nhttp: \"{http}\"\nauthorization {{ timeout: 30 }}\n\
              tls {{ cert_file: \"{root}/cert\", key_file: \"{root}/key\", timeout: 30 }}\n\

@@ -54,7 +54,8 @@ impl Faulty {
         target: usize,
     ) -> (Arc<Self>, Connection) {
         let inner = Arc::clone(controller.administration().unwrap());
-        let (calls, resume) = (AtomicUsize::new(0), Notify::new());
+        let calls = AtomicUsize::new(0);
+        let resume = Notify::new();
         let faulty = Arc::new(Self { inner, server, fault, target, calls, resume });
         (Arc::clone(&faulty), controller.clone().with_administration(faulty))
     }
@@ -197,7 +198,8 @@ async fn resume_after(fault: Fault) {
             }
             times
         };
-        let (before, shop) = (creation_times().await, bus.connect("shop.n1").await);
+        let before = creation_times().await;
+        let shop = bus.connect("shop.n1").await;
         let expected = match publish(&shop, "early").await {
             Ok(()) => &["early", "late"][..],
             Err(_) => &["late"],

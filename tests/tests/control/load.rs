@@ -47,11 +47,13 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
         .consumes([filter("shop.sold")])
         .build()
         .unwrap();
-    let (running, reloads) = (Arc::new(AtomicBool::new(true)), bus.reloads());
+    let running = Arc::new(AtomicBool::new(true));
+    let reloads = bus.reloads();
     // The tool delays its reply until the server has reloaded as often as the request asks for.
     let is_running = Arc::clone(&running);
     let echo = move |call: ToolCall| {
-        let (reloads, running) = (reloads.clone(), Arc::clone(&is_running));
+        let reloads = reloads.clone();
+        let running = Arc::clone(&is_running);
         async move {
             let count = call.decode::<usize>();
             let until = reloads() + count.as_ref().map_or(0, |count| *count);
@@ -72,7 +74,9 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
 
     let mut clients = JoinSet::new();
     for reload_count in [0_usize, 0, 0, 3, 3, 3] {
-        let (mail, shop, running) = (mail.clone(), shop.clone(), Arc::clone(&running));
+        let mail = mail.clone();
+        let shop = shop.clone();
+        let running = Arc::clone(&running);
         clients.spawn(async move {
             let mut published = Vec::new();
             while running.load(Ordering::Relaxed) {
@@ -87,7 +91,8 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
         });
     }
 
-    let (before, mut previous) = (connection_ids(&bus).await, None);
+    let before = connection_ids(&bus).await;
+    let mut previous = None;
     for number in 0..CHANGES {
         let name = format!("new-{number}");
         bus.layout = with_user(&base, &name);

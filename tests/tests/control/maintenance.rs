@@ -122,12 +122,14 @@ impl Bus {
     }
 
     async fn fail(&self, name: &str, sequence: u64) {
-        let (consumer, reason) = (name.parse().unwrap(), Some(Reason::max_attempts("failed")));
+        let consumer = name.parse().unwrap();
+        let reason = Some(Reason::max_attempts("failed"));
         self.append(FailureRecord { consumer, sequence, deliveries: 1, reason }.to_message()).await;
     }
 
     async fn read(&self, stream: StreamName) -> Vec<StoredMessage> {
-        let (mut all, mut from) = (Vec::new(), 1);
+        let mut all = Vec::new();
+        let mut from = 1;
         while let Some(stored) =
             self.admin().read(stream, Position::Next { from, filter: None }).await.unwrap()
         {
@@ -146,7 +148,8 @@ impl Bus {
         let describe = |stored: &StoredMessage| {
             let letter = DeadLetter::parse(&stored.message).unwrap();
             let body = if stored.message.payload().is_empty() { "reference" } else { "copy" };
-            let (name, sequence) = (letter.consumer.consumer, letter.sequence.unwrap());
+            let name = letter.consumer.consumer;
+            let sequence = letter.sequence.unwrap();
             format!("{name} {sequence} {} {body}", letter.reason)
         };
         let mut letters: Vec<_> = self.read(EventsDead).await.iter().map(describe).collect();
@@ -478,12 +481,13 @@ async fn interrupted_maintenance_loses_no_event_or_dead_letter() {
 #[tokio::test]
 async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
     let (mebibytes, count, grace) = mesh_tests::by_tier((8, 30, 100), (64, 300, 2000));
-    let (bus, topology) =
-        (TestBus::empty().await, topology(|events| events.max_bytes = mebibytes << 20));
+    let bus = TestBus::empty().await;
+    let topology = topology(|events| events.max_bytes = mebibytes << 20);
     assert!(Genesis::new(&topology).run(&bus.controller, Mode::Create).await.is_converged());
     let task = Maintenance::new(bus.controller.clone(), topology).unwrap();
     let task = task.with_grace(Duration::from_millis(grace));
-    let (shop, body) = (bus.connect("shop.n1").await, "x".repeat(900_000));
+    let shop = bus.connect("shop.n1").await;
+    let body = "x".repeat(900_000);
     let publisher = async {
         for _ in 0..count {
             let attempt = async || match publish(&shop, &body).await {

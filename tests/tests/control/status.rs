@@ -33,7 +33,8 @@ async fn bus_is_healthy_after_genesis() {
 #[ignore = "full tier"]
 async fn full_tier_cluster_reports_leaders_lagging_replicas_and_a_lost_quorum() {
     let cluster = MeshCluster::launch_with(layout(), |_, file| file).await.unwrap();
-    let (members, topology) = (cluster.servers().members(), topology().with_replicas(3));
+    let members = cluster.servers().members();
+    let topology = topology().with_replicas(3);
     let controller = dial(&cluster.credential("controller").unwrap()).await;
     let genesis = Genesis::new(&topology);
     let inspect = async || Status::inspect(&genesis, &controller, None).await;
@@ -78,8 +79,10 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
 
 #[tokio::test]
 async fn fence_refuses_events_and_is_drift_only_outside_a_cutover() {
-    let (bus, topology) = (TestBus::provisioned().await, topology());
-    let (admin, shop) = (&**bus.controller.administration().unwrap(), bus.connect("shop.n1").await);
+    let bus = TestBus::provisioned().await;
+    let topology = topology();
+    let admin = &**bus.controller.administration().unwrap();
+    let shop = bus.connect("shop.n1").await;
     for fenced in [true, true, false] {
         set_events_fenced(admin, &topology, fenced).await.unwrap();
         let genesis = Genesis::new(&topology).with_fence(true);
@@ -100,7 +103,8 @@ async fn dead_letters_are_grouped_by_consumer_and_reason() {
         ("n1_mail", DeadLetterReason::Terminated, 2),
         ("n1_log", DeadLetterReason::Undecodable, 5),
     ] {
-        let (consumer, time) = (consumer(StreamName::Events, name), minute(time));
+        let consumer = consumer(StreamName::Events, name);
+        let time = minute(time);
         let letter = DeadLetter {
             subject: None,
             consumer,

@@ -27,11 +27,13 @@ fn signal(pid: Option<u32>, signal: &str) {
 async fn reload_adds_and_removes_users_without_a_restart() {
     let base = layout();
     let mut bus = SupervisedBus::started(with_user(&base, "old")).await;
-    let (before, mut old, mut shop) =
-        (bus.varz().await, bus.login("old").await, bus.login("shop.n1").await);
+    let before = bus.varz().await;
+    let mut old = bus.login("old").await;
+    let mut shop = bus.login("shop.n1").await;
     bus.layout = base;
     let config = bus.add_user("new");
-    let (report, after) = (bus.apply(&config).await, bus.varz().await);
+    let report = bus.apply(&config).await;
+    let after = bus.varz().await;
     assert_eq!(
         (report.outcome, report.digest, after.server_id),
         (Outcome::Live, after.config_digest, before.server_id)
@@ -108,7 +110,8 @@ async fn rejected_files_leave_the_running_configuration_in_place() {
     use Outcome::{NeedsRestart, Refused};
 
     let mut bus = SupervisedBus::started(layout()).await;
-    let (config, loaded) = (bus.config(), bus.varz().await.config_load_time);
+    let config = bus.config();
+    let loaded = bus.varz().await.config_load_time;
     let running = fs::read_to_string(bus.path("running.conf")).unwrap();
     let truncated = |marker: &str| config[..config.find(marker).unwrap()].to_owned();
     for (file, outcome, error) in [
@@ -139,7 +142,8 @@ async fn full_tier_unconfirmed_file_is_live_only_after_the_server_confirms_it() 
     bus.settings.reload_timeout = Duration::from_millis(300);
     bus.write(&bus.config());
     bus.start().await.unwrap();
-    let (pid, config) = (bus.report(|_| true).await.pid, bus.add_user("new"));
+    let pid = bus.report(|_| true).await.pid;
+    let config = bus.add_user("new");
     let commented = format!("# Comment\n{config}");
     signal(pid, "-STOP");
     let outcomes = [bus.apply(&config).await.outcome, bus.apply(&commented).await.outcome];
@@ -207,7 +211,8 @@ async fn impostor_on_the_monitoring_port_is_not_trusted() {
 async fn server_exit_is_reported() {
     let mut bus = SupervisedBus::started(layout()).await;
     signal(bus.report(|_| true).await.pid, "-KILL");
-    let (shutdown, report) = (bus.join().await, bus.report(|_| true).await);
+    let shutdown = bus.join().await;
+    let report = bus.report(|_| true).await;
     assert_eq!((shutdown.status, shutdown.requested), (ExitStatus::Signal(9), false));
     assert_eq!((report.outcome, report.pid, report.digest), (Outcome::Ended, None, None));
 }
@@ -249,7 +254,8 @@ impl OpenRequest {
         let mut settings = Bus::default();
         settings.reply_mode = mode;
         let bus = SupervisedBus::started(Layout::with_bus(&mesh(), &settings).unwrap()).await;
-        let (mut responder, mut caller) = (bus.login("shop.n1").await, bus.login("mail.n1").await);
+        let mut responder = bus.login("shop.n1").await;
+        let mut caller = bus.login("mail.n1").await;
         responder.subscribe("mesh.tools.shop.echo", Some("serve")).await.unwrap();
         responder.flush().await.unwrap();
         let reply = format!("_INBOX.mail.n1.shop.{:032x}", 7);

@@ -125,7 +125,8 @@ async fn local_request_returns_reply_error_or_no_responders(backend: Backend) {
     let _fail = host.accept(path("app.accepts.fail"), fail).await.unwrap();
 
     let options = LocalOptions::default();
-    let (name, bus) = (realm.name.clone(), realm.gateway.clone());
+    let name = realm.name.clone();
+    let bus = realm.gateway.clone();
     let client = LocalRequestReplyClient::new(name, bus, options).await.unwrap();
     let body = RawJson::new(r#"{"n": 12.50, "big": 12345678901234567890}"#).unwrap();
     assert_eq!(client.request(&path("app.accepts.echo"), &body).await.unwrap(), body);

@@ -47,7 +47,9 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
     let emitted = Arc::new(AtomicU32::new(0));
     let stop = Arc::new(AtomicBool::new(false));
     let mut emitter = JoinSet::new();
-    let (client, count, stopped) = (home.client.clone(), Arc::clone(&emitted), Arc::clone(&stop));
+    let client = home.client.clone();
+    let count = Arc::clone(&emitted);
+    let stopped = Arc::clone(&stop);
     emitter.spawn(async move {
         while !stopped.load(Ordering::SeqCst) {
             let number = count.load(Ordering::SeqCst) + 1;
@@ -141,8 +143,10 @@ async fn every_request_gets_reply_despite_local_bus_kills(backend: Backend) {
     let successes = Arc::new(AtomicU32::new(0));
     let mut callers = JoinSet::new();
     for caller in 0..2 {
-        let (peer, name) = (peer.clone(), realm.name.clone());
-        let (stop, successes) = (Arc::clone(&stop), Arc::clone(&successes));
+        let peer = peer.clone();
+        let name = realm.name.clone();
+        let stop = Arc::clone(&stop);
+        let successes = Arc::clone(&successes);
         callers.spawn(async move {
             let mut sent = 0;
             while !stop.load(Ordering::SeqCst) {
@@ -198,7 +202,8 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
     let mut callers = JoinSet::new();
     for number in 0..4 {
         let client = caller.client.clone();
-        let (stop, successes) = (Arc::clone(&stop), Arc::clone(&successes));
+        let stop = Arc::clone(&stop);
+        let successes = Arc::clone(&successes);
         callers.spawn(async move {
             let uri = format!("matrix://acme.com/{GREET}").parse().unwrap();
             let options =
@@ -225,7 +230,8 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
         wait_for_progress(&successes).await;
     }
     stop.store(true, Ordering::SeqCst);
-    let (mut replied, mut in_doubt) = (0, 0);
+    let mut replied = 0;
+    let mut in_doubt = 0;
     while let Some(done) = callers.join_next().await {
         for (id, outcome) in done.unwrap() {
             let calls = handled.lock().get(&id).copied().unwrap_or_default();

@@ -151,7 +151,8 @@ async fn push_reaches_every_session_of_principal(backend: Backend) {
     let acme = network.realm(0);
     let gateway = Gateway::start(acme).await;
     let directory = SessionDirectory::open(Arc::new(clock), SessionLimits::default(), None);
-    let (directory, random) = (Arc::new(directory.await.unwrap()), Arc::new(OsRandom::new()));
+    let directory = Arc::new(directory.await.unwrap());
+    let random = Arc::new(OsRandom::new());
     let policy = Arc::new(mesh_core::guard::PrefixDeny::new(["admin"]));
     let facade =
         SessionsFacade::start(&acme.host(), acme.backbone.clone(), directory, policy, None, random)

@@ -64,7 +64,8 @@ async fn wait_served(peer: &mut Peer<'_>, sequence: &mut u32) {
 /// The clock stands still, so no token bucket refills and nothing times out.
 async fn hostile_peer_does_not_affect_listed_peer(backend: Backend) {
     let _exclusive = EXCLUSIVE.lock().await;
-    let (clock, acme) = (Arc::new(ManualClock::new()) as Arc<dyn Clock>, realm("acme.com"));
+    let clock = Arc::new(ManualClock::new()) as Arc<dyn Clock>;
+    let acme = realm("acme.com");
     let (network, home) = start_with(backend, Arc::clone(&clock)).await;
     let dir = tempfile::tempdir().unwrap();
     let store =

@@ -44,8 +44,8 @@ async fn reply_to_third_realm_is_dropped(backend: Backend) {
     let network = start(backend, &ManualClock::new()).await;
     let mut home = Gateway::start(network.realm(0)).await;
     let calls = register_counter(&mut home).await;
-    let (mut peer, mut third) =
-        (Peer::listen(network.realm(1)).await, Peer::listen(network.realm(2)).await);
+    let mut peer = Peer::listen(network.realm(1)).await;
+    let mut third = Peer::listen(network.realm(2)).await;
     let acme = &network.realm(0).name;
     for (number, profile) in (1..).zip(PROFILES) {
         let mut attempt = peer.command(acme, PATH, &format!("relay-{profile}"), "1");
@@ -71,8 +71,8 @@ async fn replayed_message_is_handled_once(backend: Backend) {
     let network = start(backend, &clock).await;
     let mut home = Gateway::start(network.realm(0)).await;
     let calls = register_counter(&mut home).await;
-    let (mut peer, mut third) =
-        (Peer::listen(network.realm(1)).await, Peer::listen(network.realm(2)).await);
+    let mut peer = Peer::listen(network.realm(1)).await;
+    let mut third = Peer::listen(network.realm(2)).await;
     let acme = &network.realm(0).name;
     let command = peer.command(acme, PATH, "m-1", "1");
     assert_eq!(peer.request(Profile::MxEnv1, &command).await.as_deref(), Ok("1"));

@@ -111,11 +111,13 @@ impl Traffic {
         name: &'static str,
         attempt: impl Fn(String) -> Attempt + Send + Sync + 'static,
     ) {
-        let (link, attempt) = (Arc::<Link>::default(), Arc::new(attempt));
+        let link = Arc::<Link>::default();
+        let attempt = Arc::new(attempt);
         self.links.insert(name, Arc::clone(&link));
         for _ in 0..CONCURRENCY {
-            let (link, attempt, stop) =
-                (Arc::clone(&link), Arc::clone(&attempt), Arc::clone(&self.stop));
+            let link = Arc::clone(&link);
+            let attempt = Arc::clone(&attempt);
+            let stop = Arc::clone(&self.stop);
             self.callers.spawn(async move {
                 while !stop.load(Ordering::SeqCst) {
                     let id = numbered(name, link.next.fetch_add(1, Ordering::SeqCst));

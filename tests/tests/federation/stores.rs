@@ -43,7 +43,8 @@ struct GuardedEdge {
 impl GuardedEdge {
     fn new(store: impl KeyValue + 'static) -> Self {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        let (store, realm) = (Arc::new(store), realm("acme.com"));
+        let store = Arc::new(store);
+        let realm = realm("acme.com");
         let options = SharedReplayOptions { timeout: Duration::from_secs(5), ..<_>::default() };
         let random = OsRandom::new();
         let guard =
@@ -119,10 +120,8 @@ impl Server {
 #[tokio::test]
 async fn replay_is_detected_by_either_gateway() {
     let server = Server::start().await;
-    let (one, two) = (
-        GuardedEdge::new(server.bucket("gw1").await),
-        GuardedEdge::new(server.bucket("gw2").await),
-    );
+    let one = GuardedEdge::new(server.bucket("gw1").await);
+    let two = GuardedEdge::new(server.bucket("gw2").await);
     for (first, second, id) in [(&one, &two, "1"), (&two, &one, "2")] {
         assert_eq!(first.receive(id).await, "passed");
         assert_eq!(second.receive(id).await, DUPLICATE);
@@ -148,10 +147,8 @@ async fn replay_is_detected_by_either_gateway() {
 #[tokio::test]
 async fn replay_is_detected_after_server_and_gateway_restart() {
     let server = Server::start().await;
-    let (one, two) = (
-        GuardedEdge::new(server.bucket("gw1").await),
-        GuardedEdge::new(server.bucket("gw2").await),
-    );
+    let one = GuardedEdge::new(server.bucket("gw1").await);
+    let two = GuardedEdge::new(server.bucket("gw2").await);
     assert_eq!(one.receive("before").await, "passed");
     server.server.kill().unwrap();
     // While the store is unreachable, the guard refuses requests instead of letting them through.
@@ -179,7 +176,8 @@ async fn replay_is_detected_after_server_and_gateway_restart() {
 }
 
 async fn directory(store: impl KeyValue + 'static) -> SessionDirectory {
-    let (clock, limits) = (Arc::new(SystemClock::new()), SessionLimits::default());
+    let clock = Arc::new(SystemClock::new());
+    let limits = SessionLimits::default();
     SessionDirectory::open(clock, limits, Some(Arc::new(store))).await.unwrap()
 }
 
@@ -246,10 +244,12 @@ async fn state_in_a_file_survives_a_restart() {
     let (network, gateway) = start_realms().await;
     let mut sink = None;
     for restarted in [false, true] {
-        let (file, clock) = (dir.path().join("state"), Arc::new(SystemClock::new()));
+        let file = dir.path().join("state");
+        let clock = Arc::new(SystemClock::new());
         let store = Store::open(file, clock, StoreOptions::default()).await.unwrap();
         let open = async || store.key_value(&bucket(), BucketOptions::default()).await.unwrap();
-        let (guard, sessions) = (GuardedEdge::new(open().await), directory(open().await).await);
+        let guard = GuardedEdge::new(open().await);
+        let sessions = directory(open().await).await;
         let facade = facade(&network, "gw1", open().await).await;
         assert_eq!(guard.receive("1").await, if restarted { DUPLICATE } else { "passed" });
         if let Some(sink) = &mut sink {
@@ -295,7 +295,8 @@ async fn forward_despite(faults: &[Fault]) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     });
-    let (mut last, mut notified) = (0, false);
+    let mut last = 0;
+    let mut notified = false;
     for fault in faults {
         let active = || facades.iter().position(|(_, facade)| facade.status().forwarding);
         wait_until("an active forwarder", || async { active().is_some() }).await;

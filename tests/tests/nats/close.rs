@@ -132,7 +132,8 @@ async fn confirmed_publish_fails_if_the_server_does_not_receive_it() {
 #[tokio::test]
 async fn close_while_disconnected_waits_only_for_pending_calls() {
     let fixture = Fixture::start().await;
-    let (idle, busy) = (fixture.connect("mail").await, fixture.connect("crm").await);
+    let idle = fixture.connect("mail").await;
+    let busy = fixture.connect("crm").await;
     fixture.server.kill().unwrap();
     tokio::join!(idle.disconnected(""), busy.disconnected(""));
     assert_eq!(with_timeout(idle.transport().close(NEVER)).await, CloseReport::default());
@@ -170,7 +171,8 @@ async fn dropped_connection_sends_queued_acks() {
 #[tokio::test]
 async fn runtime_shutdown_ends_subscriptions_with_closed() {
     let fixture = Fixture::start().await;
-    let (endpoint, config) = (endpoint(fixture.address(), "mail"), fixture.consumer_config);
+    let endpoint = endpoint(fixture.address(), "mail");
+    let config = fixture.consumer_config;
     let (client, mut messages, mut events, held) = on_temporary_runtime(async move {
         let client = Client::new(endpoint, options()).await;
         let messages = client.subscribe(TOOL).await.unwrap();
@@ -194,7 +196,8 @@ async fn runtime_shutdown_ends_subscriptions_with_closed() {
 #[tokio::test]
 async fn runtime_shutdown_fails_pending_calls_with_closed() {
     let fixture = Fixture::start().await;
-    let (proxy, runtime) = (Proxy::start(fixture.address()).await.unwrap(), runtime());
+    let proxy = Proxy::start(fixture.address()).await.unwrap();
+    let runtime = runtime();
     let client =
         runtime.spawn(Client::new(endpoint(proxy.address(), "mail"), options())).await.unwrap();
     proxy.stall(Direction::ToClient);

@@ -83,7 +83,8 @@ async fn start_documented_server() -> NatsServer {
 }
 
 async fn connect_as(server: &NatsServer, user: &str, identity: &str) -> Connection {
-    let (url, pin) = (server.url_for(user, &password(user)), server.fingerprint().unwrap());
+    let url = server.url_for(user, &password(user));
+    let pin = server.fingerprint().unwrap();
     let document = format!(r#"{{"url": "{url}", "fingerprint": "{pin}", {identity}}}"#);
     let endpoint = Endpoint::from_credential(&Credential::parse(document).unwrap()).unwrap();
     connect(endpoint, NatsOptions::default()).await.unwrap()

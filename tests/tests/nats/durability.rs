@@ -71,7 +71,8 @@ async fn full_tier_lame_duck_mode_ends_no_consumer_and_fails_no_append() {
     // that a consumer was deleted.
     let config = config().with("lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"6s\"");
     let fixture = Fixture::with_config(config, consumer_config(ACK_WAIT)).await;
-    let (known, unknown) = (fixture.connect("mail").await, fixture.connect("crm").await);
+    let known = fixture.connect("mail").await;
+    let unknown = fixture.connect("crm").await;
     let mut events = known.consume(fixture.consumer_config, 10).await;
     known.append("before").await;
     next(&mut events).await.ack().await.unwrap();

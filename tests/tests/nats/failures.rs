@@ -35,7 +35,8 @@ async fn refused_record_can_be_repeated_and_replaces_the_advisory() {
     for id in 1..=3 {
         client.append(id).await;
     }
-    let (first, second) = (next(&mut events).await, next(&mut events).await);
+    let first = next(&mut events).await;
+    let second = next(&mut events).await;
     let reason = Reason::max_attempts("no such account").with_attempts(10);
     // A repeated call stores no second record, which the full subject would refuse.
     for _ in 0..2 {
@@ -91,7 +92,8 @@ async fn longest_reasons_and_names_fit_into_the_stream() {
     // The server escapes `<` as six bytes, and the record escapes `"` as two.
     for (sequence, character, recorded, kept) in [(1, "<", false, 256), (2, "\"", true, 512)] {
         client.append(sequence).await;
-        let (delivery, reason) = (next(&mut events).await, Reason::new(character.repeat(512)));
+        let delivery = next(&mut events).await;
+        let reason = Reason::new(character.repeat(512));
         if recorded {
             delivery.record_failure(&reason).await.unwrap();
         }

@@ -64,7 +64,8 @@ pub(crate) async fn tls_server() -> (NatsServer, String) {
 
 /// Returns options that reconnect quickly.
 pub(crate) fn options() -> NatsOptions {
-    let (reconnect_min, reconnect_max) = (Duration::from_millis(10), Duration::from_millis(200));
+    let reconnect_min = Duration::from_millis(10);
+    let reconnect_max = Duration::from_millis(200);
     NatsOptions { reconnect_min, reconnect_max, ..NatsOptions::default() }
 }
 
@@ -348,7 +349,8 @@ impl Client {
     }
 
     pub(crate) async fn consume(&self, config: ConsumerConfig, prefetch: usize) -> Deliveries {
-        let (config, prefetch) = (Some(config), prefetch.try_into().unwrap());
+        let config = Some(config);
+        let prefetch = prefetch.try_into().unwrap();
         let options =
             ConsumeOptions { config, prefetch, timeout: TIMEOUT, ..ConsumeOptions::default() };
         self.streams().unwrap().consume(consumer(), options).await.unwrap()
@@ -364,7 +366,8 @@ impl Client {
 
     /// Returns one call of each kind that waits for the server.
     pub(crate) fn all_calls(&self, timeout: Duration) -> Vec<PendingCall<'_>> {
-        let (transport, requests) = (self.transport(), self.requests().unwrap());
+        let transport = self.transport();
+        let requests = self.requests().unwrap();
         let first_use = format!("first.use.{}", rand::random::<u64>());
         let publish = PublishOptions { timeout, ..PublishOptions::default() };
         let checked = PublishOptions { require_receiver: true, ..publish };

@@ -73,7 +73,8 @@ async fn malformed_greeting_fails_without_panic() {
 async fn fake_session(config: FakeConfig) -> (Arc<FakeNats>, Client, Arc<AtomicBool>) {
     let server = Arc::new(FakeNats::start(config).await.unwrap());
     let muted = Arc::new(AtomicBool::new(false));
-    let (fake, flag) = (Arc::clone(&server), Arc::clone(&muted));
+    let fake = Arc::clone(&server);
+    let flag = Arc::clone(&muted);
     tokio::spawn(async move {
         while let Ok(event) = fake.next_event().await {
             match event {
@@ -167,7 +168,8 @@ async fn invalid_subjects_affect_no_other_subscription() {
     let fixture =
         Fixture::with_config(restricted(&["_INBOX.*.*.crm.>"], &["none"]), consumer_config(NEVER))
             .await;
-    let (client, mut attacker) = (fixture.connect("mail").await, fixture.raw("restricted").await);
+    let client = fixture.connect("mail").await;
+    let mut attacker = fixture.raw("restricted").await;
     let mut messages = client.subscribe(TOOL).await.unwrap();
     for id in 1..=60 {
         let subject = format!("_INBOX.mail.n1.crm.x\u{a0}{id}");
@@ -185,7 +187,8 @@ async fn no_header_block_closes_the_connection() {
     const PARTS: [&[u8]; 12] =
         [b"", b" ", b"503", b"99", b"a", b":", b"\r", b"\n", b"\r\n", b"\xff", b"\0", b"\xc2\xa0"];
     let fixture = Fixture::with_config(config(), consumer_config(NEVER)).await;
-    let (client, mut attacker) = (fixture.connect("mail").await, fixture.raw(USER).await);
+    let client = fixture.connect("mail").await;
+    let mut attacker = fixture.raw(USER).await;
     let mut messages = client.subscribe(TOOL).await.unwrap();
     for start in ["", "NATS/1.0 ", "NATS/1.0\r\n", "NATS/1.0\r\na:"] {
         for first in PARTS {
@@ -224,7 +227,8 @@ async fn foreign_messages_on_the_deliver_subject_are_bounded_and_never_acknowled
     let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;
     let mut events = client.consume(fixture.consumer_config, 1).await;
-    let (mut attacker, mut observer) = (fixture.raw(USER).await, fixture.raw(USER).await);
+    let mut attacker = fixture.raw(USER).await;
+    let mut observer = fixture.raw(USER).await;
     for subject in ["evil", "$JS.ACK.EVENTS.n1_mail.>"] {
         observer.subscribe(subject, None).await.unwrap();
     }

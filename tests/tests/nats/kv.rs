@@ -203,8 +203,8 @@ async fn incompatible_bucket_cannot_be_opened() {
     let encode = |config: serde_json::Value| config.to_string().into_bytes();
     let mut incompatible = compatible.clone();
     incompatible["discard"] = json!("old");
-    let (subject, inbox) =
-        ("$JS.API.STREAM.CREATE.KV_theirs", "_INBOX.controller.administrator.ack.1");
+    let subject = "$JS.API.STREAM.CREATE.KV_theirs";
+    let inbox = "_INBOX.controller.administrator.ack.1";
     administrator.request(subject, inbox, &[], &encode(incompatible)).await.unwrap();
     let error = kv.bucket(&name).await.unwrap_err();
     let expected = "incompatible bucket: discard is \"old\", expected \"new\"";
@@ -470,7 +470,8 @@ async fn gateway_of_another_realm_cannot_reach_a_bucket() {
 async fn backbone_user_cannot_reach_a_bucket() {
     let plain = KvServer::start().await.unwrap();
     let kind = MailboxKind::Mx(Shard::default());
-    let (name, realm) = ("gw1".parse().unwrap(), RealmName::new("evil.org").unwrap());
+    let name = "gw1".parse().unwrap();
+    let realm = RealmName::new("evil.org").unwrap();
     let peer = RealmName::new("acme.com").unwrap();
     let permissions = Permissions::for_gateway(&name, &realm, &[kind], &[(peer, kind)]);
     let user = User::new(Account::Backbone, Principal::Gateway { name }, permissions).unwrap();

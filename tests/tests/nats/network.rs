@@ -116,9 +116,10 @@ async fn truncating_relay(server: SocketAddr, to_client: u64, to_server: u64) ->
             tokio::spawn(async move {
                 let Ok(mut server) = TcpStream::connect(server).await else { return };
                 let _ = (client.set_nodelay(true), server.set_nodelay(true));
-                let ((from_client, mut client), (from_server, mut server)) =
-                    (client.split(), server.split());
-                let (mut down, mut up) = (from_server.take(to_client), from_client.take(to_server));
+                let (from_client, mut client) = client.split();
+                let (from_server, mut server) = server.split();
+                let mut down = from_server.take(to_client);
+                let mut up = from_client.take(to_server);
                 tokio::select! {
                     _ = copy(&mut down, &mut client) => {}
                     _ = copy(&mut up, &mut server) => {}

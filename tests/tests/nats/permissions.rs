@@ -91,7 +91,8 @@ async fn denied_replies_are_reported_to_the_responder_before_close_ends_it() {
 #[tokio::test]
 async fn revoked_permission_is_counted_and_fails_later_calls() {
     let (fixture, client) = start(&[TOOLS, EVENTS], &[INBOX]).await;
-    let (tool, event) = ("mesh.tools.good.open", "mesh.events.good.open");
+    let tool = "mesh.tools.good.open";
+    let event = "mesh.events.good.open";
     client.publish(tool, "").await.unwrap();
     client.try_append(event, "allowed", TIMEOUT).await.unwrap();
     fixture.server.reload(restricted(&["none"], &[INBOX])).await.unwrap();
@@ -175,8 +176,9 @@ async fn subscription_limit_fails_only_the_excess_subscriptions() {
 async fn outcomes_do_not_depend_on_the_task_budget() {
     use ErrorKind::{Denied, NoResponders};
     let (_fixture, client) = start(&[TOOLS], &[INBOX, TOOLS]).await;
-    let (present, absent, denied) =
-        ("mesh.tools.good.here", "mesh.tools.good.x", "mesh.tools.bad.x");
+    let present = "mesh.tools.good.here";
+    let absent = "mesh.tools.good.x";
+    let denied = "mesh.tools.bad.x";
     let _subscription = client.subscribe(present).await.unwrap();
     let checked = |subject| {
         let options = PublishOptions { require_receiver: true, timeout: TIMEOUT, ..<_>::default() };

@@ -42,7 +42,8 @@ async fn message_at_both_size_limits_is_delivered() {
     let limits = *client.transport().capabilities().limits();
     let mut messages = client.subscribe(TOOL).await.unwrap();
     for line_length in [8000, 20] {
-        let (mut headers, mut remaining) = (Headers::default(), limits.max_header_bytes);
+        let mut headers = Headers::default();
+        let mut remaining = limits.max_header_bytes;
         while remaining > 0 {
             let name = format!("h{:06}", headers.len());
             let length = if remaining >= 2 * line_length { line_length } else { remaining };
@@ -50,8 +51,8 @@ async fn message_at_both_size_limits_is_delivered() {
             headers.append(name, value);
             remaining -= length;
         }
-        let (count, message) =
-            (headers.len(), message_of_size(TOOL, limits.max_payload).with_headers(headers));
+        let count = headers.len();
+        let message = message_of_size(TOOL, limits.max_payload).with_headers(headers);
         client.transport().publish(message, <_>::default()).await.unwrap();
         let received = next(&mut messages).await;
         assert_eq!(
@@ -94,7 +95,8 @@ async fn consumer_survives_password_rotation_and_account_removal() {
     let Fixture { server, consumer_config } =
         &Fixture::with_config(with_password("secret-1"), consumer_config(NEVER)).await;
     let password = Arc::new(Mutex::new("secret-1"));
-    let (current, address) = (Arc::clone(&password), server.address());
+    let current = Arc::clone(&password);
+    let address = server.address();
     let provider = CredentialProvider::from_fn(move || {
         Ok(login(address, module("n1", "mail"), "mail", *current.lock()))
     });
@@ -131,7 +133,8 @@ async fn consumer_survives_password_rotation_and_account_removal() {
 #[tokio::test]
 async fn reconnect_survives_panicking_provider_and_rejects_other_principal() {
     let fixture = Fixture::start().await;
-    let (mode, address) = (Arc::new(AtomicU32::new(0)), fixture.address());
+    let mode = Arc::new(AtomicU32::new(0));
+    let address = fixture.address();
     let current = Arc::clone(&mode);
     let provider = CredentialProvider::from_fn(move || match current.load(Ordering::Relaxed) {
         0 => Ok(endpoint(address, "mail")),
@@ -150,7 +153,8 @@ async fn reconnect_survives_panicking_provider_and_rejects_other_principal() {
 
 #[tokio::test]
 async fn reconnect_rejects_another_certificate() {
-    let (own, other) = (Certificate::local().unwrap(), Certificate::local().unwrap());
+    let own = Certificate::local().unwrap();
+    let other = Certificate::local().unwrap();
     let server = NatsServer::launch(config().tls(own.clone())).await.unwrap();
     let client =
         Client::new(pinned_endpoint(server.address(), &own.fingerprint()), options()).await;
@@ -175,7 +179,8 @@ async fn reconnect_rejects_another_certificate() {
 #[tokio::test]
 async fn disabling_jetstream_ends_consumers_and_fails_appends() {
     let fixture = Fixture::start().await;
-    let (mail, crm) = (fixture.connect("mail").await, fixture.connect("crm").await);
+    let mail = fixture.connect("mail").await;
+    let crm = fixture.connect("crm").await;
     let controller = controller(fixture.address()).await;
     let mut events = mail.consume(fixture.consumer_config, 10).await;
     mail.append("before").await;
@@ -209,7 +214,8 @@ async fn server_without_jetstream_is_unsupported() {
 #[tokio::test]
 async fn account_storage_limit_fails_appends_until_space_is_freed() {
     let server = NatsServer::launch(account("jetstream: { max_file: 300KB },", "")).await.unwrap();
-    let (name, subjects) = ("EVENTS".to_owned(), vec![EVENT.to_owned()]);
+    let name = "EVENTS".to_owned();
+    let subjects = vec![EVENT.to_owned()];
     let config = async_nats::jetstream::stream::Config { name, subjects, ..<_>::default() };
     let stream = jetstream(server.address()).await.create_stream(config).await.unwrap();
     let client = Client::new(endpoint(server.address(), "mail"), options()).await;
@@ -255,7 +261,8 @@ async fn full_tier_reconnect_storm_is_jittered_and_completes() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     proxy.set_target(listener.local_addr().unwrap());
     proxy.cut().await;
-    let (start, mut windows) = (std::time::Instant::now(), BTreeSet::new());
+    let start = std::time::Instant::now();
+    let mut windows = BTreeSet::new();
     for _ in 0..5 * CLIENTS {
         drop(listener.accept().await.unwrap());
         windows.insert(start.elapsed().as_millis() / 50);

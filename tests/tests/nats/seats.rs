@@ -21,7 +21,8 @@ async fn seats(server: &MeshServer, user: &str) -> NatsSeats {
 async fn concurrent_claims_produce_one_durable_holder() {
     let server = server().await;
     let seat = SeatName::broker();
-    let (one, other) = (seats(&server, "controller").await, seats(&server, "controller").await);
+    let one = seats(&server, "controller").await;
+    let other = seats(&server, "controller").await;
     assert_eq!(one.holder(&seat).await.unwrap(), None);
     let (first, second) = tokio::join!(one.take(&seat, "one", 1), other.take(&seat, "other", 1));
     let holder = match (first.unwrap(), second.unwrap()) {
@@ -58,7 +59,8 @@ async fn module_cannot_take_or_read_a_seat() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn released_seat_can_be_taken_again() {
     let server = server().await;
-    let (seat, controller) = (SeatName::broker(), seats(&server, "controller").await);
+    let seat = SeatName::broker();
+    let controller = seats(&server, "controller").await;
     let is_ours = |name: &str| name == "ours";
     assert_eq!(controller.release(&seat, is_ours).await.unwrap(), ReleaseOutcome::NotHeld);
     assert_eq!(controller.take(&seat, "theirs", 1).await.unwrap(), TakeOutcome::Acquired);

@@ -63,7 +63,9 @@ async fn route_in_memory(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_broker_routes_between_accounts_like_nats_server() {
     let mut generator = MeshGenerator::new(SPLIT_SCOPED);
-    let (mut bus, mut edge, mut checks) = (0, 0, 0);
+    let mut bus = 0;
+    let mut edge = 0;
+    let mut checks = 0;
     for _ in 0..3 {
         let mesh = generator.generate();
         let everything = Permissions::allow_all();

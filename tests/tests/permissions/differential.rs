@@ -16,7 +16,8 @@ async fn check_mode(mode: Mode) {
     let mut generator = MeshGenerator::new(mode);
     let mut nats: Option<NatsBroker> = None;
     let mut total = ComparisonReport::default();
-    let (mut meshes, mut users) = (0, 0);
+    let mut meshes = 0;
+    let mut users = 0;
     while total.checks < target {
         let mesh = generator.generate();
         let nats = match &mut nats {

@@ -191,7 +191,8 @@ async fn generated_meshes_need_every_grant() {
 /// its peer's mailbox.
 #[test]
 fn gateway_needs_every_grant() {
-    let (own, peer) = ("public.ingress.acme%2Ecom", "public.ingress.other%2Eorg");
+    let own = "public.ingress.acme%2Ecom";
+    let peer = "public.ingress.other%2Eorg";
     let mut generator = MeshGenerator::new(SPLIT_SCOPED);
     let mut count = 0;
     for _ in 0..MESHES {

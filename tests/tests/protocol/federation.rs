@@ -97,8 +97,10 @@ proptest! {
                 continue;
             };
             prop_assert!(request.kind.expects_reply(), "unexpected reply route for a {}", request.kind);
-            let (success, failure) = (route.encode_ok(&metadata, &body), route.encode_error(&metadata, &error));
-            let (success, failure) = (parse(&success).as_reply().unwrap(), parse(&failure).as_reply().unwrap());
+            let success = route.encode_ok(&metadata, &body);
+            let failure = route.encode_error(&metadata, &error);
+            let success = parse(&success).as_reply().unwrap();
+            let failure = parse(&failure).as_reply().unwrap();
             let id = request.correlation_id.as_ref().or(request.msg_id.as_ref()).unwrap();
             prop_assert_eq!(&success.correlation_id, id);
             prop_assert_eq!(success.from_realm.unwrap(), request.to.realm.borrowed());
@@ -113,7 +115,8 @@ proptest! {
         prop_assert_eq!(decode_reply(ok.as_bytes(), DEFAULT_MAX_BYTES).unwrap(), body.borrowed());
         let result = format!(r#"{{"result":{body}}}"#);
         prop_assert_eq!(decode_reply(result.as_bytes(), DEFAULT_MAX_BYTES).unwrap(), body);
-        let (code, message) = (serde_json::json!(error.code), serde_json::json!(error.message));
+        let code = serde_json::json!(error.code);
+        let message = serde_json::json!(error.message);
         let failed = format!(r#"{{"error":{{"code":{code},"message":{message}}}}}"#);
         let decoded = decode_reply(failed.as_bytes(), DEFAULT_MAX_BYTES).unwrap_err();
         prop_assert_eq!((decoded.code, decoded.message), (error.code, error.message));

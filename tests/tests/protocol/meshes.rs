@@ -16,7 +16,8 @@ use proptest::prelude::*;
 use crate::cases;
 
 fn principal_of(instance: &Instance) -> Principal {
-    let (node, module) = (instance.node.clone(), instance.module.clone());
+    let node = instance.node.clone();
+    let module = instance.module.clone();
     Principal::Module { node, module }
 }
 
@@ -25,12 +26,14 @@ fn filter(text: &str) -> Filter {
 }
 
 fn event_subject(module: &ModuleName, event: &EventName) -> Subject {
-    let (module, event) = (module.clone(), event.clone());
+    let module = module.clone();
+    let event = event.clone();
     MeshSubject::Event { module, event }.to_subject().unwrap()
 }
 
 fn tool_subject(tool: &ToolRef) -> Subject {
-    let (module, tool) = (tool.module.clone(), tool.tool.clone());
+    let module = tool.module.clone();
+    let tool = tool.tool.clone();
     MeshSubject::Tool { module, tool }.to_subject().unwrap()
 }
 

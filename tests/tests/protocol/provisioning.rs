@@ -99,8 +99,8 @@ impl Fixture {
         let mesh = InMemoryMesh::start(mesh).await.unwrap();
         let controller =
             Broker::builder(mesh.controller().clone()).build_scoped::<RequestOnly>().unwrap();
-        let (provisioner, store) =
-            (CountingProvisioner::default(), Arc::new(MemoryGrantStore::default()));
+        let provisioner = CountingProvisioner::default();
+        let store = Arc::new(MemoryGrantStore::default());
         let provider = provide(&mesh, &provisioner, &store).await;
         Self {
             mesh,
@@ -191,7 +191,8 @@ proptest! {
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let (mut fixture, mut model) = (Fixture::new().await, Model::new());
+            let mut fixture = Fixture::new().await;
+            let mut model = Model::new();
             for step in steps {
                 apply(&mut fixture, &mut model, step).await?;
             }

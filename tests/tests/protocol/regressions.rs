@@ -90,8 +90,10 @@ fn overlong_publish_id_is_a_typed_error() {
 
 #[test]
 fn uuid_publish_id_fits_with_the_longest_names() {
-    let (time, name) = (Timestamp::UNIX_EPOCH, "m".repeat(63));
-    let (module, node) = (ModuleName::new(&name).unwrap(), NodeName::new(&name).unwrap());
+    let time = Timestamp::UNIX_EPOCH;
+    let name = "m".repeat(63);
+    let module = ModuleName::new(&name).unwrap();
+    let node = NodeName::new(&name).unwrap();
     let id = EventId::v7(time, [0xff; 10]);
     let event = Event::new(id, module, node, time, JsonText::new("1").unwrap());
     event.publish_id(event.id()).unwrap();

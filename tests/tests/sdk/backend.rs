@@ -129,7 +129,8 @@ impl Backend {
         let node = self.node;
         match &self.server {
             Server::Memory { name, .. } => {
-                let (url, fingerprint) = (format!("mem:{name}"), "0".repeat(64));
+                let url = format!("mem:{name}");
+                let fingerprint = "0".repeat(64);
                 let document = json!({ "url": url, "fingerprint": fingerprint, "node": node, "module": module });
                 Credential::parse(document.to_string()).unwrap()
             }

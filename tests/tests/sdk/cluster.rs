@@ -70,7 +70,8 @@ impl Fixture {
         let mut events = topology.stream(StreamName::Events).unwrap().clone();
         // This is too small for all events, so publishing depends on trimming.
         events.max_bytes = 24 << 20;
-        let (topology, dir) = (topology.with_stream(events), tempfile::tempdir().unwrap());
+        let topology = topology.with_stream(events);
+        let dir = tempfile::tempdir().unwrap();
         let path = write_credential(&dir, "genesis", &cluster.credential("controller").unwrap());
         let controller = mesh_sdk::connect(path).await.unwrap();
         controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
@@ -158,7 +159,8 @@ impl Fixture {
             }
         })
         .await;
-        let (mut letters, all) = (Vec::new(), Selection::default());
+        let mut letters = Vec::new();
+        let all = Selection::default();
         let list = dead_letters::list(&self.controller, &all, |entry| {
             letters.push(serde_json::from_slice(entry.message.payload()).unwrap());
         });
@@ -206,7 +208,9 @@ impl Subscriber {
 
     /// Waits until `count` events have been handled, and returns the longest pause.
     async fn wait_for(&self, count: usize) -> Duration {
-        let (mut handled, mut since, mut longest) = (0, Instant::now(), Duration::ZERO);
+        let mut handled = 0;
+        let mut since = Instant::now();
+        let mut longest = Duration::ZERO;
         while handled < count {
             sleep(POLL_INTERVAL).await;
             longest = longest.max(since.elapsed());
@@ -234,7 +238,8 @@ async fn publish(brokers: &[Broker; 2], numbers: std::ops::Range<usize>) -> Dura
 async fn full_tier_partition_leader_kills_and_rolling_restart_lose_nothing() {
     let kills = (0..10).map(|kill| Fault::KillLeader(kill % 3));
     let faults = [Fault::Partition].into_iter().chain(kills).chain((0..3).map(Fault::Stop));
-    let (faults, fixture) = (Vec::from_iter(faults), Fixture::start().await);
+    let faults = Vec::from_iter(faults);
+    let fixture = Fixture::start().await;
     // Maintenance, a publisher and a subscriber start on the member that will be isolated.
     let isolated = fixture.leaders().await[0];
     let mail = [fixture.broker("mail", isolated).await, fixture.broker("mail", isolated + 1).await];

@@ -21,7 +21,8 @@ const NODE: &str = "rotated";
 
 /// Returns `audit`, and the node and data of each event that it receives.
 async fn start_audit(backend: &Backend) -> (Broker, UnboundedReceiver<String>) {
-    let (audit, (sender, events)) = (backend.broker("audit").await, unbounded_channel());
+    let audit = backend.broker("audit").await;
+    let (sender, events) = unbounded_channel();
     let handler = move |event: mesh_sdk::ReceivedEvent| {
         sender.send(format!("{} {}", event.event.node(), event.event.data().as_str())).unwrap();
         ready(Ok(()))
@@ -41,7 +42,8 @@ async fn rotate(backend: &mut Backend) -> Credential {
             backend.credential("mail")
         }
         Server::Amqp(fixture, proxy) => {
-            let (user, body) = (format!("{NODE}.mail"), json!({ "password": "new", "tags": "" }));
+            let user = format!("{NODE}.mail");
+            let body = json!({ "password": "new", "tags": "" });
             fixture.host.management().put(&["users", &user], &body).await.unwrap();
             proxy.cut().await;
             let url = fixture.host.url_for(&user, "new");
@@ -63,7 +65,8 @@ async fn wait_for_disconnect(broker: &Broker, reason: &str) {
 on_backends!(reconnect_rereads_the_credential_file: nats => Nats, amqp => Amqp);
 async fn reconnect_rereads_the_credential_file(kind: Kind) {
     let mut backend = Backend::with_modules(kind, NODE, &[MAIL, AUDIT]).await;
-    let (mail, (audit, mut events)) = (backend.broker("mail").await, start_audit(&backend).await);
+    let mail = backend.broker("mail").await;
+    let (audit, mut events) = start_audit(&backend).await;
     mail.handle("send", |_| ready(Ok(1))).await.unwrap();
     let mut expect_working = async |number: u32| {
         wait_until(|| mail.health().is_healthy() && audit.health().is_healthy()).await;
@@ -96,8 +99,10 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
 
 #[tokio::test]
 async fn replaced_credential_moves_the_process_to_nats() {
-    let (old, new) = (Backend::start(Kind::Amqp).await, Backend::start(Kind::Nats).await);
-    let (mail, (_audit, mut events)) = (old.broker("mail").await, start_audit(&new).await);
+    let old = Backend::start(Kind::Amqp).await;
+    let new = Backend::start(Kind::Nats).await;
+    let mail = old.broker("mail").await;
+    let (_audit, mut events) = start_audit(&new).await;
     let state = || mail.health().cutover.unwrap();
     let has_error = |text| state().error.is_some_and(|error| error.to_string().contains(text));
     for (staged, expected) in [
@@ -124,8 +129,8 @@ async fn credential_overrides_the_environment() {
     if std::env::var_os(CHILD).is_some() {
         tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
         let backend = Backend::start(Kind::Memory).await;
-        let (path, (_audit, mut events)) =
-            (credential_path().unwrap(), start_audit(&backend).await);
+        let path = credential_path().unwrap();
+        let (_audit, mut events) = start_audit(&backend).await;
         std::fs::copy(backend.write("mail", &backend.credential("mail")), &path).unwrap();
         let mail = Broker::builder(connect(path).await.unwrap()).build().unwrap();
         mail.publish("sent", &1).await.unwrap();
@@ -146,7 +151,8 @@ async fn credential_overrides_the_environment() {
 on_backends!(module_connections_share_a_store_on_real_brokers: memory => Memory, nats => Nats, amqp => Amqp);
 async fn module_connections_share_a_store_on_real_brokers(kind: Kind) {
     let backend = Backend::start(kind).await;
-    let (first, second) = (backend.connect("audit").await, backend.connect("audit").await);
+    let first = backend.connect("audit").await;
+    let second = backend.connect("audit").await;
     if kind == Kind::Memory {
         return assert!(first.dedup_store().is_none());
     }
@@ -156,7 +162,8 @@ async fn module_connections_share_a_store_on_real_brokers(kind: Kind) {
         module: module_name("mail"),
         event: "1".parse().unwrap(),
     };
-    let (run, history) = (RunKey { key, replay: None }, RunHistory::default());
+    let run = RunKey { key, replay: None };
+    let history = RunHistory::default();
     for (connection, expected) in [(&first, DedupStatus::Started), (&second, DedupStatus::Running)]
     {
         let store = connection.dedup_store().unwrap();

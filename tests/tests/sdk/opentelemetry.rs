@@ -41,17 +41,19 @@ async fn traced_broker(backend: &Backend, module: &str) -> Broker {
 /// Publishes an event whose handler fails once and then calls a tool, which publishes another.
 async fn place_order() {
     let backend = Backend::start(Kind::Memory).await;
-    let (mail, audit) =
-        (traced_broker(&backend, "mail").await, traced_broker(&backend, "audit").await);
+    let mail = traced_broker(&backend, "mail").await;
+    let audit = traced_broker(&backend, "audit").await;
     let publisher = mail.clone();
     let send = move |_| {
         let mail = publisher.clone();
         async move { Ok(mail.publish("answered", &1).await.is_ok()) }
     };
     mail.handle("send", send).await.unwrap();
-    let ((sender, mut replies), caller) = (tokio::sync::mpsc::unbounded_channel(), audit.clone());
+    let (sender, mut replies) = tokio::sync::mpsc::unbounded_channel();
+    let caller = audit.clone();
     let handler = move |event: ReceivedEvent| {
-        let (audit, sender) = (caller.clone(), sender.clone());
+        let audit = caller.clone();
+        let sender = sender.clone();
         async move {
             if event.attempt == 1 {
                 return Err(HandlerError::retry_after("not yet", Duration::from_millis(1)));

@@ -57,7 +57,8 @@ async fn handle(event: ReceivedEvent, history: Shared) -> Result<(), HandlerErro
 
 /// Starts `audit` and returns it once `count` events have been handled in total.
 async fn consume(backend: &Backend, history: &Shared, count: u32) -> Broker {
-    let (audit, shared) = (backend.broker("audit").await, Arc::clone(history));
+    let audit = backend.broker("audit").await;
+    let shared = Arc::clone(history);
     let options =
         SubscribeOptions::new(filter("mail.sent")).ordered_by(|event| key(event.decode().unwrap()));
     audit.subscribe(options, move |event| handle(event, Arc::clone(&shared))).await.unwrap();
@@ -71,7 +72,8 @@ async fn events_of_a_key_are_handled_in_order(kind: Kind) {
     let backend =
         Backend::with_modules(kind, "n1", &[MAIL, &format!("{AUDIT}[delivery]\nordered = true")])
             .await;
-    let (mail, history) = (backend.broker("mail").await, Shared::default());
+    let mail = backend.broker("mail").await;
+    let history = Shared::default();
     for number in 0..EVENTS {
         mail.publish("sent", &number).await.unwrap();
     }
@@ -81,7 +83,8 @@ async fn events_of_a_key_are_handled_in_order(kind: Kind) {
     consume(&backend, &history, EVENTS).await.close(TIMEOUT).await;
 
     let history = history.borrow();
-    let (mut handled, mut expected) = (history.handled.clone(), Vec::from_iter(0..EVENTS));
+    let mut handled = history.handled.clone();
+    let mut expected = Vec::from_iter(0..EVENTS);
     handled.sort_by_key(|number| key(*number));
     expected.sort_by_key(|number| key(*number));
     assert_eq!((handled, history.overlaps), (expected, 0));

@@ -87,7 +87,8 @@ on_backends!(grants_and_withdrawals: memory => Memory, nats => Nats, amqp => Amq
 async fn grants_and_withdrawals(kind: Kind) {
     let backend = Backend::with_modules(kind, "n1", &MODULES).await;
     let ledger = backend.broker("ledger").await;
-    let (mail, audit) = (backend.broker("mail").await, backend.broker("audit").await);
+    let mail = backend.broker("mail").await;
+    let audit = backend.broker("audit").await;
     let controller = Broker::builder(backend.controller("controller-edge").await);
     let client = ProvisioningClient::new(&controller.build_scoped::<RequestOnly>().unwrap());
     assert!(matches!(
@@ -98,7 +99,8 @@ async fn grants_and_withdrawals(kind: Kind) {
 
     // Repeated grants return the same credential, which only its consumer can read.
     let (first, second) = tokio::join!(grant(&client, "mail", ""), grant(&client, "mail", ""));
-    let (granted, audit_grant) = (first.unwrap(), grant(&client, "audit", "").await.unwrap());
+    let granted = first.unwrap();
+    let audit_grant = grant(&client, "audit", "").await.unwrap();
     assert_eq!(second.unwrap(), granted);
     let dir = tempfile::tempdir().unwrap();
     let handover = Handover::new(key("mail"), granted).encode();

@@ -53,7 +53,8 @@ impl Captured {
     /// Converts a message from RabbitMQ's management API, and checks its properties (protocol §7).
     fn from_amqp(message: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap().to_owned();
-        let (key, properties) = (text(&message["routing_key"]), &message["properties"]);
+        let key = text(&message["routing_key"]);
+        let properties = &message["properties"];
         let (subject, delivery_mode) =
             match (message["exchange"].as_str(), key.strip_prefix("serve.")) {
                 (Some("mesh.events"), _) => (format!("mesh.events.{key}"), 2),
@@ -93,8 +94,8 @@ impl Clock for FixedClock {
 async fn deterministic_broker(backend: &Backend, text: &str, seed: u64) -> Broker {
     let manifest = manifest(text);
     let inner = backend.connect(manifest.name.as_str()).await;
-    let (clock, transport) =
-        (Arc::new(FixedClock(SystemClock::new())), Arc::clone(inner.transport()));
+    let clock = Arc::new(FixedClock(SystemClock::new()));
+    let transport = Arc::clone(inner.transport());
     let connection = Connection::new(inner.principal().clone(), clock, transport)
         .with_streams(Arc::clone(inner.streams().unwrap()))
         .with_requests(Arc::clone(inner.requests().unwrap()));
@@ -106,11 +107,14 @@ async fn run_modules(backend: &Backend) {
     let mail = deterministic_broker(backend, MAIL, 1).await;
     let audit = deterministic_broker(backend, AUDIT, 2).await;
     let headers = [("traceparent", TRACEPARENT), ("tracestate", TRACESTATE), ("baggage", BAGGAGE)];
-    let (trace, payload) = (TraceContext::read(headers), json!(["zoë", "a\"b", "\0", 1.5]));
+    let trace = TraceContext::read(headers);
+    let payload = json!(["zoë", "a\"b", "\0", 1.5]);
 
-    let ((sender, mut handled), publisher) = (unbounded_channel(), audit.clone());
+    let (sender, mut handled) = unbounded_channel();
+    let publisher = audit.clone();
     let handler = move |event: ReceivedEvent| {
-        let (sender, audit) = (sender.clone(), publisher.clone());
+        let sender = sender.clone();
+        let audit = publisher.clone();
         async move {
             if event.attempt == 1 {
                 return Err(HandlerError::retry_after("not yet", Duration::from_millis(20)));

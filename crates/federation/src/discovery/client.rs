@@ -246,7 +246,8 @@ impl Discovery {
     }
 
     fn take_lookup_token(&self) -> bool {
-        let (now, mut full_at) = (self.clock.monotonic(), self.bucket_full_at.lock());
+        let now = self.clock.monotonic();
+        let mut full_at = self.bucket_full_at.lock();
         let next = (*full_at).max(now).saturating_add(LOOKUP_INTERVAL);
         let available = next <= now.saturating_add(LOOKUP_INTERVAL * LOOKUP_BURST);
         if available {

@@ -266,7 +266,8 @@ impl TlsFiles {
         let read = |path: &PathBuf| {
             std::fs::read(path).map_err(|error| ServeError::File { path: path.clone(), error })
         };
-        let (chain, key) = (read(&self.certificate)?, read(&self.key)?);
+        let chain = read(&self.certificate)?;
+        let key = read(&self.key)?;
         let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&chain).collect();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
         let chain = chain.ok_or_else(|| ServeError::Certificate(self.certificate.clone()))?;

@@ -280,7 +280,8 @@ impl Sender for SinkSender {
 
 impl SinkSender {
     fn warn(&self, sink: &RealmName, id: LeaseId, error: &dyn std::fmt::Display) {
-        let (now, mut next) = (self.backbone.clock().monotonic(), self.next_warning.lock());
+        let now = self.backbone.clock().monotonic();
+        let mut next = self.next_warning.lock();
         if now >= *next {
             *next = now.saturating_add(WARNING_INTERVAL);
             tracing::warn!(%sink, lease = %id, %error, "failed to send a leased event or notice");
@@ -301,7 +302,8 @@ impl SinkSender {
     }
 
     async fn publish_notice(&self, lease: &Lease, kind: NoticeKind) -> Result<(), SendError> {
-        let (from, to) = (MxPath::new(NOTICE_SOURCE)?, notice_path(&lease.sink_path)?);
+        let from = MxPath::new(NOTICE_SOURCE)?;
+        let to = notice_path(&lease.sink_path)?;
         let body = Notice::new(lease, kind).to_json();
         self.publish(Event { from_path: Some(&from), to_path: &to, ..self.event(lease, &body) })
             .await
@@ -322,7 +324,8 @@ impl SinkSender {
     }
 
     async fn publish(&self, event: Event<'_>) -> Result<(), SendError> {
-        let (transport, clock) = (self.backbone.transport(), self.backbone.clock());
+        let transport = self.backbone.transport();
+        let clock = self.backbone.clock();
         // Retries reuse the message ID, so the receiver can discard duplicates.
         let id = self.random.id();
         let deadline = clock.monotonic().saturating_add(self.limits.retry_timeout);

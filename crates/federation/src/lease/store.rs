@@ -171,7 +171,8 @@ impl LeaseStore {
 
     /// Acquires the lock if it is free or was left by a gateway of the same name.
     pub(super) async fn try_lock(&self) -> Result<bool, StoreError> {
-        let (key, started) = (store_key(LOCK_KEY)?, self.clock.monotonic());
+        let key = store_key(LOCK_KEY)?;
+        let started = self.clock.monotonic();
         let expected = match self.observe(self.store.read(&key).await)? {
             None => Precondition::Absent,
             Some(entry) if gateway_name(&entry.value) == gateway_name(self.owner.as_bytes()) => {
@@ -199,7 +200,8 @@ impl LeaseStore {
     }
 
     async fn renew_lock(&self) -> Result<bool, StoreError> {
-        let (key, started) = (store_key(LOCK_KEY)?, self.clock.monotonic());
+        let key = store_key(LOCK_KEY)?;
+        let started = self.clock.monotonic();
         let entry = self.observe(self.store.read(&key).await)?;
         let Some(entry) = entry.filter(|entry| entry.value == self.owner.as_bytes()) else {
             return Ok(false);

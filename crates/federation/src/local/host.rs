@@ -196,7 +196,8 @@ impl ComponentHost {
         };
         let subscription =
             RetryingSubscription::open(local.clone(), topic.into(), subscribe).await?;
-        let (counters, active) = (HostCounters::default(), AtomicBool::new(true));
+        let counters = HostCounters::default();
+        let active = AtomicBool::new(true);
         let command = Arc::new(Command { host: self.clone(), path, counters, active });
         let (stop, stopped) = oneshot::channel();
         let task =

@@ -21,7 +21,8 @@ async fn client(connection: Connection, pending: usize) -> Client {
 }
 
 fn spawn(client: &Client, params: &str) -> JoinHandle<Result<RawJson<'static>, LocalError>> {
-    let (client, params) = (client.clone(), json(params));
+    let client = client.clone();
+    let params = json(params);
     tokio::spawn(async move { client.request(&path(COUNT), &params).await })
 }
 
@@ -215,7 +216,8 @@ async fn hosts_share_calls_only_with_queue_groups() {
 #[tokio::test]
 async fn calls_beyond_concurrency_and_buffer_are_counted_as_lost() {
     let network = Network::new();
-    let (concurrency, buffer) = (3.try_into().unwrap(), 4.try_into().unwrap());
+    let concurrency = 3.try_into().unwrap();
+    let buffer = 4.try_into().unwrap();
     let options = HostOptions { concurrency, buffer, ..HostOptions::default() };
     let (registration, gate) = gated(&network, options).await;
     for _ in 0..20 {

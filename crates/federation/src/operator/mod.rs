@@ -103,7 +103,8 @@ impl AdminApi {
         facade: &FederationFacade,
         sessions: &Arc<SessionDirectory>,
     ) -> Result<Self, HostError> {
-        let (list_service, evict_service) = (facade.service(), facade.service());
+        let list_service = facade.service();
+        let evict_service = facade.service();
         let sessions = Arc::clone(sessions);
         let leases = move |call: Call| {
             let service = list_service.clone();
@@ -155,7 +156,8 @@ fn parse_page(call: &Call) -> Result<(usize, usize), ErrorBody<'static>> {
 
 fn list_leases(service: &LeaseService, call: &Call) -> Reply {
     let (offset, limit) = parse_page(call)?;
-    let (now, (page, total)) = (service.now(), service.page(offset, limit));
+    let now = service.now();
+    let (page, total) = service.page(offset, limit);
     let next = (page.len() == limit).then(|| offset + limit);
     let row = |lease: Arc<Lease>| LeaseRow {
         id: lease.id().to_string(),

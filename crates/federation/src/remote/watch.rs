@@ -452,7 +452,8 @@ impl LeaseTask {
         command: &str,
         params: &LeaseParams<'_>,
     ) -> impl Future<Output = Result<RawJson<'static>, RemoteError>> + Send + use<> {
-        let (client, realm) = (self.client.clone(), self.uri.realm().clone());
+        let client = self.client.clone();
+        let realm = self.uri.realm().clone();
         let path = path(format!("_federation.accepts.{command}"));
         // Serialising strings and integers cannot fail.
         let body = RawJson::from_serialize(params).unwrap_or(RawJson::NULL);

@@ -118,7 +118,8 @@ pub struct RouterReport {
 /// let connect = || -> Result<_, mesh_core::name::NameError> {
 ///     Ok(broker.connect(Principal::Gateway { name: "router".parse()? }))
 /// };
-/// let (acme, shop) = (RealmName::new("acme")?, RealmName::new("acme.shop")?);
+/// let acme = RealmName::new("acme")?;
+/// let shop = RealmName::new("acme.shop")?;
 ///
 /// let mut routes = Routes::new(acme.clone());
 /// routes.add_child(shop.clone())?;
@@ -291,7 +292,8 @@ impl Sender for LinkSender {
     async fn send(outbox: &Arc<Outbox<Self>>, to: &Self::Peer, (direction, bytes): Self::Item) {
         let this = &outbox.sender;
         let result = this.publish(to.as_ref(), bytes).await;
-        let (realm, neighbour) = (&this.realm, to.as_ref().map_or("mailbox", RealmName::as_str));
+        let realm = &this.realm;
+        let neighbour = to.as_ref().map_or("mailbox", RealmName::as_str);
         let mut failing = this.failing.lock();
         let Err(error) = result else {
             this.metrics.forwarded(direction);

@@ -118,7 +118,8 @@ impl Routes {
             if is_descendant(parent.as_str(), self.realm.as_str())
                 || self.matching_child(parent.as_str()).is_some()
             {
-                let (realm, parent) = (self.realm.clone(), parent.clone());
+                let realm = self.realm.clone();
+                let parent = parent.clone();
                 return Err(RoutesError::ParentIsDescendant { realm, parent });
             }
         }
@@ -141,7 +142,8 @@ impl Routes {
         if let Some(parent) = &self.parent
             && (*parent == child || is_descendant(parent.as_str(), child.as_str()))
         {
-            let (realm, parent) = (self.realm.clone(), parent.clone());
+            let realm = self.realm.clone();
+            let parent = parent.clone();
             return Err(RoutesError::ParentIsDescendant { realm, parent });
         }
         Ok(self.children.insert(child))

@@ -247,7 +247,8 @@ pub fn generate(algorithm: Algorithm) -> Result<GeneratedKey, GenerateError> {
             let point = pair.public_key().as_ref();
             let coordinate =
                 |from: usize| point.get(from..from + 32).map(encoded).ok_or(GenerateError);
-            let (x, y) = (coordinate(1)?, coordinate(33)?);
+            let x = coordinate(1)?;
+            let y = coordinate(33)?;
             (document, format!(r#""crv":"P-256","kty":"EC","x":"{x}","y":"{y}""#))
         }
     };

@@ -531,7 +531,8 @@ impl AdminClient {
         // which would be misreported as a restart.
         let period = WATCH_LIFETIME / 3;
         let renewal = tokio::time::interval_at(Instant::now() + period, period);
-        let (id, uri) = (WatchId { id: request.id }, request.uri);
+        let id = WatchId { id: request.id };
+        let uri = request.uri;
         Ok(RemoteWatch { client: self, uri, id, items, renewal, last_number: 0, after_gap: None })
     }
 
@@ -682,7 +683,8 @@ impl AdminServer {
         facade: &FederationFacade,
         client: &RealmClient,
     ) -> Result<Self, HostError> {
-        let (gateway, leases) = (Arc::clone(gateway), facade.status_reader());
+        let gateway = Arc::clone(gateway);
+        let leases = facade.status_reader();
         let status = move |call: Call| {
             let status = || reply(&GatewayStatus::new(&gateway.status(), &leases().counts));
             std::future::ready(require_local(&call).and_then(|()| status()))

@@ -509,7 +509,8 @@ fn signer(config: &GatewayConfig) -> Result<Option<Arc<dyn Sign>>, ServiceError>
     let Some(security) = &config.file.security else { return Ok(None) };
     let (Some(key), Some(kid)) = (&security.key, &security.kid) else { return Ok(None) };
     let path = config.resolve(key.get_ref());
-    let (realm, pem) = (config.realm().clone(), read_key_file(&path)?);
+    let realm = config.realm().clone();
+    let pem = read_key_file(&path)?;
     let signer = match security.algorithm {
         AlgorithmName::EdDsa => Signer::eddsa_pem(realm, kid, &pem),
         AlgorithmName::Es256 => Signer::es256_pem(realm, kid, &pem),

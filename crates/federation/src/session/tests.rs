@@ -32,7 +32,8 @@ fn allow_sessions() -> PrefixDeny {
 
 async fn facade(fixture: &Fixture) -> SessionsFacade {
     let sessions = directory(fixture, None).await;
-    let (policy, random) = (Arc::new(allow_sessions()), Arc::new(SeededRandom::new(1)));
+    let policy = Arc::new(allow_sessions());
+    let random = Arc::new(SeededRandom::new(1));
     SessionsFacade::start(&fixture.host("g1"), fixture.connect(), sessions, policy, None, random)
         .await
         .unwrap()
@@ -115,7 +116,8 @@ async fn push_reports_the_outcome_for_each_tab() {
     let backbone = FaultyTransport::new(fixture.connect());
     let backbone =
         backbone.fail(mailbox("ada.denied", Profile::MxEnv1), ErrorKind::Denied).connection();
-    let (policy, random) = (Arc::new(allow_sessions()), Arc::new(SeededRandom::new(1)));
+    let policy = Arc::new(allow_sessions());
+    let random = Arc::new(SeededRandom::new(1));
     let facade =
         SessionsFacade::start(&fixture.host("g1"), backbone, sessions, policy, None, random)
             .await
@@ -155,8 +157,10 @@ async fn restored_sessions_and_commands_follow_the_current_policy() {
     let store = fixture.store();
     let previous = directory(&fixture, Some(&store)).await;
     previous.register("ada", &realm("laptop"), Profile::MxEnv1).await.unwrap();
-    let (config, random) = (EdgeConfig::new(realm("home")), Arc::new(SeededRandom::new(1)));
-    let (sessions, policy) = (directory(&fixture, Some(&store)).await, config.facade_policy());
+    let config = EdgeConfig::new(realm("home"));
+    let random = Arc::new(SeededRandom::new(1));
+    let sessions = directory(&fixture, Some(&store)).await;
+    let policy = config.facade_policy();
     let edge = Edge::new(config, random.clone()).unwrap();
     let host = fixture.host("g1");
     let facade = SessionsFacade::start(&host, fixture.connect(), sessions, policy, None, random);
@@ -182,8 +186,8 @@ async fn restored_sessions_and_commands_follow_the_current_policy() {
 async fn sessions_are_shared_and_survive_restart() {
     let fixture = Fixture::new();
     let store = fixture.store();
-    let (one, two) =
-        (directory(&fixture, Some(&store)).await, directory(&fixture, Some(&store)).await);
+    let one = directory(&fixture, Some(&store)).await;
+    let two = directory(&fixture, Some(&store)).await;
     let laptop = realm("ada.laptop");
     one.register("ada", &laptop, Profile::Matrix3).await.unwrap();
     fixture.clock.advance(Duration::from_secs(5)).await;
@@ -251,7 +255,8 @@ async fn listed_realm_is_exempt_from_shared_limits() {
 
 #[test]
 fn older_revision_is_ignored() {
-    let (mut table, laptop) = (SessionTable::default(), realm("laptop"));
+    let mut table = SessionTable::default();
+    let laptop = realm("laptop");
     let session = table.plan(&SessionLimits::default(), "ada", &laptop, Profile::MxEnv1, now_at(0));
     let session = Session { revision: 5, ..session.unwrap() };
     table.insert(session.clone());

@@ -162,7 +162,9 @@ impl Simulation {
             return self.cover("gateway down");
         };
         let envelope = || decode(bytes, DEFAULT_MAX_BYTES).unwrap().into_envelope(realm).unwrap();
-        let (mut reply, mut local, mut expects_reply) = (None, None, true);
+        let mut reply = None;
+        let mut local = None;
+        let mut expects_reply = true;
         let outcome = match gateway.edge.receive(bytes, kind, now) {
             Action::Drop(dropped) => {
                 expects_reply = false;
@@ -325,7 +327,8 @@ impl Simulation {
         let params =
             request.as_ref().map_or(&bytes[..], |request| request.params.as_str().as_bytes());
         let body: Body = serde_json::from_slice(params).unwrap();
-        let (sent, current) = (&self.messages[body.token], &mut self.nodes[node]);
+        let sent = &self.messages[body.token];
+        let current = &mut self.nodes[node];
         assert_eq!((&sent.to, sent.forbidden), (&current.realm, None));
         // Replay entries are in memory, so a message may be handled again after a crash.
         let first =
@@ -370,7 +373,8 @@ impl Simulation {
         let now = self.clock();
         let Node { realm, gateway, leases, emitting, .. } = &mut self.nodes[node];
         let table = &mut gateway.as_mut()?.table;
-        let (source, sink_path) = (path(body.source.as_ref()?), path("app.emits.received"));
+        let source = path(body.source.as_ref()?);
+        let sink_path = path("app.emits.received");
         check_source(realm, &source).ok()?;
         let id = LeaseId::new(&source, body.owner.as_ref()?, &sink_path);
         let duration = body.millis.map(Duration::from_millis);

@@ -113,15 +113,16 @@ impl Simulation {
             simulation.schedule_fault(Event::Partition(mask), Event::Partition(0));
         }
         for _ in 0..simulation.rng.random_range(80..160) {
-            let (delay, node) =
-                (simulation.rng.random_range(0..ACTIVE_MILLIS), simulation.random_node());
+            let delay = simulation.rng.random_range(0..ACTIVE_MILLIS);
+            let node = simulation.random_node();
             simulation.schedule(delay, node, Event::Workload);
         }
         simulation
     }
 
     fn schedule_fault(&mut self, fault: Event, recovery: Event) {
-        let (start, node) = (self.rng.random_range(0..ACTIVE_MILLIS), self.random_node());
+        let start = self.rng.random_range(0..ACTIVE_MILLIS);
+        let node = self.random_node();
         let duration = self.rng.random_range(1..8_000);
         self.schedule(start, node, fault);
         self.schedule(start + duration, node, recovery);

@@ -47,7 +47,8 @@ impl Simulation {
     /// Lets `node` send something to a random other realm.
     pub(super) fn generate(&mut self, node: usize) {
         let other = (node + self.rng.random_range(1..self.nodes.len())) % self.nodes.len();
-        let (from, to) = (self.nodes[node].realm.clone(), self.nodes[other].realm.clone());
+        let from = self.nodes[node].realm.clone();
+        let to = self.nodes[other].realm.clone();
         match self.rng.random_range(0..7) {
             0..=2 => {
                 let command =
@@ -64,7 +65,8 @@ impl Simulation {
                     if self.rng.random_ratio(2, 3) { (node % 4, 4) } else { (node, other) };
                 let command = self.pick(&["subscribe", "subscribe", "refresh", "unsubscribe"]);
                 let source = self.pick(&[SOURCE, SOURCE, SOURCE, SOURCE, ECHO, "_own.emits.x"]);
-                let (millis, victim) = (self.rng.random_range(500..15_000), self.random_node() % 4);
+                let millis = self.rng.random_range(500..15_000);
+                let victim = self.random_node() % 4;
                 let owner = self.pick(&[node, node, node, victim]);
                 let owner = &self.nodes[owner].realm;
                 let fields = format!(r#","source":"{source}","millis":{millis},"owner":"{owner}""#);
@@ -75,7 +77,8 @@ impl Simulation {
     }
 
     fn call(&mut self, node: usize, other: usize, to_path: &str, fields: &str) {
-        let (from, to) = (self.nodes[node].realm.clone(), self.nodes[other].realm.clone());
+        let from = self.nodes[node].realm.clone();
+        let to = self.nodes[other].realm.clone();
         let token = self.messages.len();
         let request = self.envelope(MsgType::Cmd, &from, &to, to_path, fields);
         let Some(gateway) = &mut self.nodes[node].gateway else { return };
@@ -89,8 +92,8 @@ impl Simulation {
 
     /// Sends a valid message by one or two random routes.
     fn post(&mut self, node: usize, to: &RealmName, mut envelope: Envelope<'static>) {
-        let (legacy, mailbox) =
-            (MailboxKind::Legacy.subject(to), MailboxKind::default().subject(to));
+        let legacy = MailboxKind::Legacy.subject(to);
+        let mailbox = MailboxKind::default().subject(to);
         let router = router_inbox(&self.nodes[node].realm);
         envelope.ttl = self.pick(&[None, Some(5), Some(20), Some(64)]);
         let (profile, subjects) = match self.rng.random_range(0..8) {

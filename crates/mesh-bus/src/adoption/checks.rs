@@ -138,7 +138,8 @@ pub fn check_limits(snapshot: &Snapshot, required: ServerRequirements) -> Vec<Fi
         let needed = required.max_ack_pending.to_string();
         findings.push(exceeded("max-ack-pending", "max_ack_pending", actual.to_string(), needed));
     }
-    let (window, needed) = (limit("max_duplicate_window"), required.duplicate_window);
+    let window = limit("max_duplicate_window");
+    let needed = required.duplicate_window;
     findings.extend(window.map(Duration::from_nanos).filter(|it| *it < needed).map(|actual| {
         exceeded(
             "duplicate-window",

@@ -21,7 +21,8 @@ impl Claim {
     /// Creates a claim on the broker seat for `holder`. `mesh` is the name of the mesh's bus.
     #[must_use]
     pub fn new(mesh: &str, holder: &Instance, now: Timestamp) -> Self {
-        let (module, node) = (holder.module.to_string(), holder.node.to_string());
+        let module = holder.module.to_string();
+        let node = holder.node.to_string();
         Self {
             seat: SeatName::broker(),
             mesh: mesh.to_owned(),

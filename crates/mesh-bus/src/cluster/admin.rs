@@ -84,7 +84,8 @@ impl AdminListener {
 
     /// Serves requests until the future is dropped.
     pub(crate) async fn serve(self) {
-        let (mut handshakes, mut connections) = (JoinSet::new(), JoinSet::new());
+        let mut handshakes = JoinSet::new();
+        let mut connections = JoinSet::new();
         let mut by_age = VecDeque::<AbortHandle>::new();
         loop {
             tokio::select! {

@@ -105,7 +105,8 @@ pub(super) fn client_tls(dir: &BusDir) -> Tls {
 
 /// Returns the TLS settings of a member's admin endpoint.
 pub(super) fn server_config(dir: &BusDir) -> Result<ServerConfig, FileError> {
-    let (mut operator, provider) = (RootCertStore::empty(), Arc::new(default_provider()));
+    let mut operator = RootCertStore::empty();
+    let provider = Arc::new(default_provider());
     operator.add(read_pem(dir, OPERATOR)?).map_err(|error| invalid(dir, error))?;
     let verifier = WebPkiClientVerifier::builder_with_provider(operator.into(), provider.clone());
     ServerConfig::builder_with_provider(provider)

@@ -131,7 +131,8 @@ impl Cluster {
         timeout: Duration,
     ) -> MemberStatus {
         let warning = self.update_directory(member).err().map(|error| error.to_string());
-        let (started, (mut status, _)) = (Instant::now(), self.compare(member).await);
+        let started = Instant::now();
+        let (mut status, _) = self.compare(member).await;
         if status.state == MemberState::Pending {
             let mut update = pin!(self.update(member, started, timeout));
             let guard = reloading.lock().await;

@@ -19,7 +19,8 @@ async fn start(root: &Path) -> (Cluster, BusDir) {
         {{ name = 'b', client = 'b:1', route = 'b:2', admin = '127.0.0.1:1' }},
         {{ name = 'c', client = 'c:1', route = 'c:2', admin = '127.0.0.1:2' }}]"
     );
-    let (dir, remote) = (BusDir::new(root.join("bus")), BusDir::new(root.join("a")));
+    let dir = BusDir::new(root.join("bus"));
+    let remote = BusDir::new(root.join("a"));
     dir.write("user: revoked\n").unwrap();
     fs::write(dir.certificate_file(), "first").unwrap();
     Cluster::create(&MeshFile::parse("mesh.toml", &text).unwrap().bus, &dir).unwrap();
@@ -63,7 +64,8 @@ async fn member_is_confirmed_once_it_reports_both_current_files() {
 async fn slow_writer_cannot_restore_an_earlier_file() {
     let root = tempfile::tempdir().unwrap();
     let (cluster, remote) = start(root.path()).await;
-    let (client, stale) = (cluster.client(&cluster.members[0]), Config.digest(&remote).unwrap());
+    let client = cluster.client(&cluster.members[0]);
+    let stale = Config.digest(&remote).unwrap();
     // The content is the same again, as after a user has been added and revoked.
     let shared = fs::File::open(cluster.dir.composed_file()).unwrap();
     shared.set_modified(std::time::UNIX_EPOCH).unwrap();

@@ -174,7 +174,8 @@ impl Queue {
             let state = controller.administration()?.inspect_consumer(&consumer).await?;
             let state = state.ok_or(ScanError::Missing)?;
             if state.has_subscriber != Some(true) {
-                let (expected, held) = (state.pending, Vec::new());
+                let expected = state.pending;
+                let held = Vec::new();
                 return Ok(Self { consumer, expected, received: 0, subscription: None, held });
             }
             if clock.monotonic() >= deadline {

@@ -277,7 +277,8 @@ async fn route(
     spec: &ConsumerSpec,
     replay: &Message,
 ) -> Result<bool, TransportError> {
-    let (admin, subject) = (controller.administration()?, replay.subject());
+    let admin = controller.administration()?;
+    let subject = replay.subject();
     if admin.inspect_consumer(&spec.reference).await?.is_none() {
         return Ok(false);
     }

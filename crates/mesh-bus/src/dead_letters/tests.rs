@@ -62,7 +62,8 @@ async fn selection_limits_listing_and_removal() {
     let crashed = DeadLetter { reason: DeadLetterReason::Crashed, ..letter("n1_mail", PLACED, 30) };
     let letters = [letter("n1_stock", PLACED, 10), letter("n2_stock", PLACED, 20), crashed];
     let controller = start(&Topology::new(), letters.iter().map(with_event)).await;
-    let (all, time) = (Selection::default, Some(Timestamp::from_millis(20)));
+    let all = Selection::default;
+    let time = Some(Timestamp::from_millis(20));
     let by_consumer = |name: &str| Selection { consumer: name.parse().ok(), ..all() };
     for (selection, expected) in [
         (all(), "1234"),
@@ -148,7 +149,8 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
             ..letter("n1_stock", PLACED, 0)
         }),
     ];
-    let (controller, all) = (start(&on_broker, letters).await, Selection::default());
+    let controller = start(&on_broker, letters).await;
+    let all = Selection::default();
     let mut results = Vec::new();
     let visit = |_, result: Result<(), Refusal>| {
         results.push(result.map_or_else(|refusal| refusal.to_string(), |()| "replayed".into()));
@@ -184,7 +186,8 @@ async fn unconfirmed_replay_keeps_the_dead_letter() {
 
 #[tokio::test]
 async fn dead_letter_stored_during_a_scan_is_not_visited() {
-    let (controller, all) = (start(&Topology::new(), []).await, Selection::default());
+    let controller = start(&Topology::new(), []).await;
+    let all = Selection::default();
     let mut cursor = Cursor::open(&controller, &all).await.unwrap();
     let late = message("mesh.events.dead", "late");
     controller.streams().unwrap().append(late, AppendOptions::default()).await.unwrap();

@@ -543,7 +543,8 @@ mod tests {
     fn wait_detects_an_orphaned_server_by_its_digest() {
         let (_temp, bus, report) = bus();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let (monitor, digest) = (listener.local_addr().ok(), Some(Digest::compute("running")));
+        let monitor = listener.local_addr().ok();
+        let digest = Some(Digest::compute("running"));
         bus.write_report(&ReloadReport { monitor, digest, pid: Some(7), ..report }).unwrap();
         thread::spawn(move || {
             for digest in ["running", "another server"].map(Digest::compute) {
@@ -569,7 +570,8 @@ mod tests {
     #[test]
     fn lock_does_not_follow_a_symlink() {
         let (temp, bus, _) = bus();
-        let (lock, target) = (bus.path().join(SUPERVISOR_LOCK), temp.path().join("target"));
+        let lock = bus.path().join(SUPERVISOR_LOCK);
+        let target = temp.path().join("target");
         std::os::unix::fs::symlink(&target, &lock).unwrap();
         assert!(try_lock(&lock).is_err() && bus.is_supervised().is_err() && !target.exists());
     }

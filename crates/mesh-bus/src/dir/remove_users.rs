@@ -20,9 +20,11 @@ pub(super) fn remove_users(
         let (name, _) = rest.split_once("\", password: \"")?;
         users.get(name)
     };
-    let (mut output, mut removed, mut dropped_lines) =
-        (String::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut account_start, mut dropped_before_account) = (0, 0);
+    let mut output = String::new();
+    let mut removed = BTreeSet::new();
+    let mut dropped_lines = BTreeSet::new();
+    let mut account_start = 0;
+    let mut dropped_before_account = 0;
     let mut lines = text.split_inclusive('\n').zip(1_u32..).peekable();
     while let Some((line, number)) = lines.next() {
         if line.starts_with("  \"") {
@@ -42,7 +44,8 @@ pub(super) fn remove_users(
         }
     }
     let parse = |text| Conf::parse(text).map_err(|error| error.to_string());
-    let (before, after) = (parse(text)?, parse(&output)?);
+    let before = parse(text)?;
+    let after = parse(&output)?;
     let is_kept = |user: &Node| !dropped_lines.contains(&user.line);
     let only_users_differ = maps_match(before.root(), after.root(), |key, old, new| {
         match (key, old.value.as_map(), new.value.as_map()) {

@@ -60,7 +60,8 @@ impl Forwarder {
     pub(super) async fn drain(&mut self, task: &Maintenance) -> Result<bool, TransportError> {
         let deadline = task.clock().monotonic() + TIME_SLICE;
         let delay = RETRY_DELAY + READ_COST * u32::try_from(self.queues.len()).unwrap_or(u32::MAX);
-        let (mut listed, mut result) = (None, Ok(()));
+        let mut listed = None;
+        let mut result = Ok(());
         // Consumers take turns, starting with the one that has the fewest records.
         let mut turns: Vec<_> = self.queues.iter().collect();
         turns.sort_by_key(|(_, queue)| queue.new.len());
@@ -110,7 +111,8 @@ impl Forwarder {
         while log.messages > 0 && scanned < log.last {
             let next = Position::Next { from: scanned + 1, filter: None };
             let Some(stored) = task.admin.read(StreamName::Advisories, next).await? else { break };
-            let (position, time) = (stored.sequence, stored.time);
+            let position = stored.sequence;
+            let time = stored.time;
             match FailureRecord::parse(&stored.message) {
                 Ok(record) => {
                     let queue = self.queues.entry(record.consumer.clone()).or_default();
@@ -161,7 +163,8 @@ impl Forwarder {
         entry: &mut Entry,
         listed: &mut Option<Vec<AckFloor>>,
     ) -> Result<bool, TransportError> {
-        let (admin, record) = (&task.admin, &entry.record);
+        let admin = &task.admin;
+        let record = &entry.record;
         let event = admin.read(StreamName::Events, Position::Sequence(record.sequence)).await?;
         // These requests follow the read. The first detects that EVENTS was recreated before it, and
         // the second that another task has forwarded the record and may have trimmed the event.
@@ -237,7 +240,8 @@ impl Forwarder {
             Ok(ack) if ack.duplicate => return Ok(true),
             Ok(_) => {}
         }
-        let (group, reason) = (consumer.to_string(), letter.reason.as_str());
+        let group = consumer.to_string();
+        let reason = letter.reason.as_str();
         tracing::info!(%consumer, sequence = letter.sequence, reason, "stored a dead letter");
         counter!(DEAD_LETTERS, "messaging.consumer.group.name" => group, "mesh.reason" => reason)
             .increment(1);
@@ -299,7 +303,8 @@ impl Shares {
         consumer: &ConsumerName,
     ) -> Result<bool, TransportError> {
         let log = task.inspect(StreamName::EventsDead).await?;
-        let (free, now) = (log.max_bytes.saturating_sub(log.bytes), task.clock().monotonic());
+        let free = log.max_bytes.saturating_sub(log.bytes);
+        let now = task.clock().monotonic();
         if log.bytes < free {
             *self = Self { started: now, ..Self::default() };
             return Ok(true);

@@ -147,7 +147,8 @@ impl Maintenance {
                 ("trimming EVENTS", trimmer.run(self, &mut forwarder).await),
                 ("deleting invalid messages", sweeper.run(self).await),
             ];
-            let (mut is_busy, mut errors) = (false, Vec::new());
+            let mut is_busy = false;
+            let mut errors = Vec::new();
             for (step, result) in results {
                 match result {
                     Ok(has_more) => is_busy |= has_more,
@@ -157,7 +158,8 @@ impl Maintenance {
                     }
                 }
             }
-            let (error, now) = (errors.into_iter().next(), self.clock().monotonic());
+            let error = errors.into_iter().next();
+            let now = self.clock().monotonic();
             if let Some(error) = error.as_deref().filter(|_| now >= next_log) {
                 tracing::error!(error, "maintenance failed; retrying");
                 next_log = now + ERROR_LOG_INTERVAL;

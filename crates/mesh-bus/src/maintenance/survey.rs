@@ -104,7 +104,8 @@ impl Survey {
         events: &Log,
     ) -> Result<(), TransportError> {
         let max_age = task.topology().stream(StreamName::Events).and_then(|spec| spec.max_age);
-        let (time, now) = (task.clock().now(), task.clock().monotonic());
+        let time = task.clock().now();
+        let now = task.clock().monotonic();
         self.reported.retain(|_, reported| now < *reported + REPORT_INTERVAL);
         for (name, floor) in &mut floors.consumers {
             let Some(oldest) = floor.oldest else { continue };

@@ -48,7 +48,8 @@ impl Sweeper {
         if *created != log.created || *checked > log.last {
             (*created, *checked) = (log.created, 0);
         }
-        let (deadline, mut count) = (task.clock().monotonic() + TIME_SLICE, 0_u64);
+        let deadline = task.clock().monotonic() + TIME_SLICE;
+        let mut count = 0_u64;
         while *checked < log.last && task.clock().monotonic() < deadline {
             let next = Position::Next { from: *checked + 1, filter: None };
             let stored = task.admin.read(stream, next).await?;

@@ -104,7 +104,8 @@ impl SecretStore {
         let mut entries = entries.map_err(StoreError::io(&self.path))?;
         entries.sort_by_key(fs::DirEntry::file_name);
         for entry in entries {
-            let (name, path) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let path = entry.path();
             let is_temporary = atomic_write::temp_file_target(&name).is_some_and(is_store_file);
             if name == LOCK_FILE || name == MESH_ID_FILE || is_temporary {
                 continue;
@@ -359,7 +360,8 @@ impl SecretStore {
     }
 
     fn absent(&self, file: &MeshFile) -> impl Iterator<Item = &UserName> {
-        let (names, is_rabbitmq) = (user_names(file), self.is_rabbitmq());
+        let names = user_names(file);
+        let is_rabbitmq = self.is_rabbitmq();
         let is_listed = move |user: &UserName| {
             if !is_rabbitmq {
                 return names.contains(user.as_str()) || token_id(user).is_some();
@@ -392,7 +394,8 @@ impl SecretStore {
             // A name such as `stock-local.n1` may belong to a realm component or to a module.
             // Record which it is now, because that cannot be determined once the mesh file stops
             // listing the user.
-            let (listed, in_realms) = (user_names(file), realm_user_names(file));
+            let listed = user_names(file);
+            let in_realms = realm_user_names(file);
             let ambiguous = self
                 .records()
                 .filter(|(user, _)| has_realm_suffix(user) && listed.contains(user.as_str()));
@@ -535,7 +538,8 @@ fn lock(
     let mut options = File::options();
     options.read(true).write(true).create(true).truncate(false).mode(PRIVATE_MODE);
     let mut file = atomic_write::open(&path, &mut options, Symlinks::Reject).map_err(&failed)?;
-    let (started, mut on_wait) = (Instant::now(), Some(on_wait));
+    let started = Instant::now();
+    let mut on_wait = Some(on_wait);
     while let Err(error) = file.try_lock() {
         if let TryLockError::Error(error) = error {
             return Err(failed(error));

@@ -74,8 +74,8 @@ fn options(endpoint: &Endpoint) -> RotationOptions<'_> {
 
 /// Stages a rotation of `host.n1`, whose credential file is `host.json` next to the store.
 fn stage<'a>(store: &mut SecretStore, options: RotationOptions<'a>) -> Rotation<'a> {
-    let (principal, file) =
-        (Principal::Host { node: node("n1") }, store.path().with_file_name("host.json"));
+    let principal = Principal::Host { node: node("n1") };
+    let file = store.path().with_file_name("host.json");
     let target = RotationTarget { user: user("host.n1"), principal, file };
     Rotation::stage(store, vec![target], options, NOW).unwrap()
 }
@@ -93,7 +93,8 @@ fn store_holds_verifiers_but_no_secrets() {
     for (name, method) in [("a.n1", BCRYPT), ("n1.c", Method::Rabbit)] {
         let minted = store.mint(&user(name), method, NOW).unwrap();
         let file = store.path().join(format!("{name}.json"));
-        let (login, secret) = (minted.login().user(), minted.login().password().expose());
+        let login = minted.login().user();
+        let secret = minted.login().password().expose();
         assert_eq!(mode(&file), 0o600);
         assert!(!fs::read_to_string(&file).unwrap().contains(secret));
         assert!((32..=72).contains(&secret.len()));
@@ -133,8 +134,8 @@ fn module_credentials_carry_the_id_of_their_store() {
         let minted = store.mint(&user("mail.n1"), BCRYPT, NOW)?;
         minted.document(&principal, &endpoint, &[]).map(|document| mesh_id(document.expose()))
     };
-    let ((dir, mut store), (_other_dir, mut other)) =
-        (store_with(&[], BCRYPT), store_with(&[], BCRYPT));
+    let (dir, mut store) = store_with(&[], BCRYPT);
+    let (_other_dir, mut other) = store_with(&[], BCRYPT);
     let id = mint(&mut store).unwrap();
     assert_ne!(mint(&mut other).unwrap(), id);
 
@@ -179,8 +180,8 @@ fn user_names_cannot_escape_the_directory() {
 #[test]
 fn locked_store_names_its_holder_and_can_be_awaited() {
     let (_dir, store) = store_with(&[], BCRYPT);
-    let (path, holder) =
-        (store.path().to_owned(), format!("process {} (test)", std::process::id()));
+    let path = store.path().to_owned();
+    let holder = format!("process {} (test)", std::process::id());
     assert!(
         matches!(SecretStore::open(&path, "other"), Err(StoreError::Locked(_, actual_holder)) if actual_holder == holder)
     );
@@ -215,7 +216,8 @@ fn corrupt_records_block_minting_but_not_forced_revocation() {
     let corrupt = ["cut.n1", "empty.n1", "linked.n1", "odd.n1", "open.n1", "other.n1"];
     let (dir, mut store) = store_with(&[&corrupt[..], &["good.n1"]].concat(), BCRYPT);
     store.force_revoke(&user("empty.n1"), NOW).unwrap();
-    let (root, target) = (store.path().to_owned(), dir.path().join("target"));
+    let root = store.path().to_owned();
+    let target = dir.path().join("target");
     let file = |name: &str| root.join(format!("{name}.json"));
     let edit = |name: &str, from: &str, to: &str| {
         fs::write(file(name), fs::read_to_string(file(name)).unwrap().replace(from, to)).unwrap();
@@ -260,7 +262,8 @@ fn corrupt_records_block_minting_but_not_forced_revocation() {
 #[test]
 fn revoked_secret_is_inactive_until_restored() {
     let (_dir, mut store) = store_with(&["mail.n1"], BCRYPT);
-    let (mail, undelivered) = (user("mail.n1"), user("db.n1"));
+    let mail = user("mail.n1");
+    let undelivered = user("db.n1");
     let verifier = store.active("mail.n1").cloned();
     assert!(matches!(store.revoke(&undelivered, None), Err(StoreError::UnknownUser(_))));
     store.mint(&undelivered, BCRYPT, NOW).unwrap();
@@ -370,8 +373,9 @@ fn rabbitmq_store_uses_amqp_user_names() {
 #[test]
 fn rotation_resumes_after_a_crash_at_each_step() {
     let (dir, mut store) = store_with(&[], BCRYPT);
-    let (file, next, endpoint) =
-        (dir.path().join("host.json"), dir.path().join("host.json.next"), endpoint());
+    let file = dir.path().join("host.json");
+    let next = dir.path().join("host.json.next");
+    let endpoint = endpoint();
     let complete = |store: &mut SecretStore, now| {
         let mut rotation = stage(store, options(&endpoint));
         rotation.commit(store, now).unwrap();
@@ -418,7 +422,8 @@ fn repeated_revocation_discards_a_staged_secret() {
 #[test]
 fn rotation_with_different_options_does_not_resume() {
     let (dir, mut store) = store_with(&["host.n1"], BCRYPT);
-    let (endpoint, recipients) = (endpoint(), [Identity::generate().recipient()]);
+    let endpoint = endpoint();
+    let recipients = [Identity::generate().recipient()];
     let moved = Endpoint { url: "tls://other.example".parse().unwrap(), ..endpoint.clone() };
     let same = options(&endpoint);
     let mut staged = |options| {
@@ -472,7 +477,8 @@ fn write_private_rejects_links_and_directories() {
 
 #[test]
 fn only_recipients_can_decrypt() {
-    let (keys, document) = ([Identity::generate(), Identity::generate()], Secret::new("planted"));
+    let keys = [Identity::generate(), Identity::generate()];
+    let document = Secret::new("planted");
     let encrypted = encrypt(&document, &keys.clone().map(|key| key.recipient())).unwrap();
     assert!(encrypted.is_ascii() && !encrypted.contains("planted"));
     for key in &keys {
@@ -490,7 +496,8 @@ fn only_recipients_can_decrypt() {
 #[test]
 fn keys_use_the_age_text_format() {
     let key = Identity::generate();
-    let (file, public) = (key.to_file(), key.recipient().to_string());
+    let file = key.to_file();
+    let public = key.recipient().to_string();
     let secret = file.expose().lines().last().unwrap();
     let parsed = Identity::parse(&format!("# created: today\r\n\r\n{secret}\r\n")).unwrap();
     assert_eq!(Ok(parsed.recipient()), public.parse());
@@ -509,7 +516,9 @@ proptest! {
     #[test]
     fn debug_and_error_output_never_contain_a_secret(planted in "[A-Za-z0-9]{24}", noise in "[ -~]{0,40}") {
         let (dir, mut store) = store_with(&[], BCRYPT);
-        let (key, endpoint, text) = (Identity::generate(), endpoint(), format!("{noise}{planted}"));
+        let key = Identity::generate();
+        let endpoint = endpoint();
+        let text = format!("{noise}{planted}");
         let mut secrets = vec![planted, key.to_file().expose().lines().last().unwrap().to_owned()];
         let mut output = format!("{key:?} {:?}", key.to_file());
         for (name, method) in [("a.n1", BCRYPT), ("c.n1", Method::Rabbit)] {

@@ -335,7 +335,8 @@ pub(super) fn changes_needing_restart(old: &Map, new: &Map) -> Vec<String> {
             changes.extend(change("", name, old, new));
         }
     }
-    let (before, after) = (jetstream_accounts(old), jetstream_accounts(new));
+    let before = jetstream_accounts(old);
+    let after = jetstream_accounts(new);
     changes.extend(
         before.difference(&after).map(|name| format!("JetStream of account {name} (removed)")),
     );

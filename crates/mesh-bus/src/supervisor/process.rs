@@ -84,7 +84,8 @@ impl Reaper {
         // it can be reaped.
         let mut running = self.running.lock();
         let child = command.process_group(0).spawn()?;
-        let (pid, (sender, status)) = (Pid::from_child(&child), watch::channel(None));
+        let pid = Pid::from_child(&child);
+        let (sender, status) = watch::channel(None);
         running.insert(pid, sender);
         Ok((child, Process { pid, running: Arc::clone(&self.running), status, drop_signal }))
     }

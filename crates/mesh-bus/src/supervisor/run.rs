@@ -204,7 +204,8 @@ impl Config {
         let (text, parsed) = certificate::use_copy(text, &parsed, dir).ok_or_else(|| {
             invalid(located(&"write the TLS files as `cert_file: \"…\", key_file: \"…\"`"))
         })?;
-        let (bytes, copy) = (text.into_bytes(), dir.candidate_file());
+        let bytes = text.into_bytes();
+        let copy = dir.candidate_file();
         write_private(&copy, &bytes).map_err(NotLive::transient)?;
         let checked = program.check(&copy, dir.path(), reaper).await;
         let _ = fs::remove_file(&copy);
@@ -357,7 +358,8 @@ impl<'a> Supervisor<'a> {
         let listener = bind_admin_endpoint(&dir).await?;
         write_private(&dir.running_file(), &running.bytes)?;
         let certificate = read_file(&dir.certificate_file())?.unwrap_or_default();
-        let (locks, log) = ((server_lock, streams_lock), settings.log.clone());
+        let locks = (server_lock, streams_lock);
+        let log = settings.log.clone();
         let mut server =
             Server::spawn(&settings.program, &dir, locks, monitor, &reaper, log).map_err(failed)?;
         let ready = server.ready(running.digest, listener.is_some()).await;
@@ -391,7 +393,8 @@ impl<'a> Supervisor<'a> {
     /// Applies each new composed file until the server exits or [`Command::Stop`] arrives. Closing
     /// the channel also stops the server.
     pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) -> Shutdown {
-        let (mut force, mut next_poll) = (false, Instant::now());
+        let mut force = false;
+        let mut next_poll = Instant::now();
         loop {
             let command = tokio::select! {
                 status = self.server.process.wait() => {
@@ -420,7 +423,8 @@ impl<'a> Supervisor<'a> {
         force: bool,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Option<Command> {
-        let (mut poll, mut deferred) = (pin!(self.poll(force)), None);
+        let mut poll = pin!(self.poll(force));
+        let mut deferred = None;
         loop {
             tokio::select! {
                 () = &mut poll => return deferred,
@@ -497,8 +501,8 @@ impl<'a> Supervisor<'a> {
     async fn apply(&mut self, bytes: Vec<u8>, force: bool) -> Result<(), NotLive> {
         let may_skip = self.confirmed && !force;
         let next = Config::validate(bytes, false, &self.settings, &self.reaper).await?;
-        let (running_file, name) =
-            (self.settings.dir.running_file(), self.settings.dir.composed_file());
+        let running_file = self.settings.dir.running_file();
+        let name = self.settings.dir.composed_file();
         let needs_restart = |changes: &str| {
             NotLive::new(
                 Outcome::NeedsRestart,

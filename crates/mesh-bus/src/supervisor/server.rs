@@ -265,7 +265,8 @@ async fn own_varz(monitor: &Monitor, log: &watch::Receiver<LogState>) -> Option<
 }
 
 fn forward_log(stderr: ChildStderr, sink: &LogSink, state: &watch::Sender<LogState>) {
-    let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
+    let mut reader = BufReader::new(stderr);
+    let mut line = Vec::new();
     while let Ok(1..) = (&mut reader).take(MAX_LOG_LINE_BYTES).read_until(b'\n', &mut line) {
         let text = String::from_utf8_lossy(&line);
         if let Some(reason) = log_message(RELOAD_FAILED_PREFIX, &text) {

@@ -55,7 +55,8 @@ pub(crate) fn run(args: &BuildArgs, shell: &mut Shell) -> Result<Exit, Failure> 
     match &args.command {
         Command::Submit { source, revision, note, manifest, no_wait, mesh } => {
             let client = mesh.project(shell)?.controller();
-            let (source, revision) = (source.clone(), revision.clone());
+            let source = source.clone();
+            let revision = revision.clone();
             let reason = note.clone().unwrap_or_default();
             let usage =
                 manifest.as_deref().map(|path| read_usage(path, shell)).transpose()?.flatten();
@@ -78,7 +79,8 @@ pub(crate) fn run(args: &BuildArgs, shell: &mut Shell) -> Result<Exit, Failure> 
 
 /// Reads what a manifest needs from its SDK, or returns `None` if it names no SDK.
 fn read_usage(path: &Path, shell: &mut Shell) -> Result<Option<SdkUsage>, Failure> {
-    let (name, bytes) = (input::display_name(path), input::read(path, MAX_FILE_BYTES)?);
+    let name = input::display_name(path);
+    let bytes = input::read(path, MAX_FILE_BYTES)?;
     let parsed = match Diagnostic::check_bytes(&name, &bytes, bytes.len()) {
         Some(error) => Err(error.into()),
         None => ModuleManifest::parse(&name, &String::from_utf8_lossy(&bytes)),
@@ -151,7 +153,8 @@ impl CommandOutput for List {
 impl fmt::Display for List {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rows = self.builds.iter().map(|build @ Build { request, submitted, .. }| {
-            let (time, source) = (submitted.to_string(), redact_url(&request.source));
+            let time = submitted.to_string();
+            let source = redact_url(&request.source);
             [&request.id, &time, &source, &request.revision, &request.reason, &summary(build)]
                 .map(|cell| Printable(cell).to_string())
         });

@@ -192,7 +192,8 @@ impl Checker {
     }
 
     fn find_toml_files(&mut self, root: &Path) -> Vec<PathBuf> {
-        let (mut pending, mut found) = (vec![root.to_owned()], Vec::new());
+        let mut pending = vec![root.to_owned()];
+        let mut found = Vec::new();
         while let Some(directory) = pending.pop() {
             let entries =
                 fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
@@ -265,7 +266,8 @@ impl Checker {
         };
         let meshes = of_kind(&self.files, FileKind::Mesh).into_iter();
         let meshes: Vec<_> = meshes.map(|mesh| (mesh, self.load_manifests(mesh))).collect();
-        let (files, modules) = (&self.files, of_kind(&self.files, FileKind::Module));
+        let files = &self.files;
+        let modules = of_kind(&self.files, FileKind::Module);
         let is_invalid = |index: &usize| files[*index].parsed.is_err();
         // Returns the valid manifests among the modules that `include` selects.
         let manifests = |include: &dyn Fn(usize) -> bool| -> Vec<_> {
@@ -480,7 +482,8 @@ impl fmt::Display for Report<'_> {
             )?;
         }
         let (style, result) = if self.ok { (GOOD, "ok") } else { (ERROR, "failed") };
-        let (errors, warnings) = (count(self.errors, "error"), count(self.warnings, "warning"));
+        let errors = count(self.errors, "error");
+        let warnings = count(self.warnings, "warning");
         write!(
             f,
             "{style}{result}{style:#}: {errors}, {warnings} in {}",

@@ -234,7 +234,9 @@ async fn run_steps(
 ) -> DemoResult<Vec<Step>> {
     let (sender, progress) = mpsc::channel();
     let cutover = rehearsal.cutover().with_progress(move |step| _ = sender.send(step.clone()));
-    let (source, target, nobody) = (rehearsal.source(), rehearsal.target(), BTreeSet::new());
+    let source = rehearsal.source();
+    let target = rehearsal.target();
+    let nobody = BTreeSet::new();
     let mut steps = Vec::new();
     for (command, description) in STEPS {
         let status = match command {

@@ -505,7 +505,8 @@ impl CommandOutput for Change {
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (outcome, [id, _, consumer, event, ..]) = (self.outcome, self.summary.cells());
+        let outcome = self.outcome;
+        let [id, _, consumer, event, ..] = self.summary.cells();
         match &self.refusal {
             Some(refusal) => writeln!(f, "{ERROR}{outcome}{ERROR:#} {id}: {}", Printable(refusal)),
             None => writeln!(f, "{GOOD}{outcome}{GOOD:#} {id}: {event} for {consumer}"),

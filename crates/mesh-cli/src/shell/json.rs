@@ -71,7 +71,8 @@ fn escape(control: char) -> String {
 /// key order are preserved.
 pub(crate) fn compact(text: &RawValue) -> Box<RawValue> {
     let mut result = String::with_capacity(text.get().len());
-    let (mut in_string, mut after_backslash) = (false, false);
+    let mut in_string = false;
+    let mut after_backslash = false;
     for c in text.get().chars() {
         match c {
             _ if after_backslash => after_backslash = false,

@@ -53,7 +53,8 @@ pub(crate) fn warn_if_exposed(path: &Path) {
     let Some(insecure) = std::fs::metadata(path).ok().as_ref().and_then(insecure_mode) else {
         return;
     };
-    let (name, needed) = (path.display().to_string(), insecure.required_mode());
+    let name = path.display().to_string();
+    let needed = insecure.required_mode();
     let name = Printable(&name);
     // A failed write to stderr cannot be reported anywhere.
     drop(writeln!(

@@ -74,7 +74,9 @@ impl fmt::Display for Diagnostic {
         let Self { code, line, column, hint, .. } = *self;
         let (text, span) =
             self.source.as_ref().map(|(text, span)| (text.as_str(), span.clone())).unzip();
-        let (message, file, span) = (&self.message, &self.file, span.unwrap_or_default());
+        let message = &self.message;
+        let file = &self.file;
+        let span = span.unwrap_or_default();
         f.write_str(&render(&Annotation {
             is_error: true,
             code,

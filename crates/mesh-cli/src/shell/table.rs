@@ -10,7 +10,8 @@ pub(crate) fn write<const N: usize>(
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> fmt::Result {
-    let (header, rows) = (header.map(str::to_owned), Vec::from_iter(rows));
+    let header = header.map(str::to_owned);
+    let rows = Vec::from_iter(rows);
     let widths: [usize; N] = std::array::from_fn(|column| {
         rows.iter().chain([&header]).map(|row| row[column].chars().count()).max().unwrap_or(0)
     });

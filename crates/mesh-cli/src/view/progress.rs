@@ -138,7 +138,8 @@ impl fmt::Display for Waiting {
         writeln!(f, "{HINT}waiting{HINT:#}: {} members must be running\n", self.needed)?;
         writeln!(f, "Before a member's first start, copy its directory, which contains secrets:")?;
         for MemberDir { name, host, dir, .. } in &self.members {
-            let (dir, command) = (dir.to_string_lossy(), format!("mesh bus run --dir {name}"));
+            let dir = dir.to_string_lossy();
+            let command = format!("mesh bus run --dir {name}");
             writeln!(
                 f,
                 "  {} to {host}, and there run {STRONG}{command}{STRONG:#}",

@@ -30,7 +30,8 @@ pub(super) fn compose(dir: &Path, bus: &str, mesh: &str) -> String {
 /// Starts a server for `mesh`, which must not have a `[bus]` table. Also returns the generated
 /// table.
 pub(super) async fn launch(dir: &TestDir, mesh: &str) -> (NatsServer, String) {
-    let (root, mesh) = (dir.0.clone(), mesh.to_owned());
+    let root = dir.0.clone();
+    let mesh = mesh.to_owned();
     let (sender, receiver) = std::sync::mpsc::channel();
     let compose = move |paths: &ServerPaths| {
         let bus = bus_table(paths);

@@ -27,7 +27,8 @@ fn run(dir: &TestDir, options: &str, script: &str, code: i32) -> (String, Creden
     command.env("MESH_NATS_SERVER", nats::find_program().unwrap());
     command.args(["conformance", "run", "--timeout", "2m"]).args(options.split_whitespace());
     let output = command.args(["--", "sh", "-c", &script]).output().unwrap();
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    let stderr = text(&output.stderr);
     assert_eq!((output.status.code(), &*stderr), (Some(code), ""), "{stdout}");
     assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0);
     (stdout, Credential::parse(fs::read(dir.0.join("driver.json")).unwrap()).unwrap())
@@ -47,9 +48,11 @@ fn signal_stops_the_private_server() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn rust_driver_passes_on_rabbitmq_and_nothing_remains() {
-    let (dir, server) = (TestDir::new("conformance-rabbitmq"), rabbit::shared().await.unwrap());
+    let dir = TestDir::new("conformance-rabbitmq");
+    let server = rabbit::shared().await.unwrap();
     dir.write("api.json", json!({ "url": server.management().url() }).to_string());
-    let (address, pin) = (server.address(), server.fingerprint());
+    let address = server.address();
+    let pin = server.fingerprint();
     let options = format!("--amqp amqps://{address} --management api.json --fingerprint {pin}");
     for (script, code, passed) in [("kill -INT $PPID; cat", 130, 0), (RUST_DRIVER, 0, 4)] {
         let (stdout, credential) = run(&dir, &options, script, code);
@@ -69,7 +72,8 @@ async fn forward_until(method: &str, mut client: Socket, upstream: &str) -> Opti
     let mut server = Socket::connect(upstream).await.unwrap();
     let (mut requests, mut to_client) = client.split();
     let (mut responses, mut to_server) = server.split();
-    let (mut chunk, method) = (Vec::new(), method.as_bytes());
+    let mut chunk = Vec::new();
+    let method = method.as_bytes();
     let forward = async {
         while requests.read_buf(&mut chunk).await? > 0 && !chunk.starts_with(method) {
             to_server.write_all(&mem::take(&mut chunk)).await?;
@@ -83,7 +87,8 @@ async fn forward_until(method: &str, mut client: Socket, upstream: &str) -> Opti
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn interrupted_hung_import_and_failed_clean_up_are_errors() {
-    let (dir, server) = (TestDir::new("conformance-clean-up"), rabbit::shared().await.unwrap());
+    let dir = TestDir::new("conformance-clean-up");
+    let server = rabbit::shared().await.unwrap();
     let url = server.management().url().to_string();
     let (login, upstream) = url.trim_end_matches('/').split_once('@').unwrap();
     dir.write("direct.json", json!({ "url": url }).to_string());
@@ -93,7 +98,8 @@ async fn interrupted_hung_import_and_failed_clean_up_are_errors() {
             "api.json",
             json!({ "url": format!("{login}@{}", api.local_addr().unwrap()) }).to_string(),
         );
-        let (address, pin) = (server.address(), server.fingerprint());
+        let address = server.address();
+        let pin = server.fingerprint();
         let options = format!("--amqp amqps://{address} --management api.json --fingerprint {pin}");
         let mut command = program();
         command

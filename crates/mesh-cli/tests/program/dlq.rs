@@ -41,7 +41,8 @@ pub(crate) struct Project {
 
 impl Project {
     pub(crate) fn new(name: &str, node: &str) -> Self {
-        let (dir, mut file) = (TestDir::new(name), format!("nodes = [{{ name = '{node}' }}]\n"));
+        let dir = TestDir::new(name);
+        let mut file = format!("nodes = [{{ name = '{node}' }}]\n");
         let manifests = MODULES.map(|(name, rest)| {
             file += &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{name}.toml'\n");
             file += &format!("nodes = ['{node}']\n");
@@ -165,7 +166,8 @@ pub(crate) async fn expect_runs(runs: &mut UnboundedReceiver<(u32, u32)>, expect
 async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     let [shop, stock, audit] = [0, 1, 2].map(|index| project.broker(index));
     let (shop, stock, audit) = tokio::join!(shop, stock, audit);
-    let (mut stock_runs, mut audit_runs) = (subscribe(&stock, 4).await, subscribe(&audit, 1).await);
+    let mut stock_runs = subscribe(&stock, 4).await;
+    let mut audit_runs = subscribe(&audit, 1).await;
     let place = async |order: u32| {
         shop.publish(OutgoingEvent::new("placed".parse().unwrap()), &order).await.unwrap();
     };
@@ -173,7 +175,8 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     assert!(project.dlq(2, "list --consumer stock.dlq").contains("did you mean dlq.stock?"));
     place(7).await;
     expect_runs(&mut stock_runs, &[(7, 1), (7, 2)]).await;
-    let (first, audit_id) = (project.wait_for("stock"), project.wait_for("dlq.audit"));
+    let first = project.wait_for("stock");
+    let audit_id = project.wait_for("dlq.audit");
     let (code, status, errors) = project.dir.run("status");
     assert!(code == 1 && status.contains("dead letters: 2\n"), "{status}{errors}");
 
@@ -267,8 +270,10 @@ async fn commands_work_on_rabbitmq() {
 async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
     const COUNT: usize = 5_000;
     let project = Project::new("dlq-many", "dlq");
-    let (_host, controller) = (project.on_rabbitmq().await, project.connect("substrate").await);
-    let (streams, mut appends) = (controller.streams().unwrap(), tokio::task::JoinSet::new());
+    let _host = project.on_rabbitmq().await;
+    let controller = project.connect("substrate").await;
+    let streams = controller.streams().unwrap();
+    let mut appends = tokio::task::JoinSet::new();
     for number in 0..COUNT {
         let letter = Message::new("mesh.events.dead".parse().unwrap(), number.to_string());
         let options = AppendOptions { timeout: TIMEOUT, ..AppendOptions::default() };

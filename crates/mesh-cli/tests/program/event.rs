@@ -39,7 +39,8 @@ fn publish(project: &Project, events: &[&str]) {
 }
 
 async fn publish_and_tail(project: &Project) {
-    let (dir, shop) = (&project.dir.0, project.connect("shop").await);
+    let dir = &project.dir.0;
+    let shop = project.connect("shop").await;
     publish(project, &["paid 1", "undeclared"]);
     let mut closed = start_tail(dir, "", Stdio::piped()).await;
     drop(closed.stdout.take());
@@ -59,7 +60,8 @@ async fn publish_and_tail(project: &Project) {
 #[ignore = "requires a broker"]
 async fn tail_on_nats_creates_nothing_and_reports_a_gap_after_a_restart() {
     let project = Project::new("event-nats", "event");
-    let (server, controller) = (project.on_nats().await, project.provision().await);
+    let server = project.on_nats().await;
+    let controller = project.provision().await;
     let admin = controller.administration().unwrap();
     let resources = admin.list().await.unwrap();
     publish_and_tail(&project).await;

@@ -236,8 +236,9 @@ impl<'a> Context<'a> {
         let broker =
             started.map_err(|error| Failure::new(format!("cannot start the broker: {error}")))?;
         self.brokers.lock().push(Arc::clone(&broker));
-        let (time_unit, timeout, capabilities) =
-            (self.time_unit(), self.harness.operation_timeout(), self.capabilities());
+        let time_unit = self.time_unit();
+        let timeout = self.harness.operation_timeout();
+        let capabilities = self.capabilities();
         let topology = topology.clone();
         Ok(Fixture {
             broker,

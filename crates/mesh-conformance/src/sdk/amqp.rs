@@ -61,7 +61,8 @@ impl AmqpWire {
         let channel = controller.connection.create_channel().await?;
         // The controller is the only user that declares its own reply queue.
         let replies = ShortString::try_new(format!("reply.{}", controller.name))?;
-        let (exclusive, none) = (QueueDeclareOptions::exclusive(), FieldTable::default);
+        let exclusive = QueueDeclareOptions::exclusive();
+        let none = FieldTable::default;
         channel.queue_declare(replies.clone(), exclusive, none()).await?;
         let options = QueueBindOptions::default();
         channel.queue_bind(replies.clone(), "mesh.rpc".into(), replies, options, none()).await?;
@@ -117,7 +118,8 @@ impl Wire for AmqpWire {
         self.purge(&self.event_queue("sample")).await?;
         for (source, queue) in self.observed_queues() {
             self.purge(&queue).await?;
-            let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+            let options = BasicConsumeOptions::default();
+            let arguments = FieldTable::default();
             let consumer = self.channel.basic_consume(queue.into(), "".into(), options, arguments);
             self.consumers.push((source, consumer.await?));
         }
@@ -197,7 +199,8 @@ impl User {
             std::mem::forget(tracing::dispatcher::set_default(&tracing::Dispatch::none()));
             Ok(AsyncTcpStream::connect(&runtime, tunnel).await?)
         };
-        let (runtime, properties) = (Runtime::tokio_current(), ConnectionProperties::default());
+        let runtime = Runtime::tokio_current();
+        let properties = ConnectionProperties::default();
         Ok(Self {
             name,
             connection: Connection::connector(uri, runtime, connector, properties).await?,
@@ -209,7 +212,8 @@ impl User {
         let (exchange, key, properties) = encode(&message, &self.name)?;
         let channel = self.connection.create_channel().await?;
         channel.confirm_select(ConfirmSelectOptions::default()).await?;
-        let (options, body) = (BasicPublishOptions::default(), message.body.as_bytes());
+        let options = BasicPublishOptions::default();
+        let body = message.body.as_bytes();
         let confirmation = channel.basic_publish(exchange, key, options, body, properties).await?;
         if !confirmation.await?.is_ack() {
             return Err("RabbitMQ refused the message".into());

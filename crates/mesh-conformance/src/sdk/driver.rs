@@ -41,7 +41,8 @@ impl Driver {
         let mut child = command.spawn()?;
         let pipes = child.stdout.take().zip(child.stderr.take());
         let (stdout, stderr) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
-        let (stdout, stderr) = (BufReader::new(stdout), tokio::spawn(read_tail(stderr)));
+        let stdout = BufReader::new(stdout);
+        let stderr = tokio::spawn(read_tail(stderr));
         Ok(Self { group: child.id(), child, stdout, stderr })
     }
 

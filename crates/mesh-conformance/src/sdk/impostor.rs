@@ -86,7 +86,8 @@ async fn read_password(
         client.read_exact(&mut [0; b"AMQP0091".len()]).await.ok()?;
         client.write_all(AMQP_START).await.ok()?;
     }
-    let (mut client, mut received) = (client.take(64 * 1024), Vec::new());
+    let mut client = client.take(64 * 1024);
+    let mut received = Vec::new();
     while !String::from_utf8_lossy(&received).contains(PASSWORD) {
         client.read_buf(&mut received).await.ok().filter(|count| *count > 0)?;
         // Like a real server without TLS, disconnect a client that starts a handshake anyway.

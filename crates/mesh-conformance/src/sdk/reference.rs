@@ -209,7 +209,8 @@ impl Provisioner for Database {
 fn error_output(error: &(dyn Error + 'static)) -> Output {
     let kind = match error.downcast_ref() {
         Some(RequestError::Tool(failure)) => {
-            let (message, code) = (failure.message.clone(), Some(failure.code.clone()));
+            let message = failure.message.clone();
+            let code = Some(failure.code.clone());
             return Output::Error { kind: ErrorKind::ToolFailure, message, code };
         }
         Some(RequestError::Denied(_)) => ErrorKind::Denied,

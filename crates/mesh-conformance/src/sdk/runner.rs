@@ -64,7 +64,8 @@ pub async fn run(
     let mut can_connect = claimed.contains(&SdkCapability::Connection);
     let mut capabilities = Vec::new();
     for (capability, fixture) in runner.load_fixtures(&claimed, selected)? {
-        let (is_claimed, mut cases) = (claimed.contains(&capability), Vec::new());
+        let is_claimed = claimed.contains(&capability);
+        let mut cases = Vec::new();
         for case in &fixture.cases {
             if !is_claimed || !can_connect {
                 break;
@@ -113,7 +114,8 @@ impl<'a> Runner<'a> {
             let login = credential.url().server().and_then(|server| server.login());
             Ok(login.ok_or("a credential has no login")?.clone())
         };
-        let (document, login) = (fs::read(&environment.sample)?, read_login(&environment.sample)?);
+        let document = fs::read(&environment.sample)?;
+        let login = read_login(&environment.sample)?;
         let sample = Credential::parse(&document)?;
         let pins = sample.trust().pins().ok_or("the sample credential has no fingerprint")?;
         let pin = pins.iter().take(1).flat_map(|pin| pin.as_bytes());

@@ -89,7 +89,8 @@ impl Interpreter<'_> {
             }
             let has_type = |line: &&Value| line.get("type").is_none_or(|it| *it == actual["type"]);
             let Some(closest) = lines.iter().find(has_type) else {
-                let (expected, actual) = (show(first), show(&actual));
+                let expected = show(first);
+                let actual = show(&actual);
                 return Err(format!("wrong line\n  - expected {expected}\n  + actual   {actual}"));
             };
             let is_match = |line| self.comparer.diff("", line, &actual).is_empty();

@@ -140,7 +140,8 @@ impl Builder {
             Err(error) => Err(format!("cannot record the attempt: {error}")),
         };
         let artefact = result.map_err(|error| log.push(format!("\n{error}").as_bytes())).ok();
-        let (id, node) = (request.id.clone(), self.node.clone());
+        let id = request.id.clone();
+        let node = self.node.clone();
         BuildOutcome { id, node, ok: artefact.is_some(), artefact, log: log.text() }
     }
 
@@ -167,7 +168,8 @@ impl Builder {
 fn check_capabilities(check: &SdkCheck) -> Result<(), String> {
     let SdkUsage { module, sdk, used } = &check.usage;
     let reasons = used.difference(&check.passed).map(|&capability| {
-        let (module, sdk) = (module.clone(), sdk.clone());
+        let module = module.clone();
+        let sdk = sdk.clone();
         let reason = DiagnosticKind::MissingCapability { module, sdk, capability };
         format!("refused: {reason} ({})\n", reason.hint())
     });

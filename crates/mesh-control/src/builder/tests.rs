@@ -41,15 +41,19 @@ impl Fixture {
     fn start_builder(&self, name: &str) {
         let permissions = Permissions::for_builder(&node(name)).unwrap();
         let bus = self.mesh.broker().connect(fixtures::builder(name), permissions).unwrap();
-        let (key, controller) = (SigningKey::from_seed(&NODE), SigningKey::from_seed(&CONTROLLER));
+        let key = SigningKey::from_seed(&NODE);
+        let controller = SigningKey::from_seed(&CONTROLLER);
         let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-        let (command, path) = (self.command.clone(), file.to_path_buf());
+        let command = self.command.clone();
+        let path = file.to_path_buf();
         let builder = Builder::new(node(name), key, controller.verifying_key(), command, path);
         tokio::spawn(async move { builder.run(&bus).await.map(|()| file) });
     }
 
     async fn submit(&self, id: &str, minutes: u32, seed: &[u8; 32]) {
-        let (source, revision, reason) = ("mail".into(), minutes.to_string(), String::new());
+        let source = "mail".into();
+        let revision = minutes.to_string();
+        let reason = String::new();
         self.send(BuildRequest { id: id.into(), source, revision, reason, check: None }, seed)
             .await;
     }
@@ -80,7 +84,8 @@ async fn each_signed_request_runs_once_within_the_time_limit() {
     fixture.submit("forged", 0, &NODE).await;
     fixture.submit("endless", 26, &CONTROLLER).await;
     fixture.submit("slow", 24, &CONTROLLER).await;
-    let (endless, slow) = (fixture.outcome().await, fixture.outcome().await);
+    let endless = fixture.outcome().await;
+    let slow = fixture.outcome().await;
     assert!(!endless.ok && endless.log.ends_with("\u{fffd}\nthe build timed out after 1500s"));
     assert!(slow.ok && slow.id == "slow" && slow.log.len() <= MAX_LOG_BYTES);
     assert_eq!(fixture.starts.len(), 2);

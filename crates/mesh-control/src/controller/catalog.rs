@@ -88,7 +88,8 @@ pub(super) fn page(
         }
     }
     tools.sort_by(|a, b| a.0.cmp(&b.0));
-    let (mut page, mut size) = (CatalogPage { tools: Vec::new(), next: None }, 0);
+    let mut page = CatalogPage { tools: Vec::new(), next: None };
+    let mut size = 0;
     for (name, tool) in tools {
         let entry = entry(name, tool, max_bytes)?;
         size += serde_json::to_vec(&entry)?.len() + ",".len();

@@ -131,7 +131,8 @@ fn changes(
 /// Sends a declaration to each broker once, and again if the host asks or seems to have lost it.
 fn publications(state: &State, name: &NodeName) -> impl Iterator<Item = Task> {
     state.sides().iter().filter_map(move |side| {
-        let (host, observed) = (state.host(name)?, state.observed.get(name)?);
+        let host = state.host(name)?;
+        let observed = state.observed.get(name)?;
         let revision = host.revision()?;
         let is_needed = host.applied() != Some(revision) || observed.resends > 0;
         let is_sent = observed.published.get(side) == Some(&(revision, observed.resends));

@@ -119,7 +119,8 @@ mod tests {
     #[tokio::test]
     async fn backup_during_outage_is_consistent_private_and_versioned() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, copy) = (dir.path().join("state.db"), dir.path().join("copy.db"));
+        let path = dir.path().join("state.db");
+        let copy = dir.path().join("copy.db");
         let store = SqliteStore::open(&path).unwrap();
         store.commit(vec![change("a", Some("1")), change("b", Some("1"))]).await.unwrap();
         store.commit(vec![change("a", Some("2")), change("b", None)]).await.unwrap();

@@ -155,7 +155,8 @@ pub(super) fn sdk_check(state: &State, usage: SdkUsage) -> Result<SdkCheck, Stri
 pub(super) fn outcome(state: &State, message: &Message) -> Result<Vec<Write>, String> {
     let outcome = BuildOutcome::verify(message, |it| Some(state.host(&it.node)?.keys.signing));
     let outcome = outcome.map_err(|error| error.to_string())?;
-    let (node, size) = (&outcome.node, outcome.log.len());
+    let node = &outcome.node;
+    let size = outcome.log.len();
     let builders = &state.desired.mesh.file().builders;
     ensure(builders.contains(node), format_args!("node {node} is not a builder"))?;
     let too_large = format_args!("the log has {size} bytes; the limit is {MAX_LOG_BYTES}");

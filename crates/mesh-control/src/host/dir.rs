@@ -63,7 +63,8 @@ impl HostDir {
             TryLockError::Error(error) => HostError::io(&root)(error),
         })?;
         if !root.join(KEYS).exists() {
-            let (sealing, signing) = (Identity::generate().to_file(), SigningKey::generate());
+            let sealing = Identity::generate().to_file();
+            let signing = SigningKey::generate();
             write_json(&root.join(KEYS), &(sealing.expose(), signing.expose_seed()))?;
         }
         let (sealing, seed): (String, [u8; 32]) = read_json(&root.join(KEYS))?;
@@ -129,7 +130,8 @@ impl HostDir {
         if self.record.lock().membership.as_ref() == Some(membership) {
             return Ok(());
         }
-        let (user, path) = (Principal::Host { node: node.clone() }, self.credential_path());
+        let user = Principal::Host { node: node.clone() };
+        let path = self.credential_path();
         let credential = open_credential(credential, &self.sealing, &user)?;
         let is_current = fs::read_to_string(&path).is_ok_and(|text| text == credential.expose());
         if !is_current || self.identity().is_none_or(|(_, key)| key != *controller_key) {

@@ -72,11 +72,14 @@ fn credential(dir: &HostDir, kind: &str, module: &str) -> Sealed {
 impl Fixture {
     async fn start() -> Self {
         let mesh = InMemoryMesh::start(Mesh::on_one_node(&node("n1"), []).unwrap()).await.unwrap();
-        let (root, key) = (tempfile::tempdir().unwrap(), SigningKey::generate());
+        let root = tempfile::tempdir().unwrap();
+        let key = SigningKey::generate();
         let dir = HostDir::open(&root).unwrap();
-        let (credential, controller_key) = (credential(&dir, "host", "-"), key.verifying_key());
+        let credential = credential(&dir, "host", "-");
+        let controller_key = key.verifying_key();
         dir.join(&Membership { node: node("n1"), credential, controller_key }).unwrap();
-        let (broker, clock) = (mesh.clone(), Arc::clone(mesh.controller().clock()));
+        let broker = mesh.clone();
+        let clock = Arc::clone(mesh.controller().clock());
         let connect = move || std::future::ready(broker.connect(host("n1")));
         let host = Arc::new(Host::new(dir, Arc::new(FakeRuntime::default()), clock).unwrap());
         let running = Arc::clone(&host);
@@ -100,10 +103,12 @@ impl Fixture {
 
     /// Waits, and then takes the queued reports.
     async fn reports_after(&self, seconds: u64) -> Vec<Report> {
-        let (clock, streams) = (&*self.host.clock, self.mesh.controller().streams().unwrap());
+        let clock = &*self.host.clock;
+        let streams = self.mesh.controller().streams().unwrap();
         clock.sleep(Duration::from_secs(seconds)).await;
         let queue = streams.consume(consumer(StreamName::Control, "controller"), <_>::default());
-        let (mut queue, mut reports) = (queue.await.unwrap(), Vec::new());
+        let mut queue = queue.await.unwrap();
+        let mut reports = Vec::new();
         while let Some(Some(Ok(item))) =
             timeout(clock, Duration::from_millis(9), queue.next()).await
         {
@@ -262,7 +267,8 @@ async fn boot_converges_without_broker_and_shutdown_reports() {
     for name in ["keys.json", "host.json"] {
         fs::copy(fixture.root.path().join(name), copy.path().join(name)).unwrap();
     }
-    let (dir, clock) = (HostDir::open(&copy).unwrap(), Arc::clone(&fixture.host.clock));
+    let dir = HostDir::open(&copy).unwrap();
+    let clock = Arc::clone(&fixture.host.clock);
     let second = Host::new(dir, Arc::new(FakeRuntime::default()), clock).unwrap();
     let up_at = Instant::now() + Duration::from_secs(60);
     let connect = || async {
@@ -313,7 +319,8 @@ async fn host_without_declaration_sends_heartbeats_and_asks() {
         .mesh
         .broker()
         .connect(fixture.mesh.controller().principal().clone(), Permissions::allow_all());
-    let (controller, start) = (controller.unwrap(), Instant::now());
+    let controller = controller.unwrap();
+    let start = Instant::now();
     let beats = controller.transport().subscribe(filter("mesh.control.*.alive"), <_>::default());
     let mut beats = beats.await.unwrap();
     let asks = controller.requests().unwrap().serve(filter("mesh.ask.*.*"), <_>::default());
@@ -344,7 +351,8 @@ async fn modules_keep_running_after_refused_login() {
 
 fn token(fixture: &Fixture, name: &str, key: &SigningKey) -> (EnrolmentToken, Connection) {
     let pin: Fingerprint = "ab".repeat(32).parse().unwrap();
-    let (id, url) = ("t1".parse().unwrap(), "tls://bus:4222".parse().unwrap());
+    let id = "t1".parse().unwrap();
+    let url = "tls://bus:4222".parse().unwrap();
     let key = key.verifying_key().into();
     let token =
         EnrolmentToken::new(id, Secret::new("s"), node(name), url, pin.into(), key).unwrap();
@@ -361,10 +369,12 @@ async fn reply(fixture: &Fixture, keys: NodeKeys, decision: EnrolmentDecision, k
 
 #[tokio::test(start_paused = true)]
 async fn enrolment_with_rebuilt_controller_repeats_and_ignores_foreign_replies() {
-    let (fixture, key) = (Fixture::start().await, SigningKey::generate());
+    let fixture = Fixture::start().await;
+    let key = SigningKey::generate();
     fixture.declare(1, &[], &fixture.key).await;
     fixture.reports_after(20).await;
-    let (dir, (token, connection)) = (&*fixture.host.dir, token(&fixture, "n1", &key));
+    let dir = &*fixture.host.dir;
+    let (token, connection) = token(&fixture, "n1", &key);
     let requests = fixture.mesh.broker().connect(host("spy"), Permissions::allow_all()).unwrap();
     let requests = requests.transport().subscribe(filter("mesh.control.enrol"), <_>::default());
     let mut requests = requests.await.unwrap();
@@ -376,7 +386,8 @@ async fn enrolment_with_rebuilt_controller_repeats_and_ignores_foreign_replies()
         reply(&fixture, dir.keys(), refused(), &fixture.key).await;
         reply(&fixture, NodeKeys { signing: key.verifying_key(), ..dir.keys() }, refused(), &key)
             .await;
-        let (credential, controller_key) = (credential(dir, "host", "-"), key.verifying_key());
+        let credential = credential(dir, "host", "-");
+        let controller_key = key.verifying_key();
         let membership = Membership { node: node("n1"), credential, controller_key };
         reply(&fixture, dir.keys(), EnrolmentDecision::Accepted(membership.into()), &key).await;
     };
@@ -388,7 +399,8 @@ async fn enrolment_with_rebuilt_controller_repeats_and_ignores_foreign_replies()
 #[tokio::test(start_paused = true)]
 async fn enrolment_fails_if_refused_disconnected_or_for_other_node() {
     let fixture = Fixture::start().await;
-    let (dir, (other, _)) = (&*fixture.host.dir, token(&fixture, "n2", &fixture.key));
+    let dir = &*fixture.host.dir;
+    let (other, _) = token(&fixture, "n2", &fixture.key);
     let (token, connection) = token(&fixture, "n1", &fixture.key);
     assert!(matches!(enrol(dir, &other, &connection, None).await, Err(HostError::OtherNode(..))));
     let refuse =

@@ -25,13 +25,15 @@ const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Verifies the file at `path`. If it is missing or corrupt, fetches it and returns `true`.
 pub(super) async fn install(artefact: &Artefact, path: PathBuf) -> Result<bool, RuntimeError> {
     let expected = artefact.sha256().to_owned();
-    let (installed, digest) = (path.clone(), expected.clone());
+    let installed = path.clone();
+    let digest = expected.clone();
     if spawn_blocking(move || verify(&installed, &digest)).await?.is_ok() {
         return Ok(false);
     }
     let dir = path.parent().ok_or("the artefact's path has no directory")?;
     fs::create_dir_all(dir)?;
-    let (url, mut file) = (Url::parse(artefact.url())?, NamedTempFile::new_in(dir)?);
+    let url = Url::parse(artefact.url())?;
+    let mut file = NamedTempFile::new_in(dir)?;
     if url.scheme() != "file" {
         download(&url, file.as_file_mut()).await?;
     }
@@ -89,7 +91,8 @@ fn describe(error: reqwest::Error) -> String {
 
 /// Checks the digest, and records the use in the modification time.
 fn verify(path: &Path, expected: &str) -> Result<(), RuntimeError> {
-    let (mut file, mut hash) = (File::open(path)?, Sha256::new());
+    let mut file = File::open(path)?;
+    let mut hash = Sha256::new();
     file.set_modified(SystemTime::now())?;
     io::copy(&mut file, &mut hash)?;
     match format!("{:x}", hash.finalize()) {

@@ -35,13 +35,16 @@ impl BuildProgram {
 #[async_trait]
 impl BuildCommand for BuildProgram {
     async fn run(&self, request: &BuildRequest, log: &mut BuildLog) -> Result<Artefact, String> {
-        let (program, mut command) = (self.0.display(), Command::new(&self.0));
+        let program = self.0.display();
+        let mut command = Command::new(&self.0);
         command.args([&request.source, &request.revision]).env_remove(TOKEN_VARIABLE);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = Child::spawn(command).map_err(|e| format!("cannot run {program}: {e}"))?;
         let pipes = child.process.stdout.take().zip(child.process.stderr.take());
         let (mut stdout, mut stderr) = pipes.ok_or("cannot read the program's output")?;
-        let (mut output, mut errors, mut result) = ([0; 4096], [0; 4096], BuildLog::default());
+        let mut output = [0; 4096];
+        let mut errors = [0; 4096];
+        let mut result = BuildLog::default();
         let read = async {
             loop {
                 tokio::select! {

@@ -12,7 +12,8 @@
 //! use mesh_core::name::NodeName;
 //!
 //! let key = SigningKey::generate();
-//! let (node, trusted) = (NodeName::new("n1")?, [key.verifying_key()]);
+//! let node = NodeName::new("n1")?;
+//! let trusted = [key.verifying_key()];
 //!
 //! // The controller signs a declaration and appends it to the stream.
 //! let revision = DeclarationRevision { epoch: 1_000, version: 2 };

@@ -77,7 +77,8 @@ impl BindingPattern {
     /// ```
     #[must_use]
     pub fn matches(&self, subject: &Subject) -> bool {
-        let (mut words, mut tokens) = (self.words(), subject.tokens());
+        let mut words = self.words();
+        let mut tokens = subject.tokens();
         // The backtracking point: the words after the last `#`, and the unconsumed tokens.
         let mut hash = None;
         loop {
@@ -160,7 +161,9 @@ impl BindingPattern {
     /// # Errors
     /// Returns [`TranslationError`] if a token is `#`.
     pub fn from_filter(filter: &Filter) -> Result<Self, TranslationError> {
-        let (mut text, mut hash, mut offset) = (String::new(), None, 0);
+        let mut text = String::new();
+        let mut hash = None;
+        let mut offset = 0;
         for token in filter.tokens() {
             if offset > 0 {
                 text.push('.');

@@ -229,7 +229,8 @@ proptest! {
 /// Regression from fuzzing: the header was accepted but could not be sent.
 #[test]
 fn overlong_header_names_are_rejected() {
-    let (fits, long) = ("x".repeat(128), "x".repeat(129));
+    let fits = "x".repeat(128);
+    let long = "x".repeat(129);
     let mut extra = ExtraHeaders::default();
     assert_eq!(extra.insert(&fits, "a"), Ok(()));
     assert_eq!(extra.insert(&long, "a"), Err(ExtraHeaderError::Name { offset: 128 }));

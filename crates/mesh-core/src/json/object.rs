@@ -170,7 +170,8 @@ impl<'a> Members<'a> {
             return Err(JsonError::new(JsonErrorKind::NotAnObject, scanner.offset()));
         }
         let mut members = Vec::new();
-        let (mut keys, mut duplicate) = (HashSet::new(), None);
+        let mut keys = HashSet::new();
+        let mut duplicate = None;
         scanner.object(|key, offset, value| {
             if !keys.insert(key.clone()) {
                 duplicate.get_or_insert(offset);

@@ -374,7 +374,8 @@ pub(super) fn unescape(token: &str) -> Cow<'_, str> {
 /// Maps the byte offset `decoded` in an unescaped string to the corresponding offset in `token`,
 /// its validated JSON form with quotes and escapes.
 pub(crate) fn token_offset(token: &[u8], decoded: usize) -> usize {
-    let (mut position, mut consumed) = (1, 0);
+    let mut position = 1;
+    let mut consumed = 0;
     while consumed < decoded {
         let (c, after) = match token.get(position) {
             None | Some(b'"') => break,

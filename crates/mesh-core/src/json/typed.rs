@@ -48,7 +48,8 @@ fn reserved_key(json: &[u8]) -> Option<usize> {
         |offset: usize| json[..offset].iter().rev().take_while(|b| **b == b'\\').count() % 2 == 1;
     let mut quotes = memchr_iter(b'"', json).filter(|offset| !is_escaped(*offset));
     loop {
-        let (open, close) = (quotes.next()?, quotes.next()?);
+        let open = quotes.next()?;
+        let close = quotes.next()?;
         let is_key = || json[close + 1..].trim_ascii_start().starts_with(b":");
         if is_reserved(&json[open + 1..close]) && is_key() {
             return Some(open);
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn json_nested_in_strings_does_not_overflow_stack() {
-        let (open, close) = ("[".repeat(120), "]".repeat(120));
+        let open = "[".repeat(120);
+        let close = "]".repeat(120);
         let nested = (0..100).fold("0".to_owned(), |inner, _| {
             let inner = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
             format!(r#"{open}{{"{KEY}":"{inner}"}}{close}"#)

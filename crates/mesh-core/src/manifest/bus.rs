@@ -377,7 +377,8 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
 /// Reads `isolation`. The single-account layout is unsafe, so it must be confirmed with
 /// `accept_one_account`.
 fn read_isolation(table: &Field<'_>) -> Isolation {
-    let (field, accept) = (table.get("isolation"), table.get("accept_one_account"));
+    let field = table.get("isolation");
+    let accept = table.get("accept_one_account");
     let choices = [("split", Isolation::Split), ("one-account", Isolation::OneAccount)];
     let isolation = read_choice(&field, choices).unwrap_or_default();
     match (isolation, accept.convert(Ok)) {

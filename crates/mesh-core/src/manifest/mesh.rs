@@ -485,7 +485,8 @@ mod tests {
         let publish = |principal: &Principal, text: &str| {
             mesh.publish_hint(principal, &Subject::new(text).unwrap())
         };
-        let (mail, unassigned) = (module("mail", "n1"), module("mail", "n2"));
+        let mail = module("mail", "n1");
+        let unassigned = module("mail", "n2");
         for (principal, subject, hint) in [
             (&mail, "mesh.events.mail.lost", r#"mail.toml:3 needs emits = ["sent", "lost"]"#),
             (&mail, "mesh.tools.vault.open", r#"mail.toml needs calls = ["vault.open"]"#),

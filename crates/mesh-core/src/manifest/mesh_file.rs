@@ -159,7 +159,8 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
 }
 
 fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
-    let (module, manifest) = (read_module_name(&table.get("module")), table.get("manifest").text());
+    let module = read_module_name(&table.get("module"));
+    let manifest = table.get("manifest").text();
     let nodes = table.get("nodes").list(Field::parse);
     let legacy = table.get("legacy").bool().unwrap_or_default();
     let shared = table.get("shared").bool();
@@ -203,7 +204,8 @@ fn read_start(field: &Field<'_>) -> Option<Timestamp> {
 
 fn read_person(table: &Field<'_>) -> Option<Person> {
     table.value?.as_table()?;
-    let (name, tools) = (table.get("name").parse(), table.get("tools"));
+    let name = table.get("name").parse();
+    let tools = table.get("tools");
     let access = match (table.get("administrator").bool(), tools.value) {
         (Some(true), None) => Access::Administrator,
         (Some(false) | None, Some(_)) => Access::Tools(tools.list(read_tool_ref)),

@@ -235,7 +235,8 @@ fn read_provision(table: &Field<'_>) -> Option<Provision> {
 }
 
 fn read_requirement(table: &Field<'_>) -> Option<Requirement> {
-    let (provision, from) = (table.get("provision").parse(), table.get("from").parse());
+    let provision = table.get("provision").parse();
+    let from = table.get("from").parse();
     let contributes = read_json(&table.get("contributes"), Ok)?;
     Some(Requirement { provision: provision?, from, contributes })
 }

@@ -206,7 +206,8 @@ fn index_by_name<'a>(
     for manifest in manifests {
         match by_name.get(&manifest.name) {
             Some(first) => {
-                let (module, earlier) = (manifest.name.clone(), Arc::clone(&first.source.file));
+                let module = manifest.name.clone();
+                let earlier = Arc::clone(&first.source.file);
                 let kind = DiagnosticKind::DuplicateModule { module, earlier };
                 diagnostics.push(error(manifest, "name", kind));
             }
@@ -437,7 +438,8 @@ impl Mesh {
             for (index, seat) in manifest.claims.iter().enumerate() {
                 let field = format!("claims[{index}]");
                 if let Some((holder, location)) = holders.get(seat) {
-                    let (holder, earlier) = (holder.clone(), location.clone());
+                    let holder = holder.clone();
+                    let earlier = location.clone();
                     let kind = DiagnosticKind::SeatTaken { seat: seat.clone(), holder, earlier };
                     diagnostics.push(manifest.source.diagnostic(Severity::Error, &field, kind));
                     continue;

@@ -127,7 +127,8 @@ impl Artefact {
     /// # Errors
     /// Returns an [`ArtefactError`] that names the invalid part.
     pub fn new(url: impl Into<String>, sha256: impl Into<String>) -> Result<Self, ArtefactError> {
-        let (url, sha256) = (url.into(), sha256.into());
+        let url = url.into();
+        let sha256 = sha256.into();
         let has_scheme = ["https://", "http://", "file:///"].iter().any(|it| url.starts_with(it));
         let is_plain = url.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte));
         if !has_scheme || !is_plain || url.len() > 2048 {
@@ -238,6 +239,7 @@ fn read_secret_source(table: &Field<'_>) -> Option<SecretSource> {
 
 fn read_artefact(table: &Field<'_>) -> Option<Artefact> {
     table.expect_keys(&["url", "sha256"], &[]);
-    let (url, sha256) = (table.get("url").text(), table.get("sha256").text());
+    let url = table.get("url").text();
+    let sha256 = table.get("sha256").text();
     table.check(Artefact::new(url?, sha256?))
 }

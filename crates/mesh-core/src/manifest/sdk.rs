@@ -167,7 +167,8 @@ pub(super) fn check_sdk(
     };
     let missing = SdkCapability::ALL.into_iter().filter(|it| !passed.contains(it));
     let diagnostics = missing.filter_map(|capability| {
-        let (module, sdk) = (manifest.name.clone(), sdk.clone());
+        let module = manifest.name.clone();
+        let sdk = sdk.clone();
         let kind = DiagnosticKind::MissingCapability { module, sdk, capability };
         Some(error(manifest, manifest.field_using(capability)?, kind))
     });

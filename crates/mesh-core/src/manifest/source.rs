@@ -73,7 +73,8 @@ impl Source {
 impl Location {
     pub(super) fn error(self, file: &str, field: &str, kind: DiagnosticKind) -> Diagnostic {
         let Self { line, column, span } = self;
-        let (file, field) = (file.into(), field.to_owned());
+        let file = file.into();
+        let field = field.to_owned();
         Diagnostic { severity: Severity::Error, file, field, line, column, span, kind }
     }
 }

@@ -337,7 +337,8 @@ pub fn principal_key<'p>(principal: &'p RawJson<'_>) -> Option<Cow<'p, str>> {
             let value = Value { text: principal.as_str(), offset: 0 };
             let mut fields = principal_fields(value).ok()?;
             let [iss, sub] = [ISS, SUB].map(|i| fields.take(i).and_then(Value::as_string));
-            let (iss, sub) = (iss?, sub?);
+            let iss = iss?;
+            let sub = sub?;
             if iss.is_empty() || sub.is_empty() {
                 return None;
             }

@@ -90,7 +90,8 @@ pub struct AnnotatedRule {
 /// ```
 /// use mesh_core::permissions::{AnnotatedPermissions, ModuleGrants, ReplyMode};
 ///
-/// let (node, module) = ("n1".parse()?, "mail".parse()?);
+/// let node = "n1".parse()?;
+/// let module = "mail".parse()?;
 /// let grants = ModuleGrants { emits: vec!["sent".parse()?], ..ModuleGrants::default() };
 /// let mail = AnnotatedPermissions::for_module(&node, &module, &grants, ReplyMode::Scoped)?;
 /// let event = mail.iter().find(|entry| entry.rule.filter.as_str() == "mesh.events.mail.sent");

@@ -235,8 +235,10 @@ impl Permissions {
         let topics = |paths: &[MxPath<'static>]| -> Result<Vec<Filter>, TopicError> {
             paths.iter().map(|path| Ok(Topic::internal(realm, path)?.into())).collect()
         };
-        let (accepts, calls) = (topics(&grants.accepts)?, topics(&grants.calls)?);
-        let (emits, subscribes) = (topics(&grants.emits)?, topics(&grants.subscribes)?);
+        let accepts = topics(&grants.accepts)?;
+        let calls = topics(&grants.calls)?;
+        let emits = topics(&grants.emits)?;
+        let subscribes = topics(&grants.subscribes)?;
         let serve = |filter| Rule { filter, group: Some(QueueGroup::serve()) };
         let replies = Topic::internal_replies(realm);
         let watch_topics = Topic::internal_watches(realm);
@@ -272,8 +274,8 @@ impl Permissions {
         let principal = Principal::Gateway { name: name.clone() };
         let open = RealmGrants { accepts: Vec::new(), watches: false, ..open.clone() };
         let open_paths = Self::for_realm(&principal, realm, &open)?;
-        let (replies, watch_topics) =
-            (Topic::internal_replies(realm), Topic::internal_watches(realm));
+        let replies = Topic::internal_replies(realm);
+        let watch_topics = Topic::internal_watches(realm);
         let replicas = Filter::from(Topic::replica_replies(realm));
         let commands = Topic::gateway_commands(realm);
         let serve = |filter| Rule { filter, group: Some(QueueGroup::serve()) };

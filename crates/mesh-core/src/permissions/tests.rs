@@ -26,7 +26,8 @@ fn mail() -> Permissions {
         provides: false,
         ..ModuleGrants::default()
     };
-    let (node, module) = (NodeName::new("n1").unwrap(), ModuleName::new("mail").unwrap());
+    let node = NodeName::new("n1").unwrap();
+    let module = ModuleName::new("mail").unwrap();
     Permissions::for_module(&node, &module, &grants).unwrap()
 }
 
@@ -68,7 +69,8 @@ fn only_controller_calls_provisioning_tools() {
 
 #[test]
 fn controller_users_share_only_their_inbox() {
-    let (bus, edge) = (Permissions::for_controller_bus(), Permissions::for_controller_edge());
+    let bus = Permissions::for_controller_bus();
+    let edge = Permissions::for_controller_edge();
     for (in_bus_account, subjects) in [
         (
             true,
@@ -240,7 +242,8 @@ fn gateway_api_access_is_limited_to_its_buckets() {
     use crate::name::InstanceName;
     use crate::store::BucketName;
 
-    let (name, replay) = (InstanceName::new("gw1").unwrap(), BucketName::new("replay").unwrap());
+    let name = InstanceName::new("gw1").unwrap();
+    let replay = BucketName::new("replay").unwrap();
     let gateway = Permissions::for_gateway_state(&name, std::slice::from_ref(&replay));
     for own in
         ["$KV.replay.a.b", "$JS.API.STREAM.INFO.KV_replay", "$JS.API.STREAM.MSG.GET.KV_replay"]
@@ -333,7 +336,8 @@ fn module_rules_record_their_origin() {
         provides: true,
         ..ModuleGrants::default()
     };
-    let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
+    let node = "n1".parse().unwrap();
+    let module = "mail".parse().unwrap();
     let annotated =
         AnnotatedPermissions::for_module(&node, &module, &grants, ReplyMode::Scoped).unwrap();
     let field = |filter: &str| {
@@ -365,7 +369,8 @@ fn module_rules_record_their_origin() {
 fn response_budget_replaces_responder_inboxes() {
     let responses = ResponseBudget { max: 1, expires: Duration::from_secs(60) };
     let reply_mode = ReplyMode::AllowResponses(responses);
-    let (node, module) = ("n1".parse().unwrap(), "mail".parse().unwrap());
+    let node = "n1".parse().unwrap();
+    let module = "mail".parse().unwrap();
     let permissions_for = |grants: &ModuleGrants| {
         AnnotatedPermissions::for_module(&node, &module, grants, reply_mode).unwrap().permissions()
     };

@@ -263,7 +263,8 @@ where
     T: for<'a> TryFrom<&'a str, Error = NameError>,
 {
     let text = fields.text(field).map_err(|cause| {
-        let (expected, offset) = (cause.expected, cause.offset);
+        let expected = cause.expected;
+        let offset = cause.offset;
         ProvisionError::new(field, ProvisionErrorKind::Expected { expected, offset })
     })?;
     let Some(text) = text else {

@@ -212,7 +212,8 @@ impl Filter {
     /// Returns `true` if some subject matches both filters.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        let (mut left, mut right) = (self.tokens(), other.tokens());
+        let mut left = self.tokens();
+        let mut right = other.tokens();
         loop {
             match (left.next(), right.next()) {
                 (None, None) => return true,

@@ -671,7 +671,8 @@ fn to_binding(text: &str) -> Option<BindingPattern> {
 /// Returns the intersection of two filters.
 fn intersection<'a>(filter_tokens: &[&'a str], subjects: &'a str) -> Option<Vec<&'a str>> {
     let mut tokens = Vec::new();
-    let (mut left, mut right) = (filter_tokens.iter().copied(), subjects.split('.'));
+    let mut left = filter_tokens.iter().copied();
+    let mut right = subjects.split('.');
     loop {
         match (left.next(), right.next()) {
             (None, None) => return Some(tokens),

@@ -315,7 +315,8 @@ impl InboxAddress {
     fn try_parse(subject: &Subject) -> Option<Self> {
         let mut tokens = subject.as_str().strip_prefix("_INBOX.")?.split('.');
         let owner = Principal::from_inbox_tokens(tokens.next()?, tokens.next()?)?;
-        let (purpose_token, random) = (tokens.next()?, tokens.next());
+        let purpose_token = tokens.next()?;
+        let random = tokens.next();
         if tokens.next().is_some() {
             return None;
         }

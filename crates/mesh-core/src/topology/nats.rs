@@ -140,8 +140,11 @@ impl AckPrefix {
 fn parse_metadata(text: &str, allow_extra: bool) -> Option<AckMetadata> {
     let mut tokens = text.split('.');
     let mut number = || tokens.next()?.parse::<u64>().ok();
-    let (delivered, stream_sequence, consumer_sequence) = (number()?, number()?, number()?);
-    let (time, pending) = (number()?, number()?);
+    let delivered = number()?;
+    let stream_sequence = number()?;
+    let consumer_sequence = number()?;
+    let time = number()?;
+    let pending = number()?;
     let rest = tokens.next();
     let complete =
         if allow_extra { rest.is_none_or(|token| !token.is_empty()) } else { rest.is_none() };
@@ -254,7 +257,8 @@ impl Advisory {
     /// Converts to a subject.
     #[must_use]
     pub fn to_subject(&self) -> Subject {
-        let (kind, ConsumerRef { stream, consumer }) = (self.kind.as_str(), &self.consumer);
+        let kind = self.kind.as_str();
+        let ConsumerRef { stream, consumer } = &self.consumer;
         Subject::from_checked(format!("{ADVISORY}{kind}.{stream}.{consumer}"))
     }
 }

@@ -207,7 +207,8 @@ fn control_requests_require_matching_inbox() {
         let reply = subject(&format!("_INBOX.{inbox}.{}.{RANDOM}", responder.as_str()));
         ReplyAddress::check(&subject(request), &reply, responder).map(drop)
     };
-    let (controller, db) = (Responder::Controller, Responder::Module(module("db")));
+    let controller = Responder::Controller;
+    let db = Responder::Module(module("db"));
     assert_eq!(check("mesh.ask.n1.status", "host.n1", &controller), Ok(()));
     for inbox in ["host.n2", "mail.n1", "person.n1"] {
         let result = check("mesh.ask.n1.status", inbox, &controller);
@@ -219,7 +220,8 @@ fn control_requests_require_matching_inbox() {
         assert_eq!(check(&request, "person.alice", &db), Err(AddressError::WrongCaller));
     }
     assert_eq!(check("mesh.tools.db.drop", "person.alice", &db), Ok(()));
-    let (request, catalog) = (crate::catalog::SUBJECT, Responder::Module(module("mesh-catalog")));
+    let request = crate::catalog::SUBJECT;
+    let catalog = Responder::Module(module("mesh-catalog"));
     assert_eq!(check(request, "person.alice", &catalog), Ok(()));
     assert_eq!(check(request, "host.n1", &catalog), Err(AddressError::WrongCaller));
 }
@@ -251,7 +253,8 @@ fn ack_addresses_parse_in_both_forms_and_are_granted_per_consumer() {
 fn probe_address_belongs_to_its_consumer() {
     let mail = ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_mail").unwrap());
     let prefix = AckPrefix::new(&mail);
-    let ([first, _], address) = (AckAddress::filters(&mail), prefix.probe_address());
+    let [first, _] = AckAddress::filters(&mail);
+    let address = prefix.probe_address();
     assert!(first.matches(&address), "{address}");
     assert_eq!(AckAddress::parse(&address).unwrap().consumer, mail);
     assert_eq!(prefix.parse(address.as_str()).unwrap().stream_sequence, i64::MAX as u64);

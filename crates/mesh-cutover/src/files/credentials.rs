@@ -80,7 +80,8 @@ impl FileCredentials {
     /// Writes the `.move` file with the owner and mode of the credential beside it, because the
     /// module may run as another user.
     fn write_staged(&self, user: &Principal, credential: &Credential) -> Result<(), StorageError> {
-        let (path, original) = (staged(&self.from, user), fs::metadata(file(&self.from, user))?);
+        let path = staged(&self.from, user);
+        let original = fs::metadata(file(&self.from, user))?;
         write(&path, credential)?;
         mesh_bus::atomic_write::copy_access(&original, &path).map_err(|error| {
             format!("cannot give {} the owner of the credential: {error}", path.display()).into()
@@ -121,7 +122,8 @@ impl Credentials for FileCredentials {
     }
 
     async fn restore(&self, user: &Principal) -> Result<(), StorageError> {
-        let (staged, backup) = (staged(&self.from, user), file(&self.backups, user));
+        let staged = staged(&self.from, user);
+        let backup = file(&self.backups, user);
         if staged.try_exists()? {
             fs::remove_file(staged)?;
         }

@@ -62,7 +62,8 @@ fn mesh(bus: &str) -> Mesh {
 }
 
 fn broker(connection: Connection) -> Broker {
-    let (mesh, name) = (mesh(""), connection.principal().inbox_tokens().0.parse().unwrap());
+    let mesh = mesh("");
+    let name = connection.principal().inbox_tokens().0.parse().unwrap();
     Broker::builder(connection).manifest(&mesh.module(&name).unwrap().manifest).build().unwrap()
 }
 
@@ -89,10 +90,12 @@ fn scenario(test: impl AsyncFnOnce(&Context, Cutover)) {
 
 impl Context {
     async fn subscribe(&self, connection: Connection, log: Arc<Mutex<Vec<u32>>>) -> Broker {
-        let (broker, clock) = (broker(connection), self.clock.clone());
+        let broker = broker(connection);
+        let clock = self.clock.clone();
         let options = SubscribeOptions::new(Filter::new("shop.sold").unwrap());
         let handler = move |event: ReceivedEvent| {
-            let (clock, log) = (clock.clone(), Arc::clone(&log));
+            let clock = clock.clone();
+            let log = Arc::clone(&log);
             async move {
                 let number = event.decode()?;
                 if number == RETRYING && event.attempt <= 5 {
@@ -284,7 +287,8 @@ fn offline_module_delays_only_its_own_handover() {
 #[test]
 fn abandoned_backlog_is_imported_once_and_can_be_replayed() {
     scenario(async |context, cutover| {
-        let (source, target) = (context.rehearsal.source(), context.rehearsal.target());
+        let source = context.rehearsal.source();
+        let target = context.rehearsal.target();
         let unreadable = Message::new("mesh.events.dead".parse().unwrap(), "?");
         source
             .controller()
@@ -304,8 +308,9 @@ fn abandoned_backlog_is_imported_once_and_can_be_replayed() {
         let status = assert_complete(cutover.finish(&only("n1.mail")).await, Phase::Finished);
         assert_eq!(codes(&status.warnings), ["left-behind"]);
 
-        let (topology, all, mut results) =
-            (mesh("").topology().unwrap(), Selection::default(), vec![]);
+        let topology = mesh("").topology().unwrap();
+        let all = Selection::default();
+        let mut results = vec![];
         let visit = |_, result| results.push(result);
         dead_letters::replay(target.controller(), &topology, &all, visit).await.unwrap();
         assert_eq!(results, [Ok(())]);
@@ -318,7 +323,8 @@ fn abandoned_backlog_is_imported_once_and_can_be_replayed() {
 fn missing_credential_blocks_arm_and_keeps_finish_reversible() {
     scenario(async |context, cutover| {
         let ports = Ports { credentials: Arc::new(Deleted), ..context.rehearsal.ports() };
-        let (_mail, broken) = (context.mail().await, Cutover::new(mesh(""), ports));
+        let _mail = context.mail().await;
+        let broken = Cutover::new(mesh(""), ports);
         assert_fails(broken.arm().await, "n1.shop: deleted");
         context.switch().await;
         broken.finish(NOBODY).await.unwrap_err();
@@ -333,7 +339,8 @@ fn arm_forgets_an_interrupted_rollback() {
         assert_fails(cutover.arm().await, "may speak only AMQP");
         let cutover = cutover.with_restart_only(&only("n1.mail"));
         cutover.arm().await.unwrap();
-        let (credentials, ports) = (Arc::new(Deleted), context.rehearsal.ports());
+        let credentials = Arc::new(Deleted);
+        let ports = context.rehearsal.ports();
         let broken = Cutover::new(mesh(""), Ports { credentials, target: down(), ..ports });
         assert_fails(broken.rollback_unordered().await, "restoring");
         cutover.arm().await.unwrap();
@@ -390,7 +397,8 @@ fn restart_only_module_is_restarted_in_both_directions() {
 #[test]
 fn vanished_fence_is_reported_and_repeated() {
     scenario(async |context, cutover| {
-        let (mail, source) = (context.mail().await, context.rehearsal.source());
+        let mail = context.mail().await;
+        let source = context.rehearsal.source();
         context.switch().await;
         mail.close(SECOND).await;
         source.restrict(&user("n1.shop"), Restrictions::default()).await.unwrap();
@@ -477,7 +485,8 @@ fn plan_blocks_a_module_whose_sdk_has_not_passed_on_nats() {
 #[test]
 fn retire_notices_a_connection_between_two_readings() {
     scenario(async |context, _| {
-        let (broker, clock) = (context.rehearsal.target(), &context.clock);
+        let broker = context.rehearsal.target();
+        let clock = &context.clock;
         let disposable = BTreeSet::new();
         let observe = || retire(broker, clock, &disposable, SECOND * 5, Duration::ZERO);
         assert_eq!(observe().await.unwrap(), Retirement::Proven);

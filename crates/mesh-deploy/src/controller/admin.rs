@@ -211,7 +211,8 @@ pub(super) async fn serve(listener: UnixListener, controller: Arc<Controller>) -
 }
 
 async fn reply(mut stream: tokio::net::UnixStream, controller: Arc<Controller>) -> io::Result<()> {
-    let (mut line, mut reader) = (Vec::new(), BufReader::new(&mut stream).take(MAX_REQUEST_BYTES));
+    let mut line = Vec::new();
+    let mut reader = BufReader::new(&mut stream).take(MAX_REQUEST_BYTES);
     timeout(TIMEOUT, reader.read_until(b'\n', &mut line)).await??;
     let reply = match serde_json::from_slice(&line) {
         Ok(Request::Status) => encode(controller.status().await),

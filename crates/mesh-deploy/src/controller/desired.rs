@@ -155,7 +155,8 @@ fn read_credentials(dir: &Path, user: &Principal) -> Result<Option<UserCredentia
     let path = dir.join(format!("{}.json", user.amqp_user()));
     // A cutover renames the `.move` file over the credential. In the opposite order, a rename
     // between the reads would leave the user with only its old credential.
-    let (staged, credential) = (read(&path.with_added_extension("move"))?, read(&path)?);
+    let staged = read(&path.with_added_extension("move"))?;
+    let credential = read(&path)?;
     let document = |bytes: Vec<u8>| {
         Credential::parse(&bytes).ok().filter(|credential| credential.principal() == user)?;
         String::from_utf8(bytes).ok().map(Secret::new)
@@ -199,9 +200,11 @@ mod tests {
             prepare_dir(&dir).unwrap();
         }
         project.save_applied(&MeshFiles::read(project.mesh_file()).unwrap()).unwrap();
-        let (file, mut cache) = (project.default_credentials_dir().join("host.n1.json"), None);
+        let file = project.default_credentials_dir().join("host.n1.json");
+        let mut cache = None;
         let mut desired = || refresh(&project, &mut cache).unwrap();
-        let (user, pin) = (Principal::from_amqp_user("host.n1").unwrap(), "0".repeat(64));
+        let user = Principal::from_amqp_user("host.n1").unwrap();
+        let pin = "0".repeat(64);
         for url in ["tls://host.n1:old@h", "tls://host.n1:new@h"] {
             let text = json!({ "url": url, "fingerprint": pin, "kind": "host", "node": "n1" });
             fs::write(&file, text.to_string()).unwrap();

@@ -112,7 +112,8 @@ impl<'m> GraphBuilder<'m> {
     pub(super) fn events(&mut self, mesh: &'m Mesh) -> Vec<Link> {
         // Exact patterns are looked up by event name. Wildcard patterns are matched against every
         // event.
-        let (mut exact, mut wildcards) = (HashMap::<String, Vec<usize>>::new(), Vec::new());
+        let mut exact = HashMap::<String, Vec<usize>>::new();
+        let mut wildcards = Vec::new();
         let mut consumers_by_pattern: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for module in mesh.modules() {
             let row = self.modules[&module.manifest.name];

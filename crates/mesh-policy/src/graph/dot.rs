@@ -48,7 +48,8 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
             LinkKind::Provision => ("diamond", "#7a3fa0"),
         };
         let color = if link.missing_end().is_some() { "#c01c1c" } else { color };
-        let (label, tooltip) = (link.label(), graph.tooltip(link));
+        let label = link.label();
+        let tooltip = graph.tooltip(link);
         writeln!(
             out,
             "  l{index} [label={}, tooltip={}, shape={shape}, color=\"{color}\", fontcolor=\"{color}\"];",
@@ -58,12 +59,14 @@ fn write(out: &mut String, graph: &Graph) -> fmt::Result {
         // Events and provisions point from provider to user, and calls from caller to provider.
         let is_tool = link.kind == LinkKind::Tool;
         if let Some(provider) = link.provider {
-            let (from, to) = (format!("r{provider}"), format!("l{index}"));
+            let from = format!("r{provider}");
+            let to = format!("l{index}");
             let (from, to) = if is_tool { (to, from) } else { (from, to) };
             writeln!(out, "  {from} -> {to} [color=\"{color}\"];")?;
         }
         for user in &link.users {
-            let (from, to) = (format!("l{index}"), format!("r{user}"));
+            let from = format!("l{index}");
+            let to = format!("r{user}");
             let (from, to) = if is_tool { (to, from) } else { (from, to) };
             writeln!(out, "  {from} -> {to} [color=\"{color}\"];")?;
         }

@@ -34,7 +34,8 @@ pub(super) fn truncate(text: &str, size: u32, max_width: u32) -> String {
         return text.to_owned();
     }
     let available = max_width.saturating_sub(width("…", size)) * 1000;
-    let (mut used, mut truncated) = (0, String::new());
+    let mut used = 0;
+    let mut truncated = String::new();
     for c in text.chars() {
         used += char_width(c) * size;
         if used > available {

@@ -57,8 +57,8 @@ impl Graph {
         if !self.omitted.is_empty() {
             y += 20;
             let names = self.omitted.join(", ");
-            let (count, suffix) =
-                (pluralize(self.omitted.len(), "module"), "omitted (manifest rejected)");
+            let count = pluralize(self.omitted.len(), "module");
+            let suffix = "omitted (manifest rejected)";
             let text = format!("{count} {suffix}: {names}");
             let label =
                 Label::new((MARGIN, y), truncate(&text, 12, MAX_HEADER_WIDTH), 12, Style::Error);
@@ -209,7 +209,8 @@ fn arrange(panels: Vec<Picture>) -> Vec<((u32, u32), Picture)> {
 
 /// Adds each panel to the shortest column. Returns the positions and the total width and height.
 fn stack_in_columns(panels: &[Picture], columns: usize) -> (Vec<(u32, u32)>, u32, u32) {
-    let (mut heights, mut widths) = (vec![0_u32; columns], vec![0_u32; columns]);
+    let mut heights = vec![0_u32; columns];
+    let mut widths = vec![0_u32; columns];
     let mut stacked = Vec::new();
     for panel in panels {
         let shortest = (0..columns).min_by_key(|column| heights[*column]).unwrap_or_default();

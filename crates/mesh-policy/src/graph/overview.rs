@@ -55,15 +55,18 @@ pub(super) fn draw(graph: &Graph) -> Option<Picture> {
     let top = 40 + (left + LABEL_FONT_SIZE) * 71 / 100 + 8;
     for (index, mut label) in labels.drain(..).enumerate() {
         let index = u32::try_from(index).unwrap_or(u32::MAX);
-        let (x, y) = (left + index * COLUMN_WIDTH, top + index * ROW_HEIGHT);
+        let x = left + index * COLUMN_WIDTH;
+        let y = top + index * ROW_HEIGHT;
         picture.add_label(Label { x: x + COLUMN_WIDTH / 2, y: top - 6, ..label.clone().rotated() });
         (label.x, label.y) = (0, y + 13);
         picture.add_label(label);
     }
     let size = u32::try_from(graph.groups.len()).unwrap_or(u32::MAX);
     for index in 0..=size {
-        let (x, y) = (left + index * COLUMN_WIDTH, top + index * ROW_HEIGHT);
-        let (right, bottom) = (left + size * COLUMN_WIDTH, top + size * ROW_HEIGHT);
+        let x = left + index * COLUMN_WIDTH;
+        let y = top + index * ROW_HEIGHT;
+        let right = left + size * COLUMN_WIDTH;
+        let bottom = top + size * ROW_HEIGHT;
         let mut line = |from, to| {
             picture.elements.push(Element::Line { from, to, style: Style::Faint, tooltip: None });
         };

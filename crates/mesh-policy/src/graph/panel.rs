@@ -80,7 +80,8 @@ pub(super) fn draw(
             draw_row_name(graph, *row, note.as_deref(), y + 13, &mut picture);
             let centre = y + ROW_HEIGHT / 2;
             if !links.is_empty() {
-                let (from, to) = ((left, centre), (right, centre));
+                let from = (left, centre);
+                let to = (right, centre);
                 picture.elements.push(Element::Line {
                     from,
                     to,

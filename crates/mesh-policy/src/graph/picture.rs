@@ -124,9 +124,12 @@ impl Label {
 
     /// Returns the corners of the bounding rectangle, including descenders, in clockwise order.
     pub(super) fn corners(&self) -> [(f64, f64); 4] {
-        let (x, y) = (f64::from(self.x), f64::from(self.y));
-        let (width, size) = (f64::from(self.width), f64::from(self.size));
-        let (ascent, descent) = (size * 0.8, size * 0.22);
+        let x = f64::from(self.x);
+        let y = f64::from(self.y);
+        let width = f64::from(self.width);
+        let size = f64::from(self.size);
+        let ascent = size * 0.8;
+        let descent = size * 0.22;
         let unrotated = [(0.0, -ascent), (width, -ascent), (width, descent), (0.0, descent)];
         unrotated.map(|(along, across)| match self.is_rotated {
             false => (x + along, y + across),

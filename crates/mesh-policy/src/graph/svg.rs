@@ -59,7 +59,8 @@ fn write_element(out: &mut String, element: &Element) -> fmt::Result {
     match element {
         Element::Line { from, to, style, tooltip } => {
             let class = css_class(*style);
-            let ((x1, y1), (x2, y2)) = (from, to);
+            let (x1, y1) = from;
+            let (x2, y2) = to;
             write!(out, "<line class=\"{class}\" x1=\"{x1}\" y1=\"{y1}\" x2=\"{x2}\" y2=\"{y2}\"")?;
             match tooltip {
                 None => out.write_str("/>\n"),
@@ -67,7 +68,9 @@ fn write_element(out: &mut String, element: &Element) -> fmt::Result {
             }
         }
         Element::Marker { position: (x, y), shape, style } => {
-            let (x, y, class) = (*x, *y, css_class(*style));
+            let x = *x;
+            let y = *y;
+            let class = css_class(*style);
             match shape {
                 Shape::Halo => {
                     writeln!(

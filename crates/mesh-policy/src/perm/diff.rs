@@ -106,11 +106,12 @@ impl<'c> UserDiff<'c> {
             _ => ChangeKind::Changed,
         };
         let grants = |user: Option<&'c User>| user.map(User::grants).unwrap_or_default();
-        let (old_grants, new_grants) = (grants(old), grants(new));
+        let old_grants = grants(old);
+        let new_grants = grants(new);
         let reply_limit = |user: Option<&User>| user.and_then(User::responses);
         let responses = (reply_limit(old), reply_limit(new));
-        let (added, removed) =
-            (difference(new_grants, old_grants), difference(old_grants, new_grants));
+        let added = difference(new_grants, old_grants);
+        let removed = difference(old_grants, new_grants);
         let gained_events = new_deliveries.gained_since(old_deliveries, new_grants, old_grants);
         let lost_events = old_deliveries.gained_since(new_deliveries, old_grants, new_grants);
         let unchanged = added.is_empty() && removed.is_empty() && responses.0 == responses.1;
@@ -119,7 +120,8 @@ impl<'c> UserDiff<'c> {
             return None;
         }
         let permissions = |user: Option<&User>| user.map(User::permissions).unwrap_or_default();
-        let (before, now) = (permissions(old), permissions(new));
+        let before = permissions(old);
+        let now = permissions(new);
         let (allowed, newly_denied) = partition_by_effect(added);
         let (lost, no_longer_denied) = partition_by_effect(removed);
         let mut granted = grant_diffs(&before, &now, allowed.into_iter().chain(no_longer_denied));
@@ -263,7 +265,8 @@ impl fmt::Display for SettingDiff {
 /// affected user, in [`UserDiff`].
 fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
     let legacy = legacy_diff(old.mesh().file(), new.mesh().file());
-    let (old, new) = (old.bus(), new.bus());
+    let old = old.bus();
+    let new = new.bus();
     let changed = setting_values(old)
         .into_iter()
         .zip(setting_values(new))
@@ -293,7 +296,8 @@ fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
 
 /// Reports the marks of the assignments and of `[bus]` as one setting.
 fn legacy_diff(old: &MeshFile, new: &MeshFile) -> Option<SettingDiff> {
-    let (before, after) = (old.legacy_modules(), new.legacy_modules());
+    let before = old.legacy_modules();
+    let after = new.legacy_modules();
     let is_added = |it: &Assignment| it.legacy && !before.contains(&it.module);
     let widens = new.bus.legacy || new.assignments.iter().any(is_added);
     (before != after).then(|| SettingDiff {

@@ -45,7 +45,8 @@ pub(super) async fn connect(
     let last = Mutex::new(Endpoint::from_credential(&original)?);
     // The AMQP connection is still needed between the file's replacement and the end of the move.
     let provider = CredentialProvider::from_fn(move || {
-        let (endpoint, mut last) = (file.read()?, last.lock());
+        let endpoint = file.read()?;
+        let mut last = last.lock();
         if endpoint.protocol != Protocol::Nats {
             *last = endpoint;
         }
@@ -85,7 +86,8 @@ impl Files {
         };
         let is_nats = |credential: &Credential| matches!(credential.url(), BrokerUrl::Nats { .. });
         // In this order, a concurrent rename cannot hide the NATS credential from both reads.
-        let (staged, main) = (read(&self.staged), read(&self.path)?);
+        let staged = read(&self.staged);
+        let main = read(&self.path)?;
         let (selection, path, nats) = match staged {
             _ if is_nats(&main) => (Selection::Nats, &self.path, main),
             Err(error) if is_missing(&error) => return Ok(Selection::Amqp),
@@ -94,7 +96,8 @@ impl Files {
         if !is_nats(&nats) {
             return Err(invalid(path, "expected a nats:// or tls:// URL"));
         }
-        let (found, expected) = (nats.principal(), self.original.principal());
+        let found = nats.principal();
+        let expected = self.original.principal();
         if found != expected {
             return Err(invalid(path, &format!("the credential is for {found}, not {expected}")));
         }

@@ -120,7 +120,8 @@ mod tests {
 
     #[tokio::test]
     async fn unusable_directory_is_an_error_only_if_configured() {
-        let (file, mail) = (tempfile::NamedTempFile::new().unwrap(), || module("n1", "mail"));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mail = || module("n1", "mail");
         let error = attach(mail(), &[("MESH_STATE", file.path())]).await.unwrap_err();
         assert!(matches!(error, ConnectError::StateDirectory { .. }), "{error}");
         assert!(!attach(mail(), &[("HOME", file.path())]).await.unwrap());

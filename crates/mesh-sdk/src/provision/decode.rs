@@ -142,7 +142,8 @@ mod tests {
             let granted = GrantedCredential::decode(body.as_bytes(), &[field]).unwrap();
             decode::<serde_json::Value>(&granted).unwrap_err()
         };
-        let (text, nested) = (serde_json::json!("1"), serde_json::json!({ key: "1" }));
+        let text = serde_json::json!("1");
+        let nested = serde_json::json!({ key: "1" });
         assert_eq!(
             decode_error(key, text),
             CredentialDecodeError::UnknownField { field: key.to_owned() }

@@ -143,7 +143,8 @@ impl<P: Provisioner> Service<P> {
     async fn grant(self: Arc<Self>, call: ToolCall) -> Result<JsonText, ToolFailure> {
         let request =
             GrantRequest::decode_legacy(call.input.as_bytes(), None).map_err(bad_request)?;
-        let (key, fields) = (request.key(), self.declared_fields(request.key())?);
+        let key = request.key();
+        let fields = self.declared_fields(request.key())?;
         let (_lock, timeout) = self.lock(key, call.timeout).await?;
         match self.grant_store.get(key).await.map_err(store_error)? {
             Some(granted) if granted.check(fields).is_ok() => return Ok(granted.encode()),
@@ -200,7 +201,8 @@ impl<P: Provisioner> Service<P> {
         key: &ProvisionKey,
         caller_timeout: Option<Duration>,
     ) -> Result<(Ticket<ProvisionKey>, Option<Duration>), ToolFailure> {
-        let (start, lock) = (self.clock.monotonic(), self.locks.lock(key.clone()));
+        let start = self.clock.monotonic();
+        let lock = self.locks.lock(key.clone());
         let Some(limit) = caller_timeout else { return Ok((lock.await, None)) };
         let lock = port::timeout(&*self.clock, limit, lock).await;
         let remaining = limit.saturating_sub(self.clock.monotonic().saturating_sub(start));

@@ -151,12 +151,14 @@ async fn waiting_event_is_requeued_immediately_on_close_or_drop() {
 
 #[tokio::test]
 async fn restarts_during_a_backlog_use_no_attempts() {
-    let (fixture, runs) = (Fixture::new().await, Recorder::default());
+    let fixture = Fixture::new().await;
+    let runs = Recorder::default();
     for number in 0..30 {
         fixture.publish(number).await;
     }
     for _ in 0..30 {
-        let (audit, gate) = (fixture.audit().concurrency(1).build().unwrap(), Gate::default());
+        let audit = fixture.audit().concurrency(1).build().unwrap();
+        let gate = Gate::default();
         runs.listen(&audit, "mail.sent", attempt, gate.handler()).await;
         fixture.run_until_idle().await;
         let close = spawn_close(&audit, SECOND);
@@ -191,7 +193,8 @@ async fn close_returns_although_a_handler_blocks_its_thread() {
     let mail = mail_builder(&broker).build().unwrap();
     let fixture = Fixture { clock: ManualClock::new(), broker, controller, mail };
     fixture.create_consumer().await;
-    let (audit, started) = (fixture.audit().build().unwrap(), Arc::new(AtomicBool::new(false)));
+    let audit = fixture.audit().build().unwrap();
+    let started = Arc::new(AtomicBool::new(false));
     let blocked = Arc::clone(&started);
     let blocking = move |event| {
         blocked.store(true, Ordering::Relaxed);

@@ -11,7 +11,8 @@ use crate::{BuildError, MemoryDedupStore};
 
 #[tokio::test]
 async fn duplicate_waits_for_the_running_copy_and_is_skipped() {
-    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let (fixture, audit) = Fixture::with_audit().await;
+    let gate = Gate::default();
     let id = |event: &ReceivedEvent| event.event.id().to_string();
     let runs = listen(&audit, "mail.sent", id, gate.handler()).await;
     for id in ["e-1", "e-1", "e-2"] {
@@ -41,7 +42,8 @@ async fn store_with_short_window_is_rejected() {
     let fixture = Fixture::new().await;
     let store = |window| MemoryDedupStore::with_limits(Arc::new(fixture.clock.clone()), 10, window);
     let build = |window| fixture.audit().dedup_store(Arc::new(store(window))).build();
-    let (window, required) = (600 * SECOND, 1200 * SECOND);
+    let window = 600 * SECOND;
+    let required = 1200 * SECOND;
     assert!(build(required).is_ok());
     assert_eq!(build(window).unwrap_err(), BuildError::DedupWindowTooShort { window, required });
 }
@@ -125,7 +127,8 @@ impl DedupStore for TestStore {
 
 /// Returns `audit` on a store with the given contents.
 async fn with_store(contents: Contents) -> (Fixture, Broker, Arc<TestStore>, FakeTransport) {
-    let (fixture, store) = (Fixture::new().await, Arc::new(TestStore(Mutex::new(contents))));
+    let fixture = Fixture::new().await;
+    let store = Arc::new(TestStore(Mutex::new(contents)));
     let fake = fixture.fake("audit");
     (fixture, fake.builder().dedup_store(store.clone()).build().unwrap(), store, fake)
 }
@@ -137,8 +140,8 @@ fn interrupted(id: &str, interruptions: u32) -> Contents {
 
 #[tokio::test]
 async fn event_interrupted_twice_runs_alone_after_a_flush() {
-    let ((fixture, audit, _, fake), gate) =
-        (with_store(interrupted("b", 2)).await, Gate::default());
+    let (fixture, audit, _, fake) = with_store(interrupted("b", 2)).await;
+    let gate = Gate::default();
     let describe = |event: &ReceivedEvent| format!("{} {}", event.event.id(), attempt(event));
     let runs = listen(&audit, "mail.sent", describe, gate.handler()).await;
     for id in ["a", "b", "c"] {
@@ -179,7 +182,8 @@ async fn copy_waits_for_the_run_in_another_process() {
 
 #[tokio::test]
 async fn run_aborted_by_close_is_flagged_but_uses_no_attempt() {
-    let (fixture, store) = (Fixture::new().await, Arc::new(TestStore::default()));
+    let fixture = Fixture::new().await;
+    let store = Arc::new(TestStore::default());
     let runs = Recorder::default();
     fixture.publish(()).await;
     for restarts in 0..3 {

@@ -56,14 +56,16 @@ impl FakeTransport {
 
     pub(super) fn connection(&self) -> Connection {
         let fake = Arc::new(self.clone());
-        let (principal, clock) = (self.inner.principal().clone(), Arc::clone(self.inner.clock()));
+        let principal = self.inner.principal().clone();
+        let clock = Arc::clone(self.inner.clock());
         Connection::new(principal, clock, Arc::clone(&fake) as _)
             .with_streams(Arc::clone(&fake) as _)
             .with_requests(fake)
     }
 
     fn validate(&self, message: &Message) -> Result<(), ReceiveError> {
-        let (subject, reason) = (message.subject().clone(), RefusalReason::MissingUserId);
+        let subject = message.subject().clone();
+        let reason = RefusalReason::MissingUserId;
         let refuse = self.faults.lock().refuse_messages;
         if refuse { Err(ReceiveError::Refused { subject, reason }) } else { Ok(()) }
     }
@@ -143,11 +145,13 @@ impl Streams for FakeTransport {
         let deliveries = self.inner.streams()?.consume(consumer, options).await?;
         let guard = ConsumerGuard(self.clone());
         Ok(Incoming::new(deliveries.map(move |delivery| {
-            let (inner, guard) = (delivery?, &guard);
+            let inner = delivery?;
+            let guard = &guard;
             let fake = &guard.0;
             assert!(!fake.faults.lock().panic_on_delivery, "injected panic");
             fake.validate(inner.message())?;
-            let (message, mut info) = (inner.message().clone(), *inner.info());
+            let message = inner.message().clone();
+            let mut info = *inner.info();
             info.ack_wait = info.ack_wait.filter(|_| fake.capabilities.has(Capability::AckWait));
             Ok(Delivery::new(message, info, Box::new(Wrapped(inner, fake.clone()))))
         })))
@@ -182,13 +186,14 @@ impl Requests for FakeTransport {
     /// declares `ScopedReplies`.
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls, TransportError> {
         self.begin(Operation::Serve).await;
-        let (calls, fake) = (self.inner.requests()?.serve(filter, options).await?, self.clone());
+        let calls = self.inner.requests()?.serve(filter, options).await?;
+        let fake = self.clone();
         let scoped = self.capabilities.has(Capability::ScopedReplies);
         Ok(Incoming::new(calls.map(move |call| {
             let call = call?;
             fake.validate(call.message())?;
-            let (message, caller) =
-                (call.message().clone(), call.caller().filter(|_| scoped).cloned());
+            let message = call.message().clone();
+            let caller = call.caller().filter(|_| scoped).cloned();
             Ok(Call::new(message, caller, Box::new(Wrapped(call, fake.clone()))))
         })))
     }

@@ -132,7 +132,8 @@ impl Fixture {
 
     /// Returns a `mail.sent` event that names `source` as its origin.
     fn event(&self, source: &str, id: &str) -> Message {
-        let (id, data) = (EventId::new(id).unwrap(), JsonText::new("{}").unwrap());
+        let id = EventId::new(id).unwrap();
+        let data = JsonText::new("{}").unwrap();
         let sent = Event::new(id, module_name(source), node("n1"), self.clock.now(), data);
         let headers = crate::publish::headers(&sent).unwrap();
         Message::new(event("mail", "sent"), "{}").with_headers(headers)
@@ -238,7 +239,8 @@ fn builder(broker: &InMemoryDurableBroker, name: &str, grants: &ModuleGrants) ->
 }
 
 fn mail_builder(broker: &InMemoryDurableBroker) -> BrokerBuilder {
-    let (emits, tools) = (vec![event_name("sent"), event_name("lost")], vec![tool_name("send")]);
+    let emits = vec![event_name("sent"), event_name("lost")];
+    let tools = vec![tool_name("send")];
     builder(broker, "mail", &ModuleGrants { emits, tools, ..ModuleGrants::default() })
 }
 

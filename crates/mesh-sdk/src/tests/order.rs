@@ -108,7 +108,8 @@ async fn close_requeues_in_order_after_dropping_the_consumer() {
 
 #[tokio::test]
 async fn standby_waits_for_the_running_handler() {
-    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let (fixture, audit) = Fixture::with_audit().await;
+    let gate = Gate::default();
     fixture.make_ordered().await;
     let runs = listen(&audit, by_key(), describe, gate.handler()).await;
     publish_series(&fixture, 2).await;
@@ -168,7 +169,8 @@ async fn order_holds_under_random_keys_failures_and_timing() {
     let mut max_running = 0;
     for seed in 0..40 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (without, concurrency) = (TRANSPORTS[rng.random_range(0..2)], rng.random_range(1..9));
+        let without = TRANSPORTS[rng.random_range(0..2)];
+        let concurrency = rng.random_range(1..9);
         let fixture = Fixture::new().await;
         fixture.make_ordered().await;
         let policy = RetryPolicy { max_attempts: 5, ..RetryPolicy::default() };
@@ -183,7 +185,8 @@ async fn order_holds_under_random_keys_failures_and_timing() {
         let subscribe_at = rng.random_range(0..EVENTS);
         for number in 0..EVENTS {
             if number == subscribe_at {
-                let (clock, history) = (fixture.clock.clone(), Arc::clone(&history));
+                let clock = fixture.clock.clone();
+                let history = Arc::clone(&history);
                 let handler = move |event| run(event, clock.clone(), Arc::clone(&history));
                 audit.subscribe(by_key(), handler).await.unwrap();
             }

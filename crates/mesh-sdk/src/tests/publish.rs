@@ -7,9 +7,12 @@ use crate::PublishError;
 async fn handler_receives_the_event_and_its_metadata() {
     let (fixture, audit) = Fixture::with_audit().await;
     let describe = |ReceivedEvent { module, name, event, .. }: &ReceivedEvent| {
-        let (id, node, time, data) =
-            (event.id(), event.node(), event.time(), event.data().as_str());
-        let (schema, cause) = (event.schema().unwrap(), event.causation().unwrap());
+        let id = event.id();
+        let node = event.node();
+        let time = event.time();
+        let data = event.data().as_str();
+        let schema = event.schema().unwrap();
+        let cause = event.causation().unwrap();
         format!("{module}.{name} {id} {node} {time} {schema} {cause} {data}")
     };
     let runs = listen(&audit, "mail.sent", describe, ok).await;

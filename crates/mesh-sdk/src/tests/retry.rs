@@ -87,7 +87,8 @@ async fn retry_policy_out_of_range_is_rejected() {
         let policy = RetryPolicy { max_attempts, max_delay, ..RetryPolicy::default() };
         fixture.audit().retry(policy).build()
     };
-    let (max, requested) = (RetryPolicy::MAX_DELAY, RetryPolicy::MAX_DELAY + MILLISECOND);
+    let max = RetryPolicy::MAX_DELAY;
+    let requested = RetryPolicy::MAX_DELAY + MILLISECOND;
     assert!(build(RetryPolicy::MAX_ATTEMPTS, max).is_ok());
     assert_eq!(build(1, requested).unwrap_err(), BuildError::RetryDelayTooLong { requested, max });
     for requested in [0, 51] {

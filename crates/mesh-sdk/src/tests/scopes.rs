@@ -74,7 +74,8 @@ async fn build_error_names_missing_capability() {
             "the transport does not support {capability}; use build_scoped with a narrower scope"
         )
     };
-    let (streams, requests) = (missing("DurableConsumers"), missing("Requests"));
+    let streams = missing("DurableConsumers");
+    let requests = missing("Requests");
     let minimal = connect_exact(module("n1", "mail"));
     assert_eq!(build_error::<Full>(&minimal), streams);
     assert_eq!(build_error::<Events>(&minimal), streams);
@@ -92,7 +93,8 @@ async fn build_error_names_missing_capability() {
 async fn scope_requires_both_port_and_capability() {
     let fixture = Fixture::new().await;
     let mail = fixture.connect("mail");
-    let (streams, requests) = (mail.streams().unwrap(), mail.requests().unwrap());
+    let streams = mail.streams().unwrap();
+    let requests = mail.requests().unwrap();
     let minimal = connect_exact(module("n1", "mail"))
         .with_streams(Arc::clone(streams))
         .with_requests(Arc::clone(requests));
@@ -123,7 +125,8 @@ async fn tools_work_without_streams() {
 
 #[tokio::test]
 async fn narrowed_broker_shares_the_connection() {
-    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let (fixture, audit) = Fixture::with_audit().await;
+    let gate = Gate::default();
     let events: Broker<Events> = audit.narrow();
     events.subscribe("mail.sent", gate.handler()).await.unwrap();
     drop(audit);

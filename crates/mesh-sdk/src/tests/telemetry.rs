@@ -146,7 +146,8 @@ async fn spans_match_the_snapshot_and_contain_no_payload() {
 
 #[tokio::test]
 async fn late_recorder_receives_current_gauge_values() {
-    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let (fixture, audit) = Fixture::with_audit().await;
+    let gate = Gate::default();
     audit.subscribe("mail.sent", gate.handler()).await.unwrap();
     for _ in 0..3 {
         fixture.publish(()).await;

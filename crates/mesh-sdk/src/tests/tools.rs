@@ -149,8 +149,10 @@ async fn unauthenticated_provisioning_call_gets_no_reply() {
 
 /// Serves `mail.send` one call at a time, and records each call's input and remaining timeout.
 async fn serve_gated(mail: BrokerBuilder, gate: &Gate) -> (Broker, Recorder) {
-    let (mail, calls) = (mail.concurrency(1).build().unwrap(), Recorder::default());
-    let (recorder, wait) = (calls.clone(), gate.handler());
+    let mail = mail.concurrency(1).build().unwrap();
+    let calls = Recorder::default();
+    let recorder = calls.clone();
+    let wait = gate.handler();
     let handler = move |call: ToolCall| {
         recorder.push(format!("{} {:?}", call.input.as_str(), call.timeout));
         wait(call)
@@ -166,7 +168,8 @@ fn call_with_timeout(input: &'static str, millis: &str) -> Message {
 
 #[tokio::test]
 async fn queueing_time_is_deducted_and_an_expired_call_is_not_run() {
-    let ((fixture, audit), gate) = (Fixture::with_audit().await, Gate::default());
+    let (fixture, audit) = Fixture::with_audit().await;
+    let gate = Gate::default();
     let (mail, calls) = serve_gated(mail_builder(&fixture.broker), &gate).await;
     let _first = spawn_request(&audit, "send", 1, 60 * SECOND);
     let expired = fixture.raw_request(call_with_timeout("2", "10000"));
@@ -197,7 +200,8 @@ async fn close_answers_the_calls_that_wait_for_a_handler() {
 
 #[tokio::test]
 async fn timeout_is_unchanged_without_an_arrival_time_and_absent_without_a_header() {
-    let (fixture, gate) = (Fixture::new().await, Gate::default());
+    let fixture = Fixture::new().await;
+    let gate = Gate::default();
     let (_mail, calls) = serve_gated(fixture.fake("mail").builder(), &gate).await;
     let plain = Message::new(tool("mail", "send"), "1");
     let messages = [plain, call_with_timeout("2", "soon"), call_with_timeout("3", "30000")];

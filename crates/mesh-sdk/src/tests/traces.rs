@@ -27,7 +27,8 @@ async fn start(propagator: Option<Arc<dyn Propagator>>) -> Fixture {
     if let Some(propagator) = propagator {
         audit = audit.propagator(propagator);
     }
-    let (audit, mail) = (audit.build().unwrap(), fixture.mail.clone());
+    let audit = audit.build().unwrap();
+    let mail = fixture.mail.clone();
     // The handler's clone keeps the broker alive.
     let sender = audit.clone();
     let handler = move |event: ReceivedEvent| {
@@ -88,8 +89,8 @@ async fn each_message_continues_the_trace_with_a_new_span_id() {
 #[tokio::test]
 async fn invalid_trace_headers_are_dropped_and_the_event_is_handled() {
     let fixture = start(None).await;
-    let (upper, zero) =
-        (PARENT.to_uppercase(), PARENT.replace("00f067aa0ba902b7", &"0".repeat(16)));
+    let upper = PARENT.to_uppercase();
+    let zero = PARENT.replace("00f067aa0ba902b7", &"0".repeat(16));
     let long = format!("k={}", "v".repeat(9000));
     let cases: [&[(&str, &str)]; 6] = [
         &[("traceparent", "00-0-0-00"), ("tracestate", STATE)],

@@ -66,7 +66,8 @@ impl Checker {
     pub fn totals(&self) -> Totals {
         let mut totals = Totals { published: self.published, ..Totals::default() };
         for Flow { confirmed, runs } in self.flows.values() {
-            let (mut seen, mut latest) = (BTreeSet::new(), 0);
+            let mut seen = BTreeSet::new();
+            let mut latest = 0;
             for &(number, interrupted) in runs {
                 if !seen.insert(number) {
                     totals.duplicated += u64::from(!interrupted);

@@ -104,7 +104,8 @@ impl BrokerAccounts for Accounts {
 /// Runs a command on a new orchestrator, and returns whether it completed.
 async fn execute(accounts: &Arc<Accounts>, command: Command) -> bool {
     let ports = Ports { accounts: accounts.clone(), ..accounts.rehearsal.ports() };
-    let (cutover, nobody) = (Cutover::new(Traffic::mesh().unwrap(), ports), BTreeSet::new());
+    let cutover = Cutover::new(Traffic::mesh().unwrap(), ports);
+    let nobody = BTreeSet::new();
     let result = match command {
         Arm => cutover.arm().await,
         Switch => cutover.switch(&nobody).await,
@@ -184,7 +185,8 @@ fn same_seed_gives_same_result() {
 fn plan_blocks_clients_and_events_that_cannot_move() {
     let clock = ManualClock::new();
     let plan = Executor::new(clock.clone()).unwrap().run(async {
-        let (mesh, rng) = (Traffic::mesh().unwrap(), Mutex::new(Rng::new(0)));
+        let mesh = Traffic::mesh().unwrap();
+        let rng = Mutex::new(Rng::new(0));
         let rehearsal = Rehearsal::start(mesh.clone(), Arc::new(clock.clone())).await.unwrap();
         let publishers = ["n1.shop", "n1.stock", "old\x1b", "substrate"]
             .map(|user| Publisher { user: user.into(), connected: true });
@@ -200,7 +202,8 @@ fn plan_blocks_clients_and_events_that_cannot_move() {
         };
         let subscribers = vec!["n1.mail".to_owned()];
         let queue = QueueInfo { messages: 1, bytes: 1 << 30, subscribers, ..Default::default() };
-        let (ports, report) = (rehearsal.ports(), Some((inventory, queue)));
+        let ports = rehearsal.ports();
+        let report = Some((inventory, queue));
         let accounts = Arc::new(Accounts { rehearsal, clock, rng, report });
         Cutover::new(mesh, Ports { accounts, ..ports }).plan().await.unwrap()
     });

@@ -105,7 +105,8 @@ impl Traffic {
             for _ in 0..=standbys {
                 let connection = self.rehearsal.connect(principal.clone())?;
                 let clock = Arc::clone(connection.clock());
-                let (log, slowdown) = (Arc::clone(&self.log), self.slowdown);
+                let log = Arc::clone(&self.log);
+                let slowdown = self.slowdown;
                 self.started += 1;
                 let broker =
                     Broker::builder(connection).manifest(manifest).seed(self.started).build()?;
@@ -151,16 +152,19 @@ struct Module {
 impl Module {
     async fn start(self, manifest: &ModuleManifest) -> Result<JoinSet<()>, BoxError> {
         for filter in EventPattern::minimal_filters(&manifest.consumes) {
-            let (module, name) = (self.clone(), manifest.name.to_string());
+            let module = self.clone();
+            let name = manifest.name.to_string();
             let options = SubscribeOptions::new(filter).ordered_by(|event| event.module.clone());
             let handler = move |event: ReceivedEvent| {
-                let (module, name) = (module.clone(), name.clone());
+                let module = module.clone();
+                let name = name.clone();
                 async move {
                     module.tick(HANDLER_TIME).await;
                     if name == "billing" {
                         module.publish("billing", "invoice.sent", &["mail"]).await;
                     }
-                    let (publisher, number) = (event.module.as_str(), event.decode()?);
+                    let publisher = event.module.as_str();
+                    let number = event.decode()?;
                     module.log.lock().checker.handled(&name, publisher, number, event.interrupted);
                     Ok(())
                 }

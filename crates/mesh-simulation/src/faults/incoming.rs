@@ -62,7 +62,8 @@ impl Context {
         message: &Message,
         send: impl Future<Output = Result<(), TransportError>> + Send,
     ) -> Result<(), TransportError> {
-        let (link, subject) = (&self.link, message.subject().as_str());
+        let link = &self.link;
+        let subject = message.subject().as_str();
         if link.downtime().is_some() {
             return Err(link.error(operation).with_subject(subject));
         }
@@ -140,7 +141,8 @@ impl Inbound for Delivery {
 
     fn intercept(self, context: &Context, abandoned: &Arc<Abandoned>) -> Self {
         let acker = FaultyAcker::new(&self, context, abandoned);
-        let (message, info) = (self.message().clone(), *self.info());
+        let message = self.message().clone();
+        let info = *self.info();
         let original = Arc::new(Mutex::new(Some(Arc::new(self))));
         context.link.unacked.add(&original);
         Self::new(message, info, Box::new(FaultyAcker { original: Some(original), ..acker }))
@@ -169,8 +171,10 @@ impl Inbound for Call {
     }
 
     fn intercept(self, context: &Context, _: &Arc<Abandoned>) -> Self {
-        let (message, caller) = (self.message().clone(), self.caller().cloned());
-        let (arrived, is_scoped) = (self.received_at(), self.has_scoped_reply());
+        let message = self.message().clone();
+        let caller = self.caller().cloned();
+        let arrived = self.received_at();
+        let is_scoped = self.has_scoped_reply();
         let replier = FaultyReplier { context: context.clone(), call: self };
         let call = Self::new(message, caller, Box::new(replier)).with_scoped_reply(is_scoped);
         match arrived {
@@ -256,7 +260,8 @@ impl Acker for FaultyAcker {
             None => Ok(()),
         };
         self.abandon();
-        let (ack_kind, error) = (ack_kind.clone(), result.clone().err());
+        let ack_kind = ack_kind.clone();
+        let error = result.clone().err();
         context.record(Some(message), TraceKind::Settled { ack_kind, error });
         context.transit().await;
         result
@@ -274,7 +279,8 @@ impl Acker for FaultyAcker {
         let Some(original) = &self.original else { return Ok(()) };
         self.context.transit().await;
         let delivery = original.lock().clone().ok_or_else(|| self.requeued(Operation::Settle))?;
-        let (link, subject) = (&self.context.link, self.message.subject().as_str());
+        let link = &self.context.link;
+        let subject = self.message.subject().as_str();
         link.while_connected(Operation::Settle, subject, delivery.record_failure(reason)).await?
     }
 

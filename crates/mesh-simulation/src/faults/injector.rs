@@ -164,7 +164,8 @@ impl Faults {
 
     /// Registers a connection.
     pub(super) fn link(&self, connection: &Connection) -> Arc<Link> {
-        let (principal, now) = (connection.principal(), connection.clock().monotonic());
+        let principal = connection.principal();
+        let now = connection.clock().monotonic();
         let mut state = self.0.state.lock();
         let link = Arc::new(Link {
             faults: self.clone(),
@@ -250,7 +251,8 @@ impl Link {
     pub(super) fn inject(&self, point: InjectionPoint, subject: &Subject) -> Effects {
         let now = self.clock.monotonic().saturating_sub(self.start);
         let mut effects = Effects::default();
-        let (mut partition, mut restart) = (Duration::ZERO, None);
+        let mut partition = Duration::ZERO;
+        let mut restart = None;
         for rule in self.rules.iter().filter(|rule| rule.matches(point, subject, now)) {
             let Some(random) = self.trigger(rule) else { continue };
             match rule.fault {

@@ -24,7 +24,8 @@ impl<I: Invariant + Default> Checker<I> {
     /// Feeds events at the given second and returns the indices of those that violate the invariant.
     fn feed<const N: usize>(&mut self, second: u64, kinds: [TraceKind; N]) -> Vec<usize> {
         let [module, name, id] = ["shop", "sold", "1"];
-        let (module, name) = (module.parse().unwrap(), name.parse().unwrap());
+        let module = module.parse().unwrap();
+        let name = name.parse().unwrap();
         let key = Some(EventKey { module, name, id: id.parse().unwrap() });
         let results = kinds.map(|kind| {
             let event = TraceEvent::new(Duration::from_secs(second), &self.actor, kind);

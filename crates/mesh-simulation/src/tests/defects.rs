@@ -47,7 +47,8 @@ pub(crate) fn inject(defect: Defect) -> ConnectionWrapper {
     let count = Arc::<AtomicU64>::default();
     Arc::new(move |inner: Connection| {
         let port = Arc::new(Defective { defect, count: Arc::clone(&count), inner: inner.clone() });
-        let (principal, clock) = (inner.principal().clone(), Arc::clone(inner.clock()));
+        let principal = inner.principal().clone();
+        let clock = Arc::clone(inner.clock());
         let outer = Connection::new(principal, clock, port.clone());
         let outer = outer.with_streams(port.clone()).with_requests(port);
         match inner.administration() {
@@ -144,7 +145,8 @@ impl Streams for Defective {
         options: ConsumeOptions,
     ) -> Result<Deliveries, TransportError> {
         let deliveries = self.inner.streams()?.consume(consumer, options).await?;
-        let (defect, clock) = (self.defect, Arc::clone(self.inner.clock()));
+        let defect = self.defect;
+        let clock = Arc::clone(self.inner.clock());
         if !self.is_principal("mail") {
             return Ok(deliveries);
         }
@@ -168,7 +170,8 @@ impl Streams for Defective {
 /// Relabels a delivery as an event that its module does not consume.
 fn relabel(delivery: Delivery) -> Delivery {
     let subject = Subject::new("mesh.events.shop.left").unwrap();
-    let (message, info) = (delivery.message(), *delivery.info());
+    let message = delivery.message();
+    let info = *delivery.info();
     let headers = message.headers().clone();
     let message = Message::new(subject, message.payload().clone()).with_headers(headers);
     Delivery::new(message, info, Box::new(ForwardingAcker(Some(delivery), None)))
@@ -176,7 +179,8 @@ fn relabel(delivery: Delivery) -> Delivery {
 
 /// Withholds the ack and extends the ack wait forever.
 fn withhold(delivery: Delivery, clock: Arc<dyn Clock>) -> Delivery {
-    let (message, info) = (delivery.message().clone(), *delivery.info());
+    let message = delivery.message().clone();
+    let info = *delivery.info();
     Delivery::new(message, info, Box::new(ForwardingAcker(Some(delivery), Some(clock))))
 }
 
@@ -215,14 +219,16 @@ impl Requests for Defective {
     ) -> Result<Message, TransportError> {
         let requests = self.inner.requests()?;
         if self.triggers(Defect::RepeatedRequest) {
-            let (to, repeated) = (responder.clone(), message.clone());
+            let to = responder.clone();
+            let repeated = message.clone();
             requests.request(to, repeated, timeout).await?;
         }
         let reply = requests.request(responder, message, timeout).await?;
         if self.triggers(Defect::WrongReply) {
             let mut headers = reply.headers().clone();
             headers.set("x-trace-request".parse().unwrap(), "1".parse().unwrap());
-            let (subject, payload) = (reply.subject().clone(), reply.payload().clone());
+            let subject = reply.subject().clone();
+            let payload = reply.payload().clone();
             return Ok(Message::new(subject, payload).with_headers(headers));
         }
         Ok(reply)

@@ -40,7 +40,8 @@ impl StoreBucket {
         options: BucketOptions,
     ) -> Result<Self, StoreError> {
         let bucket = Self { name, options, writer, clock };
-        let (name, options) = (bucket.name.clone(), bucket.options);
+        let name = bucket.name.clone();
+        let options = bucket.options;
         let open = bucket.writer.execute(
             Durability::ProcessCrash,
             bucket.ordering_key(""),
@@ -88,7 +89,9 @@ impl StoreBucket {
 #[async_trait]
 impl KeyValue for StoreBucket {
     async fn read(&self, key: &StoreKey) -> Result<Option<Entry>, StoreError> {
-        let (name, digest, key) = (self.name.clone(), self.ordering_key(key.as_str()), key.clone());
+        let name = self.name.clone();
+        let digest = self.ordering_key(key.as_str());
+        let key = key.clone();
         let read = self.writer.execute(Durability::ProcessCrash, digest, move |tables| {
             KvTable::read(tables.db, &name, &key, tables.now)
         });
@@ -110,7 +113,9 @@ impl KeyValue for StoreBucket {
             );
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
-        let (name, digest, key) = (self.name.clone(), self.ordering_key(key.as_str()), key.clone());
+        let name = self.name.clone();
+        let digest = self.ordering_key(key.as_str());
+        let key = key.clone();
         let write = self.writer.execute(self.durability(), digest, move |tables| {
             let expires_at = tables.now.saturating_add(ttl_millis(ttl));
             tables.kv.write(tables.db, &name, (&key, &value, expires_at), expected, tables.now)
@@ -124,7 +129,9 @@ impl KeyValue for StoreBucket {
         key: &StoreKey,
         revision: Option<Revision>,
     ) -> Result<RemoveOutcome, StoreError> {
-        let (name, digest, key) = (self.name.clone(), self.ordering_key(key.as_str()), key.clone());
+        let name = self.name.clone();
+        let digest = self.ordering_key(key.as_str());
+        let key = key.clone();
         let remove = self.writer.execute(self.durability(), digest, move |tables| {
             tables.kv.remove(tables.db, &name, &key, revision, tables.now)
         });

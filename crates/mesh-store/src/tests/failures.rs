@@ -176,9 +176,10 @@ async fn call_during_transaction_keeps_its_durability_and_sees_current_time() {
 pub(super) async fn stall_writer(
     store: &Store,
 ) -> (tokio::task::JoinHandle<bool>, std::sync::mpsc::Sender<()>) {
-    let ((resume, resumed), (started_tx, started_rx)) =
-        (std::sync::mpsc::channel(), oneshot::channel());
-    let (store, mut started_tx) = (store.clone(), Some(started_tx));
+    let (resume, resumed) = std::sync::mpsc::channel();
+    let (started_tx, started_rx) = oneshot::channel();
+    let store = store.clone();
+    let mut started_tx = Some(started_tx);
     let stalled = tokio::spawn(async move {
         let block = move |_: &mut crate::writer::Tables<'_>| {
             started_tx.take().unwrap().send(()).unwrap();

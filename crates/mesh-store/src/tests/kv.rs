@@ -140,7 +140,8 @@ async fn ttl_is_unaffected_by_clock_set_back() {
 #[tokio::test]
 async fn buckets_are_exclusive_to_one_store() {
     let fixture = Fixture::new();
-    let (first, second) = (fixture.open().await, fixture.open().await);
+    let first = fixture.open().await;
+    let second = fixture.open().await;
     let revision = put(&open_bucket(&first).await, "a", SECOND).await;
     let name = "other".parse().unwrap();
     let error = second.key_value(&name, BucketOptions::default()).await.unwrap_err();

@@ -113,7 +113,8 @@ async fn corrupt_file_is_rejected() {
     let fixture = Fixture::new();
     fixture.populate(2000).await;
     let intact = read_file(&fixture.path());
-    let (page, pages) = (4096, intact.len() / 4096);
+    let page = 4096;
+    let pages = intact.len() / 4096;
     assert!(pages > 20, "{pages}");
 
     let mut overwritten = intact.clone();

@@ -11,7 +11,8 @@ async fn truncated_wal_recovers_prefix_of_writes() {
         handle(&store, number).await;
     }
     let wal_path = fixture.dir.path().join("store-wal");
-    let (db, wal) = (read_file(&fixture.path()), read_file(&wal_path));
+    let db = read_file(&fixture.path());
+    let wal = read_file(&wal_path);
     let mut max_recovered = 0;
     for cut in (0..=40).map(|part| wal.len() * part / 40) {
         for torn in [false, true] {

@@ -79,7 +79,8 @@ pub(super) fn read(path: &Path) -> Result<Composition, SetupError> {
         .map_err(|error| SetupError::Read { file: name.clone(), error })?;
     let file = MeshFile::parse(&name, &text).map_err(SetupError::Mesh)?;
     let directory = path.parent().unwrap_or(Path::new(""));
-    let (mut manifests, mut unreadable) = (Vec::new(), Vec::new());
+    let mut manifests = Vec::new();
+    let mut unreadable = Vec::new();
     for (index, assignment) in file.assignments.iter().enumerate() {
         let path = directory.join(&assignment.manifest);
         let display_path = path.display().to_string();

@@ -348,7 +348,8 @@ impl<'a> EventTrace<'a> {
     /// Panics otherwise.
     #[track_caller]
     pub fn assert_delivered_to_consumers(&self) {
-        let (delivered_to, declared_consumers) = (self.delivered_to(), self.declared_consumers());
+        let delivered_to = self.delivered_to();
+        let declared_consumers = self.declared_consumers();
         // Instances that share a consumer need only one delivery between them.
         let names = |instances: &BTreeSet<Instance>| -> BTreeSet<_> {
             instances.iter().map(|instance| self.history.mesh.consumer_name(instance)).collect()

@@ -38,7 +38,8 @@ pub fn mx_principal() -> impl Strategy<Value = RawJson<'static>> {
     let name = text(0..=8).prop_map(|name| RawJson::string(&name));
     let claims = (text(0..=8), text(0..=8), prop::option::of(shallow_json()));
     let subject = claims.prop_filter_map("always valid", |(iss, sub, audience)| {
-        let (iss, sub) = (RawJson::string(&iss), RawJson::string(&sub));
+        let iss = RawJson::string(&iss);
+        let sub = RawJson::string(&sub);
         let audience =
             audience.map_or_else(String::new, |audience| format!(r#","aud":{audience}"#));
         RawJson::new(format!(r#"{{"iss":{iss},"sub":{sub}{audience}}}"#)).ok()

@@ -170,7 +170,8 @@ pub fn module_manifest() -> impl Strategy<Value = TomlText<ModuleManifest>> {
     all.prop_map(|(head, events, calls, tools, provisions)| {
         let (name, version, layout) = head;
         let fits = |event: &EventName| {
-            let (module, event) = (name.clone(), event.clone());
+            let module = name.clone();
+            let event = event.clone();
             MeshSubject::Event { module, event }.to_subject().is_ok()
         };
         let (provides, requires) = provisions;

@@ -51,7 +51,8 @@ fn apply(bytes: &mut Vec<u8>, mutation: &Mutation) {
         Mutation::Remove(position) => drop(bytes.remove(position.index(length))),
         Mutation::Truncate(position) => bytes.truncate(position.index(length)),
         Mutation::Repeat(from, to) => {
-            let (from, to) = (from.index(length), to.index(length));
+            let from = from.index(length);
+            let to = to.index(length);
             let range = bytes[from.min(to)..from.max(to)].to_vec();
             let position = from.max(to);
             bytes.splice(position..position, range);

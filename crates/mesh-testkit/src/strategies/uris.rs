@@ -61,7 +61,8 @@ fn mx_uri() -> impl Strategy<Value = MxUri<'static>> {
 /// Generates a URI with its compact and segmented string forms.
 pub fn mx_uri_forms() -> impl Strategy<Value = (MxUri<'static>, String, String)> {
     mx_uri().prop_map(|uri| {
-        let (compact, segmented) = (uri.to_string(), uri.segmented().to_string());
+        let compact = uri.to_string();
+        let segmented = uri.segmented().to_string();
         (uri, compact, segmented)
     })
 }

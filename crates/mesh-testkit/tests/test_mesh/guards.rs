@@ -128,7 +128,8 @@ impl Model {
 
     /// Returns the tokens in a realm's bucket, which starts full and refills at one per second.
     fn tokens(&self, realm: &str, now: u64) -> u64 {
-        let (mut level, mut last) = (BURST as u64 * 1_000, 0);
+        let mut level = BURST as u64 * 1_000;
+        let mut last = 0;
         for (_, at) in self.tokens_taken.iter().filter(|(owner, _)| *owner == realm) {
             level = (level + (at - last)).min(BURST as u64 * 1_000) - 1_000;
             last = *at;
@@ -158,7 +159,8 @@ proptest! {
     fn guard_chain_matches_model(
         inputs in prop::collection::vec(any_input(), 1..25)
     ) {
-        let (chain, mut model) = (chain(), Model::default());
+        let chain = chain();
+        let mut model = Model::default();
         let mut now = 10_000_u64;
         for input in &inputs {
             now += input.delay;

@@ -58,7 +58,8 @@ async fn subscribe_scripted(
     script: Vec<Action>,
 ) -> Invocations {
     let invocations = Invocations::default();
-    let (recorded, clock) = (Arc::clone(&invocations), mesh.clock().clone());
+    let recorded = Arc::clone(&invocations);
+    let clock = mesh.clock().clone();
     let handler = move |event: ReceivedEvent| {
         recorded.lock().push((event.attempt, clock.monotonic()));
         let action = script.get(event.attempt as usize - 1).copied().unwrap_or(Action::Succeed);

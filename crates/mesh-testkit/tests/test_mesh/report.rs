@@ -89,7 +89,8 @@ fn history_records_successful_failed_and_denied_calls() {
             ),
         ])
         .await;
-        let (shop, mail) = (mesh.broker("shop"), mesh.broker("mail"));
+        let shop = mesh.broker("shop");
+        let mail = mesh.broker("mail");
         mail.handle("count", |_| async { Ok::<u32, ToolFailure>(1) }).await.unwrap();
         mail.handle("send", |_| async { Err::<(), _>(ToolFailure::new("NO", "cannot send")) })
             .await
@@ -159,7 +160,8 @@ fn invalid_file_error_includes_location() {
     let mesh = "nodes = [{ name = 'n1' }]\n\
         assignments = [{ module = 'shop', manifest = 'shop.toml', nodes = ['n1'] }]";
     let create = |mesh: &str, shop: &str| {
-        let (mesh, shop) = (mesh.to_owned(), shop.to_owned());
+        let mesh = mesh.to_owned();
+        let shop = shop.to_owned();
         run(async move {
             let shop = Source { file: "shop.toml", text: &shop };
             TestMesh::from_sources(Source { file: "mesh.toml", text: &mesh }, &[shop]).await
@@ -208,7 +210,8 @@ fn runs_are_deterministic() {
                 ("audit", "consumes = ['#']"),
             ])
             .await;
-            let (mail, audit) = (mesh.broker("mail"), mesh.broker("audit"));
+            let mail = mesh.broker("mail");
+            let audit = mesh.broker("audit");
             let publisher = mail.clone();
             let write = move |event: mesh_sdk::ReceivedEvent| {
                 let mail = publisher.clone();

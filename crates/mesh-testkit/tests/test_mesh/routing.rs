@@ -23,7 +23,8 @@ use crate::cases;
 fn events(mesh: &Mesh) -> Vec<(ModuleName, EventName)> {
     let modules = mesh.modules();
     let events_of = |module: &mesh_core::manifest::AssignedModule| {
-        let (name, emits) = (module.manifest.name.clone(), module.manifest.emits.clone());
+        let name = module.manifest.name.clone();
+        let emits = module.manifest.emits.clone();
         emits.into_iter().map(move |event| (name.clone(), event)).collect::<Vec<_>>()
     };
     modules.flat_map(events_of).collect()

@@ -122,7 +122,8 @@ mod tests {
             steps in vec((0..11, any::<Index>()), 0..200),
         ) {
             let mut batch = AckBatch::new(64, queue_count == 1);
-            let (mut unsettled, mut acked) = (BTreeSet::new(), BTreeSet::new());
+            let mut unsettled = BTreeSet::new();
+            let mut acked = BTreeSet::new();
             let mut in_transit = vec![VecDeque::new(); queue_count];
             let mut handling = Vec::new();
             for (new_tag, (action, index)) in (1..).zip(steps) {

@@ -31,7 +31,8 @@ pub(super) async fn own_queue(
     let is_missing = session.queue_info(CONSUME, deadline, name).await?.is_none();
     if is_missing {
         // Any argument would make a legacy module's declaration of the same queue fail.
-        let (options, arguments) = (QueueDeclareOptions::durable(), FieldTable::default());
+        let options = QueueDeclareOptions::durable();
+        let arguments = FieldTable::default();
         let declare = |channel: Channel| async move {
             channel.queue_declare(name.into(), options, arguments).await
         };
@@ -71,7 +72,8 @@ fn describe(consumer: &Consumer, session: &Session) -> Option<AmqpQueue> {
     if reference != consumer.reference || consumer.patterns.is_empty() {
         return None;
     }
-    let (filters, config) = (consumer.patterns.clone(), consumer.config);
+    let filters = consumer.patterns.clone();
+    let config = consumer.config;
     let legacy = session.endpoint.legacy.contains(module);
     let spec = ConsumerSpec { reference, filters, config, deliver_from: DeliverFrom::All, legacy };
     spec.to_amqp().ok()?.pop()

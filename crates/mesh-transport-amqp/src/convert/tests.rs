@@ -33,7 +33,8 @@ proptest! {
         prop_assume!(message.check(&Limits::default()).is_ok());
         let sent = encode_properties(&message, Some(&user()), true);
         prop_assert_eq!(sent.user_id().as_ref(), Some(&user()));
-        let (subject, payload) = (message.subject().clone(), message.payload().to_vec());
+        let subject = message.subject().clone();
+        let payload = message.payload().to_vec();
         let received = decode_message(subject, &sent, payload, true).unwrap();
         prop_assert_eq!(pairs(received.headers()), pairs(message.headers()));
         prop_assert_eq!((received.reply(), received.payload()), (message.reply(), message.payload()));

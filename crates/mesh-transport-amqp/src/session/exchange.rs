@@ -21,7 +21,8 @@ impl Session {
     ) -> Result<(), TransportError> {
         let options = ExchangeDeclareOptions { passive, durable: true, ..Default::default() };
         let declare = |channel: Channel| async move {
-            let (name, arguments) = (exchange.as_str().into(), FieldTable::default());
+            let name = exchange.as_str().into();
+            let arguments = FieldTable::default();
             channel.exchange_declare(name, ExchangeKind::Topic, options, arguments).await
         };
         self.isolated(operation, deadline, declare).await

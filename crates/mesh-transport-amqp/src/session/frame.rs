@@ -571,14 +571,16 @@ mod tests {
             frames in vec((select(vec![METHOD, HEADER, BODY, HEARTBEAT]), vec(any::<u8>(), 0..40)), 0..6),
             read_size in 1_usize..64,
         ) {
-            let (mut input, mut expected) = (Vec::new(), Vec::new());
+            let mut input = Vec::new();
+            let mut expected = Vec::new();
             for (kind, mut payload) in frames {
                 input.extend(frame(kind, 1, &payload));
                 sanitize(kind, &mut payload);
                 expected.extend(frame(kind, 1, &payload));
             }
             let mut filter = FrameFilter::new(&input[..], None);
-            let (mut output, mut buffer) = (Vec::<u8>::new(), vec![0; read_size]);
+            let mut output = Vec::<u8>::new();
+            let mut buffer = vec![0; read_size];
             while let len @ 1.. = filter.read(&mut buffer).now_or_never().unwrap().unwrap() {
                 output.extend(&buffer[..len]);
             }
@@ -593,7 +595,8 @@ mod tests {
             ),
             write_size in 1_usize..64,
         ) {
-            let (mut input, mut expected) = (Vec::new(), b"AMQP\0\0\x09\x01".to_vec());
+            let mut input = Vec::new();
+            let mut expected = b"AMQP\0\0\x09\x01".to_vec();
             let mut filter = FrameFilter::new(Vec::new(), None);
             filter.write_all(&expected).now_or_never().unwrap().unwrap();
             let mut closed = [false; 4];

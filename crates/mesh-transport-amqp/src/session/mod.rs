@@ -236,7 +236,9 @@ impl Session {
     ) -> lapin::Result<Consumer> {
         let starting = Arc::clone(&self.starting);
         let guard = if options.no_ack { None } else { Some(starting.lock_owned().await) };
-        let (channel, queue, status) = (channel.clone(), queue.into(), Arc::clone(&self.status));
+        let channel = channel.clone();
+        let queue = queue.into();
+        let status = Arc::clone(&self.status);
         let (sender, receiver) = oneshot::channel();
         let start = async move {
             let result = channel.basic_consume(queue, "".into(), options, FieldTable::default());
@@ -318,7 +320,8 @@ impl Session {
         }
         let open = || async {
             let target = Target::new(&self.endpoint, &self.server, &self.options)?;
-            let (status, returns) = (Arc::default(), Some(Arc::clone(&self.publisher.returns)));
+            let status = Arc::default();
+            let returns = Some(Arc::clone(&self.publisher.returns));
             tokio::select! {
                 biased;
                 reason = self.status.closed() => Err(session_lost(operation, reason)),
@@ -348,7 +351,8 @@ pub(crate) async fn bind(
     bindings: &[Binding],
 ) -> lapin::Result<()> {
     for (exchange, pattern) in bindings {
-        let (exchange, pattern) = (exchange.as_str().into(), pattern.as_str().into());
+        let exchange = exchange.as_str().into();
+        let pattern = pattern.as_str().into();
         let options = QueueBindOptions::default();
         channel.queue_bind(queue.into(), exchange, pattern, options, FieldTable::default()).await?;
     }

@@ -78,7 +78,8 @@ impl Subscriptions {
             Some(group) => QueueKind::group(group, &filter),
             None => QueueKind::Subscriber(filter.clone()),
         };
-        let (buffer, deadline) = (options.buffer.get(), deadline(options.timeout));
+        let buffer = options.buffer.get();
+        let deadline = deadline(options.timeout);
         let config = Config { operation: Operation::Subscribe, filter, queue, buffer, deadline };
         self.start(handle, config, Box::new(|received| Ok(Some(received.message)))).await
     }
@@ -202,7 +203,8 @@ impl<T: Send> Router<T> {
             || reply_to.as_ref().is_some_and(|queue| Subject::new(queue.as_str()).is_ok());
         let message = convert::decode_message(subject.clone(), &properties, data, with_reply);
         let message = message.ok_or_else(|| refuse(&subject, RefusalReason::Malformed))?;
-        let (user, correlation_id) = (user.map(str::to_owned), properties.correlation_id().clone());
+        let user = user.map(str::to_owned);
+        let correlation_id = properties.correlation_id().clone();
         let received =
             Received { message, user, sender, is_legacy_caller, reply_to, correlation_id };
         (self.decode)(received).map_err(|reason| refuse(&subject, reason))
@@ -254,7 +256,8 @@ impl<T: Send> Task<T> {
             if let Exit::Stopped = self.read(&mut queue).await {
                 break None;
             }
-            let (router, session) = (&self.router, Arc::clone(&queue.session));
+            let router = &self.router;
+            let session = Arc::clone(&queue.session);
             drop(queue);
             router.buffer.interrupt();
             let open = |session: Arc<Session>, deadline| async move {

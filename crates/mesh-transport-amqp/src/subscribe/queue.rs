@@ -113,8 +113,10 @@ impl ActiveQueue {
             // Unbind first: auto-delete is asynchronous, and while the queue is bound, publishers
             // are told that their messages have a receiver.
             for (exchange, pattern) in &self.own_bindings {
-                let (exchange, pattern) = (exchange.as_str().into(), pattern.as_str().into());
-                let (queue, arguments) = (self.name.clone(), FieldTable::default());
+                let exchange = exchange.as_str().into();
+                let pattern = pattern.as_str().into();
+                let queue = self.name.clone();
+                let arguments = FieldTable::default();
                 self.channel.queue_unbind(queue, exchange, pattern, arguments).await?;
             }
             self.channel.basic_cancel(self.deliveries.tag(), BasicCancelOptions::default()).await

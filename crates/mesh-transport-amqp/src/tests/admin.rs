@@ -44,7 +44,9 @@ async fn exchange_of_another_type_is_reported() {
     let fixture = Fixture::new().await;
     fixture.put("exchanges", "mesh.rpc", json!({ "type": "direct", "durable": true })).await;
     let drift = assert_topology(&fixture.connect_new("substrate").await, &Topology::new()).await;
-    let (object, expected, found) = ("mesh.rpc".into(), "topic".into(), "direct".into());
+    let object = "mesh.rpc".into();
+    let expected = "topic".into();
+    let found = "direct".into();
     assert_eq!(drift, [Drift { object, field: "type", expected, found, reconciled: false }]);
 }
 

@@ -80,7 +80,8 @@ async fn expect_connect_error(endpoint: &Endpoint, kind: ErrorKind, retryable: b
 
 #[tokio::test]
 async fn untrusted_certificate_is_rejected_before_login() {
-    let (other, pin) = (Certificate::local().unwrap(), "07".repeat(32));
+    let other = Certificate::local().unwrap();
+    let pin = "07".repeat(32);
     let stolen = other.clone().with_wrong_key().unwrap();
     for (certificate, pin, expected) in [
         (&other, pin, other.fingerprint()),
@@ -170,7 +171,8 @@ async fn connect_timeout_applies_to_each_server() {
 async fn all_connections_of_a_session_use_one_server() {
     let fixture = Fixture::new().await;
     let proxy = async || Proxy::start(fixture.address).await.unwrap();
-    let (first, second) = (proxy().await, proxy().await);
+    let first = proxy().await;
+    let second = proxy().await;
     let at = |proxy: &Proxy| {
         Endpoint::from_credential(&fixture.credential_at("n1.mail", proxy.address())).unwrap()
     };
@@ -315,7 +317,8 @@ async fn receivers_survive_frames_that_lapin_cannot_parse() {
     let mut subscription = subscribe(&mail, "mesh.events.mail.>").await.unwrap();
 
     let endpoint = Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap();
-    let (server, tls) = (&endpoint.servers[0], endpoint.tls.as_ref().unwrap());
+    let server = &endpoint.servers[0];
+    let tls = endpoint.tls.as_ref().unwrap();
     let stream = tls
         .handshake(&server.host, mesh_transport_util::connect_tcp(server).await.unwrap())
         .await

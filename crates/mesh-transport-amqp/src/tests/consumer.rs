@@ -271,11 +271,14 @@ async fn delayed_nak_outlives_its_stream_and_close_counts_it_with_prefetched_del
 #[ignore = "requires a broker"]
 async fn abandoned_consume_keeps_no_message() {
     let (fixture, _controller) = set_up("mail.>").await;
-    let (mail, session) = (fixture.connect("n1.mail").await, session(&fixture, "n1.mail").await);
+    let mail = fixture.connect("n1.mail").await;
+    let session = session(&fixture, "n1.mail").await;
     append(&mail, SOLD, "1").await;
     append(&mail, SOLD, "2").await;
     let open = async || session.consuming.channel(Operation::Consume, deadline()).await.unwrap();
-    let (first, second, options) = (open().await, open().await, Default::default());
+    let first = open().await;
+    let second = open().await;
+    let options = Default::default();
     assert!(session.consume(&first, "n1.mail.events", options).now_or_never().is_none());
     let mut consumer = wait(session.consume(&second, "n1.mail.events", options)).await.unwrap();
     for body in [b"1", b"2"] {

@@ -25,7 +25,8 @@ async fn own_queue_is_declared_and_keeps_events_until_their_module_is_marked() {
     mail.transport().close(TIMEOUT).await;
 
     // A legacy implementation of the module can declare the same queue.
-    let (queue, options) = ("n1.mail.events".into(), QueueDeclareOptions::durable());
+    let queue = "n1.mail.events".into();
+    let options = QueueDeclareOptions::durable();
     raw.channel.queue_declare(queue, options, table([])).await.unwrap();
 
     let mail = connect_marked(&fixture).await;

@@ -25,9 +25,10 @@ async fn start() -> (Fixture, ManagementApi) {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn restriction_never_widens_a_pattern_and_is_reversible() {
-    let ((fixture, api), name) = (start().await, "n1.fenced");
-    let (user, all) =
-        (fixtures::module("n1", "fenced"), Restrictions { deny_append: true, deny_consume: true });
+    let (fixture, api) = start().await;
+    let name = "n1.fenced";
+    let user = fixtures::module("n1", "fenced");
+    let all = Restrictions { deny_append: true, deny_consume: true };
     fixture.queue("n1.fenced.events", json!({})).await;
     let path = ["permissions", fixture.host.name(), name];
     // Whether the user may read its queue, and write to each exchange.
@@ -38,7 +39,8 @@ async fn restriction_never_widens_a_pattern_and_is_reversible() {
         let read = channel().await.basic_get("n1.fenced.events".into(), <_>::default()).await;
         let mut allowed = vec![read.is_ok()];
         for to in ["mesh.events", "", "mesh.rpc", "mesh.live"] {
-            let (channel, options) = (channel().await, BasicPublishOptions::default());
+            let channel = channel().await;
+            let options = BasicPublishOptions::default();
             channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
             let sent = channel.basic_publish(to.into(), "k".into(), options, b"", sent_by(name));
             allowed.push(async { sent.await?.await }.await.is_ok_and(|confirm| confirm.is_ack()));
@@ -50,8 +52,8 @@ async fn restriction_never_widens_a_pattern_and_is_reversible() {
     let host = r"^(?:(?:amq\.default|)|mesh\.rpc)\z";
     for pattern in [".*", "", host, "rpc", "^rpc|events|live$", r"^(?!mesh\.rpc\z)(.)(?!\1)"] {
         fixture.add(account(name).resource_permissions("", pattern, pattern)).await;
-        let (original, before) =
-            (fixture.host.management().get(&path).await.unwrap(), probe().await);
+        let original = fixture.host.management().get(&path).await.unwrap();
+        let before = probe().await;
         assert!(pattern != ".*" || before == [true; 5]);
         assert!(pattern != host || before == [false, false, true, true, false]);
         for restrictions in [all, all, Restrictions { deny_append: false, ..all }, <_>::default()] {
@@ -70,8 +72,10 @@ async fn restriction_never_widens_a_pattern_and_is_reversible() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn users_are_listed_disconnected_and_removed_by_virtual_host() {
-    let ((fixture, api), (other, other_api)) = (start().await, start().await);
-    let (user, name) = (fixtures::module("n1", "leaving"), "n1.leaving");
+    let (fixture, api) = start().await;
+    let (other, other_api) = start().await;
+    let user = fixtures::module("n1", "leaving");
+    let name = "n1.leaving";
     fixture.add(account(name).all_permissions()).await;
     other.add(account(name).all_permissions()).await;
     let marked = AmqpOptions { cutover: true, ..AmqpOptions::default() };
@@ -116,8 +120,10 @@ async fn queue_combines_arguments_and_policy() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn errors_name_the_cause_but_not_the_password() {
-    let (fixture, certificate) = (Fixture::new().await, Certificate::local().unwrap());
-    let (url, pin) = (fixture.host.management().url(), Some(certificate.fingerprint()));
+    let fixture = Fixture::new().await;
+    let certificate = Certificate::local().unwrap();
+    let url = fixture.host.management().url();
+    let pin = Some(certificate.fingerprint());
     let login = |login| format!("http://{login}@{}", url.rsplit_once('@').unwrap().1);
     let peer = async || {
         let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi";
@@ -133,7 +139,8 @@ async fn errors_name_the_cause_but_not_the_password() {
         (peer().await, pin, ErrorKind::Broker, "the broker's management API"),
         (peer().await, Some("07".repeat(32)), ErrorKind::Disconnected, "certificate"),
     ] {
-        let (api, user) = (open(&url, pin.as_deref(), "a/b"), fixtures::controller());
+        let api = open(&url, pin.as_deref(), "a/b");
+        let user = fixtures::controller();
         let error = expect_error(async { api.clone()?.restrictions(&user).await }.await, kind);
         assert_contains(&error, cause);
         assert!(!format!("{api:?} {error:?}").contains("secret"), "{error:?}");

@@ -46,7 +46,8 @@ async fn session(fixture: &Fixture, user: &str) -> Arc<Session> {
 /// Returns a topology in which `modules` on `n1` consume `pattern`.
 fn topology(modules: &[&str], pattern: &str) -> Topology {
     modules.iter().fold(Topology::new(), |topology, module| {
-        let (node, module) = (fixtures::node("n1"), fixtures::module_name(module));
+        let node = fixtures::node("n1");
+        let module = fixtures::module_name(module);
         topology.with_module(&node, &module, &[filter(pattern)]).unwrap()
     })
 }
@@ -68,7 +69,8 @@ impl RawClient {
 
     /// Publishes the body `raw` and waits for the confirm.
     async fn publish(&self, exchange: &str, key: &str, properties: BasicProperties) {
-        let (exchange, options) = (exchange.into(), BasicPublishOptions::default());
+        let exchange = exchange.into();
+        let options = BasicPublishOptions::default();
         let sent = self.channel.basic_publish(exchange, key.into(), options, b"raw", properties);
         wait(sent.await.unwrap()).await.unwrap();
     }

@@ -16,7 +16,8 @@ use crate::session::{
 const CHANNEL_IDS: usize = 2047;
 
 fn publication(exchange: AmqpExchange, key: &str, body: impl Into<bytes::Bytes>) -> Publication {
-    let (route, properties) = ((exchange, key.into()), BasicProperties::default());
+    let route = (exchange, key.into());
+    let properties = BasicProperties::default();
     Publication { route, properties, payload: body.into(), mandatory: false }
 }
 
@@ -59,7 +60,8 @@ async fn closed_shared_channel_resends_without_losing_the_session() {
     let session = session(&fixture, "n1.mail").await;
     let stop = Arc::new(AtomicBool::new(false));
     let publishers = [(); 100].map(|()| {
-        let (session, stop) = (Arc::clone(&session), Arc::clone(&stop));
+        let session = Arc::clone(&session);
+        let stop = Arc::clone(&stop);
         tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
                 let result = send(&session, AmqpExchange::Events, "mail.sent").await;
@@ -94,7 +96,8 @@ async fn concurrent_publishes_each_get_their_own_confirmation() {
         ("unknown", Confirmation::Unroutable),
     ];
     let publishes = (0..by_tier(1_000, 10_000)).map(|number: usize| {
-        let (session, (queue, expected)) = (Arc::clone(&session), queues[number % queues.len()]);
+        let session = Arc::clone(&session);
+        let (queue, expected) = queues[number % queues.len()];
         tokio::spawn(async move {
             let operation =
                 if number.is_multiple_of(3) { Operation::Request } else { Operation::Publish };

@@ -12,7 +12,8 @@ const QUEUE: &str = "serve.mail.send";
 /// Returns a fixture and the connections of `n1.mail` and `n1.crm`.
 async fn set_up() -> (Fixture, Connection, Connection) {
     let fixture = Fixture::new().await.with_exchanges().await;
-    let (mail, crm) = (fixture.connect("n1.mail").await, fixture.connect_new("n1.crm").await);
+    let mail = fixture.connect("n1.mail").await;
+    let crm = fixture.connect_new("n1.crm").await;
     (fixture, mail, crm)
 }
 

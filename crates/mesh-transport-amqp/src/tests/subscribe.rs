@@ -70,7 +70,8 @@ async fn provisioned_queue_has_one_consumer() {
     let crm =
         account("n1.crm").resource_permissions("", "^mesh\\.live$", "^live\\.n1\\.crm\\.test\\.a$");
     fixture.add(crm.topic("mesh.live", "^test\\.a$", "")).await;
-    let (first, second) = (fixture.connect("n1.crm").await, fixture.connect("n1.crm").await);
+    let first = fixture.connect("n1.crm").await;
+    let second = fixture.connect("n1.crm").await;
     let error = expect_error(subscribe(&first, "test.a").await, ErrorKind::Denied);
     assert_contains(&error, "live.n1.crm.test.a is not provisioned");
 
@@ -114,7 +115,8 @@ async fn denied_subscription_leaves_no_queue() {
 #[ignore = "requires a broker"]
 async fn flush_buffers_everything_confirmed_to_other_publishers() {
     let fixture = Fixture::new().await.with_exchanges().await;
-    let (mail, other) = (fixture.connect("n1.mail").await, fixture.connect("n1.mail").await);
+    let mail = fixture.connect("n1.mail").await;
+    let other = fixture.connect("n1.mail").await;
     let options =
         SubscribeOptions { buffer: 2000.try_into().unwrap(), ..SubscribeOptions::default() };
     let mut subscription = mail.transport().subscribe(filter("test.a"), options).await.unwrap();

@@ -574,7 +574,9 @@ mod tests {
             deliver_from: DeliverFrom::All,
             legacy: false,
         };
-        let (mut log, now, effects) = (Log::default(), Duration::ZERO, &mut Effects::default());
+        let mut log = Log::default();
+        let now = Duration::ZERO;
+        let effects = &mut Effects::default();
         let event = Message::new(Subject::new("mesh.events.mail.sent").unwrap(), "a");
         let sequence = log.push(event, mesh_core::time::Timestamp::from_millis(0), now);
         let mut successor = Consumer::new(spec, 2, &log);

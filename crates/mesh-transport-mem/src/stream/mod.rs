@@ -171,7 +171,8 @@ impl Stream {
 impl State {
     /// Returns the limit that prevents storing `message`, if any.
     fn exceeded_limit(&self, message: &Message) -> Option<&'static str> {
-        let (Self { spec, log, .. }, subject) = (self, message.subject());
+        let Self { spec, log, .. } = self;
+        let subject = message.subject();
         let replaces = spec.retention == Retention::NewestPerSubject;
         let count = log.sequences(subject).len() as u64;
         if !replaces && spec.max_messages_per_subject.is_some_and(|max| count >= max) {

@@ -34,11 +34,10 @@ async fn publish(connection: &Connection, topic: &str, reply: Option<&str>) {
 #[tokio::test]
 async fn only_exported_subjects_cross_accounts() {
     let fixture = Fixture::new().await;
-    let (bus, edge) = (
-        connect_unrestricted(&fixture, Account::Bus, "b"),
-        connect_unrestricted(&fixture, Account::Edge, "e"),
-    );
-    let (mut on_bus, mut on_edge) = (subscribe(&bus, ">").await, subscribe(&edge, ">").await);
+    let bus = connect_unrestricted(&fixture, Account::Bus, "b");
+    let edge = connect_unrestricted(&fixture, Account::Edge, "e");
+    let mut on_bus = subscribe(&bus, ">").await;
+    let mut on_edge = subscribe(&edge, ">").await;
     let both = ["mesh.control.n1.alive", "mesh.events.mail.sent"];
     let edge_only =
         ["mesh.tools.mail.send", "mesh.ask.n1.x", "mesh.build.request", "_INBOX.a.b.c.d"];
@@ -83,8 +82,8 @@ async fn redirected_publish_ack_stays_in_publisher_account() {
         let fixture = Fixture::new().await;
         let edge = connect_unrestricted(&fixture, account, "e");
         let bus = connect_unrestricted(&fixture, Account::Bus, "b");
-        let (mut on_bus, mut on_edge) =
-            (subscribe(&bus, "target").await, subscribe(&edge, "target").await);
+        let mut on_bus = subscribe(&bus, "target").await;
+        let mut on_edge = subscribe(&edge, "target").await;
         publish(&edge, "mesh.events.mail.sent", Some("target")).await;
         assert_eq!(received_subjects(&mut on_edge).await, ["target"]);
         assert_eq!(
@@ -107,10 +106,8 @@ async fn reply_from_other_account_is_not_delivered() {
     let controller =
         fixture.broker.connect_in(Account::Bus, controller(), Permissions::allow_all());
     let controller = controller.unwrap();
-    let (edge, bus) = (
-        connect_unrestricted(&fixture, Account::Edge, "svc"),
-        connect_unrestricted(&fixture, Account::Bus, "svc"),
-    );
+    let edge = connect_unrestricted(&fixture, Account::Edge, "svc");
+    let bus = connect_unrestricted(&fixture, Account::Bus, "svc");
     let mut subscription = subscribe(&bus, "ask").await;
     let request = message("ask", "");
     let responder = Responder::Module(ModuleName::new("svc").unwrap());

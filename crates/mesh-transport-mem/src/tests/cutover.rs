@@ -13,9 +13,11 @@ async fn restrictions_apply_after_disconnect_which_requeues_in_order() {
     let files = Mesh::on_one_node(&node(), [ModuleManifest::parse("mail", mail).unwrap()]).unwrap();
     let broker = InMemoryDurableBroker::builder(Arc::new(SystemClock::new())).like_rabbitmq();
     let mesh = InMemoryMesh::start_on(broker.build(), files).await.unwrap();
-    let (user, consumer) = (module("mail"), events("n1_mail"));
+    let user = module("mail");
+    let consumer = events("n1_mail");
     let mail = mesh.connect(user.clone()).unwrap();
-    let (streams, admin) = (mail.streams().unwrap(), mesh.controller().administration().unwrap());
+    let streams = mail.streams().unwrap();
+    let admin = mesh.controller().administration().unwrap();
     let emit = |body| streams.append(message("mesh.events.mail.sent", body), Default::default());
     let state = async || admin.inspect_consumer(&consumer).await.unwrap().unwrap();
     let mut deliveries = streams.consume(consumer.clone(), Default::default()).await.unwrap();
@@ -23,7 +25,8 @@ async fn restrictions_apply_after_disconnect_which_requeues_in_order() {
     mesh.restrict(&user, Restrictions { deny_append: true, deny_consume: false }).await.unwrap();
     emit("a").await.unwrap();
     emit("b").await.unwrap();
-    let (old, _unsettled) = (next(&mut deliveries).await, next(&mut deliveries).await);
+    let old = next(&mut deliveries).await;
+    let _unsettled = next(&mut deliveries).await;
     assert_eq!(state().await.backlog(), 0, "unsettled deliveries are not counted");
 
     mesh.disconnect(&user).await.unwrap();

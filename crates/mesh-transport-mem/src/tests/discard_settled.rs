@@ -13,7 +13,8 @@ async fn set_up(limit: fn(&mut StreamSpec)) -> Fixture {
     Fixture::with_broker(clock, broker, |topology| {
         let mut events = topology.stream(StreamName::Events).unwrap().clone();
         limit(&mut events);
-        let (store, lost) = (ModuleName::new("store").unwrap(), [filter("mail.lost")]);
+        let store = ModuleName::new("store").unwrap();
+        let lost = [filter("mail.lost")];
         topology.with_stream(events).with_module(&node(), &store, &lost).unwrap()
     })
     .await

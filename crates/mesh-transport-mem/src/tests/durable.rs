@@ -85,7 +85,8 @@ async fn plain_publish_is_stored_without_reply_address() {
 #[tokio::test]
 async fn readers_share_deliveries_fairly() {
     let fixture = Fixture::new().await;
-    let (one, two) = (fixture.connect("audit"), fixture.connect("audit"));
+    let one = fixture.connect("audit");
+    let two = fixture.connect("audit");
     let mut tasks = Vec::new();
     for connection in [one, two] {
         let mut deliveries = fixture.consume(&connection, "n1_audit").await;

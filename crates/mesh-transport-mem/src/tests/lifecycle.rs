@@ -21,7 +21,8 @@ async fn exclusive_consumer_allows_one_reader() {
 #[tokio::test]
 async fn disconnect_requeues_deliveries_and_is_reported() {
     let fixture = Fixture::new().await;
-    let (reader, other) = (fixture.connect("audit"), fixture.connect("watch"));
+    let reader = fixture.connect("audit");
+    let other = fixture.connect("watch");
     let mut deliveries = fixture.consume(&reader, "n1_audit").await;
     let mut states = reader.transport().states();
     assert!(states.next().await.unwrap().is_connected());
@@ -112,7 +113,8 @@ async fn ack_from_deleted_consumer_does_not_affect_recreated_one() {
 #[test]
 fn timer_restarts_on_runtime_of_next_connection() {
     let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let (first, second) = (runtime(), runtime());
+    let first = runtime();
+    let second = runtime();
     let fixture = first.block_on(async {
         let fixture = Fixture::new().await;
         let reader = fixture.connect("audit");

@@ -75,7 +75,8 @@ async fn unanswered_requests_release_their_resources() {
     }
     fixture.wait_for_pending(1_980).await;
     fixture.clock.advance(TIMEOUT);
-    let (mut timed_out, mut dropped) = (0, 0);
+    let mut timed_out = 0;
+    let mut dropped = 0;
     for task in tasks {
         match task.await {
             Ok(reply) => {
@@ -204,7 +205,8 @@ async fn close_fails_pending_requests_in_send_order() {
     let failed = Arc::new(parking_lot::Mutex::new(Vec::new()));
     let mut tasks = Vec::new();
     for number in 0..100 {
-        let (fixture, failed) = (Arc::clone(&fixture), Arc::clone(&failed));
+        let fixture = Arc::clone(&fixture);
+        let failed = Arc::clone(&failed);
         tasks.push(tokio::spawn(async move {
             let error = fixture.request(Duration::from_secs(60)).await.unwrap_err();
             failed.lock().push((number, error));

@@ -17,7 +17,8 @@ use crate::InMemoryFilterBroker;
 async fn received_and_lagged_counts_add_up() {
     const MESSAGES_PER_WRITER: u64 = 3000;
     let broker = InMemoryFilterBroker::new(Arc::new(SystemClock::new()));
-    let (readers, writers) = (broker.connect(module("audit")), broker.connect(module("mail")));
+    let readers = broker.connect(module("audit"));
+    let writers = broker.connect(module("mail"));
     let mut reading = JoinSet::new();
     for (pattern, buffer) in [("a.b", 1), ("a.*", 16), ("a.>", 1024), (">", 1_000_000)] {
         let options =
@@ -25,13 +26,15 @@ async fn received_and_lagged_counts_add_up() {
         let transport = readers.transport();
         let mut subscription = transport.subscribe(filter(pattern), options).await.unwrap();
         reading.spawn(async move {
-            let (mut received, mut lost) = (0_u64, 0_u64);
+            let mut received = 0_u64;
+            let mut lost = 0_u64;
             let mut last = [None::<u64>; 4];
             while let Some(item) = subscription.next().await {
                 match item {
                     Ok(message) => {
                         let body = message.payload();
-                        let (writer, number) = (usize::from(body[0]), &body[1..]);
+                        let writer = usize::from(body[0]);
+                        let number = &body[1..];
                         let number = u64::from_be_bytes(number.try_into().unwrap());
                         assert!(last[writer] < Some(number), "out of order");
                         last[writer] = Some(number);
@@ -139,7 +142,8 @@ async fn no_request_is_lost_during_responder_churn() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut servers = JoinSet::new();
     for _ in 0..2 {
-        let (server, stop) = (broker.connect(module("vault")), Arc::clone(&stop));
+        let server = broker.connect(module("vault"));
+        let stop = Arc::clone(&stop);
         servers.spawn(async move {
             let requests = server.requests().unwrap();
             while !stop.load(Ordering::Relaxed) {

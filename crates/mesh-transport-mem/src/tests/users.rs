@@ -69,7 +69,8 @@ async fn reload_disconnects_removed_users_and_updates_others() {
     assert!(expect_denied(mesh.connect(module("crm")).map(drop)).contains("unknown user"));
     assert!(expect_denied(mesh.log_in("mail.n2").map(drop)).contains("mail.n2"));
 
-    let (mail, ada) = (mesh.log_in("mail.n1").unwrap(), mesh.log_in("person.ada").unwrap());
+    let mail = mesh.log_in("mail.n1").unwrap();
+    let ada = mesh.log_in("person.ada").unwrap();
     let inbox = mail.transport().subscribe(filter("_INBOX.mail.n1.>"), Default::default());
     let mut inbox = inbox.await.unwrap();
     let mut restricted = all[0].clone();

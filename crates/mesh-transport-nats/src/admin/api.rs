@@ -216,7 +216,8 @@ impl<R: Requester> Api<R> {
         body: Option<Value>,
         timeouts: &[Duration],
     ) -> Result<T, TransportError> {
-        let (subject, deadline) = (format!("$JS.API.{endpoint}"), deadline(ELECTION_TIMEOUT));
+        let subject = format!("$JS.API.{endpoint}");
+        let deadline = deadline(ELECTION_TIMEOUT);
         let mut timeouts = timeouts.iter().copied();
         loop {
             let timeout = timeouts.next().unwrap_or(TIMEOUT);
@@ -276,10 +277,12 @@ impl<R: Requester> Api<R> {
             consumers: Option<Vec<ConsumerInfo>>,
         }
 
-        let (operation, name) = (Operation::Inspect, stream.as_str());
+        let operation = Operation::Inspect;
+        let name = stream.as_str();
         let names = self.names(name, &format!("CONSUMER.NAMES.{stream}")).await?;
         let endpoint = format!("CONSUMER.LIST.{stream}");
-        let (mut found, mut offset) = (BTreeMap::new(), 0);
+        let mut found = BTreeMap::new();
+        let mut offset = 0;
         loop {
             let body = Some(json!({ "offset": offset }));
             let page: Page = self.query(operation, name, &endpoint, body).await?;
@@ -310,7 +313,8 @@ impl<R: Requester> Api<R> {
         stream: StreamName,
     ) -> Result<BTreeMap<String, u64>, TransportError> {
         let endpoint = ResourceRef::Stream(stream).endpoint("INFO");
-        let (mut subjects, mut offset) = (BTreeMap::new(), 0);
+        let mut subjects = BTreeMap::new();
+        let mut offset = 0;
         loop {
             let body = Some(json!({ "subjects_filter": ">", "offset": offset }));
             let page: StreamInfo = self.query(operation, stream.as_str(), &endpoint, body).await?;

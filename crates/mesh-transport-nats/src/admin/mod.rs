@@ -99,7 +99,8 @@ impl<R: Requester> Administration for Admin<R> {
         stream: StreamName,
         position: Position,
     ) -> Result<Option<StoredMessage>, TransportError> {
-        let (operation, name) = (Operation::Read, stream.as_str());
+        let operation = Operation::Read;
+        let name = stream.as_str();
         let body = match &position {
             // The server treats 0 as a missing field, so ask for `u64::MAX`, which no message has
             // either.
@@ -160,8 +161,8 @@ impl<R: Requester> Administration for Admin<R> {
     }
 
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
-        let (name, endpoint) =
-            (consumer.to_string(), ResourceRef::Consumer(consumer).endpoint("DELETE"));
+        let name = consumer.to_string();
+        let endpoint = ResourceRef::Consumer(consumer).endpoint("DELETE");
         let deleted = self.api.command::<IgnoredAny>(Operation::Retire, &name, &endpoint, None);
         Ok(optional(deleted.await)?.is_some())
     }
@@ -176,7 +177,8 @@ impl<R: Requester> Administration for Admin<R> {
         struct Pause {
             paused: bool,
         }
-        let (name, operation) = (consumer.to_string(), Operation::Pause);
+        let name = consumer.to_string();
+        let operation = Operation::Pause;
         let [info, pause] = ["INFO", "PAUSE"].map(|a| ResourceRef::Consumer(consumer).endpoint(a));
         let pause_until = |time: &str| {
             let body = Some(json!({ "pause_until": time }));

@@ -111,7 +111,8 @@ pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> 
 
 /// Returns the settings of a consumer with explicit acks and no flow control.
 pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportError> {
-    let (consumer_config, name) = (&spec.config, spec.reference.consumer.as_str());
+    let consumer_config = &spec.config;
+    let name = spec.reference.consumer.as_str();
     let positive =
         |field, value: u128| positive(&spec.reference.to_string(), field, value, i64::MAX);
     let deliver_policy = match spec.deliver_from {

@@ -197,7 +197,8 @@ async fn members_announced_before_tls_are_ignored() {
         [(with_tls(), false, 1), (with_tls().handshake_first(), true, 2)]
     {
         let (_server, endpoint) = start(announce(config)).await;
-        let (options, members) = (NatsOptions { tls_first, ..<_>::default() }, Members::default());
+        let options = NatsOptions { tls_first, ..<_>::default() };
+        let members = Members::default();
         let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
         dialer.dial(&endpoint.servers[0], drop).await.unwrap();
         assert_eq!(members.add_to(&endpoint).servers.len(), expected);

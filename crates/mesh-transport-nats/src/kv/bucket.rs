@@ -88,7 +88,8 @@ impl NatsBucket {
         put: &mut Put<'_>,
         expected: Option<Revision>,
     ) -> Result<PutResult, StoreError> {
-        let (operation, subject) = (Operation::Append, self.stream.address.entry(put.key));
+        let operation = Operation::Append;
+        let subject = self.stream.address.entry(put.key);
         let subject = subject.as_str();
         let build = || {
             let mut headers = HeaderMap::new();

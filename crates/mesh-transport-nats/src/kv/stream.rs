@@ -102,7 +102,8 @@ pub(super) struct BucketStream {
 impl BucketStream {
     /// Returns the settings that the `KeyValue` contract depends on.
     fn required_config(&self) -> Value {
-        let (entries, changes) = (self.address.entries(), self.address.changes());
+        let entries = self.address.entries();
+        let changes = self.address.changes();
         json!({
             "subjects": [entries.as_str()],
             "retention": "limits",
@@ -132,7 +133,8 @@ impl BucketStream {
         config["max_msg_size"] = json!(settings.max_value.saturating_add(HEADER_ALLOWANCE));
         config["max_consumers"] = json!(1);
         config["deny_delete"] = json!(true);
-        let (subject, deadline) = (self.address.create_subject(), deadline(self.timeout));
+        let subject = self.address.create_subject();
+        let deadline = deadline(self.timeout);
         match self.call::<StreamInfo>(Operation::Assert, &subject, Some(&config), deadline).await {
             Err(error) if error_code(&error) == Some(ErrorCode::STREAM_NAME_EXIST) => {
                 check_config(&config, &self.info().await?.config)
@@ -142,7 +144,8 @@ impl BucketStream {
     }
 
     pub(super) async fn exists(&self) -> Result<bool, StoreError> {
-        let (subject, deadline) = (self.address.info_subject(), deadline(self.timeout));
+        let subject = self.address.info_subject();
+        let deadline = deadline(self.timeout);
         match self.call::<StreamInfo>(Operation::Inspect, &subject, None, deadline).await {
             Err(error) if error_code(&error) == Some(ErrorCode::STREAM_NOT_FOUND) => Ok(false),
             result => result.map(|_| true).map_err(store_error),
@@ -150,7 +153,8 @@ impl BucketStream {
     }
 
     pub(super) async fn info(&self) -> Result<StreamInfo, StoreError> {
-        let (subject, deadline) = (self.address.info_subject(), deadline(self.timeout));
+        let subject = self.address.info_subject();
+        let deadline = deadline(self.timeout);
         self.call(Operation::Inspect, &subject, None, deadline).await.map_err(store_error)
     }
 

@@ -140,8 +140,9 @@ mod tests {
     /// Filters `bytes`, and checks that the result does not depend on how the reads are split.
     fn filtered(bytes: &[u8]) -> io::Result<String> {
         let run = |chunk_size| {
-            let (mut filter, mut input, mut output) =
-                (Filter::new(|_| ()), BytesMut::new(), vec![]);
+            let mut filter = Filter::new(|_| ());
+            let mut input = BytesMut::new();
+            let mut output = vec![];
             for chunk in bytes.chunks(chunk_size) {
                 input.extend_from_slice(chunk);
                 filter.process(&mut input, &mut output)?;

@@ -94,7 +94,8 @@ impl<F: FnMut(&[u8]) + Send> Relay<F> {
         let (mut from_server, mut to_server) = tokio::io::split(server);
         let (mut from_client, mut to_client) = client.split();
         let incoming = async {
-            let (mut input, mut output) = (BytesMut::new(), Vec::new());
+            let mut input = BytesMut::new();
+            let mut output = Vec::new();
             loop {
                 input.reserve(BUFFER_BYTES);
                 if from_server.read_buf(&mut input).await? == 0 {

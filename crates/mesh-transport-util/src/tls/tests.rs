@@ -118,7 +118,8 @@ fn accepts_pinned_certificate_despite_name_expiry_and_issuer() {
 
 #[test]
 fn rejects_pinned_certificate_without_its_key() {
-    let (real, attacker) = (identity(), identity());
+    let real = identity();
+    let attacker = identity();
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
         let impostor = server(real.certificate.der().clone(), &attacker.key, version);
@@ -130,7 +131,8 @@ fn rejects_pinned_certificate_without_its_key() {
 
 #[test]
 fn rejects_unpinned_certificate_and_reports_both_fingerprints() {
-    let (real, other) = (identity(), identity());
+    let real = identity();
+    let other = identity();
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
         let error = handshake(&pinned, &server_for(&other, version)).unwrap_err();
@@ -138,7 +140,8 @@ fn rejects_unpinned_certificate_and_reports_both_fingerprints() {
         else {
             panic!("{error:?}");
         };
-        let (presented, expected) = (pin(&other.certificate), pin(&real.certificate));
+        let presented = pin(&other.certificate);
+        let expected = pin(&real.certificate);
         assert_eq!(
             cause.to_string(),
             format!("the server's certificate has fingerprint {presented}, expected {expected}")
@@ -148,7 +151,9 @@ fn rejects_unpinned_certificate_and_reports_both_fingerprints() {
 
 #[test]
 fn accepts_either_of_two_pins() {
-    let (current, next, other) = (identity(), identity(), identity());
+    let current = identity();
+    let next = identity();
+    let other = identity();
     let pinned = pinned(&[&current.certificate, &next.certificate]);
     for version in VERSIONS {
         handshake(&pinned, &server_for(&next, version)).unwrap();
@@ -159,7 +164,8 @@ fn accepts_either_of_two_pins() {
 
 #[test]
 fn session_resumption_cannot_bypass_verification() {
-    let (real, other) = (identity(), identity());
+    let real = identity();
+    let other = identity();
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
         // This server shares the first one's session cache but presents another certificate.
@@ -181,7 +187,8 @@ fn roots_verify_the_issuer_and_the_host_name() {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     let issue = |name: &str| {
-        let (params, key) = (CertificateParams::new([name.into()]), KeyPair::generate().unwrap());
+        let params = CertificateParams::new([name.into()]);
+        let key = KeyPair::generate().unwrap();
         Identity { certificate: params.unwrap().signed_by(&key, &ca).unwrap(), key }
     };
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -36,7 +36,8 @@ const REPLIES: [&str; 8] = [
 
 /// Requests with each kind of reply, repeated requests and unsolicited replies.
 pub(super) fn inbound() -> Seeds {
-    let (shop, acme) = (RealmName::new("shop")?, RealmName::new("acme.com")?);
+    let shop = RealmName::new("shop")?;
+    let acme = RealmName::new("acme.com")?;
     let from = Party::new(&shop, Some(MxPath::new("client.accepts.reply")?));
     let mut runs = Vec::new();
     for path in PATHS {
@@ -67,7 +68,8 @@ pub(super) fn inbound() -> Seeds {
             let request =
                 decode(&bytes, usize::MAX)?.into_envelope(&acme).ok_or("not a request")?;
             let route = ReplyRoute::for_request(&request, profile).ok_or("no reply route")?;
-            let (metadata, error) = (ReplyMetadata::new("m-2", 1_000), ErrorBody::new("E", "m"));
+            let metadata = ReplyMetadata::new("m-2", 1_000);
+            let error = ErrorBody::new("E", "m");
             let replies =
                 [route.encode_ok(&metadata, &RawJson::NULL), route.encode_error(&metadata, &error)];
             runs.extend(replies.map(|reply| vec![tagged(0, &reply), tagged(1, &reply)]));

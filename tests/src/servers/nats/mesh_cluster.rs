@@ -21,7 +21,8 @@ pub struct ClusterFiles {
 
 impl ClusterFiles {
     pub fn compose() -> FixtureResult<Self> {
-        let (mut text, mut ports) = ("nodes = [{ name = 'n1' }]\n".to_owned(), Vec::new());
+        let mut text = "nodes = [{ name = 'n1' }]\n".to_owned();
+        let mut ports = Vec::new();
         for name in ["n1", "n2", "n3"] {
             text += &format!("[[bus.servers]]\nname = '{name}'\n");
             for key in ["client", "route", "admin", "monitor"] {
@@ -36,7 +37,8 @@ impl ClusterFiles {
         let verifiers: BTreeMap<_, _> =
             Layout::from_composition(&mesh)?.users().iter().map(verifier).collect();
 
-        let (dir, certificate) = (tempfile::tempdir()?, Certificate::local()?);
+        let dir = tempfile::tempdir()?;
+        let certificate = Certificate::local()?;
         let bus = BusDir::new(dir.path());
         let pem = bus.certificate_file().display().to_string();
         fs::write(&pem, [certificate.cert_pem(), certificate.key_pem()].concat())?;

@@ -206,7 +206,8 @@ impl RabbitServer {
     async fn start_epmd(&self, deadline: Instant) -> Result<(), ServerError> {
         let address = self.paths.ports.epmd;
         if self.paths.has_own_epmd() && self.state.lock().epmd.is_none() {
-            let (port, ip) = (address.port().to_string(), address.ip().to_string());
+            let port = address.port().to_string();
+            let ip = address.ip().to_string();
             let arguments = ["-port", &port, "-address", &ip].map(OsStr::new);
             let program = self.installation.erlang.join("epmd");
             let epmd = self.spawn(&program, &arguments, &self.paths.epmd_directory())?;

@@ -137,7 +137,8 @@ impl Fixture {
     /// Starts a process and returns its number.
     pub(super) fn spawn(&mut self, options: Options) -> u64 {
         self.processes += 1;
-        let (dir, manifest) = (self.backend.dir.path().into(), self.manifest.clone());
+        let dir = self.backend.dir.path().into();
+        let manifest = self.manifest.clone();
         self.modules.push(Module::spawn(&Config {
             options,
             dir,
@@ -192,7 +193,8 @@ impl Fixture {
 
     /// Supervises the processes until `condition` holds. Fails if no event finishes for a long time.
     pub(super) async fn run_until(&mut self, condition: impl Fn(&Journal) -> bool + Send) {
-        let (mut finished, mut since) = (0, Instant::now());
+        let mut finished = 0;
+        let mut since = Instant::now();
         while !condition(&self.journal) {
             self.supervise().await;
             if self.journal.finished.len() > finished {

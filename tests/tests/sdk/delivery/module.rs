@@ -135,7 +135,8 @@ async fn run() {
     if let Some(timeout) = options.handler_timeout {
         builder = builder.handler_timeout(timeout);
     }
-    let (broker, shared) = (builder.build().unwrap(), write.clone());
+    let broker = builder.build().unwrap();
+    let shared = write.clone();
     let handler = move |received: ReceivedEvent| {
         let write = shared.clone();
         async move {

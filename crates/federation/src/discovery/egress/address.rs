@@ -82,7 +82,8 @@ fn classify_v4(address: Ipv4Addr) -> Option<AddressKind> {
 fn classify_v6(address: Ipv6Addr) -> Option<AddressKind> {
     use AddressKind as Kind;
     let embedded = |high: u16, low: u16| {
-        let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
+        let [a, b] = high.to_be_bytes();
+        let [c, d] = low.to_be_bytes();
         classify_v4(Ipv4Addr::new(a, b, c, d))
     };
     match address.segments() {

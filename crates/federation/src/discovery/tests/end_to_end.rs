@@ -35,17 +35,16 @@ async fn authenticated_call_uses_https_and_falls_back_to_backbone() {
     let discovery = fixture.discovery(options.with_document(document("shop", &shop_key)));
     let acme = start("acme.example", &acme_key, discovery).await;
     let _echo = acme.accept(path(COUNT), echo).await.unwrap();
-    let (document, ingress) = (
-        document("acme.example", &acme_key),
-        acme.gateway().unwrap().ingress(8.try_into().unwrap()),
-    );
+    let document = document("acme.example", &acme_key);
+    let ingress = acme.gateway().unwrap().ingress(8.try_into().unwrap());
     let published = PublishedDocument::new(&document);
     let server =
         fixture.serve(routes(published.clone(), Some(ingress), &RoutesOptions::default())).await;
     published.replace(&document.with_endpoint(url(&server, "/mx/1/in")));
     let shop = start("shop", &shop_key, fixture.discovery_for(&server)).await;
 
-    let (uri, body) = ("matrix://acme.example/stock.accepts.count", json(r#"{"big": 1e400 }"#));
+    let uri = "matrix://acme.example/stock.accepts.count";
+    let body = json(r#"{"big": 1e400 }"#);
     assert_eq!(shop.call(uri, &body).await.unwrap(), body);
     server.close().await;
     assert_eq!(shop.call(uri, &body).await.unwrap(), body);

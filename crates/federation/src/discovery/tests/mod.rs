@@ -120,7 +120,8 @@ async fn fetch_document(discovery: &Discovery) -> Result<Arc<Document>, Discover
 
 /// Returns a router that responds to every request with `text`, and its request counter.
 fn fixed_response(text: impl Into<String>) -> (Router, Arc<AtomicUsize>) {
-    let (text, count) = (text.into(), Arc::new(AtomicUsize::new(0)));
+    let text = text.into();
+    let count = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&count);
     let router = Router::new().fallback(move || {
         counter.fetch_add(1, Ordering::SeqCst);

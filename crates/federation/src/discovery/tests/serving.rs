@@ -225,7 +225,8 @@ async fn close_finishes_requests_and_releases_resources() {
     let (started, mut started_requests) = tokio::sync::mpsc::channel(1);
     let (open, gate) = tokio::sync::watch::channel(false);
     let router = Router::new().fallback(move || {
-        let (started, mut gate) = (started.clone(), gate.clone());
+        let started = started.clone();
+        let mut gate = gate.clone();
         async move {
             started.send(()).await.unwrap();
             gate.wait_for(|open| *open).await.unwrap();

@@ -133,7 +133,9 @@ fn failed_publish_allows_retry_only_if_undelivered() {
         (ErrorKind::TimedOut, None),
         (ErrorKind::Disconnected, None),
     ] {
-        let (edge, request, event) = (edge(|_| {}), command("1"), event(CHANGED, "2", "1"));
+        let edge = edge(|_| {});
+        let request = command("1");
+        let event = event(CHANGED, "2", "1");
         let failure = edge.request_failed(admit(&edge, &request), error, now_at(0));
         assert_eq!(failure.reply.map(|reply| outcome(reply.bytes())).as_deref(), reply);
         assert_eq!(edge.pending(), usize::from(reply.is_none()));
@@ -147,7 +149,8 @@ fn failed_publish_allows_retry_only_if_undelivered() {
 
 #[test]
 fn request_completes_only_once() {
-    let (edge, bytes) = (edge(|_| {}), command("1"));
+    let edge = edge(|_| {});
+    let bytes = command("1");
     let request = admit(&edge, &bytes);
     assert!(edge.handle_reply(request.id, b"1", now_at(1)).into_reply().is_some());
     assert!(matches!(edge.handle_reply(request.id, b"2", now_at(1)), ReplyOutcome::Late));
@@ -161,7 +164,8 @@ fn request_completes_only_once() {
 #[test]
 fn oversized_or_too_deep_reply_becomes_handler_error() {
     let edge = edge(|config| config.limits.max_reply_bytes = 1_000);
-    let (large, deep) = (format!("\"{}\"", "x".repeat(1_000)), "[".repeat(128) + &"]".repeat(128));
+    let large = format!("\"{}\"", "x".repeat(1_000));
+    let deep = "[".repeat(128) + &"]".repeat(128);
     for (id, body) in [("1", large), ("2", deep)] {
         let reply = edge.handle_reply(admit(&edge, &command(id)).id, body.as_bytes(), now_at(1));
         assert_eq!(outcome(reply.into_reply().unwrap().bytes()), HANDLER_ERROR);

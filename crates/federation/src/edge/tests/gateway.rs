@@ -59,7 +59,8 @@ async fn subscribes_only_to_its_own_exact_mailboxes() {
 async fn failed_start_leaves_no_subscriptions() {
     let network = Network::new();
     let queue_group = QueueGroupMode::Named(QueueGroup::new("unsupported").unwrap());
-    let (backbone, local) = (network.backbone.connect(), network.local.connect());
+    let backbone = network.backbone.connect();
+    let local = network.local.connect();
     let result =
         EdgeGateway::start(config(), backbone, local, GatewayOptions { queue_group, ..options() });
     assert!(matches!(result.await, Err(GatewayError::Transport(_))));
@@ -70,11 +71,13 @@ async fn failed_start_leaves_no_subscriptions() {
 async fn requests_complete_out_of_order_or_time_out_without_leaks() {
     for network in Network::all_variants() {
         let gateway = network.start(config(), options()).await;
-        let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+        let mut requests = network.subscribe(COUNT_TOPIC).await;
+        let mut peer = network.peer().await;
         let idle = network.resources().await;
         peer.send(command("1")).await;
         peer.send(command("2")).await;
-        let (first, second) = (next(&mut requests).await, next(&mut requests).await);
+        let first = next(&mut requests).await;
+        let second = next(&mut requests).await;
         network.reply(&second, "2").await;
         assert_eq!(peer.outcome().await, "2");
         network.clock.advance(Duration::from_millis(4_999)).await;
@@ -95,11 +98,13 @@ async fn requests_complete_out_of_order_or_time_out_without_leaks() {
 #[tokio::test]
 async fn ten_thousand_timeouts_leave_no_state() {
     const REQUESTS: usize = 10_000;
-    let (network, mut config) = (Network::new(), with_rules(rate_limited(1_000_000)));
+    let network = Network::new();
+    let mut config = with_rules(rate_limited(1_000_000));
     config.rules.rate.total = None;
     (config.limits.pending, config.limits.pending_per_realm) = (REQUESTS, REQUESTS);
     let gateway = network.start(config, options()).await;
-    let (_silent, peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+    let _silent = network.subscribe(COUNT_TOPIC).await;
+    let peer = network.peer().await;
     let idle = network.resources().await;
     for n in 0..REQUESTS {
         peer.send_to(LEGACY, legacy_command("gone", &n.to_string())).await;
@@ -133,7 +138,8 @@ async fn request_fails_immediately_if_reply_subscription_is_denied() {
 #[tokio::test]
 async fn reply_is_retried_until_send_timeout() {
     let network = Network::new();
-    let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
+    let (gateway, backbone, _) = faulty(&network).await;
+    let mut peer = network.peer().await;
     let _echo = network.serve_echo().await;
     let state = || (gateway.status().in_flight, gateway.status().counters.replies_failed);
     backbone.fail(MX.subject(&realm("shop")), ErrorKind::Disconnected);
@@ -153,7 +159,8 @@ async fn reply_is_retried_until_send_timeout() {
 async fn reply_is_not_retried_after_permanent_error() {
     for (error, replaced) in [(ErrorKind::Denied, 0), (ErrorKind::TooLarge, 1)] {
         let network = Network::new();
-        let ((gateway, backbone, _), _echo) = (faulty(&network).await, network.serve_echo().await);
+        let (gateway, backbone, _) = faulty(&network).await;
+        let _echo = network.serve_echo().await;
         backbone.fail(MX.subject(&realm("shop")), error);
         network.peer().await.send(command("1")).await;
         let EdgeStatus { in_flight, counters, .. } = gateway.status();
@@ -164,7 +171,8 @@ async fn reply_is_not_retried_after_permanent_error() {
 #[tokio::test]
 async fn full_mailbox_does_not_block_other_realms() {
     let network = Network::new();
-    let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
+    let (gateway, backbone, _) = faulty(&network).await;
+    let mut peer = network.peer().await;
     backbone.fail(MX.subject(&realm("evil")), ErrorKind::Full);
     // There are no responders, so the mailbox task replies to each of these itself.
     for n in 0..600 {
@@ -179,7 +187,8 @@ async fn full_mailbox_does_not_block_other_realms() {
 
 /// Returns a gateway configuration whose replay entries are in `store`.
 fn with_store(network: &Network, rules: EdgeRules, store: &FaultyStore) -> EdgeConfig {
-    let (store, clock) = (Arc::new(store.clone()), Arc::new(network.clock.clone()));
+    let store = Arc::new(store.clone());
+    let clock = Arc::new(network.clock.clone());
     let guard =
         SharedReplayGuard::new(store, config().realm, clock, &OsRandom::new(), <_>::default());
     with_rules(rules.async_guard(Mode::Enforce, guard))
@@ -192,7 +201,8 @@ fn store(network: &Network) -> FaultyStore {
 #[tokio::test]
 async fn refused_requests_do_not_wait_for_the_store() {
     let network = Network::new();
-    let (store, rules) = (store(&network), rate_limited(1).policy(PrefixDeny::new(["stock"])));
+    let store = store(&network);
+    let rules = rate_limited(1).policy(PrefixDeny::new(["stock"]));
     store.set(StoreMode::Hangs);
     let _gateway = network.start(with_store(&network, rules, &store), options()).await;
     let mut peer = network.peer().await;
@@ -209,7 +219,8 @@ async fn duplicate_gets_outcome_unknown_only_after_the_reply_window() {
         let store = store(&network);
         let start = || network.start(with_store(&network, EdgeRules::default(), &store), options());
         let mut gateway = start().await;
-        let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+        let mut requests = network.subscribe(COUNT_TOPIC).await;
+        let mut peer = network.peer().await;
         peer.send(command("1")).await;
         let request = next(&mut requests).await;
         network.clock.advance(4 * SECOND).await;
@@ -236,7 +247,8 @@ async fn duplicate_gets_outcome_unknown_only_after_the_reply_window() {
 #[tokio::test]
 async fn ended_subscription_is_reported_and_restored() {
     let network = Network::new();
-    let ((gateway, backbone, _), mut peer) = (faulty(&network).await, network.peer().await);
+    let (gateway, backbone, _) = faulty(&network).await;
+    let mut peer = network.peer().await;
     backbone.end_subscriptions();
     run_until_idle().await;
     let status = gateway.status();
@@ -254,7 +266,8 @@ async fn ended_subscription_is_reported_and_restored() {
 #[tokio::test]
 async fn message_refused_by_the_transport_is_undecodable_and_not_lost() {
     let network = Network::new();
-    let ((gateway, ..), peer) = (faulty(&network).await, network.peer().await);
+    let (gateway, ..) = faulty(&network).await;
+    let peer = network.peer().await;
     peer.send("refuse").await;
     run_until_idle().await;
     assert_eq!((gateway.status().guards.undecodable, gateway.status().lost()), (1, 0));
@@ -273,7 +286,8 @@ async fn panicking_policy_affects_only_one_message() {
     let network = Network::new();
     let gateway =
         network.start(with_rules(EdgeRules::default().policy(Panicking)), options()).await;
-    let (mut peer, _echo) = (network.peer().await, network.serve_echo().await);
+    let mut peer = network.peer().await;
+    let _echo = network.serve_echo().await;
     peer.send(command("panic")).await;
     peer.send(command("2")).await;
     assert_eq!((&*peer.outcome().await, gateway.status().counters.panicked), ("[1]", 1));
@@ -284,7 +298,8 @@ async fn cleanup_reports_metrics_and_frees_replay_entries() {
     let recorder = DebuggingRecorder::new();
     let _recording = metrics::set_default_local_recorder(&recorder);
     let network = Network::new();
-    let (gateway, _echo) = (network.start(config(), options()).await, network.serve_echo().await);
+    let gateway = network.start(config(), options()).await;
+    let _echo = network.serve_echo().await;
     for id in ["1", "2", "2"] {
         network.peer().await.send(command(id)).await;
     }
@@ -341,7 +356,8 @@ async fn reply_forwarding_and_loss_notices_can_be_disabled() {
     let options = GatewayOptions { forward_replies: false, notify_sinks: false, ..options() };
     let gateway = network.start(config(), options).await;
     let mut published = network.subscribe("mx/1/acme.com/_edge.emits.reply").await;
-    let (mut notices, peer) = (network.subscribe(NOTICE_TOPIC).await, network.peer().await);
+    let mut notices = network.subscribe(NOTICE_TOPIC).await;
+    let peer = network.peer().await;
     for message in
         [encoded(MsgType::Result, COUNT, "1"), event(CHANGED, "2", "1"), event(CHANGED, "2", "1")]
     {
@@ -363,7 +379,8 @@ async fn next_notice(notices: &mut Subscription) -> Option<NoticeKind> {
 async fn sink_is_notified_of_events_refused_by_its_gateway() {
     let network = Network::new();
     let gateway = network.start(with_rules(rate_limited(2)), options()).await;
-    let (mut notices, peer) = (network.subscribe(NOTICE_TOPIC).await, network.peer().await);
+    let mut notices = network.subscribe(NOTICE_TOPIC).await;
+    let peer = network.peer().await;
     for id in ["1", "2", "3", "4", "5"] {
         peer.send(event(CHANGED, id, "1")).await;
     }
@@ -381,7 +398,8 @@ async fn sink_is_notified_of_events_refused_by_its_gateway() {
 #[tokio::test]
 async fn loss_notice_is_sent_after_local_bus_recovers() {
     let network = Network::new();
-    let ((gateway, _, local), peer) = (faulty(&network).await, network.peer().await);
+    let (gateway, _, local) = faulty(&network).await;
+    let peer = network.peer().await;
     let mut notices = network.subscribe(NOTICE_TOPIC).await;
     local.fail(subject(CHANGED_TOPIC), ErrorKind::TooLarge);
     local.fail(subject(NOTICE_TOPIC), ErrorKind::Disconnected);
@@ -405,7 +423,8 @@ async fn loss_notice_is_sent_after_local_bus_recovers() {
 async fn close_completes_requests_until_its_timeout() {
     for network in Network::all_variants() {
         let gateway = network.start(config(), options()).await;
-        let (mut requests, mut peer) = (network.subscribe(COUNT_TOPIC).await, network.peer().await);
+        let mut requests = network.subscribe(COUNT_TOPIC).await;
+        let mut peer = network.peer().await;
         peer.send(command("1")).await;
         peer.send(command("2")).await;
         let (report, ()) = tokio::join!(gateway.close(SECOND), async {
@@ -427,7 +446,8 @@ async fn close_completes_requests_until_its_timeout() {
 async fn close_handles_buffered_messages_in_order() {
     let network = Network::new();
     let gateway = network.start(with_rules(rate_limited(1_000)), options()).await;
-    let (mut events, peer) = (network.subscribe(CHANGED_TOPIC).await, network.peer().await);
+    let mut events = network.subscribe(CHANGED_TOPIC).await;
+    let peer = network.peer().await;
     // This exceeds both the concurrency limit and tokio's task budget.
     let send = async {
         for n in (0..500).map(|n| n.to_string()) {
@@ -470,7 +490,8 @@ async fn blocked(
 ) -> (EdgeGateway, Peer, Arc<Semaphore>) {
     let gate = Arc::new(Semaphore::new(0));
     let rules = EdgeRules::default().async_guard(Mode::Enforce, Blocking(Arc::clone(&gate)));
-    let (gateway, peer) = (network.start(with_rules(rules), options).await, network.peer().await);
+    let gateway = network.start(with_rules(rules), options).await;
+    let peer = network.peer().await;
     peer.send(event(CHANGED, "slow", "1")).await;
     (gateway, peer, gate)
 }
@@ -519,10 +540,11 @@ async fn queued_event_times_out_and_can_be_retried() {
 #[tokio::test]
 async fn queued_events_are_bounded_and_block_neither_requests_nor_close() {
     let network = Network::new();
-    let (concurrency, buffer) = (2.try_into().unwrap(), 8.try_into().unwrap());
+    let concurrency = 2.try_into().unwrap();
+    let buffer = 8.try_into().unwrap();
     let options = GatewayOptions { concurrency, buffer, ..options() };
-    let ((gateway, mut peer, _gate), _echo) =
-        (blocked(&network, options).await, network.serve_echo().await);
+    let (gateway, mut peer, _gate) = blocked(&network, options).await;
+    let _echo = network.serve_echo().await;
     for n in 0..10 {
         peer.send(event(CHANGED, &format!("e-{n}"), "2")).await;
         peer.send(command(&n.to_string())).await;
@@ -535,11 +557,12 @@ async fn queued_events_are_bounded_and_block_neither_requests_nor_close() {
 
 #[tokio::test]
 async fn mailbox_overflow_is_counted_and_reported_to_watches() {
-    let (network, pending_requests) =
-        (Network::new(), PendingRequests::new(RequestLimits::default()));
+    let network = Network::new();
+    let pending_requests = PendingRequests::new(RequestLimits::default());
     let gaps = tokio::sync::watch::Sender::default();
     let _sink = pending_requests.register_sink(realm("shop"), "watch.emits.event", gaps.clone());
-    let (concurrency, buffer) = (1.try_into().unwrap(), 2.try_into().unwrap());
+    let concurrency = 1.try_into().unwrap();
+    let buffer = 2.try_into().unwrap();
     let options = GatewayOptions {
         concurrency,
         buffer,
@@ -550,7 +573,8 @@ async fn mailbox_overflow_is_counted_and_reported_to_watches() {
     local.block(subject(CHANGED_TOPIC));
     let gateway =
         EdgeGateway::start(config(), network.backbone.connect(), local.connection(), options);
-    let (gateway, peer) = (gateway.await.unwrap(), network.peer().await);
+    let gateway = gateway.await.unwrap();
+    let peer = network.peer().await;
     peer.send(event(CHANGED, "1", "1")).await;
     for _ in 0..5 {
         peer.send("{}").await;

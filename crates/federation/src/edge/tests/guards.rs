@@ -24,7 +24,8 @@ fn reload_replaces_policy_and_keeps_counters_and_replay_cache() {
     assert!(edge.request_failed(in_flight, ErrorKind::NoResponders, now_at(0)).reply.is_some());
     assert_eq!(receive(&edge, &bytes), DENIED);
     let guards = edge.guard_counters();
-    let (policy, replay) = (guards.get("policy").unwrap(), guards.get("replay").unwrap());
+    let policy = guards.get("policy").unwrap();
+    let replay = guards.get("replay").unwrap();
     assert_eq!((guards.checked, policy.refused, replay.passed), (5, 2, 4));
 }
 
@@ -174,7 +175,8 @@ fn unlisted_realms_cannot_use_up_the_limits_of_a_listed_realm() {
     });
     // One request stays in flight, and another waits for the guard.
     // Together they fill the replay pool.
-    let (first, second) = (legacy_command("a", "1"), legacy_command("b", "1"));
+    let first = legacy_command("a", "1");
+    let second = legacy_command("b", "1");
     assert_eq!(summary(run_guards(&edge, &first)), "request");
     let _waiting = edge.receive(&second, MX, now_at(0));
     assert_eq!(summary(run_guards(&edge, &command("1"))), "dropped by replay");
@@ -186,7 +188,8 @@ fn unlisted_realms_cannot_use_up_the_limits_of_a_listed_realm() {
 
 #[test]
 fn messages_waiting_for_async_guard_are_limited() {
-    let ((edge, _), first) = (with_async_guard(Mode::Enforce), command("1"));
+    let (edge, _) = with_async_guard(Mode::Enforce);
+    let first = command("1");
     let check = edge.receive(&first, MX, now_at(0));
     assert_eq!((edge.waiting(), &*receive(&edge, command("2"))), (1, RATE_LIMITED));
     drop(check);

@@ -228,7 +228,8 @@ prop_assert_eq!(driver.edge.in_flight.realms(), 0);
 
     #[test]
     fn bodies_are_forwarded_byte_for_byte(body in raw_json(), reply in raw_json()) {
-        let (edge, mut request) = (edge(|_| {}), envelope(MsgType::Cmd, COUNT, "1"));
+        let edge = edge(|_| {});
+        let mut request = envelope(MsgType::Cmd, COUNT, "1");
         request.body = Some(body.clone());
         let request = request.encode().unwrap();
         if let Action::ForwardRequest(request) = edge.receive(&request, MX, now_at(0)) {

@@ -84,12 +84,14 @@ async fn denied_lease_ends_at_restart_takeover_and_reload() {
             first.close(Duration::from_secs(1)).await;
         }
         let rules = || EdgeRules::default().policy(PrefixDeny::new([denied]));
-        let (mut config, store) = (EdgeConfig::new(realm("home")), FaultyStore::new(&shared));
+        let mut config = EdgeConfig::new(realm("home"));
+        let store = FaultyStore::new(&shared);
         let is_reload = moment == "reload without store";
         if !is_reload {
             config.rules = rules();
         }
-        let (policy, store_handle) = (Some(config.facade_policy()), Arc::new(store.clone()));
+        let policy = Some(config.facade_policy());
+        let store_handle = Arc::new(store.clone());
         let options = FederationOptions { store: Some(store_handle), policy, ..Default::default() };
         let second = start(&fixture, options).await;
         if let Some(first) = first {
@@ -381,7 +383,8 @@ async fn random_failures_cause_no_duplicates_or_unreported_gaps() {
             let mailbox = fixture.mailbox(name, Profile::MxEnv1).await;
             sinks.push(Sink { name, mailbox, id: None, next: 0, notified: false });
         }
-        let (rng, store) = (StdRng::seed_from_u64(seed), fixture.store());
+        let rng = StdRng::seed_from_u64(seed);
+        let store = fixture.store();
         let mut scenario =
             Scenario { fixture, rng, store, gateways: BTreeMap::new(), sinks, next_event: 0 };
         scenario.start("g1").await;

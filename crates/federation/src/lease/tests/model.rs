@@ -106,7 +106,8 @@ impl Model {
         caller: &str,
         requested: Option<Duration>,
     ) -> Result<Lease, LeaseRefusal> {
-        let (deadline, now) = (self.deadline(requested), u64::from(self.now));
+        let deadline = self.deadline(requested);
+        let now = u64::from(self.now);
         match self.leases.get_mut(&id) {
             Some(lease) if lease.sink_realm.as_str() == caller && lease.expiry_ms > now => {
                 lease.expiry_ms = lease.expiry_ms.max(deadline);
@@ -135,14 +136,16 @@ impl Model {
 }
 
 fn check_against_model(steps: &[Step]) {
-    let (mut table, mut model) = (LeaseTable::new(LIMITS), Model::default());
+    let mut table = LeaseTable::new(LIMITS);
+    let mut model = Model::default();
     let sources: Vec<_> = SOURCES.iter().copied().map(path).collect();
     for step in steps {
         let now = now_at(model.now);
         match *step {
             Step::Grant(ref request) => assert_eq!(table.grant(request, now), model.grant(request)),
             Step::Refresh { lease, caller, seconds } => {
-                let (id, requested) = (model.select_id(lease), duration(seconds));
+                let id = model.select_id(lease);
+                let requested = duration(seconds);
                 let expected = model.refresh(id, caller, requested);
                 assert_eq!(table.refresh(id, &realm(caller), requested, now), expected);
             }

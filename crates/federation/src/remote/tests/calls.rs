@@ -22,7 +22,8 @@ async fn request_encoding_is_stable_in_both_profiles() {
         [(Profile::MxEnv1, MX, mxenv1), (Profile::Matrix3, LEGACY, legacy)]
     {
         client.set_profile(realm("shop"), profile);
-        let (msg_id, trace_id) = (Some("m-1".to_owned()), Some("t-1".to_owned()));
+        let msg_id = Some("m-1".to_owned());
+        let trace_id = Some("t-1".to_owned());
         let principal = Some(json(r#""ada""#));
         let call = call(&client, CallOptions { msg_id, trace_id, principal, ..Default::default() });
         let request = peer.next().await;
@@ -58,13 +59,15 @@ async fn error_reply_keeps_its_code() {
         ("MX.EDGE.RATE_LIMITED", Some(EdgeCode::RateLimited), true),
         ("MX.EDGE.TIMEOUT", Some(EdgeCode::Timeout), true),
     ] {
-        let (call, request) = (call(&client, CallOptions::default()), peer.next().await);
+        let call = call(&client, CallOptions::default());
+        let request = peer.next().await;
         peer.reply(&request, Err(code)).await;
         let error = call.await.unwrap().unwrap_err();
         assert_eq!((error.edge_code(), error.is_retryable()), (edge_code, retryable));
         assert_eq!(error.to_string(), format!("{code}: refused"));
     }
-    let (call, request) = (call(&client, CallOptions::default()), peer.next().await);
+    let call = call(&client, CallOptions::default());
+    let request = peer.next().await;
     peer.reply(&request, Err("MX.EDGE.OUTCOME_UNKNOWN")).await;
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(error, RemoteError::OutcomeUnknown) && !error.is_retryable(), "{error}");
@@ -181,11 +184,13 @@ async fn backbone_is_used_only_if_direct_delivery_certainly_failed() {
         (Some(Failed), (0, 0, 1, 1)),
         (Some(TooLarge), (0, 0, 1, 1)),
     ] {
-        let (network, direct) = (Network::new(), Arc::new(FakeDirect(error, Mutex::default())));
+        let network = Network::new();
+        let direct = Arc::new(FakeDirect(error, Mutex::default()));
         let outbound = ResolvedClient::new(network.backbone.connect()).with_direct(direct.clone());
         let client = start(&network, outbound, RealmOptions::default()).await;
         let mut peer = network.peer().await;
-        let (call, fallback) = (call(&client, CallOptions::default()), peer.try_next().await);
+        let call = call(&client, CallOptions::default());
+        let fallback = peer.try_next().await;
         let request = Message::new(MX.subject(&realm("shop")), direct.1.lock().clone());
         assert_eq!(fallback, (expected.3 == 1).then(|| request.clone()));
         peer.reply(&request, Ok("2")).await;

@@ -21,7 +21,8 @@ async fn lease_loops_end() {
     for (profile, (leases, copies, looped)) in
         Profile::ALL.iter().flat_map(|p| cases.map(|case| (*p, case)))
     {
-        let (network, mut realms) = (Network::new(), Vec::new());
+        let network = Network::new();
+        let mut realms = Vec::new();
         for number in 0..copies.len() {
             let client = start_realm(&network, &format!("r{number}")).await;
             let topic = format!("mx/1/r{number}/{TICK}");
@@ -48,7 +49,8 @@ async fn lease_loops_end() {
 #[tokio::test]
 async fn leases_follow_a_reload_of_the_embedded_gateway() {
     let network = Network::new();
-    let (shop, acme) = (start_shop(&network).await, start_realm(&network, "acme.com").await);
+    let shop = start_shop(&network).await;
+    let acme = start_realm(&network, "acme.com").await;
     let _watch = acme.watch(CHANGED_URI).await.unwrap();
     let rules = EdgeRules::default().policy(PrefixDeny::new(["stock"]));
     shop.gateway().unwrap().reload(rules).unwrap();
@@ -71,7 +73,8 @@ impl Policy for OnlyRequested {
 
 #[tokio::test]
 async fn only_an_active_watch_on_the_sender_is_exempt_on_any_replica() {
-    let (network, mut replicas) = (Network::with_wildcards(true, true), Vec::new());
+    let network = Network::with_wildcards(true, true);
+    let mut replicas = Vec::new();
     for _ in 0..2 {
         let outbound = ResolvedClient::new(network.backbone.connect());
         replicas.push(start(&network, outbound, RealmOptions::default()).await);
@@ -79,8 +82,10 @@ async fn only_an_active_watch_on_the_sender_is_exempt_on_any_replica() {
     for replica in &replicas {
         replica.gateway().unwrap().reload(EdgeRules::default().policy(OnlyRequested)).unwrap();
     }
-    let (peer, component) = (network.peer().await, format!("watch.{:032x}.emits", 7));
-    let (sink, notice) = (format!("{component}.event"), format!("{component}.lease-notice"));
+    let peer = network.peer().await;
+    let component = format!("watch.{:032x}.emits", 7);
+    let sink = format!("{component}.event");
+    let notice = format!("{component}.lease-notice");
     let mut ids = 0..;
     for (watched, path, delivered) in [
         ("shop", &*sink, true),

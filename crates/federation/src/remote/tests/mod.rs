@@ -36,8 +36,8 @@ async fn start_shop(network: &Network) -> RealmClient {
 /// Starts a complete realm with its own local bus.
 async fn start_realm(network: &Network, name: &str) -> RealmClient {
     let outbound = ResolvedClient::new(network.backbone.connect());
-    let (config, local) =
-        (EdgeConfig::new(realm(name)), TestBroker::new(&network.clock, true).connect());
+    let config = EdgeConfig::new(realm(name));
+    let local = TestBroker::new(&network.clock, true).connect();
     RealmClient::start(config, outbound, local, RealmOptions::default()).await.unwrap()
 }
 
@@ -45,6 +45,7 @@ fn call(
     client: &RealmClient,
     options: CallOptions,
 ) -> JoinHandle<Result<RawJson<'static>, RemoteError>> {
-    let (client, uri) = (client.clone(), MxUri::parse(COUNT_URI).unwrap());
+    let client = client.clone();
+    let uri = MxUri::parse(COUNT_URI).unwrap();
     tokio::spawn(async move { client.call_with(&uri, &json("[1.0]"), &options).await })
 }

@@ -50,7 +50,8 @@ impl WatchFixture {
     async fn new(options: RealmOptions) -> Self {
         let (network, client, mut peer) = setup(options).await;
         let idle = network.resources().await;
-        let (opening, request) = (open(&client), peer.next().await);
+        let opening = open(&client);
+        let request = peer.next().await;
         let sink = params(&request).split('"').nth(7).unwrap().to_owned();
         let expected = format!(
             r#"{{"sourcePath":"stock.emits.changed","sinkPath":"{sink}","leaseMs":60000}}"#
@@ -208,7 +209,8 @@ async fn failed_watch_leaves_no_state() {
         setup(RealmOptions { max_watches: 1, ..Default::default() }).await;
     let idle = network.resources().await;
     for (reply, expected) in [(Err("MX.SUB.LIMIT"), "MX.SUB.LIMIT"), (Ok("[]"), "invalid lease")] {
-        let (opening, request) = (open(&client), peer.next().await);
+        let opening = open(&client);
+        let request = peer.next().await;
         assert!(matches!(client.watch(CHANGED_URI).await, Err(RemoteError::Busy(_))));
         peer.reply(&request, reply).await;
         assert!(opening.await.unwrap().unwrap_err().to_string().contains(expected));

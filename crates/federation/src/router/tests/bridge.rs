@@ -309,7 +309,8 @@ async fn routers_share_inbox_through_queue_group() {
     let broker = InMemoryFilterBroker::new(clock);
     let connect = || broker.connect(Principal::Gateway { name: "g".parse().unwrap() });
     let start = || RouterBridge::start(connect(), routes("a", "-", &[]), RouterOptions::default());
-    let (one, other) = (start().await.unwrap(), start().await.unwrap());
+    let one = start().await.unwrap();
+    let other = start().await.unwrap();
     let transport = Arc::clone(connect().transport());
     let filter = MailboxKind::default().subject(&realm("a")).into();
     let mut mailbox = transport.subscribe(filter, SubscribeOptions::default()).await.unwrap();

@@ -38,7 +38,9 @@ fn trace_route<'n>(
     to: &RealmName,
     ttl: Option<u64>,
 ) -> Vec<Hop<'n>> {
-    let (mut current, mut ttl, mut hops) = (start, ttl, Vec::new());
+    let mut current = start;
+    let mut ttl = ttl;
+    let mut hops = Vec::new();
     loop {
         let Some(routes) = network.get(current) else {
             return hops;

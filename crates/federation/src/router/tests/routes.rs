@@ -17,7 +17,8 @@ fn own_realm_is_delivered_regardless_of_ttl() {
 
 #[test]
 fn each_hop_decrements_ttl() {
-    let (parent, routes) = (realm("a"), routes("a.b", "a", &[]));
+    let parent = realm("a");
+    let routes = routes("a.b", "a", &[]);
     assert_eq!(hop(&routes, "z", Some(64)), Hop::Up(&parent, 63));
     assert_eq!(hop(&routes, "z", Some(2)), Hop::Up(&parent, 1));
     for ttl in [0, 1] {

@@ -154,7 +154,8 @@ async fn realm_may_assert_only_principals_of_its_issuers() {
     let own =
         || MxSec::new(realm("acme.com"), StaticKeys::new().with(realm("shop"), jwks(&[&EDDSA])));
     let exempt = || own().with_required(AuthRequirement::Realms(HashSet::from([realm("bank")])));
-    let (shop, other) = (r#"{"iss":"shop","sub":"ada"}"#, r#"{"iss":"https://id","sub":"ada"}"#);
+    let shop = r#"{"iss":"shop","sub":"ada"}"#;
+    let other = r#"{"iss":"https://id","sub":"ada"}"#;
     for (mode, guard, principal, expected) in [
         (Mode::Enforce, own(), shop, "authenticated"),
         (Mode::Enforce, own(), other, DENIED),

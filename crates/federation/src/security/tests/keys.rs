@@ -77,7 +77,8 @@ fn unsupported_keys_are_ignored() {
 
 #[test]
 fn nested_raw_values_do_not_overflow_stack() {
-    let (open, close) = ("[".repeat(120), "]".repeat(120));
+    let open = "[".repeat(120);
+    let close = "]".repeat(120);
     let nested = (0..100).fold("0".to_owned(), |inner, _| {
         let inner = inner.replace('\\', r"\u005c").replace('"', r"\u0022");
         format!(r#"{open}{{"$serde_json::private::RawValue":"{inner}"}}{close}"#)

@@ -113,7 +113,8 @@ fn state(value: &Value) -> Result<State, String> {
                 let name = name.map(|name| BucketName::new(name.as_str().unwrap_or_default()));
                 name.transpose().map_err(|error| format!("`{key}`: {error}"))
             };
-            let (leases, sessions) = (bucket("leases")?, bucket("sessions")?);
+            let leases = bucket("leases")?;
+            let sessions = bucket("sessions")?;
             let replay = bucket("replay")?;
             Ok(State::Nats(NatsBuckets { server: bus(server, true)?, leases, sessions, replay }))
         }

@@ -73,7 +73,8 @@ fn errors_point_at_the_invalid_value() {
 #[test]
 fn policy_closes_sessions_and_exempts_only_active_watches() {
     use mesh_core::mx::MsgType::{Cmd, Evt};
-    let (deny, register) = ("policy.default_access = 'deny'", "sessions.accepts.register");
+    let deny = "policy.default_access = 'deny'";
+    let register = "sessions.accepts.register";
     for (extra, kind, path, watched, allowed) in [
         ("", Cmd, register, false, false),
         ("policy.open_sessions = true", Cmd, register, false, true),

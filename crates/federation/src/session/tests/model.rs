@@ -58,7 +58,8 @@ impl Model {
         if others().count() >= self.limits.total {
             return Err(SessionRefusal::Full);
         }
-        let (principal, tab_realm) = (key.0.to_owned(), realm(key.1));
+        let principal = key.0.to_owned();
+        let tab_realm = realm(key.1);
         let expiry_ms = self.now + millis(self.limits.lifetime);
         let session = Session { principal, tab_realm, profile, expiry_ms, revision: 0 };
         self.sessions.insert(key, session.clone());

@@ -106,7 +106,8 @@ impl KeyValue for MemoryKv {
             let detail = format!("{} bytes, at most {} are allowed", value.len(), limits.value);
             return Err(StoreError::new(StoreErrorKind::TooLarge, detail));
         }
-        let (mut table, now) = (self.table.lock(), self.clock.monotonic());
+        let mut table = self.table.lock();
+        let now = self.clock.monotonic();
         table.expire(now);
         let current = table.entries.get(key);
         let matches = match expected {

@@ -31,8 +31,8 @@ impl Fixture {
         let inner = MemoryKv::new(Arc::new(clock.clone()), limits);
         let store = Arc::new(FaultyStore::new(&inner));
         let gateways = [1, 2].map(|seed| {
-            let (shared_store, shared_clock) =
-                (Arc::clone(&store) as Arc<dyn KeyValue>, Arc::new(clock.clone()));
+            let shared_store = Arc::clone(&store) as Arc<dyn KeyValue>;
+            let shared_clock = Arc::new(clock.clone());
             SharedReplayGuard::new(
                 shared_store,
                 realm("acme.com"),

@@ -115,8 +115,8 @@ fn explain_capture(
     gateway: Option<(RealmName, GuardChain)>,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
-    let (file, bytes) =
-        (input::display_name(&args.file), input::read(&args.file, MAX_CAPTURE_BYTES)?);
+    let file = input::display_name(&args.file);
+    let bytes = input::read(&args.file, MAX_CAPTURE_BYTES)?;
     let messages = capture::split(&bytes);
     if messages.is_empty() {
         let hint = "provide JSON documents or the output of `nats sub`";
@@ -215,7 +215,8 @@ impl<'a> Explainer<'a> {
                 });
             }
         };
-        let (size, profile) = (message.body.len(), decoded.profile());
+        let size = message.body.len();
+        let profile = decoded.profile();
         let explanation = match &decoded {
             Decoded::MxEnv(envelope) => mxenv(envelope),
             Decoded::LegacyRequest(request) => {

@@ -167,7 +167,8 @@ fn address(subject: &Subject) -> Option<Explanation> {
 }
 
 fn federation_topic(subject: &Subject) -> Explanation {
-    let (new, text) = (Explanation::new, subject.as_str());
+    let new = Explanation::new;
+    let text = subject.as_str();
     let explanation = match text.parse::<FederationTopic>() {
         Ok(FederationTopic::Mailbox(MailboxKind::Mx(shard), realm)) => {
             new("mailbox", "MXENV/1 mailbox").field("realm", realm).field("shard", shard)
@@ -199,7 +200,8 @@ fn federation_topic(subject: &Subject) -> Explanation {
 }
 
 fn routing_key(exchange: AmqpExchange, key: &Subject) -> Explanation {
-    let (new, text) = (Explanation::new, key.as_str());
+    let new = Explanation::new;
+    let text = key.as_str();
     let is_queue = exchange == AmqpExchange::Default;
     if let Some(caller) =
         AmqpQueue::reply_queue_owner(text).filter(|_| is_queue || exchange == AmqpExchange::Rpc)
@@ -262,7 +264,8 @@ mod tests {
 
     #[test]
     fn names_are_classified() {
-        let (rpc, queue) = (Some(AmqpExchange::Rpc), Some(AmqpExchange::Default));
+        let rpc = Some(AmqpExchange::Rpc);
+        let queue = Some(AmqpExchange::Default);
         for (text, exchange, expected) in [
             ("mesh.control.n1.report", None, &["report"][..]),
             ("mesh.replay.n1_audit.mail.letter.sent", None, &["replay"]),

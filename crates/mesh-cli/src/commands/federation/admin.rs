@@ -251,7 +251,8 @@ fn read_body(args: &Outgoing) -> Result<Box<RawValue>, Failure> {
 }
 
 fn emit(args: &Outgoing, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (body, uri) = (read_body(args)?, args.uri.as_str());
+    let body = read_body(args)?;
+    let uri = args.uri.as_str();
     until_interrupted(async {
         let client = args.gateway.connect(shell).await?;
         let sent = client.emit(uri, body, args.timeout, args.profile).await;
@@ -263,7 +264,8 @@ fn emit(args: &Outgoing, shell: &mut Shell) -> Result<Exit, Failure> {
 fn call(args: &Outgoing, shell: &mut Shell) -> Result<Exit, Failure> {
     let body = read_body(args)?;
     until_interrupted(async {
-        let (client, uri) = (args.gateway.connect(shell).await?, args.uri.as_str());
+        let client = args.gateway.connect(shell).await?;
+        let uri = args.uri.as_str();
         let (reply, refused) = match client.call(uri, body, args.timeout, args.profile).await {
             Ok(body) => (Some(json::compact(&body)), None),
             Err(error) => (None, Some(refusal(error, uri)?)),
@@ -542,7 +544,8 @@ impl fmt::Display for StatusOutput {
         writeln!(f, "{STRONG}{}{STRONG:#}\n", Printable(&status.realm))?;
         writeln!(f, "  guard            mode          passed    refused  in shadow")?;
         for guard in &status.guards {
-            let (name, mode) = (escaped(&guard.guard), escaped(&guard.mode));
+            let name = escaped(&guard.guard);
+            let mode = escaped(&guard.mode);
             let style = if guard.shadow_refused > 0 { WARNING } else { anstyle::Style::new() };
             write!(f, "  {name:<16} {mode:<9} {:>10} {:>10}", guard.passed, guard.refused)?;
             writeln!(f, " {style}{:>10}{style:#}", guard.shadow_refused)?;

@@ -55,7 +55,8 @@ impl Broker {
                 let endpoint = settings.url.expose().parse::<Endpoint>();
                 let mut endpoint = endpoint.map_err(|error| failure(key, &error))?;
                 endpoint.principal = config.name().map_or(Ok(endpoint.principal), principal)?;
-                let (config, settings) = (config.clone(), settings.clone());
+                let config = config.clone();
+                let settings = settings.clone();
                 CredentialProvider::from_fn(move || configure(endpoint.clone(), &settings, &config))
             }
         };
@@ -163,7 +164,8 @@ mod tests {
     #[test]
     fn login_files_are_read_for_each_attempt() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, secret) = (dir.path().join("login"), Secret::new("SU USER NKEY SEED"));
+        let path = dir.path().join("login");
+        let secret = Secret::new("SU USER NKEY SEED");
         for (setting, auth) in [
             (
                 "user = 'ann'\npassword_file",

@@ -89,8 +89,8 @@ fn check(config: &GatewayConfig) -> Result<Brokers, Vec<Failure>> {
     let mut broker = |key, bus| {
         Broker::new(config, key, bus).map_err(|failure| failures.push(failure)).ok().flatten()
     };
-    let (backbone, local) =
-        (broker("backbone", config.backbone()), broker("local", config.local()));
+    let backbone = broker("backbone", config.backbone());
+    let local = broker("local", config.local());
     let state = match config.state() {
         State::Memory => None,
         State::Nats(buckets) => broker("state", &buckets.server),
@@ -121,7 +121,8 @@ async fn serve(
 ) -> Result<Exit, Failure> {
     // Install the handlers before announcing the gateway, so that no early signal kills it.
     let mut signals = Signals::new()?;
-    let (path, endpoints) = (args.file.as_path(), Service::start(&args.service).await?);
+    let path = args.file.as_path();
+    let endpoints = Service::start(&args.service).await?;
     let (service, storage, listening) = tokio::select! {
         started = start(config, brokers) => started?,
         exit = signals.shutdown() => return Ok(exit),
@@ -288,7 +289,9 @@ impl Storage {
             Self::File(store) => {
                 &format!("check that no other gateway uses {}", store.path().display())
             }
-            _ => "enable JetStream, and let this user create and use the bucket (docs/reference/nats.md)",
+            _ => {
+                "enable JetStream, and let this user create and use the bucket (docs/reference/nats.md)"
+            }
         };
         open.await.map_err(|error| failure(&*error, hint).with_location(format!("bucket {name}")))
     }

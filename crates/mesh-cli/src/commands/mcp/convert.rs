@@ -17,7 +17,8 @@ const MAX_NAME_LENGTH: usize = 64;
 /// A longer name is shortened to `<module prefix>__<tool prefix>-<hash>`. No other name has this
 /// form, because a tool name does not start with an underscore.
 pub(super) fn mcp_name(name: &ToolRef) -> String {
-    let (module, tool) = (name.module.as_str(), name.tool.as_str());
+    let module = name.module.as_str();
+    let tool = name.tool.as_str();
     if module.len() + 1 + tool.len() <= MAX_NAME_LENGTH {
         return format!("{module}_{tool}");
     }
@@ -86,7 +87,8 @@ mod tests {
     proptest! {
         #[test]
         fn names_are_valid_and_map_back_exactly(name in "x[a-z-]{0,62}\\.x[a-zA-Z_-]{0,61}") {
-            let (tool, longer) = (name.parse().unwrap(), format!("{name}x").parse().unwrap());
+            let tool = name.parse().unwrap();
+            let longer = format!("{name}x").parse().unwrap();
             let mapped = mcp_name(&tool);
             prop_assert!(mapped.len() <= 64 && !mapped.contains('.'));
             prop_assert_ne!(&mapped, &mcp_name(&longer));

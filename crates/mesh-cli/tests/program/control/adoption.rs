@@ -122,7 +122,8 @@ impl SharedServer {
     }
 
     async fn api(&mut self, operation: &str, body: Value) -> Value {
-        let (subject, inbox) = (format!("$JS.API.{operation}"), format!("inbox.{operation}"));
+        let subject = format!("$JS.API.{operation}");
+        let inbox = format!("inbox.{operation}");
         let reply =
             self.client.request(&subject, &inbox, &[], body.to_string().as_bytes()).await.unwrap();
         serde_json::from_slice(&reply.body).unwrap()

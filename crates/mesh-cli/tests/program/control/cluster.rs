@@ -24,7 +24,8 @@ fn guide_with(ports: &[Port; 13]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn guide_works_as_written() {
-    let (project, ports) = (Project::empty(), [(); 13].map(|()| Port::reserve().unwrap()));
+    let project = Project::empty();
+    let ports = [(); 13].map(|()| Port::reserve().unwrap());
     let guide = guide_with(&ports);
     let [_, start, revoke, restart, replace, _, _, _] =
         guide.split("\n## ").collect::<Vec<_>>()[..]
@@ -60,7 +61,8 @@ async fn guide_works_as_written() {
 
 #[test]
 fn revocation_fails_until_a_lost_member_list_is_recreated() {
-    let (project, ports) = (Project::new(""), [(); 13].map(|()| Port::reserve().unwrap()));
+    let project = Project::new("");
+    let ports = [(); 13].map(|()| Port::reserve().unwrap());
     let guide = guide_with(&ports);
     let mesh = guide.split("```").find_map(|block| block.strip_prefix("toml mesh.toml"));
     project.write("mesh.toml", mesh.unwrap());

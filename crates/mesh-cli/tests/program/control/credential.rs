@@ -17,7 +17,8 @@ const NEXT_FILE: &str = "creds/n1.mail.json.next";
 impl Project {
     /// Returns whether the composed configuration accepts the password in a credential file.
     fn accepts(&self, file: &str) -> bool {
-        let (login, config) = (self.login(file), self.config());
+        let login = self.login(file);
+        let config = self.config();
         let line =
             config.lines().find(|line| line.contains(&format!("user: \"{}\"", login.user())));
         line.is_some_and(|line| {
@@ -27,7 +28,8 @@ impl Project {
 
     /// Runs a command and kills it while it waits for the reload.
     fn kill_during_reload(&self, parts: &[&str]) {
-        let (_supervisor, before) = (self.silent_supervisor(), self.config());
+        let _supervisor = self.silent_supervisor();
+        let before = self.config();
         let mut child = self.command(parts).stdout(Stdio::piped()).spawn().unwrap();
         wait_until(|| self.config() != before);
         child.kill().unwrap();
@@ -36,7 +38,8 @@ impl Project {
 
     /// Runs a command whose configuration the supervisor refuses.
     fn refuse_reload(&self, parts: &[&str]) {
-        let (_supervisor, before) = (self.silent_supervisor(), self.config());
+        let _supervisor = self.silent_supervisor();
+        let before = self.config();
         let child = self.command(parts).stderr(Stdio::piped()).spawn().unwrap();
         wait_until(|| self.config() != before);
         let report = ReloadReport::new(
@@ -57,7 +60,8 @@ impl Project {
                 self.store().records().map(|(_, record)| record.clone()).collect();
             (records, self.config(), self.read(MAIL_FILE))
         };
-        let (before, output) = (snapshot(), self.fails(parts));
+        let before = snapshot();
+        let output = self.fails(parts);
         assert_eq!(snapshot(), before, "{parts:?}");
         output
     }
@@ -148,7 +152,8 @@ fn first_credential_is_withheld_until_the_reload() {
 #[test]
 fn rotation_changes_only_the_selected_user() {
     let project = Project::composed("");
-    let (config, old) = (project.config(), project.login(MAIL_FILE));
+    let config = project.config();
+    let old = project.login(MAIL_FILE);
     assert_contains!(project.ok(&[ROTATE, "mail"]), "rotated n1.mail: creds/n1.mail.json\n");
     assert!(project.accepts(MAIL_FILE) && project.login(MAIL_FILE) != old);
     assert_eq!(without_user(&project.config(), "mail.n1"), without_user(&config, "mail.n1"));

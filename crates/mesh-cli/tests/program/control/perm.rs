@@ -76,7 +76,8 @@ fn invalid_manifest_affects_only_its_module() {
 
 #[test]
 fn diff_reports_changed_consumers() {
-    let (old, new) = (Project::new(""), Project::new(""));
+    let old = Project::new("");
+    let new = Project::new("");
     let diff = |code| new.json(code, &["perm diff", old.dir.path().to_str().unwrap(), "."]);
     old.edit("mail.toml", "'mail.sent'", "'mail.sent', 'mail.lost'");
     assert_eq!(diff(0)["changed_consumers"], json!(["EVENTS/n1_mail"]));
@@ -98,7 +99,8 @@ fn apply_issues_missing_credentials_once() {
     assert_eq!(project.store().records().len(), 0);
 
     let report = project.apply(0);
-    let (issued, config) = (report["issued"].as_array().unwrap(), project.config());
+    let issued = report["issued"].as_array().unwrap();
+    let config = project.config();
     assert_eq!((issued.len(), &report["activation"]), (5, &json!("no-server")));
     for file in issued.iter().map(|issued| issued["file"].as_str().unwrap()) {
         let login = project.login(file);

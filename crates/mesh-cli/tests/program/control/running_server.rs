@@ -35,8 +35,8 @@ async fn rotated_client_reconnects_and_others_stay_connected() {
     let mail = project.connect(MAIL_FILE).await.unwrap();
     let controller = project.connect(".mesh/credentials/controller.json").await.unwrap();
     let _host = project.connect("creds/host.n1.json").await.unwrap();
-    let (mail_id, host_id) =
-        (connection_id(&project, "mail").await, connection_id(&project, "host").await);
+    let mail_id = connection_id(&project, "mail").await;
+    let host_id = connection_id(&project, "host").await;
     project.write("old.json", project.read(MAIL_FILE));
 
     assert_eq!(project.json(0, &[ROTATE, "mail controller controller-edge"])["activation"], "live");
@@ -83,8 +83,10 @@ async fn revocation_applies_while_the_composed_file_needs_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
-    let (project, id) = (Project::composed(""), "n3-0123456789abcdef0123456789abcdef");
-    let (user, method) = (format!("enrol.{id}").parse().unwrap(), Method::Bcrypt { cost: 4 });
+    let project = Project::composed("");
+    let id = "n3-0123456789abcdef0123456789abcdef";
+    let user = format!("enrol.{id}").parse().unwrap();
+    let method = Method::Bcrypt { cost: 4 };
     let minted = project.store().mint(&user, method, Timestamp::UNIX_EPOCH).unwrap();
     // Other commands keep the token's user and its secret.
     project.ok(&[APPLY]);

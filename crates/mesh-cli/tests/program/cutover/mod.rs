@@ -74,7 +74,8 @@ async fn runbook_moves_a_running_mesh_of_three_languages() {
     let source = SourceKind::FromEnvironment;
     let mut rig = Rig::start(Setup { source, programs, ..setup(4, 60) }).await;
     let printed = rig.dir.path().join("tail.log");
-    let (stdout, dir) = (fs::File::create(&printed).unwrap().into(), rig.dir.path());
+    let stdout = fs::File::create(&printed).unwrap().into();
+    let dir = rig.dir.path();
     let _tail = crate::event::start_tail(dir, "", stdout).await;
     let tail_started = mesh_tests::cutover::now();
     let mesh_id = |rig: &Rig| {

@@ -46,7 +46,8 @@ impl Realm {
     }
 
     fn backbone_user(self) -> (Principal, Permissions) {
-        let (name, realm) = (self.gateway(), self.name.parse().unwrap());
+        let name = self.gateway();
+        let realm = self.name.parse().unwrap();
         let peer: RealmName = [SHOP, ACME][usize::from(self.index)].name.parse().unwrap();
         let mailboxes = MAILBOXES.map(|kind| (peer.clone(), kind));
         let group = QueueGroup::new("mx-edge").unwrap();
@@ -63,7 +64,8 @@ impl Realm {
             names.split(' ').flat_map(move |name| path(&format!("{component}.accepts.{name}")))
         });
         let commands: Vec<_> = commands.collect();
-        let (accepts, emits) = (path("stock.accepts.count"), path("stock.emits.gone"));
+        let accepts = path("stock.accepts.count");
+        let emits = path("stock.emits.gone");
         let gateway = RealmGrants {
             calls: [accepts.clone(), commands.clone()].concat(),
             accepts: commands.clone(),
@@ -105,7 +107,8 @@ impl Realms {
     /// Starts a NATS server with a backbone account, and a local and a state account per realm.
     pub(super) async fn on_nats(name: &str) -> (Self, MeshServer) {
         let buckets = ["leases", "sessions", "replay"].map(|name| BucketName::new(name).unwrap());
-        let (mut layout, mut files) = (Layout::empty(), Vec::new());
+        let mut layout = Layout::empty();
+        let mut files = Vec::new();
         for realm @ Realm { index, directory, .. } in [ACME, SHOP] {
             let (gateway, permissions) = realm.backbone_user();
             layout = layout.with_user(User::new(Account::Backbone, gateway, permissions).unwrap());
@@ -121,7 +124,8 @@ impl Realms {
                 files.push((format!("{directory}/{file}.json"), user));
             }
         }
-        let (realms, server) = (Self::new(name), MeshServer::launch(layout).await.unwrap());
+        let realms = Self::new(name);
+        let server = MeshServer::launch(layout).await.unwrap();
         for (file, user) in files {
             realms
                 .0
@@ -138,7 +142,8 @@ impl Realms {
 
     /// Creates virtual hosts for the backbone and for each realm on the shared RabbitMQ node.
     pub(super) async fn on_amqp(name: &str) -> (Self, Vec<VirtualHost>) {
-        let (realms, server) = (Self::new(name), rabbit::shared().await.unwrap());
+        let realms = Self::new(name);
+        let server = rabbit::shared().await.unwrap();
         let virtual_host = async |definitions: Definitions| {
             let add = |all: Definitions, exchange: AmqpExchange| {
                 all.exchange("", exchange.as_str(), "topic")
@@ -151,9 +156,10 @@ impl Realms {
                               file: String,
                               (principal, permissions): (Principal, Permissions),
                               declares| {
-            let (user, password) =
-                (principal.amqp_user(), format!("password of {}", principal.amqp_user()));
-            let (url, fingerprint) = (host.url_for(&user, &password), server.fingerprint());
+            let user = principal.amqp_user();
+            let password = format!("password of {}", principal.amqp_user());
+            let url = host.url_for(&user, &password);
+            let fingerprint = server.fingerprint();
             let account = rabbit::Account::new(user, password).with_permissions(
                 &principal,
                 &permissions,
@@ -260,7 +266,8 @@ impl Realms {
 
     /// Serves `stock.accepts.count` with a handler that returns its request.
     pub(super) async fn echo(&self) -> (ComponentHost, Registration) {
-        let (host, echo) = (self.stock().await, |call: Call| async move { Ok(call.params) });
+        let host = self.stock().await;
+        let echo = |call: Call| async move { Ok(call.params) };
         let registration = host.accept("stock.accepts.count".parse().unwrap(), echo).await.unwrap();
         (host, registration)
     }
@@ -284,8 +291,8 @@ impl Process {
 
     /// Returns the log through the first line that contains `part`, and closes the pipe.
     pub(super) fn log_until(&mut self, part: &str) -> String {
-        let (mut stderr, mut log) =
-            (BufReader::new(self.child.stderr.take().unwrap()), String::new());
+        let mut stderr = BufReader::new(self.child.stderr.take().unwrap());
+        let mut log = String::new();
         while !log.contains(part) {
             assert_ne!(stderr.read_line(&mut log).unwrap(), 0, "ended before {part:?}: {log}");
         }

@@ -118,7 +118,8 @@ async fn follow(dir: &TestDir, section: &str, stock: Connection) {
     let count = |_: Call| async { Ok(RawJson::string("7 apples")) };
     let _count = stock.accept("stock.accepts.count".parse().unwrap(), count).await.unwrap();
 
-    let (mut gateways, mut watch) = (Vec::new(), None);
+    let mut gateways = Vec::new();
+    let mut watch = None;
     for command in programs.iter().filter_map(|line| line.strip_prefix("mesh federation ")) {
         if let Some(file) = command.strip_prefix("serve ").filter(|file| !file.starts_with('-')) {
             gateways.push(Process::serve(dir, file));

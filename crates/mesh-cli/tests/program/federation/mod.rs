@@ -95,7 +95,8 @@ async fn call_reports_replies_refusals_and_failures() {
 #[ignore = "requires a broker"]
 async fn call_works_on_rabbitmq() {
     let (realms, _hosts) = Realms::on_amqp("federation-amqp").await;
-    let (_gateways, _echo) = ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
+    let _gateways = [ACME, SHOP].map(|realm| realms.serve(realm));
+    let _echo = realms.echo().await;
     assert_eq!(call(&realms, "[7]").1["reply"], json!([7]));
     assert_eq!(realms.admin(ACME, "guards").0, 0);
 }
@@ -151,7 +152,8 @@ async fn watch_holds_a_lease_until_it_ends() {
 async fn reload_applies_the_policy_to_calls_and_leases() {
     let (realms, _server) = Realms::on_nats("federation-reload").await;
     let [_acme, (mut shop, _)] = [ACME, SHOP].map(|realm| realms.serve(realm));
-    let (_echo, mut watch) = (realms.echo().await, realms.watch(""));
+    let _echo = realms.echo().await;
+    let mut watch = realms.watch("");
     let watch_refusal = || realms.admin(ACME, &format!("watch {GONE}")).1["refused"]["code"].take();
     assert_eq!(call(&realms, "").0, 0);
 
@@ -217,8 +219,8 @@ async fn only_authenticated_realms_get_a_reply() {
     let (realms, _server) = Realms::on_nats("federation-security").await;
     let security = generate_key(&realms, "EdDSA");
     realms.configure(SHOP, "[security]\n[peers.'acme.com']\njwks = 'acme.jwks'");
-    let ([acme, _shop], _echo) =
-        ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
+    let [acme, _shop] = [ACME, SHOP].map(|realm| realms.serve(realm));
+    let _echo = realms.echo().await;
     assert_eq!(call(&realms, "--timeout 500ms").0, 2);
     realms.wait_for(SHOP, "guards", |status| {
         find(status, "guards", "stage", "security")["refused"] == 1
@@ -268,7 +270,8 @@ async fn routed_envelopes_pass_the_destination_guards() {
     let (realms, _server) = Realms::on_nats("federation-router").await;
     realms.configure(ACME, "[router]\nparent = 'shop.example'");
     realms.configure(SHOP, "[router]\nchildren = ['acme.com']");
-    let (gateways, _echo) = ([ACME, SHOP].map(|realm| realms.serve(realm)), realms.echo().await);
+    let gateways = [ACME, SHOP].map(|realm| realms.serve(realm));
+    let _echo = realms.echo().await;
     let backbone = mesh_sdk::connect(realms.0.0.join("acme/backbone.json")).await.unwrap();
     let [acme, shop]: [RealmName; 2] =
         ["acme.com", "shop.example"].map(|name| name.parse().unwrap());

@@ -18,7 +18,8 @@ const SERVE: &str = "federation serve acme/gateway.toml";
 fn wait_for_response(address: SocketAddr, path: &str, expected: &str) {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+        let mut stream = TcpStream::connect(address).unwrap();
+        let mut response = String::new();
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
         stream.read_to_string(&mut response).unwrap();
         if response.contains(expected) {
@@ -35,7 +36,8 @@ async fn endpoints_follow_the_broker() {
     let (realms, server) = Realms::on_nats("service-endpoints").await;
     server.server().stop().await.unwrap();
     let port = Port::reserve().unwrap();
-    let (address, command) = (port.address(), format!("{SERVE} --http {}", port.address()));
+    let address = port.address();
+    let command = format!("{SERVE} --http {}", port.address());
     let mut gateway = Process::start_logging(&realms.0, &command, "");
     assert!(gateway.log_until("waiting for the broker").contains("INFO"));
     wait_for_response(address, "/livez", " 200 OK");
@@ -57,15 +59,16 @@ async fn endpoints_follow_the_broker() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn readiness_follows_a_state_store_on_an_ordinary_server() {
-    let (dir, certificate) = (TestDir::new("service-state"), Certificate::local().unwrap());
+    let dir = TestDir::new("service-state");
+    let certificate = Certificate::local().unwrap();
     let config = NatsConfig::new().jetstream().tls(certificate.clone());
     let config = config.handshake_first(HandshakeFirst::Yes);
     let with_token = |token: &str| {
         dir.write("token", token);
         config.clone().with(format!("authorization {{ token: {token} }}"))
     };
-    let (server, port) =
-        (NatsServer::launch(with_token("old")).await.unwrap(), Port::reserve().unwrap());
+    let server = NatsServer::launch(with_token("old")).await.unwrap();
+    let port = Port::reserve().unwrap();
     dir.write("ca.pem", certificate.cert_pem());
     let file = format!(
         "realm = 'a'\nbackbone = 'memory'\nlocal = 'memory'

@@ -367,7 +367,8 @@ impl Fixture {
 
     /// Returns the sequence numbers that successive reads of the next message find.
     async fn sequences(&self, stream: StreamName, only: Option<&str>) -> Result<Vec<u64>, Failure> {
-        let (mut found, mut from) = (Vec::new(), 1);
+        let mut found = Vec::new();
+        let mut from = 1;
         loop {
             let next = self.admin().read(stream, Position::Next { from, filter: only.map(filter) });
             let Some(stored) = self.with_timeout("read", next).await?? else { return Ok(found) };

@@ -43,8 +43,8 @@ async fn cancel_after<F: Future + Send>(future: F, polls: usize) -> Option<F::Ou
 
 async fn subscribe_is_cancel_safe(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     for polls in POLLS {
         let destination = format!("test.{polls}");
         let subscribing = mail.transport().subscribe(filter(&destination), Default::default());
@@ -69,7 +69,8 @@ async fn subscribe_is_cancel_safe(context: &Context<'_>) -> CaseResult {
 
 async fn serve_is_cancel_safe(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, crm) = (fixture.connect_module("mail").await?, fixture.connect_module("crm").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let crm = fixture.connect_module("crm").await?;
     for polls in POLLS {
         let destination = tool("mail", "send").into();
         let serving = mail.requests()?.serve(destination, ServeOptions::default());
@@ -173,10 +174,12 @@ async fn read_until_sentinel(
     fixture: &Fixture,
 ) -> Result<(Vec<String>, Vec<BodyAndSequence>), Failure> {
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
-    let (mut cancelled, mut others) = (Vec::new(), Vec::new());
+    let mut cancelled = Vec::new();
+    let mut others = Vec::new();
     loop {
         let delivery = fixture.receive(&mut deliveries).await?;
-        let (body, sequence) = (payload_text(delivery.message()), delivery.info().sequence);
+        let body = payload_text(delivery.message());
+        let sequence = delivery.info().sequence;
         fixture.ack(delivery).await?;
         if body == "sentinel" {
             return Ok((cancelled, others));

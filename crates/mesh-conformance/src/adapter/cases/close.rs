@@ -25,12 +25,13 @@ pub(super) const CASES: &[Case] = &[
 
 async fn flush_confirms_publishes(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let crm = fixture.connect_module("crm").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     for number in 0..20 {
-        let (before, after) = (format!("before {number}"), format!("after {number}"));
+        let before = format!("before {number}");
+        let after = format!("after {number}");
         fixture.publish(&shop, message("test.a", &before)).await?;
         fixture.flush(&shop).await?;
         fixture.publish(&crm, message("test.a", &after)).await?;
@@ -78,8 +79,8 @@ async fn flush_after_close_is_closed(context: &Context<'_>) -> CaseResult {
 
 async fn close_flushes_publishes(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish_numbers(&shop, "test.a", 200).await?;
     let report = fixture.close(&shop).await?;
@@ -102,8 +103,8 @@ async fn close_flushes_replies(context: &Context<'_>) -> CaseResult {
 
 async fn close_ends_subscriptions(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish_numbers(&shop, "test.a", 3).await?;
     fixture.flush(&shop).await?;
@@ -145,8 +146,8 @@ async fn close_releases_unsettled_deliveries(context: &Context<'_>) -> CaseResul
 
 async fn close_is_idempotent(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let _subscription = fixture.subscribe(&shop, "test.a").await?;
     fixture.publish(&shop, message("test.a", "1")).await?;
     fixture.close(&shop).await?;
@@ -162,7 +163,8 @@ async fn close_concurrently(
 ) -> Result<CloseReport, Failure> {
     let (first_report, second_report) =
         tokio::join!(fixture.close(connection), fixture.close(connection));
-    let (first_report, second_report) = (first_report?, second_report?);
+    let first_report = first_report?;
+    let second_report = second_report?;
     Ok(CloseReport {
         flushed: first_report.flushed + second_report.flushed,
         released: first_report.released + second_report.released,
@@ -173,8 +175,8 @@ async fn close_concurrently(
 async fn close_called_concurrently_counts_once(context: &Context<'_>) -> CaseResult {
     const SENT: u64 = 50;
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish_numbers(&shop, "test.a", SENT).await?;
     let report = close_concurrently(&fixture, &shop).await?;

@@ -33,7 +33,8 @@ pub(super) const CASES: &[Case] = &[
 
 async fn publish_reaches_every_subscriber(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, crm) = (fixture.connect_module("mail").await?, fixture.connect_module("crm").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let crm = fixture.connect_module("crm").await?;
     let shop = fixture.connect_module("shop").await?;
     let mut subscriptions = [
         fixture.subscribe(&mail, "test.a").await?,
@@ -162,8 +163,8 @@ async fn receiver_check_is_unsupported(context: &Context<'_>) -> CaseResult {
 
 async fn publish_requiring_receiver_rejects_reply_address(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let reply = subject("_INBOX.shop.n1.mail.00112233445566778899aabbccddeeff");
     let sent = message("test.a", "1").with_reply(reply);
@@ -174,8 +175,8 @@ async fn publish_requiring_receiver_rejects_reply_address(context: &Context<'_>)
 
 async fn publish_at_limit_is_delivered(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let max = shop.transport().capabilities().limits().max_payload;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let sent = Message::new(subject("test.a"), vec![b'x'; max]);
@@ -216,8 +217,8 @@ pub(super) fn with_broker_headers(to: &str) -> Vec<Message> {
 
 async fn publish_over_limit_is_too_large(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let limits = *shop.transport().capabilities().limits();
     for sent in oversized_messages("test.a", &limits) {
@@ -229,8 +230,8 @@ async fn publish_over_limit_is_too_large(context: &Context<'_>) -> CaseResult {
 
 async fn publish_with_duplicate_header_is_invalid(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     let result = fixture.try_publish(&shop, with_repeated_header("test.a")).await?;
     ensure_error(result, ErrorKind::Invalid, "a repeated header")?;
@@ -239,8 +240,8 @@ async fn publish_with_duplicate_header_is_invalid(context: &Context<'_>) -> Case
 
 async fn publish_with_broker_header_is_invalid(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     for sent in with_broker_headers("test.a") {
         let label = format!("{:?}", sent.headers());
@@ -292,8 +293,8 @@ async fn permissions_are_unsupported(context: &Context<'_>) -> CaseResult {
 
 async fn publish_with_reserved_reply_address_is_denied(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     for reply in ["$JS.ACK.EVENTS.n1_mail.1.1.1.1.0", "_R_.a", "$GR.a", "_GR_.a"] {
         let sent = message("test.a", "").with_reply(subject(reply));

@@ -115,7 +115,8 @@ async fn request_receives_reply(context: &Context<'_>) -> CaseResult {
     let mut setup = RequestFixture::start(context).await?;
     let messages = edge_case_messages("mesh.tools.mail.send");
     for (request, reply) in messages.iter().zip(messages.iter().rev()) {
-        let (headers, payload) = (reply.headers().clone(), reply.payload().clone());
+        let headers = reply.headers().clone();
+        let payload = reply.payload().clone();
         let response = setup
             .round_trip(request.clone(), |call| async move {
                 ensure_same_message(call.message(), request)?;
@@ -216,7 +217,8 @@ pub(super) async fn echo(call: Call) -> CaseResult {
 
 async fn request_correlates_concurrent_replies(context: &Context<'_>) -> CaseResult {
     let mut setup = RequestFixture::start(context).await?;
-    let (fixture, crm) = (&setup.fixture, &setup.crm);
+    let fixture = &setup.fixture;
+    let crm = &setup.crm;
     let requesting = (0..20).map(|number| async move {
         let body = number.to_string();
         let reply = fixture.request(crm, send_request(&body), fixture.timeout).await??;

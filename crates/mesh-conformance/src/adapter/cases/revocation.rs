@@ -35,7 +35,8 @@ impl<'a> RevocableClient<'a> {
         permissions_for: impl Fn(&[&str]) -> Permissions,
         subjects: [&str; 2],
     ) -> Result<Self, Failure> {
-        let (full, reduced) = (permissions_for(&subjects), permissions_for(&subjects[1..]));
+        let full = permissions_for(&subjects);
+        let reduced = permissions_for(&subjects[1..]);
         let connection = fixture.connect(module("n1", name), Some(full.clone())).await?;
         Ok(Self { fixture, connection, full, reduced })
     }

@@ -297,7 +297,8 @@ async fn serve_reply_over_limit_is_too_large(context: &Context<'_>) -> CaseResul
 
 async fn serve_reports_denied_reply(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (crm, shop) = (fixture.connect_module("crm").await?, fixture.connect_module("shop").await?);
+    let crm = fixture.connect_module("crm").await?;
+    let shop = fixture.connect_module("shop").await?;
     // Without scoped replies, permission to reply cannot be limited to one caller.
     let scoped = context.has_capability(Capability::ScopedReplies);
     let reply_filters: &[&str] = if scoped { &["_INBOX.crm.n1.mail.>"] } else { &[] };

@@ -33,8 +33,8 @@ pub(super) const CASES: &[Case] = &[
 
 async fn subscribe_is_active_on_return(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     for number in 0..20 {
         let destination = format!("test.{number}");
         let mut subscription = fixture.subscribe(&mail, &destination).await?;
@@ -53,8 +53,8 @@ async fn expect_matches(
     expected: &[&str],
 ) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut subscription = fixture.subscribe(&mail, filter).await?;
     for destination in destinations {
         fixture.publish(&shop, message(destination, "")).await?;
@@ -107,8 +107,8 @@ async fn subscribe_receives_from_same_connection(context: &Context<'_>) -> CaseR
 
 async fn subscribe_twice_receives_twice(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut first = fixture.subscribe(&mail, "test.a").await?;
     let mut second = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish(&shop, message("test.a", "1")).await?;
@@ -156,8 +156,8 @@ async fn expect_round_trip(
 
 async fn subscribe_ends_when_dropped(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let subscription = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish_requiring_receiver(&shop, message("test.a", "1")).await??;
     drop(subscription);
@@ -270,13 +270,14 @@ fn small_buffer() -> SubscribeOptions {
 
 async fn subscribe_reports_lag_to_slow_subscriber(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, shop) =
-        (fixture.connect_module("mail").await?, fixture.connect_module("shop").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
     let mut slow = fixture.subscribe_with(&mail, "test.a", small_buffer()).await?;
     fixture.publish_numbers(&shop, "test.a", SENT).await?;
     fixture.flush(&shop).await?;
     fixture.flush(&mail).await?;
-    let (mut read, mut reported_lost) = (0, 0);
+    let mut read = 0;
+    let mut reported_lost = 0;
     while read + reported_lost < SENT {
         match fixture.next_item(&mut slow).await? {
             Some(Ok(received)) => {
@@ -302,7 +303,8 @@ async fn subscribe_reports_lag_to_slow_subscriber(context: &Context<'_>) -> Case
 
 async fn subscribe_isolates_slow_subscriber(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
-    let (mail, crm) = (fixture.connect_module("mail").await?, fixture.connect_module("crm").await?);
+    let mail = fixture.connect_module("mail").await?;
+    let crm = fixture.connect_module("crm").await?;
     let shop = fixture.connect_module("shop").await?;
     let _slow = fixture.subscribe_with(&mail, "test.a", small_buffer()).await?;
     let mut same_connection = fixture.subscribe(&mail, "test.a").await?;

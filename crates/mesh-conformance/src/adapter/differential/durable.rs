@@ -506,9 +506,10 @@ impl DurableSession {
     }
 
     fn describe(&self, delivery: &Delivery) -> String {
-        let (info, message) =
-            (delivery.info(), describe_message(delivery.message(), BROKER_HEADERS));
-        let (count, max) = (info.delivery_count, info.max_deliveries);
+        let info = delivery.info();
+        let message = describe_message(delivery.message(), BROKER_HEADERS);
+        let count = info.delivery_count;
+        let max = info.max_deliveries;
         let ack_wait = info.ack_wait.filter(|_| self.shared.contains(&Capability::AckWait));
         format!("{} delivery {count} of {max:?}, {ack_wait:?}: {message}", sequence_of(delivery))
     }
@@ -569,7 +570,8 @@ impl DurableSession {
     async fn check_model(&mut self) -> CaseResult {
         ensure_eq!(self.missing_delivery(), None, "missing delivery");
         for index in 0..self.consumers.len() {
-            let (pending, consumer) = (self.pending(index).await?, &self.consumers[index]);
+            let pending = self.pending(index).await?;
+            let consumer = &self.consumers[index];
             let expected = self.model.as_ref().and_then(|model| model.pending(index));
             ensure_eq!(pending, expected, consumer.spec.reference);
             ensure!(
@@ -883,7 +885,8 @@ impl DurableSession {
     /// Settles a delivery, or drops it if `ack_kind` is `None`.
     async fn settle(&mut self, held: u8, mut ack_kind: Option<AckKind>) -> Output {
         let Some((index, sequence)) = self.select(held) else { return Ok(String::new()) };
-        let (now, consumer) = (self.now(), &mut self.consumers[index]);
+        let now = self.now();
+        let consumer = &mut self.consumers[index];
         if let (Some(AckKind::Nak { delay: delay @ Some(_) }), None) = (&mut ack_kind, &self.model)
         {
             // After the last delivery, the broker may dead-letter before or after the delay.

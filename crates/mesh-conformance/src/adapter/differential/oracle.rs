@@ -107,8 +107,10 @@ impl Model {
 
     /// Validates and records a delivery.
     pub(super) fn deliver(&mut self, index: usize, delivery: &Delivery) -> CaseResult {
-        let (info, due) = (delivery.info(), self.due(index));
-        let (sequence, deliveries) = (info.sequence.unwrap_or(0), info.delivery_count);
+        let info = delivery.info();
+        let due = self.due(index);
+        let sequence = info.sequence.unwrap_or(0);
+        let deliveries = info.delivery_count;
         let found = (sequence, deliveries);
         ensure!(
             due.contains(&found),
@@ -160,8 +162,8 @@ impl Model {
         if spec.reference.stream != StreamName::Events {
             messages.remove(&sequence);
         } else if let (Some(reason), Some(message)) = (reason, messages.get(&sequence)) {
-            let (consumer, deliveries) =
-                (spec.reference.consumer.as_str(), Some(deliveries.into()));
+            let consumer = spec.reference.consumer.as_str();
+            let deliveries = Some(deliveries.into());
             self.dead_letters
                 .push(describe_dead_letter(consumer, message, deliveries, reason, error));
         }
@@ -203,6 +205,7 @@ pub(super) fn describe_dead_letter(
     reason: DeadLetterReason,
     error: Option<&Reason>,
 ) -> String {
-    let (body, error) = (payload_text(message), error.map_or("", Reason::as_str));
+    let body = payload_text(message);
+    let error = error.map_or("", Reason::as_str);
     format!("{consumer} {body:?} after {deliveries:?} deliveries, {reason} {error:?}")
 }

@@ -429,7 +429,8 @@ impl CoreSession {
 }
 
 async fn reply(fixture: &Fixture, call: Call, payload: Bytes) -> Output {
-    let (mut headers, (name, value)) = (Headers::default(), header("X-Reply", "preserved"));
+    let mut headers = Headers::default();
+    let (name, value) = header("X-Reply", "preserved");
     headers.append(name, value);
     fixture.with_timeout("reply", call.reply(headers, payload)).await.map(status)
 }

@@ -88,7 +88,8 @@ async fn read_returns_none_if_expired(fixture: &StoreFixture) -> CaseResult {
 }
 
 async fn read_sees_write_from_other_handle(fixture: &StoreFixture) -> CaseResult {
-    let (first_handle, second_handle) = (fixture.open().await?, fixture.open().await?);
+    let first_handle = fixture.open().await?;
+    let second_handle = fixture.open().await?;
     for round in 0..20 {
         let value = round.to_string();
         first_handle.put("a", value.clone()).await?;
@@ -102,8 +103,8 @@ async fn read_sees_write_from_other_handle(fixture: &StoreFixture) -> CaseResult
 }
 
 async fn read_is_scoped_to_bucket(fixture: &StoreFixture) -> CaseResult {
-    let (first_bucket, second_bucket) =
-        (fixture.open_bucket("one").await?, fixture.open_bucket("two").await?);
+    let first_bucket = fixture.open_bucket("one").await?;
+    let second_bucket = fixture.open_bucket("two").await?;
     first_bucket.put("a", "in one").await?;
     ensure_eq!(second_bucket.text("a").await?, None, "the other bucket");
     second_bucket.put("a", "in two").await?;
@@ -112,7 +113,8 @@ async fn read_is_scoped_to_bucket(fixture: &StoreFixture) -> CaseResult {
 }
 
 async fn write_if_absent_succeeds_once(fixture: &StoreFixture) -> CaseResult {
-    let (first_handle, second_handle) = (fixture.open().await?, fixture.open().await?);
+    let first_handle = fixture.open().await?;
+    let second_handle = fixture.open().await?;
     let revision = expect_written(first_handle.write("a", "1", Precondition::Absent).await?)?;
     for bucket in [&first_handle, &second_handle] {
         let again = bucket.write("a", "2", Precondition::Absent).await?;
@@ -354,7 +356,8 @@ async fn write_during_outage_is_unavailable(fixture: &StoreFixture) -> CaseResul
 }
 
 async fn remove_deletes_entry(fixture: &StoreFixture) -> CaseResult {
-    let (first_handle, second_handle) = (fixture.open().await?, fixture.open().await?);
+    let first_handle = fixture.open().await?;
+    let second_handle = fixture.open().await?;
     let name = key("a")?;
     for by_revision in [true, false] {
         let revision = expect_written(first_handle.write("a", "1", Precondition::Absent).await?)?;
@@ -417,7 +420,8 @@ async fn watch_yields_snapshot_then_caught_up(fixture: &StoreFixture) -> CaseRes
     ensure_eq!(empty.change().await?, Change::CaughtUp, "an empty bucket");
     let mut expected = BTreeSet::new();
     for number in 0..40 {
-        let (name, value) = (format!("k.{number}"), format!("v{number}"));
+        let name = format!("k.{number}");
+        let value = format!("v{number}");
         bucket.put(&name, "old").await?;
         bucket.put(&name, value.clone()).await?;
         expected.insert(format!("{name}={value}"));
@@ -442,7 +446,8 @@ async fn watch_yields_snapshot_then_caught_up(fixture: &StoreFixture) -> CaseRes
 }
 
 async fn watch_yields_changes_in_order(fixture: &StoreFixture) -> CaseResult {
-    let (first_handle, second_handle) = (fixture.open().await?, fixture.open().await?);
+    let first_handle = fixture.open().await?;
+    let second_handle = fixture.open().await?;
     let mut watches = [fixture.watch(&first_handle).await?, fixture.watch(&second_handle).await?];
     for watch in &mut watches {
         ensure_eq!(watch.initial_entries().await?, [], "initial entries of an empty bucket");
@@ -454,7 +459,8 @@ async fn watch_yields_changes_in_order(fixture: &StoreFixture) -> CaseResult {
     let _ = second_handle.store.remove(&key("a")?, None).await?;
     revisions.push(second_handle.put("a", "4").await?);
     for watch in &mut watches {
-        let (mut descriptions, mut watched) = (Vec::new(), Vec::new());
+        let mut descriptions = Vec::new();
+        let mut watched = Vec::new();
         for _ in 0..5 {
             let change = watch.change().await?;
             descriptions.push(describe_change(&change));
@@ -492,7 +498,8 @@ async fn watch_reports_expiry(fixture: &StoreFixture) -> CaseResult {
 async fn watch_misses_no_concurrent_write(fixture: &StoreFixture) -> CaseResult {
     const ROUNDS: usize = 12;
     const KEYS: usize = 12;
-    let (writer, reader) = (fixture.open().await?, fixture.open().await?);
+    let writer = fixture.open().await?;
+    let reader = fixture.open().await?;
     let writing = async {
         for round in 0..ROUNDS {
             for number in 0..KEYS {
@@ -513,7 +520,8 @@ async fn watch_misses_no_concurrent_write(fixture: &StoreFixture) -> CaseResult 
     let watching = async {
         let mut entries = BTreeMap::<String, (Revision, String)>::new();
         let mut watch = fixture.watch(&reader).await?;
-        let (mut caught_up, mut ended) = (false, false);
+        let mut caught_up = false;
+        let mut ended = false;
         while !(caught_up && ended) {
             match watch.change().await? {
                 Change::CaughtUp => {
@@ -526,7 +534,8 @@ async fn watch_misses_no_concurrent_write(fixture: &StoreFixture) -> CaseResult 
                 Change::Written(key, entry) => {
                     let name = key.as_str().to_owned();
                     ended |= name == "end";
-                    let (new, value) = (entry.revision, text(&entry.value));
+                    let new = entry.revision;
+                    let value = text(&entry.value);
                     if let Some((old, _)) = entries.insert(name.clone(), (new, value)) {
                         ensure!(old <= new, "{name}: revision {new:?} arrived after {old:?}");
                     }

@@ -96,9 +96,11 @@ impl ReferenceStore {
         } else {
             name.clone()
         };
-        let (defect, clock) = (self.defect, self.clock.clone());
+        let defect = self.defect;
+        let clock = self.clock.clone();
         let create = || {
-            let (updates, table) = (watch::Sender::new((0, false)), Mutex::default());
+            let updates = watch::Sender::new((0, false));
+            let table = Mutex::default();
             Arc::new(Bucket { defect, clock, max_entries, table, updates })
         };
         let bucket = Arc::clone(self.buckets.lock().entry(name).or_insert_with(create));

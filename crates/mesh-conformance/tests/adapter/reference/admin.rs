@@ -35,7 +35,8 @@ impl State {
             let Some(store) = self.streams.get_mut(&spec.name) else {
                 continue;
             };
-            let (expected, found) = (spec.max_bytes.to_string(), store.spec.max_bytes.to_string());
+            let expected = spec.max_bytes.to_string();
+            let found = store.spec.max_bytes.to_string();
             let reconcile = record(spec.name.to_string(), "max_bytes", expected, found);
             if reconcile && !skips_update {
                 store.spec = spec.clone();

@@ -99,7 +99,8 @@ impl State {
         let keeps_replaced = self.has_defect("blocks on a replaced in-flight message");
         let blocks_on_delay = self.has_defect("blocks the consumer during a nak delay");
         let ignores_pause = self.has_defect("delivers while paused");
-        let (now, wall) = (self.now, self.wall);
+        let now = self.now;
+        let wall = self.wall;
         let consumer = self.consumers.get_mut(consumer_ref)?;
         if consumer.paused && !ignores_pause {
             return None;

@@ -146,7 +146,8 @@ impl Client {
         } else {
             caller
         };
-        let (request_subject, reply_to) = (message.subject().clone(), message.reply().cloned());
+        let request_subject = message.subject().clone();
+        let reply_to = message.reply().cloned();
         let sender = ReplySender { client: self.clone_handle(), request_subject, reply_to };
         let call = Call::new(message, caller, Box::new(sender));
         if self.has_defect("does not report arrival times") {

@@ -247,7 +247,8 @@ impl Client {
         {
             return Err(TransportError::new(ErrorKind::NotFound, Operation::Consume));
         }
-        let (id, prefetch) = (state.allocate_id(), options.prefetch.get());
+        let id = state.allocate_id();
+        let prefetch = options.prefetch.get();
         state.readers.insert(id, consumer_ref.clone());
         drop(state);
         let mut delivery_stream = DeliveryStream {
@@ -330,7 +331,8 @@ async fn consume_in_background(
     mut deliveries: Deliveries,
     mut completed: oneshot::Receiver<()>,
 ) -> Option<Deliveries> {
-    let (mut unacked, mut cancelled) = (Vec::new(), false);
+    let mut unacked = Vec::new();
+    let mut cancelled = false;
     loop {
         tokio::select! {
             biased;

@@ -26,7 +26,8 @@ async fn start(length: usize) -> Fixture {
 
 async fn call(f: &Fixture, caller: &str, input: Value) -> Result<CatalogPage, ToolFailure> {
     let connection = f.bus.broker().connect(person(caller), Permissions::allow_all()).unwrap();
-    let (catalog, request) = (module_name(MODULE), message(SUBJECT, &input.to_string()));
+    let catalog = module_name(MODULE);
+    let request = message(SUBJECT, &input.to_string());
     let reply = connection.requests().unwrap();
     let reply = reply.request(Responder::Module(catalog), request, QUIET_AFTER).await.unwrap();
     let failure = ToolFailure::decode(reply.headers(), reply.payload());
@@ -45,7 +46,8 @@ async fn lists_only_permitted_tools() {
 
 #[tokio::test(start_paused = true)]
 async fn pages_are_sorted_and_complete() {
-    let (f, mut after) = (start(30_000).await, None);
+    let f = start(30_000).await;
+    let mut after = None;
     for expected in [&["a", "b"][..], &["c"]] {
         let page = call(&f, "ada", json!({ "person": "ada", "after": after })).await.unwrap();
         assert_eq!(page.tools.iter().map(|it| it.tool.as_str()).collect::<Vec<_>>(), expected);

@@ -195,8 +195,11 @@ impl Fixture {
             steps_left: AtomicI64::new(-1),
         });
         let (controller, task) = spawn(&bus, &ports).await;
-        let (key, identity) = (SigningKey::generate(), Identity::generate());
-        let (declarations, received, counter) = (declarations.unwrap(), Vec::new(), 0);
+        let key = SigningKey::generate();
+        let identity = Identity::generate();
+        let declarations = declarations.unwrap();
+        let received = Vec::new();
+        let counter = 0;
         Self {
             bus,
             client,
@@ -307,7 +310,8 @@ impl Fixture {
             expires,
         };
         self.controller.add_token(new).await.unwrap();
-        let (keys, reply) = (self.keys(&self.key), format!("_INBOX.enrol.{id}.reply"));
+        let keys = self.keys(&self.key);
+        let reply = format!("_INBOX.enrol.{id}.reply");
         EnrolmentRequest { token, proof, node: node("n1"), keys, reply, tunnel: None }
     }
 }

@@ -253,7 +253,8 @@ fn refusal_log_is_limited_in_each_minute() {
 #[tokio::test(start_paused = true)]
 async fn invalid_reports_are_refused() {
     let mut f = Fixture::joined().await;
-    let (good, long) = (f.report(), Some("x".repeat(MAX_ERROR_BYTES + 1)));
+    let good = f.report();
+    let long = Some("x".repeat(MAX_ERROR_BYTES + 1));
     let cases = vec![
         (signed(REPORT, &good, &SigningKey::generate()), "not trusted"),
         (message(REPORT, &serde_json::to_string(&good).unwrap()), "missing x-signature"),
@@ -303,7 +304,8 @@ async fn invalid_enrolments_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn first_valid_build_outcome_wins_and_history_is_bounded() {
     let f = Fixture::joined().await;
-    let (n2, log) = (SigningKey::generate(), String::new());
+    let n2 = SigningKey::generate();
+    let log = String::new();
     f.controller.add_node(node("n2"), f.keys(&n2)).await.unwrap();
     let new = NewBuild { source: "repo".into(), revision: "main".into(), ..NewBuild::default() };
     assert!(f.controller.submit_build(with(&new, |it| it.revision.insert(0, '-'))).await.is_err());
@@ -332,7 +334,8 @@ async fn first_valid_build_outcome_wins_and_history_is_bounded() {
 #[tokio::test(start_paused = true)]
 async fn subscriptions_resume_after_denial() {
     let mut f = Fixture::joined().await;
-    let (broker, principal) = (f.bus.broker().clone(), f.bus.controller().principal().clone());
+    let broker = f.bus.broker().clone();
+    let principal = f.bus.controller().principal().clone();
     broker.set_permissions(&principal, &Permissions::default());
     f.apply(desired("2", ""));
     sleep(QUIET_AFTER).await;

@@ -225,10 +225,12 @@ fn memory_stays_bounded_under_realm_churn() {
 
 /// Counts capacity rejections for a listed realm that sends at its rate for ten minutes.
 fn capacity_rejections(limits: ReplayLimits, rates: &RateLimits) -> u64 {
-    let (replay, rate) = (ReplayGuard::new(limits, SECRET), RateLimitGuard::new(rates, SECRET));
+    let replay = ReplayGuard::new(limits, SECRET);
+    let rate = RateLimitGuard::new(rates, SECRET);
     for number in 0..120_000_u64 {
         let now = time_at(number * 5);
-        let (id, realm) = (format!("m-{number}"), "busy.example");
+        let id = format!("m-{number}");
+        let realm = "busy.example";
         let inbound = command(realm, &id);
         if passes(&replay, &inbound, now) {
             assert!(matches!(rate.check(&inbound, now), GuardResult::Pass), "{number}");

@@ -13,7 +13,8 @@ fn assert_keys_match(
 ) {
     let document = wrap("{ surplus = 1 }");
     let diagnostics = parse(&document[1..document.len() - 1]);
-    let (mut allowed, mut required) = (Vec::new(), Vec::new());
+    let mut allowed = Vec::new();
+    let mut required = Vec::new();
     for diagnostic in diagnostics {
         match diagnostic.kind {
             DiagnosticKind::UnknownKey { known, .. } => allowed = known,

@@ -59,7 +59,8 @@ fn has_only_expected_markup(document: &Document<'_>) -> bool {
 }
 
 fn assert_svg_escapes(text: &str) {
-    let (hostile, plain) = (graph_filled_with(text), graph_filled_with("x"));
+    let hostile = graph_filled_with(text);
+    let plain = graph_filled_with("x");
     let svg = hostile.to_svg();
     let document = Document::parse(&svg).unwrap_or_else(|error| panic!("{error}\n{svg}"));
     assert!(has_only_expected_markup(&document), "{svg}");
@@ -86,7 +87,9 @@ fn assert_svg_escapes(text: &str) {
 
 /// Removes the quoted strings, honouring backslash escapes.
 fn without_strings(text: &str) -> String {
-    let (mut outside, mut inside, mut escaped) = (String::new(), false, false);
+    let mut outside = String::new();
+    let mut inside = false;
+    let mut escaped = false;
     for c in text.chars() {
         match c {
             '"' if !escaped => inside = !inside,
@@ -100,7 +103,8 @@ fn without_strings(text: &str) -> String {
 }
 
 fn assert_dot_and_mermaid_escape(text: &str) {
-    let (hostile, plain) = (graph_filled_with(text), graph_filled_with("x"));
+    let hostile = graph_filled_with(text);
+    let plain = graph_filled_with("x");
     assert_eq!(without_strings(&hostile.to_dot()), without_strings(&plain.to_dot()));
     // Mermaid has no backslash escapes, so quotes may appear only as label delimiters.
     let skeleton = |graph: &Graph| -> Vec<String> {

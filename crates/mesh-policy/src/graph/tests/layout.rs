@@ -23,7 +23,8 @@ fn intersects(one: &Label, other: &Label) -> bool {
     let axes = [(1.0, 0.0), (0.0, 1.0), (half, half), (half, -half)];
     let label_axes = |label: &Label| if label.is_rotated { &axes[2..] } else { &axes[..2] };
     label_axes(one).iter().chain(label_axes(other)).all(|axis| {
-        let ((a, b), (c, d)) = (project(one, *axis), project(other, *axis));
+        let (a, b) = project(one, *axis);
+        let (c, d) = project(other, *axis);
         a < d - EPSILON && c < b - EPSILON
     })
 }
@@ -44,7 +45,8 @@ fn overlapping(picture: &Picture) -> Option<(&Label, &Label)> {
 
 /// Returns the labels and elements that extend beyond the picture.
 fn out_of_bounds(picture: &Picture) -> Vec<String> {
-    let (width, height) = (picture.width, picture.height);
+    let width = picture.width;
+    let height = picture.height;
     let within = |(x, y): (f64, f64)| {
         x >= 0.0 && y >= 0.0 && x <= f64::from(width) && y <= f64::from(height)
     };
@@ -121,7 +123,8 @@ fn large_mesh_has_one_line_per_link_and_readable_aspect_ratio() {
     let is_link_line = |element: &&Element| matches!(element, Element::Line { from, to, tooltip: Some(_), .. } if from.0 == to.0);
     let lines = picture.elements.iter().filter(is_link_line).count();
     assert!(lines <= graph.links.len(), "{lines} lines for {} links", graph.links.len());
-    let (width, height) = (f64::from(picture.width), f64::from(picture.height));
+    let width = f64::from(picture.width);
+    let height = f64::from(picture.height);
     assert!((0.8..=3.2).contains(&(width / height)), "{width} by {height}");
 }
 

@@ -42,7 +42,8 @@ pub(super) fn mesh(modules: usize, nodes: usize, seed: u64) -> Files {
     let mut emitted: Vec<(usize, Vec<String>)> = Vec::new();
     let mut served: Vec<(usize, Vec<String>)> = Vec::new();
     for module in 0..modules {
-        let (events, tools) = (random.below(4), random.below(3));
+        let events = random.below(4);
+        let tools = random.below(3);
         let name = |random: &mut Rng, kind: &str, number: usize| {
             random_name(random, format!("{kind}{number}"), 30)
         };
@@ -151,7 +152,8 @@ fn output_is_independent_of_input_order() {
         }
     }
     reversed.mesh = reverse_list(&reversed.mesh, "nodes");
-    let (one, other) = (files.graph(), reversed.graph());
+    let one = files.graph();
+    let other = reversed.graph();
     assert_ne!(files.mesh, reversed.mesh);
     assert_eq!(one.to_svg(), other.to_svg());
     assert_eq!(one.to_mermaid(), other.to_mermaid());

@@ -43,7 +43,8 @@ fn summarize(old: &Composition, new: &Composition) -> (String, bool) {
 
 /// Summarises the diff from the original files to the changed ones, and the reverse diff.
 fn diff_both_ways(changes: &[(&str, &str)]) -> [(String, bool); 2] {
-    let (old, new) = (composed(&[]), composed(changes));
+    let old = composed(&[]);
+    let new = composed(changes);
     [summarize(&old, &new), summarize(&new, &old)]
 }
 
@@ -128,7 +129,8 @@ fn single_account_widens_with_explanation() {
     );
     assert!(forward.0.contains("\n- controller-edge"), "{}", forward.0);
     assert!(forward.1);
-    let (old, new) = (composed(&[]), composed(&change));
+    let old = composed(&[]);
+    let new = composed(&change);
     let explanation = Diff::new(&old, &new).settings[0].explanation.unwrap();
     assert!(explanation.contains("can delete every stream"), "{explanation}");
     // The controller's second user is added back, which counts as widening.
@@ -141,7 +143,8 @@ fn raised_limit_widens() {
         format!("[bus.limits]\nedge_connections = {limit}\n\n[[people]]\nname = 'ann'")
     };
     let with_limit = |limit| composed(&[("[[people]]\nname = 'ann'", &bus(limit))]);
-    let (few, many) = (with_limit(10), with_limit(20));
+    let few = with_limit(10);
+    let many = with_limit(20);
     assert_eq!(summarize(&few, &many), ("limits.edge_connections: from 10 to 20".to_owned(), true));
     assert_eq!(
         summarize(&many, &few),
@@ -168,8 +171,8 @@ fn raised_reply_limit_widens_and_lowered_one_does_not() {
 
 #[test]
 fn legacy_mark_widens_and_qualifies_denials() {
-    let (plain, one) =
-        (composed(&[]), composed(&[("module = 'mail'", "legacy = true\nmodule = 'mail'")]));
+    let plain = composed(&[]);
+    let one = composed(&[("module = 'mail'", "legacy = true\nmodule = 'mail'")]);
     let all = composed(&[("nodes = [{", "bus = { legacy = true }\nnodes = [{")]);
     assert_eq!(summarize(&plain, &one), ("legacy: from no modules to mail".to_owned(), true));
     assert!(summarize(&one, &all).1 && !summarize(&all, &one).1 && !summarize(&one, &plain).1);

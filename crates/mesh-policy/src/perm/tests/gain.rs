@@ -53,14 +53,18 @@ fn equivalent_or_narrower_rules_gain_nothing() {
 
 #[test]
 fn wildcard_replacing_literal_gains_other_tokens() {
-    let (old, new) = (publish(&["a.b"], &[]), publish(&["a.*"], &[]));
+    let old = publish(&["a.b"], &[]);
+    let new = publish(&["a.*"], &[]);
     assert_eq!(example(&old, &new).as_deref(), Some("a.x"));
-    let (old, new) = (publish(&["a.x", "a.y"], &[]), publish(&["a.*"], &[]));
+    let old = publish(&["a.x", "a.y"], &[]);
+    let new = publish(&["a.*"], &[]);
     assert_eq!(example(&old, &new).as_deref(), Some("a.x1"));
-    let (old, new) = (publish(&["a.*"], &[]), publish(&["a.>"], &[]));
+    let old = publish(&["a.*"], &[]);
+    let new = publish(&["a.>"], &[]);
     assert_eq!(example(&old, &new).as_deref(), Some("a.x.x"));
     // A tail wildcard also matches longer subjects.
-    let (old, new) = (publish(&["a.*.*"], &[]), publish(&["a.b.>"], &[]));
+    let old = publish(&["a.*.*"], &[]);
+    let new = publish(&["a.b.>"], &[]);
     assert_eq!(example(&old, &new).as_deref(), Some("a.b.x.x"));
 }
 
@@ -76,7 +80,8 @@ fn removed_deny_rule_gains_only_allowed_subjects() {
 
 #[test]
 fn dropping_queue_group_requirement_is_gain() {
-    let (grouped, ungrouped) = (subscribe(&["a serve"], &[]), subscribe(&["a"], &[]));
+    let grouped = subscribe(&["a serve"], &[]);
+    let ungrouped = subscribe(&["a"], &[]);
     let gained = gains(&grouped, &ungrouped);
     assert_eq!(
         (&gained[0].scope, gained[0].direction),
@@ -89,7 +94,8 @@ fn dropping_queue_group_requirement_is_gain() {
 
 #[test]
 fn removing_named_group_allows_all_other_groups() {
-    let (named, unrestricted) = (subscribe(&["a", "a q1"], &[]), subscribe(&["a"], &[]));
+    let named = subscribe(&["a", "a q1"], &[]);
+    let unrestricted = subscribe(&["a"], &[]);
     let gained = gains(&named, &unrestricted);
     assert_eq!(gained.len(), 1, "{gained:?}");
     assert_eq!(gained[0].scope, QueueGroupScope::OtherGroups);

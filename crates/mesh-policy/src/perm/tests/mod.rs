@@ -48,7 +48,9 @@ fn composed(changes: &[(&str, &str)]) -> Composition {
     let text = |text: &str| {
         changes.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
     };
-    let (mesh, mail, vault) = (text(MESH), text(MAIL), text(VAULT));
+    let mesh = text(MESH);
+    let mail = text(MAIL);
+    let vault = text(VAULT);
     assert!(
         changes.iter().all(|(_, to)| mesh.contains(to) || mail.contains(to) || vault.contains(to)),
         "nothing was changed: {changes:?}"

@@ -7,9 +7,12 @@ use super::*;
 
 #[tokio::test]
 async fn call_with_foreign_reply_subject_is_dropped() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
-    let (mail, random) = (connect_unrestricted(&fixture, module("n1", "mail")), "0".repeat(32));
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
+    let mail = connect_unrestricted(&fixture, module("n1", "mail"));
+    let random = "0".repeat(32);
     for reply in [
         None,
         Some(format!("_INBOX.mail.n1.ledger.{random}")),
@@ -32,8 +35,10 @@ async fn call_with_foreign_reply_subject_is_dropped() {
 
 #[tokio::test]
 async fn permitted_non_controller_caller_gets_no_reply() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     for principal in [module("n1", "mail"), person("alice")] {
         let broker = Broker::builder(connect_unrestricted(&fixture, principal))
             .build_scoped::<RequestOnly>()

@@ -4,8 +4,10 @@ use super::*;
 
 #[tokio::test]
 async fn failure_and_panic_are_reported_and_not_stored() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     provisioner.set_next(Behaviour::Fail);
     let failed = tool_failure(grant(&controller, "mail").await);
     assert_eq!((&*failed.code, &*failed.message), ("mock.failed", "injected failure"));
@@ -21,8 +23,10 @@ async fn failure_and_panic_are_reported_and_not_stored() {
 
 #[tokio::test]
 async fn failed_withdrawal_still_removes_stored_grant() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     grant(&controller, "mail").await.unwrap();
     provisioner.set_next(Behaviour::Fail);
     assert_eq!(tool_failure(withdraw(&controller, "mail").await).code, "mock.failed");
@@ -34,8 +38,10 @@ async fn failed_withdrawal_still_removes_stored_grant() {
 
 #[tokio::test]
 async fn provider_rejects_credential_with_wrong_fields() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     for (credential, message) in [
         (json!({ "password": SECRET }), "credential.user: missing"),
         (
@@ -57,8 +63,10 @@ async fn provider_rejects_credential_with_wrong_fields() {
 
 #[tokio::test]
 async fn oversized_credential_is_not_granted() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     let long = "x".repeat(mesh_core::provision::MAX_HANDOVER_BYTES);
     provisioner.set_next(Behaviour::Return(json!({ "user": long, "password": SECRET })));
     let failure = tool_failure(grant(&controller, "mail").await);
@@ -70,8 +78,10 @@ async fn oversized_credential_is_not_granted() {
 
 #[tokio::test]
 async fn client_rejects_reply_with_wrong_fields() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     for (fields, message) in [
         (&["user"][..], "credential.password: not declared by the provision"),
         (&["user", "password", "url"], "credential.url: missing"),
@@ -90,8 +100,10 @@ async fn client_rejects_reply_with_wrong_fields() {
 
 #[tokio::test]
 async fn undeclared_provision_and_malformed_request_are_rejected() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     let ledger = module_name("ledger");
     let result = controller.grant(&ledger, &request("vault", "mail"), &["key"]).await;
     let failed = tool_failure(result);
@@ -111,7 +123,8 @@ async fn undeclared_provision_and_malformed_request_are_rejected() {
 
 #[tokio::test]
 async fn logs_and_debug_output_contain_no_credentials() {
-    let (log, provisioner) = (tempfile::NamedTempFile::new().unwrap(), MockProvisioner::default());
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let provisioner = MockProvisioner::default();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing::Level::TRACE)
         .with_writer(log.reopen().unwrap())
@@ -122,7 +135,8 @@ async fn logs_and_debug_output_contain_no_credentials() {
     // shortcut.
     let _second_dispatcher = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let fixture = Fixture::new().await;
-    let (ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     let granted = grant(&controller, "mail").await.unwrap();
     for behaviour in
         [Behaviour::Panic, Behaviour::Unserializable, Behaviour::Return(json!({ "a": SECRET }))]

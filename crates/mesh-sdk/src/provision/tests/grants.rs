@@ -6,8 +6,10 @@ fn password(granted: &GrantedCredential) -> String {
 
 #[tokio::test]
 async fn provisions_of_one_consumer_are_independent() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     let ledger = module_name("ledger");
     let account = grant(&controller, "mail").await.unwrap();
     let box_grant =
@@ -19,8 +21,10 @@ async fn provisions_of_one_consumer_are_independent() {
 
 #[tokio::test]
 async fn concurrent_grants_return_same_credential() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     provisioner.set_next(Behaviour::Hang);
     let first = tokio::spawn({
         let controller = controller.clone();
@@ -42,8 +46,10 @@ async fn concurrent_grants_return_same_credential() {
 
 #[tokio::test]
 async fn grant_is_stored_after_caller_times_out() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     provisioner.set_next(Behaviour::Hang);
     let controller = controller.timeout(Duration::from_secs(1));
     let spawn_grant = || {
@@ -66,8 +72,10 @@ async fn grant_is_stored_after_caller_times_out() {
 
 #[tokio::test]
 async fn hanging_grant_blocks_only_its_key() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (_ledger, controller) = (fixture.serve(&provisioner).await, fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let _ledger = fixture.serve(&provisioner).await;
+    let controller = fixture.controller();
     provisioner.set_next(Behaviour::Hang);
     let hanging = tokio::spawn({
         let controller = controller.clone();
@@ -96,7 +104,8 @@ async fn hanging_grant_blocks_only_its_key() {
 
 #[tokio::test]
 async fn legacy_request_formats_resolve_to_same_consumer() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
     let _ledger = fixture.serve(&provisioner).await;
     let controller =
         Broker::builder(fixture.mesh.controller().clone()).build_scoped::<RequestOnly>().unwrap();
@@ -132,7 +141,8 @@ async fn provisioner_receives_contribution_and_timeout() {
         }
     }
     let fixture = Fixture::new().await;
-    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    let ledger = fixture.broker("ledger");
+    let controller = fixture.controller();
     Provider::new(EchoProvisioner).serve(&ledger).await.unwrap();
     let contributed = |text: &str| {
         GrantRequest::new(key("account", "mail"), JsonText::new(text.to_owned()).unwrap()).unwrap()

@@ -210,7 +210,8 @@ impl Provisioner for MockProvisioner {
         let mut accounts = self.0.accounts.lock();
         let generation = accounts.entry(context.key.clone()).or_default();
         *generation += 1;
-        let (user, password) = (context.key.to_string(), format!("{SECRET} {generation}"));
+        let user = context.key.to_string();
+        let password = format!("{SECRET} {generation}");
         Ok(MockCredential::Value(match context.key.provision.as_str() {
             "box" => json!({ "password": password }),
             _ => json!({ "user": user, "password": password }),

@@ -12,11 +12,13 @@ fn granted(password: &str) -> GrantedCredential {
 
 #[tokio::test]
 async fn shared_store_preserves_grant_across_restart() {
-    let (fixture, store) = (Fixture::new().await, Arc::new(MemoryGrantStore::default()));
+    let fixture = Fixture::new().await;
+    let store = Arc::new(MemoryGrantStore::default());
     let controller = fixture.controller();
     let mut results = Vec::new();
     for _ in 0..2 {
-        let (ledger, provisioner) = (fixture.broker("ledger"), MockProvisioner::default());
+        let ledger = fixture.broker("ledger");
+        let provisioner = MockProvisioner::default();
         Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
         results.push((grant(&controller, "mail").await.unwrap(), provisioner.calls().len()));
         let closing = tokio::spawn(async move { ledger.close(Duration::from_secs(1)).await });
@@ -28,13 +30,15 @@ async fn shared_store_preserves_grant_across_restart() {
 
 #[tokio::test]
 async fn grant_with_outdated_fields_is_replaced() {
-    let (fixture, store) = (Fixture::new().await, Arc::new(MemoryGrantStore::default()));
+    let fixture = Fixture::new().await;
+    let store = Arc::new(MemoryGrantStore::default());
     let old = GrantedCredential::new(
         BTreeMap::from([("url".into(), JsonText::new("1").unwrap())]),
         &["url"],
     );
     store.get_or_insert(&key("account", "mail"), old.unwrap()).await.unwrap();
-    let (ledger, provisioner) = (fixture.broker("ledger"), MockProvisioner::default());
+    let ledger = fixture.broker("ledger");
+    let provisioner = MockProvisioner::default();
     Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
     let new = grant(&fixture.controller(), "mail").await.unwrap();
     assert_eq!(store.get(&key("account", "mail")).await.unwrap(), Some(new));
@@ -43,9 +47,11 @@ async fn grant_with_outdated_fields_is_replaced() {
 
 #[tokio::test]
 async fn concurrently_stored_grant_takes_precedence() {
-    let (fixture, store) = (Fixture::new().await, Arc::new(MemoryGrantStore::default()));
-    let (ledger, provisioner, controller) =
-        (fixture.broker("ledger"), MockProvisioner::default(), fixture.controller());
+    let fixture = Fixture::new().await;
+    let store = Arc::new(MemoryGrantStore::default());
+    let ledger = fixture.broker("ledger");
+    let provisioner = MockProvisioner::default();
+    let controller = fixture.controller();
     Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
     provisioner.set_next(Behaviour::Hang);
     let task = tokio::spawn(async move { grant(&controller, "mail").await });
@@ -58,8 +64,10 @@ async fn concurrently_stored_grant_takes_precedence() {
 
 #[tokio::test]
 async fn full_or_unavailable_store_fails_grant() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let ledger = fixture.broker("ledger");
+    let controller = fixture.controller();
     let store = Arc::new(MemoryGrantStore::with_capacity(1));
     Provider::new(provisioner.clone()).grant_store(store.clone()).serve(&ledger).await.unwrap();
     grant(&controller, "mail").await.unwrap();
@@ -71,8 +79,10 @@ async fn full_or_unavailable_store_fails_grant() {
     assert!(store.is_empty());
     grant(&controller, "audit").await.unwrap();
 
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let ledger = fixture.broker("ledger");
+    let controller = fixture.controller();
     Provider::new(provisioner.clone())
         .grant_store(Arc::new(UnavailableStore))
         .serve(&ledger)
@@ -135,8 +145,10 @@ impl GrantStore for PanickingStore {
 
 #[tokio::test]
 async fn store_panic_message_is_discarded() {
-    let (fixture, provisioner) = (Fixture::new().await, MockProvisioner::default());
-    let (ledger, controller) = (fixture.broker("ledger"), fixture.controller());
+    let fixture = Fixture::new().await;
+    let provisioner = MockProvisioner::default();
+    let ledger = fixture.broker("ledger");
+    let controller = fixture.controller();
     Provider::new(provisioner.clone())
         .grant_store(Arc::new(PanickingStore))
         .serve(&ledger)

@@ -85,7 +85,9 @@ pub fn method(payload: &[u8]) {
 
 /// Checks that filtering `input` in reads of `read_size` bytes equals filtering it frame by frame.
 pub fn stream(input: &[u8], read_size: usize) {
-    let (mut expected, mut ids, mut reason) = (Vec::new(), Vec::new(), None);
+    let mut expected = Vec::new();
+    let mut ids = Vec::new();
+    let mut reason = None;
     let mut rest = input;
     while let [kind @ (METHOD | HEADER | BODY | HEARTBEAT), _, _, a, b, c, d, ..] = *rest {
         let end = PREFIX_LEN.saturating_add(u32::from_be_bytes([a, b, c, d]) as usize);
@@ -98,7 +100,8 @@ pub fn stream(input: &[u8], read_size: usize) {
     let returns = Arc::new(Returns::default());
     returns.0.lock().extend(ids.into_iter().map(|id| (id, false)));
     let mut filter = FrameFilter::new(input, Some(Arc::clone(&returns)));
-    let (mut output, mut buffer) = (Vec::new(), vec![0; read_size]);
+    let mut output = Vec::new();
+    let mut buffer = vec![0; read_size];
     while let Some(Ok(len @ 1..)) = filter.read(&mut buffer).now_or_never() {
         output.extend_from_slice(&buffer[..len]);
     }

@@ -72,7 +72,8 @@ fn pending(pending: u64) -> ConsumerState {
 
 async fn start() -> (NatsServer, Admin<Recorder>, Raw) {
     let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
-    let (admin, raw) = (connect(&server).await, Raw(client(&server).await));
+    let admin = connect(&server).await;
+    let raw = Raw(client(&server).await);
     (server, admin, raw)
 }
 
@@ -176,7 +177,8 @@ impl Raw {
     ) -> Result<PublishAck, TransportError> {
         let headers: HeaderMap =
             headers.iter().map(|(n, v)| (n.parse().unwrap(), v.parse().unwrap())).collect();
-        let (payload, deadline) = (payload.into(), Instant::now() + Duration::from_secs(20));
+        let payload = payload.into();
+        let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             let request = Request::new().headers(headers.clone()).payload(payload.clone());
             match self.0.send_request(subject.to_owned(), request).await {

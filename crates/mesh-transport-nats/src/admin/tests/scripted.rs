@@ -400,7 +400,8 @@ async fn names_are_paged_and_deleted_streams_are_skipped() {
 
 #[tokio::test(start_paused = true)]
 async fn cluster_info_counts_only_from_a_leader() {
-    let (starting, mut leader) = (consumer_with(&json!({})), consumer_with(&json!({})));
+    let starting = consumer_with(&json!({}));
+    let mut leader = consumer_with(&json!({}));
     (leader["num_pending"], leader["cluster"]) = (7.into(), json!({ "leader": "b" }));
     let mut admin = Script::admin([starting, leader].map(|info| ("CONSUMER.INFO.NODES.n1", info)));
     admin.api.requester.is_clustered = true;

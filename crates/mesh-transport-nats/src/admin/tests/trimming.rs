@@ -61,7 +61,8 @@ async fn ack_floors_of_unmanaged_consumers_are_conservative() {
 async fn purge_keeps_the_backlog_of_other_subjects() {
     let (_server, admin, raw) = start().await;
     let consumes = ["shop.sold", "shop.closed"].map(|text| Filter::new(text).unwrap());
-    let (node, module) = ("n1".parse().unwrap(), "crm".parse().unwrap());
+    let node = "n1".parse().unwrap();
+    let module = "crm".parse().unwrap();
     let topology = only(EVENTS).with_module(&node, &module, &consumes).unwrap();
     admin.assert(&topology, DriftMode::Report).await.unwrap();
     raw.append_all(SOLD, &["1"]).await;

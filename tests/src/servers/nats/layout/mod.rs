@@ -93,7 +93,8 @@ impl Layout {
     pub fn from_composition(composition: &Composition) -> Result<Self, ServerError> {
         let mut users = Vec::new();
         for user in composition.users() {
-            let (name, principal) = (user.name(), user.principal().clone());
+            let name = user.name();
+            let principal = user.principal().clone();
             users.push(User::named(name, user.account(), principal, user.permissions())?);
         }
         Ok(Self { users, bus: composition.bus().clone(), ..Self::empty() })

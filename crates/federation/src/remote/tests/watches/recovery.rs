@@ -33,7 +33,8 @@ const STEPS: &[Step] = &[
 
 #[tokio::main(flavor = "current_thread")]
 async fn check_recovery(seed: u64, steps: &[Step]) {
-    let (resubscribe_timeout, random) = (1_000_000 * SECOND, Arc::new(SeededRandom::new(seed)));
+    let resubscribe_timeout = 1_000_000 * SECOND;
+    let random = Arc::new(SeededRandom::new(seed));
     let options = RealmOptions { resubscribe_timeout, random, ..Default::default() };
     let mut test = WatchFixture::new(options).await;
     let mut sent = 0;

@@ -18,7 +18,8 @@ impl Session {
         let mut command = project.command(&["mcp --credential bob.json"]);
         command.env("MESH_LOG", "trace").stderr(File::create(project.path("mcp.log")).unwrap());
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (stdout, (sender, lines)) = (child.stdout.take().unwrap(), mpsc::channel());
+        let stdout = child.stdout.take().unwrap();
+        let (sender, lines) = mpsc::channel();
         let mut stdout = BufReader::new(stdout).lines();
         std::thread::spawn(move || stdout.try_for_each(|line| sender.send(line.unwrap())));
         let mut session = Self { child, lines };
@@ -50,7 +51,8 @@ async fn session_outlasts_outages_and_writes_only_protocol_messages() {
     let (project, up) = Project::up_with_people();
     drop(up);
     let mut session = Session::start(&project);
-    let (none, count) = (json!({}), json!({ "name": "stock_count" }));
+    let none = json!({});
+    let count = json!({ "name": "stock_count" });
     assert_contains!(session.request("tools/list", &none)["error"].to_string(), "is running");
     assert_eq!(session.request("tools/call", &count)["result"]["isError"], true);
 

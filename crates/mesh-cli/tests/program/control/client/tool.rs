@@ -68,7 +68,8 @@ fn selected_credential_lists_exactly_its_tools() {
         let output = text(&output.unwrap().stdout);
         Vec::from_iter(output.lines().skip(1).filter_map(|row| row.split(' ').next())).join(" ")
     };
-    let (ada, bob) = ("stock.count stock.echo stock.fail stock.hang stock.idle", "stock.count");
+    let ada = "stock.count stock.echo stock.fail stock.hang stock.idle";
+    let bob = "stock.count";
     assert_eq!(list("", ("MESH_CREDENTIAL", &format!("../{STOCK_FILE}"))), ada);
     assert_eq!(list("", ("MESH_CREDENTIAL", "../bob.json")), bob);
     assert_eq!(list("", ("MESH_CONTEXT", "bob")), bob);

@@ -67,7 +67,8 @@ pub(super) fn follow(project: &Project, guide: &str) -> HashMap<String, Terminal
     let [listen, monitor] = project.ports.each_ref().map(|port| port.address().to_string());
     let guide = guide.replace("127.0.0.1:4222", &listen).replace("127.0.0.1:8222", &monitor);
 
-    let (mut terminals, mut last_script) = (HashMap::new(), "");
+    let mut terminals = HashMap::new();
+    let mut last_script = "";
     for block in guide.split("```").skip(1).step_by(2) {
         let (info, body) = block.split_once('\n').unwrap();
         match info.split_once(' ').unwrap_or((info, "")) {
@@ -106,7 +107,8 @@ pub(super) fn follow(project: &Project, guide: &str) -> HashMap<String, Terminal
 /// Writes `mesh`, which moves a new mesh to free ports, and a `cargo` that installs the modules.
 fn install_programs(project: &Project) {
     let (_, test) = module_path!().split_once("::").unwrap();
-    let (mesh, this) = (env!("CARGO_BIN_EXE_mesh"), env::current_exe().unwrap());
+    let mesh = env!("CARGO_BIN_EXE_mesh");
+    let this = env::current_exe().unwrap();
     let module = format!("{this:?} --ignored --nocapture --exact {test}::guide_works_as_written");
     let [listen, monitor] = project.ports.each_ref().map(Port::address);
     let ports = format!("s/127.0.0.1:4222/{listen}/; s/127.0.0.1:8222/{monitor}/");

@@ -45,7 +45,8 @@ echo "$(cat digest)  $PWD/artefact"
 
 /// Installs the build command, and returns the digest of the artefact for a revision of `web`.
 fn install_build_command(plane: &Plane, revision: &str) -> String {
-    let (path, digest) = (plane.machines.path(), sha256(&format!("web at {revision}\n")));
+    let path = plane.machines.path();
+    let digest = sha256(&format!("web at {revision}\n"));
     fs::write(path.join("digest"), &digest).unwrap();
     fs::write(path.join("build"), BUILD).unwrap();
     fs::set_permissions(path.join("build"), Permissions::from_mode(0o755)).unwrap();

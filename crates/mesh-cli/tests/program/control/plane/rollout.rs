@@ -79,7 +79,8 @@ async fn returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_
     plane.restart_host("n2");
     plane.expect("n2.web", "started 3");
     wait_until(|| plane.node("n2").state == NodeState::Complete);
-    let (starts, applied) = (plane.starts("n2.web"), plane.node("n2").applied);
+    let starts = plane.starts("n2.web");
+    let applied = plane.node("n2").applied;
     // The host may first have started version 1 from its disk.
     assert!(starts == ["1", "3"] || starts == ["1", "1", "3"], "{starts:?}");
 
