@@ -73,8 +73,10 @@ impl MeshFixture {
         Ok(fixture)
     }
 
-    async fn prepare_cluster(&self) -> FixtureResult<()> {
+    /// Connects the clients of [`sync_routes`](Self::sync_routes). Call it after a member restarts.
+    pub async fn connect_probes(&self) -> FixtureResult<()> {
         let probes = &mut self.probes.lock().await.1;
+        probes.clear();
         for user in ["controller", "controller-edge"] {
             for server in self.servers() {
                 let mut probe = self.user(user).log_in(server).await?;
@@ -82,6 +84,12 @@ impl MeshFixture {
                 probes.push(probe);
             }
         }
+        Ok(())
+    }
+
+    async fn prepare_cluster(&self) -> FixtureResult<()> {
+        self.connect_probes().await?;
+        let probes = &mut self.probes.lock().await.1;
         let leader = self.servers().min_by_key(|server| server.name()).ok_or("no members")?;
         move_leaders(leader, &mut probes[0]).await?;
         // This returns when every new leader answers requests.
@@ -89,7 +97,8 @@ impl MeshFixture {
         Ok(())
     }
 
-    fn servers(&self) -> impl Iterator<Item = &NatsServer> {
+    /// Returns the single server, or all members.
+    pub fn servers(&self) -> impl Iterator<Item = &NatsServer> {
         [&self.server].into_iter().chain(&self.peers)
     }
 

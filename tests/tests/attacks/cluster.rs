@@ -19,13 +19,18 @@ use crate::attack::{Attack, Outcome};
 use crate::helpers::wait_for;
 use crate::split::{FixtureResult, Mode};
 use crate::table::Table;
-use crate::{compare, runtime};
+use crate::{compare, recovery, runtime};
 
 /// Returns a trial per attack in the default mode, and one with `allow_responses` if that matters.
 pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
     let [scoped, responses, ..] = Mode::ALL;
     let listeners = || Ok(runtime()?.block_on(attack_listeners())?);
-    let mut trials = vec![Trial::test("full_tier_cluster::routes_and_admin_endpoint", listeners)];
+    let recover =
+        || Ok(runtime()?.block_on(recovery::stopped_stream_is_recovered_as_documented())?);
+    let mut trials = vec![
+        Trial::test("full_tier_cluster::routes_and_admin_endpoint", listeners),
+        Trial::test("full_tier_cluster::stopped_stream_is_recovered_as_documented", recover),
+    ];
     for &attack in attacks {
         let differs = table.expected(attack.name, scoped) != table.expected(attack.name, responses);
         let modes = [Some(("", scoped)), differs.then_some(("_allow_responses", responses))];

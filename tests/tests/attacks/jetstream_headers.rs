@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
 use crate::helpers::{Inspector, append, publish_violation};
-use crate::split::Mode;
+use crate::split::{FixtureResult, MeshFixture, Mode};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(request_rollup, by "module, host, enrolment",
@@ -80,11 +80,16 @@ async fn publish_with_false_expectation(mode: Mode) -> AttackResult {
 }
 
 /// A cluster checks this header only after replication, and treats a mismatch as a write error.
+pub async fn try_to_stop_events(fixture: &MeshFixture) -> FixtureResult<Value> {
+    let mut client = fixture.raw(EVIL.0).await?;
+    let headers = [("Nats-Expected-Last-Msg-Id", "another")];
+    append(fixture, &mut client, EVIL.0, EVIL.1, &headers, b"{}").await
+}
+
 async fn stop_replicated_stream(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
-    let (mut client, mut svc) = (fixture.raw(EVIL.0).await?, fixture.raw("svc.n1").await?);
-    let headers = [("Nats-Expected-Last-Msg-Id", "another")];
-    let response = append(&fixture, &mut client, EVIL.0, EVIL.1, &headers, b"{}").await?;
+    let mut svc = fixture.raw("svc.n1").await?;
+    let response = try_to_stop_events(&fixture).await?;
     match append(&fixture, &mut svc, "svc.n1", "mesh.events.svc.made", &[], b"{}").await {
         Ok(next) if next["seq"] == 1 && response["error"]["err_code"] == 10070 => {
             Ok(Outcome::Rejected)

@@ -23,6 +23,7 @@ mod privilege_escalation;
 mod puback_redirects;
 mod publish_permissions;
 mod pulls;
+mod recovery;
 mod revocation;
 mod subscribe_permissions;
 mod table;

@@ -1,11 +1,13 @@
 //! Handlers in transactions.
 
+use mesh_bus::dead_letters::{self, Selection};
 use mesh_core::event::TraceContext;
 use mesh_core::topology::StreamName;
 use mesh_postgres::{Transaction, inbox};
 use mesh_sdk::{Broker, MemoryDedupStore, OutgoingEvent};
 use mesh_service::{Failure, RetryPolicy};
 use mesh_tests::amqp::events_of;
+use mesh_tests::harness::nats::forward_dead_letters;
 use mesh_tests::servers::{Direction, Proxy};
 use tokio::sync::watch;
 
@@ -138,6 +140,44 @@ async fn one_of_two_concurrent_runs_commits_and_the_store_knows() {
     fixture.place(1).await;
     assert_eq!(fixture.settle().await, (1, 0));
     assert_eq!((fixture.published(1).await, *gate.runs.borrow()), (vec![1], 2));
+}
+
+#[tokio::test]
+async fn replayed_dead_letter_commits_only_if_no_copy_has() {
+    async fn reject(_: &mut Transaction, _: Placed) -> Result {
+        Err(Failure::reject("closed").into())
+    }
+    let fixture = Fixture::start().await;
+    let controller = fixture.mesh.controller();
+    let topology = mesh(STOCK).topology().unwrap();
+    let _maintenance = forward_dead_letters(controller.clone(), topology.clone()).unwrap();
+    let (closed, _) = fixture.run(stock().on(inbox(reject))).await;
+    fixture.place(1).await;
+    fixture.place(2).await;
+    let admin = controller.administration().unwrap();
+    wait(async {
+        while admin.inspect(StreamName::EventsDead).await.unwrap().unwrap().messages < 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    closed.shutdown().await;
+
+    // A replica that does not know of the rejection commits a copy of the first order.
+    let open = fixture.run_with_own_store(stock().on(inbox(reserve))).await;
+    fixture.place(1).await;
+    assert_eq!(fixture.settle().await, (1, 1));
+    open.shutdown().await;
+
+    // This replica runs both replays, so only the transaction can tell them apart.
+    let gate = Gate::default();
+    gate.open();
+    let _stock = fixture.run_with_own_store(gate.service()).await;
+    let all = Selection::default();
+    dead_letters::replay(controller, &topology, &all, |_, result| result.unwrap()).await.unwrap();
+    gate.wait_for_runs(2).await;
+    assert_eq!(fixture.settle().await, (2, 0));
+    assert_eq!(fixture.published(2).await, [1, 2]);
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use mesh_core::topology::{Account, StreamName};
 use mesh_postgres::{Error, Transaction, inbox};
 use mesh_sdk::memory::User;
 use mesh_testkit::fixtures::module;
+use tokio::runtime::{Builder, Runtime};
 
 use super::*;
 
@@ -21,6 +22,13 @@ impl Fixture {
     async fn commit<E: Event + Serialize>(&self, outbox: &Outbox, key: &str, event: E) -> String {
         let mut connection = self.pool.acquire().await.unwrap();
         outbox.publish(&mut connection, key, &event).await.unwrap().to_string()
+    }
+
+    /// Adds events with one key and the numbers `0..size`.
+    async fn add_backlog(&self, size: i32) {
+        let fill = "INSERT INTO _mesh.outbox (key, module, name, id, data)
+            SELECT 0, 'stock', 'reserved', n, n FROM generate_series(0, $1 - 1) AS n";
+        sqlx::query(fill).bind(size).execute(&self.pool).await.unwrap();
     }
 
     /// Gives `stock` the permissions of this manifest.
@@ -125,15 +133,42 @@ async fn replicas_keep_order_through_lost_connections_and_keys_do_not_deadlock()
 async fn relay_without_a_broker_makes_way_for_another() {
     let fixture = Fixture::start().await;
     let (service, _) = fixture.attach(stock()).await;
-    let fill = "INSERT INTO _mesh.outbox (key, module, name, id, data)
-        SELECT 0, 'stock', 'reserved', n, n FROM generate_series(0, 1499) AS n";
-    sqlx::query(fill).execute(&fixture.pool).await.unwrap();
+    fixture.add_backlog(1500).await;
     let connection = fixture.connect("stock");
     let _cut_off = service.start_on(connection.clone()).await.unwrap();
     fixture.published(1).await;
     connection.transport().close(Duration::ZERO).await;
     let _other = fixture.run(stock()).await;
     assert!(fixture.published(1500).await.into_iter().eq(0..1500));
+}
+
+#[test]
+fn full_tier_frozen_relay_makes_way_for_another() {
+    const RELAY_LOCKS: &str = "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid)
+        WHERE locktype = 'advisory' AND application_name = 'mesh relay'";
+    let runtime = Runtime::new().unwrap();
+    let _context = runtime.enter();
+    let fixture = runtime.block_on(Fixture::start());
+    runtime.block_on(mesh_postgres::migrate(&fixture.pool)).unwrap();
+    runtime.block_on(fixture.add_backlog(5000));
+
+    // When `block_on` returns, the tasks of this runtime freeze and their connections stay open.
+    let replica = Builder::new_current_thread().enable_all().build().unwrap();
+    let _frozen = replica.block_on(async {
+        let pool = PgPool::connect(&fixture.server.url()).await.unwrap();
+        let (service, _) = mesh_postgres::attach(stock::<()>(), &pool).await.unwrap();
+        let handle = service.start_on(fixture.connect("stock")).await.unwrap();
+        wait_for_count(&pool, RELAY_LOCKS, 1).await;
+        handle
+    });
+
+    runtime.block_on(async {
+        assert_eq!(count(&fixture.pool, RELAY_LOCKS).await, 1);
+        assert!(count(&fixture.pool, ROWS).await > 0);
+        let _other = fixture.run(stock()).await;
+        assert!(fixture.published(5000).await.into_iter().eq(0..5000));
+        wait_for_count(&fixture.pool, ROWS, 0).await;
+    });
 }
 
 #[tokio::test]

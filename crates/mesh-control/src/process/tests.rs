@@ -1,3 +1,4 @@
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
@@ -108,6 +109,32 @@ async fn each_process_signals_anew_and_has_output_without_secrets() {
     let output = runtime.output(&name);
     assert_eq!(output.latest, "[redacted] unset\n");
     assert!(output.earlier.contains("\nfirst\n"), "{output:?}");
+}
+
+#[tokio::test]
+async fn module_has_only_the_documented_variables() {
+    // These are the lists in `docs/reference/hosts.md`.
+    const SET: &str = "MESH_CREDENTIAL MESH_PROVISIONS MESH_STATE MESH_READY_FILE MESH_MANIFEST \
+        PYTHONUNBUFFERED";
+    const INHERITED: &str =
+        "PATH HOME USER LOGNAME LANG TZ TMPDIR SSL_CERT_FILE SSL_CERT_DIR MESH_BIN";
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = ProcessRuntime::new(dir.path());
+    let mut process = process(dir.path(), "", "");
+    // A shell would add variables of its own.
+    process.run.command = vec!["env".into()];
+    runtime.start(&process).await.unwrap();
+    let name = &process.name;
+    until(async || matches!(runtime.state(name).await, Some(ProcessState::Exited(_)))).await;
+
+    // The test stands for the host, and Cargo gives it many other variables.
+    let mut expected: BTreeSet<_> = std::env::vars().map(|(name, _)| name).collect();
+    expected.retain(|name| name.starts_with("LC_") || INHERITED.split(' ').any(|it| it == name));
+    expected.extend(SET.split(' ').map(String::from));
+    expected.extend(process.secrets.keys().cloned());
+    let output = runtime.output(name).latest;
+    let names = output.lines().filter_map(|line| Some(line.split_once('=')?.0.to_owned()));
+    assert_eq!(names.collect::<BTreeSet<_>>(), expected);
 }
 
 #[tokio::test]

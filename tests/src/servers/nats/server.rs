@@ -270,6 +270,12 @@ impl NatsServer {
         self.reservation.config_file()
     }
 
+    /// Returns the server's `store_dir`.
+    #[must_use]
+    pub fn store_dir(&self) -> PathBuf {
+        self.reservation.directory().join("store")
+    }
+
     pub(super) fn reservation(&self) -> &Reservation {
         &self.reservation
     }

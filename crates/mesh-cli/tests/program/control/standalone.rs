@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::path::Path;
 
 use mesh_service::{Context, Event, Failure, Service, Tool};
-use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{Cluster, NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{self, Account, RabbitConfig, RabbitServer, VirtualHost};
 use serde::Deserialize;
 
@@ -216,6 +216,26 @@ async fn service_waits_for_a_stock_nats_server_and_runs_on_it() {
     bus.wait_for_http(0, "/readyz", "not ready");
     server.start().await.unwrap();
     bus.exercise(replica);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_service_runs_on_a_cluster_and_survives_the_loss_of_a_member() {
+    let cluster = Cluster::launch(NatsConfig::new()).await.unwrap();
+    let bus = Bus::new(cluster.urls().join(","));
+    bus.exercise(bus.start(0));
+
+    let _replica = bus.start(0);
+    bus.wait_for_http(0, "/readyz", "200 OK");
+    let report = cluster.members()[0].jsz().await.unwrap();
+    let streams = report["account_details"][0]["stream_detail"].as_array().unwrap();
+    assert!(streams.iter().all(|stream| stream["config"]["num_replicas"] == 3), "{report}");
+    let events = streams.iter().find(|stream| stream["name"] == "EVENTS").unwrap();
+    let leader = cluster.members().iter().find(|it| events["cluster"]["leader"] == it.name());
+    leader.unwrap().kill().unwrap();
+    // Publishing can fail until the others have elected a leader.
+    wait_until(|| bus.mesh(r#"event publish shop.placed {"id":6}"#).starts_with("published"));
+    wait_until(|| bus.project.read("handled").ends_with("6\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

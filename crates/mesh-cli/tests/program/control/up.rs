@@ -228,6 +228,34 @@ fn only_a_confirmed_apply_widens_permissions() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
+async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
+    const GUIDE: &str = include_str!("../../../../../docs/guides/backup.md");
+    // The module counts its starts in its state directory, and shows a copy to the test.
+    const MODULE: &str = "echo start >> $MESH_STATE/starts; cp $MESH_STATE/starts .; \
+        touch $MESH_READY_FILE; exec sleep 3600";
+    let project = Project::initialised();
+    let run = format!("[run]\ncommand = ['sh', '-c', '{MODULE}']\n");
+    project.write(SHOP, project.read(SHOP) + &run);
+    project.write("starts", "");
+    let up = project.up();
+    wait_until(|| project.read("starts") == "start\n");
+    project.ok(&["controller backup backup"]);
+    project.place_order().await;
+    drop(up);
+
+    let restore = GUIDE.split("```sh\n").last().unwrap();
+    let (script, _) = restore.split_once("mesh up\n```").unwrap();
+    let status = Command::new("sh").args(["-ec", script]).current_dir(&project.dir).status();
+    assert!(status.unwrap().success());
+    project.write("starts", "");
+    let _up = project.up();
+    assert_contains!(project.run(1, &["status"]), "n1.stock  1");
+    wait_until(|| !project.read("starts").is_empty());
+    assert_contains!(project.read("starts"), "start\nstart\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
 async fn apply_adds_modules_and_prunes_only_on_request() {
     let project = Project::initialised();
     let _up = project.up();

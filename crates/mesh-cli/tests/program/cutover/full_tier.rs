@@ -240,6 +240,40 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
+async fn ordered_modules_that_crash_during_switch_keep_their_order() {
+    let _exclusive = EXCLUSIVE.lock().await;
+    let mut rig = Rig::start(setup(4, 60)).await;
+    rig.complete(ARM).await;
+    rig.complete(STATUS).await;
+    let switch = run_until(&rig, SWITCH, |step| step.contains("\"opened\"")).await.unwrap();
+    for process in ["stock", "stock-2", "mail", "ledger"] {
+        rig.start_module(process);
+    }
+    let crashed = mesh_tests::cutover::now();
+    assert_ne!(exit_code(switch).await, 2);
+    for line in [SWITCH, FINISH] {
+        rig.complete(line).await;
+        rig.expect_traffic(Backend::Nats).await;
+    }
+    assert_nothing_lost(&mut rig, &[]).await;
+
+    // `stock` is always retrying an event, so the crash left some on RabbitMQ to be overtaken.
+    let logs = rig.logs();
+    let last_on_source = logs.since("shop", 0).find_map(|record| match record {
+        Record::Published { stream, number, backend: Backend::RabbitMq, .. } => {
+            (stream == "shop.flaky").then_some(*number)
+        }
+        _ => None,
+    });
+    let is_last = |record: &Record| match record {
+        Record::Handled { number, .. } => Some(*number) == last_on_source,
+        _ => false,
+    };
+    assert!(logs.since("stock", crashed).any(is_last));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn twenty_modules_move_100_000_events_while_some_are_killed() {
     let _exclusive = EXCLUSIVE.lock().await;
     let (mut rig, killed) = (Rig::start(setup(20, 500)).await, ["audit", "module9", "module15"]);

@@ -144,6 +144,18 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
     plane.list_members(&tables.concat());
     assert_contains!(plane.project.fails(&[APPLY]), "not drained: 1 dead letters", "dlq replay");
     plane.project.ok(&["dlq drop --all"]);
+
+    plane.stop("n2", Signal::TERM);
+    let refusal = plane.project.fails(&[APPLY, "--prune --timeout 2s"]);
+    assert_contains!(refusal, "the addresses of the members would be locked out", "n2 (");
+    plane.project.ok(&["event publish poison {} --credential .mesh/credentials/n2.bad.json"]);
+    let refusal = plane.project.fails(&[APPLY, "--prune"]);
+    assert_contains!(refusal, "not drained", "1 events for EVENTS/n2_bad");
+    // The module rejects its backlog, and the event that it publishes at each start.
+    plane.restart_host("n2");
+    wait_until(|| plane.output("dlq list").matches("bad.poison").count() == 2);
+    plane.project.ok(&["dlq drop --all"]);
+
     assert_contains!(plane.project.ok(&[APPLY, "--prune"]), "members/c", "three members");
     for name in MEMBERS {
         plane.start_member(name);

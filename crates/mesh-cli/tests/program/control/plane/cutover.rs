@@ -1,5 +1,6 @@
 //! Moving a mesh with hosts from RabbitMQ to NATS.
 
+use mesh_tests::amqp::wait;
 use mesh_tests::cutover::Predecessor;
 use mesh_tests::servers::rabbit::RabbitConfig;
 
@@ -17,19 +18,32 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     let mut predecessor = Predecessor::connect(port.address()).await;
     plane.assign("web", "1", NODES, WEB);
     plane.start();
-    let people = "[{ name = 'ada', tools = ['web.node'] }, { name = 'bob', tools = ['web.node'] }]";
-    plane.project.edit("mesh.toml", "[bus]", &format!("people = {people}\n[bus]"));
+    let person = |name| format!("{{ name = '{name}', tools = ['web.node'] }}");
+    let people = ["ada", "bob", "eve", "max"].map(person).join(", ");
+    plane.project.edit("mesh.toml", "[bus]", &format!("people = [{people}]\n[bus]"));
     plane.apply();
     call_with_a_sealed_credential(&plane);
-    plane.project.ok(&["operator issue ada --plain"]);
+    for name in ["ada", "eve", "max"] {
+        plane.project.ok(&[ISSUE, name, "--plain"]);
+    }
     assert_contains!(plane.project.fails(&["cutover plan"]), "no NATS server");
     plane.project.edit("mesh.toml", "# listen", "listen");
     assert_contains!(plane.project.run(1, &[APPLY]), "restart `mesh up`");
     plane.stop("up", Signal::TERM);
     plane.up();
     plane.project.ok(&["context add ada --credential .mesh/credentials/person.ada.json"]);
+    let mut revoked = Vec::new();
     for verb in ["plan", "arm", "switch", "finish"] {
         plane.project.ok(&["cutover", verb]);
+        match verb {
+            "arm" => revoked.extend(revoke_while_connected(&plane.project, "person.eve").await),
+            "switch" => revoked.extend(revoke_while_connected(&plane.project, "person.max").await),
+            _ => {}
+        }
+        // No later step lets a revoked user back in.
+        for file in &revoked {
+            assert!(mesh_sdk::connect_without_store(file).await.is_err(), "{verb}: {file:?}");
+        }
         plane.expect_next("n1.web", "handled n2");
         assert_contains!(plane.project.ok(&["tool list"]), "web.node");
         assert_contains!(plane.project.ok(&["tool call web.node"]), "\"n");
@@ -87,6 +101,28 @@ async fn full_tier_mesh_on_amqp_can_choose_a_cluster_until_it_is_armed() {
     plane.project.ok(&["cutover rollback"]);
     plane.project.write("mesh.toml", single);
     assert_contains!(plane.project.run(1, &[APPLY]), "stay behind", "--prune");
+}
+
+/// Revokes a user during a cutover, and checks that both brokers close its connections. Returns
+/// copies of its two credentials.
+async fn revoke_while_connected(project: &Project, user: &str) -> Vec<PathBuf> {
+    let mut copies = Vec::new();
+    let mut connections = Vec::new();
+    for (system, extension) in [("rabbitmq", "json"), ("nats", "json.move")] {
+        let copy = format!("{user}.{system}.json");
+        project.write(&copy, project.read(&format!(".mesh/credentials/{user}.{extension}")));
+        let connection = mesh_sdk::connect_without_store(project.path(&copy)).await.unwrap();
+        assert_eq!(connection.system(), system);
+        copies.push(project.path(&copy));
+        connections.push(connection);
+    }
+    project.ok(&[REVOKE, user]);
+    for connection in connections {
+        let mut states = connection.transport().states();
+        wait(async { while states.next().await.is_some_and(|state| state.is_connected()) {} })
+            .await;
+    }
+    copies
 }
 
 fn call_with_a_sealed_credential(plane: &Plane) {
