@@ -242,34 +242,37 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
 #[ignore = "full tier"]
 async fn ordered_modules_that_crash_during_switch_keep_their_order() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let mut rig = Rig::start(setup(4, 60)).await;
+    let mut rig = Rig::start(setup(4, 120)).await;
     rig.complete(ARM).await;
     rig.complete(STATUS).await;
-    let switch = run_until(&rig, SWITCH, |step| step.contains("\"opened\"")).await.unwrap();
-    for process in ["stock", "stock-2", "mail", "ledger"] {
+
+    // `ledger` hangs before it crashes, so it restarts with a backlog on each broker. The one on
+    // RabbitMQ exceeds the prefetch, so newer events could overtake it.
+    rig.signal("ledger", Signal::STOP);
+    wait_for_events_of_shop(&mut rig, Backend::RabbitMq, 300).await;
+    let line = "mesh cutover switch --without n1.ledger";
+    let switch = run_until(&rig, line, |step| step.contains("\"opened\"")).await.unwrap();
+    wait_for_events_of_shop(&mut rig, Backend::Nats, 10).await;
+    for process in ["ledger", "stock", "stock-2", "mail"] {
         rig.start_module(process);
     }
-    let crashed = mesh_tests::cutover::now();
     assert_ne!(exit_code(switch).await, 2);
+
     for line in [SWITCH, FINISH] {
         rig.complete(line).await;
         rig.expect_traffic(Backend::Nats).await;
     }
     assert_nothing_lost(&mut rig, &[]).await;
+}
 
-    // `stock` is always retrying an event, so the crash left some on RabbitMQ to be overtaken.
-    let logs = rig.logs();
-    let last_on_source = logs.since("shop", 0).find_map(|record| match record {
-        Record::Published { stream, number, backend: Backend::RabbitMq, .. } => {
-            (stream == "shop.flaky").then_some(*number)
-        }
-        _ => None,
-    });
-    let is_last = |record: &Record| match record {
-        Record::Handled { number, .. } => Some(*number) == last_on_source,
+/// Waits until `broker` has confirmed `count` more `shop.tick` events.
+async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
+    let start = mesh_tests::cutover::now();
+    let is_tick = |record: &&Record| match record {
+        Record::Published { stream, backend, .. } => stream == "shop.tick" && *backend == broker,
         _ => false,
     };
-    assert!(logs.since("stock", crashed).any(is_last));
+    wait_until(|| rig.logs().since("shop", start).filter(is_tick).count() >= count).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
