@@ -1,7 +1,7 @@
 //! Static checks.
 
 use crate::Result;
-use crate::process::{cargo, output, run, tool};
+use crate::process::{cargo, cargo_tool, output, run};
 
 /// The crates that each crate must not depend on, directly or indirectly, with its default
 /// features. `crates/mesh-core/clippy.toml` also forbids `mesh-core` to use the standard library's
@@ -40,14 +40,14 @@ pub(crate) fn all() -> Result {
 
 /// Runs clippy on each published crate with each of its features alone.
 pub(crate) fn each_feature() -> Result {
-    let clippy = "hack clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
-    run(&mut tool("cargo-hack", "0.6.45", clippy)?)
+    let clippy = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
+    run(&mut cargo_tool("hack", "0.6.45", clippy)?)
 }
 
 /// Runs the space-separated `checks` of cargo-deny, which `deny.toml` configures.
 pub(crate) fn deny(checks: &str) -> Result {
     let arguments = format!("--locked check --hide-inclusion-graph {checks}");
-    run(&mut tool("cargo-deny", "0.20.2", &arguments)?)
+    run(&mut cargo_tool("deny", "0.20.2", &arguments)?)
 }
 
 fn dependencies() -> Result {

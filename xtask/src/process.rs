@@ -35,6 +35,11 @@ pub(crate) fn cargo(arguments: &str) -> Command {
     command(env!("CARGO"), arguments)
 }
 
+/// Returns a command for the cargo subcommand `name`, which is installed like any [`tool`].
+pub(crate) fn cargo_tool(name: &str, version: &str, arguments: &str) -> Result<Command> {
+    tool(&format!("cargo-{name}"), version, &format!("{name} {arguments}"))
+}
+
 /// Returns a command for the program of the crate `name`. Installs `version` under `target/tools`
 /// unless the program is on `PATH`.
 pub(crate) fn tool(name: &str, version: &str, arguments: &str) -> Result<Command> {
