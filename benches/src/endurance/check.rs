@@ -1,6 +1,6 @@
 //! Judges the modules' logs by the guarantees in `docs/concepts/delivery.md`.
 //!
-//! - **Nothing is lost.** A handler finishes every confirmed event.
+//! - **Nothing is lost.** The next module in the ring finishes every confirmed event.
 //! - **Order holds.** An ordered module first finishes the events of a key in their order.
 //! - **A store repeats nothing unannounced.** If a node runs a finished event again, the handler is
 //!   told that the earlier run was interrupted.
@@ -12,13 +12,15 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
-use super::is_ordered;
 use super::log::{Millis, Outcome, Record, Tick};
+use super::{consumer_of, is_ordered};
 
 /// How long before a kill a handler may have finished without its acknowledgement being stored.
 const BEFORE_KILL: Millis = 5_000;
 /// How long after the kill of a server acknowledgements and confirmations may still be lost.
 const AFTER_KILL: Millis = 20_000;
+/// How long after a kill its repeats may arrive. It includes the 30 s until a redelivery.
+const LAST_REPEAT: Millis = 60_000;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Kill {
@@ -36,13 +38,15 @@ pub(super) enum Victim {
 }
 
 impl Kill {
-    /// Returns whether this kill can have caused the event of `run` to be delivered again.
-    fn can_repeat(&self, run: &Record) -> bool {
+    /// Returns whether this kill can have caused `repeat`, by losing the acknowledgement of `previous`.
+    fn explains(&self, previous: &Record, repeat: &Record) -> bool {
         let is_affected = match self.victim {
-            Victim::Module { process } => process == run.process,
+            Victim::Module { process } => process == previous.process,
             Victim::Server => true,
         };
-        is_affected && (self.at - BEFORE_KILL..self.at + AFTER_KILL).contains(&run.at)
+        let was_in_flight = (self.at - BEFORE_KILL..self.at + AFTER_KILL).contains(&previous.at);
+        let follows_kill = (self.at..self.at + LAST_REPEAT).contains(&repeat.at);
+        is_affected && was_in_flight && follows_kill
     }
 }
 
@@ -73,8 +77,8 @@ pub(super) struct Report {
 /// Checks the records of each module, which are in the order of its log.
 pub(super) fn check(modules: &BTreeMap<&'static str, Vec<Record>>, kills: &[Kill]) -> Report {
     let mut report = Report::default();
-    // The finished runs of each event. An event has only one consumer.
-    let mut runs: HashMap<&Tick, Vec<&Record>> = HashMap::new();
+    // The finished runs of each module and event.
+    let mut runs: HashMap<(&str, &Tick), Vec<&Record>> = HashMap::new();
     // The highest sequence that has finished for each key.
     let mut latest: HashMap<&str, u32> = HashMap::new();
     let mut confirmations = Vec::new();
@@ -90,7 +94,7 @@ pub(super) fn check(modules: &BTreeMap<&'static str, Vec<Record>>, kills: &[Kill
                     let is_late = is_ordered(module) && record.tick.sequence < *latest;
                     *latest = record.tick.sequence.max(*latest);
 
-                    let earlier = runs.entry(&record.tick).or_default();
+                    let earlier = runs.entry((module, &record.tick)).or_default();
                     let run = Run { record, earlier, is_late };
                     if let Err(violation) = report.count(&run, kills) {
                         report.violations.push((violation, module, record.clone()));
@@ -103,7 +107,7 @@ pub(super) fn check(modules: &BTreeMap<&'static str, Vec<Record>>, kills: &[Kill
 
     report.confirmed = confirmations.len();
     for (module, record) in confirmations {
-        if !runs.contains_key(&record.tick) {
+        if !runs.contains_key(&(consumer_of(module), &record.tick)) {
             report.violations.push((Violation::Lost, module, record.clone()));
         }
     }
@@ -138,7 +142,7 @@ impl Report {
         if store_knows && !run.record.interrupted {
             return Err(Violation::UnexplainedRepeat);
         }
-        let cause = kills.iter().find(|kill| kill.can_repeat(previous));
+        let cause = kills.iter().find(|kill| kill.explains(previous, run.record));
         match cause.ok_or(Violation::UnexplainedRepeat)?.victim {
             Victim::Module { .. } => self.repeats_after_module_kill += 1,
             Victim::Server => self.repeats_after_server_kill += 1,
@@ -203,12 +207,16 @@ mod tests {
     }
 
     #[test]
-    fn confirmed_event_is_lost_until_a_handler_finishes_it() {
-        let confirmed = Record { outcome: Outcome::Confirmed, ..run(1, 0) };
-        let failed = Record { outcome: Outcome::Failed, ..run(1, 0) };
-        let log = [confirmed, failed, run(1, 0)];
-        assert_eq!(violations("rust", &log[..2], &[]), [Violation::Lost]);
-        assert_eq!(violations("rust", &log, &[]), []);
+    fn confirmed_event_is_lost_until_its_consumer_finishes_it() {
+        let is_lost = |consumer, outcome| {
+            let confirmed = vec![Record { outcome: Outcome::Confirmed, ..run(1, 0) }];
+            let finished = vec![Record { outcome, ..run(1, 0) }];
+            let report = check(&BTreeMap::from([("rust", confirmed), (consumer, finished)]), &[]);
+            matches!(report.violations[..], [(Violation::Lost, ..)])
+        };
+        assert!(!is_lost("typescript-ordered", Outcome::Handled));
+        assert!(is_lost("typescript-ordered", Outcome::Failed));
+        assert!(is_lost("python", Outcome::Handled));
     }
 
     #[test]
@@ -226,8 +234,9 @@ mod tests {
         assert_eq!(violations("rust", &log, &[MODULE_KILL]), []);
         assert_eq!(violations("rust", &log, &[SERVER_KILL]), []);
         let other_process = Kill { victim: Victim::Module { process: 3 }, ..MODULE_KILL };
-        let much_later = Kill { at: START + 60_000, ..SERVER_KILL };
-        let unrelated = [other_process, much_later];
+        let after_repeat = Kill { at: START + 1, ..SERVER_KILL };
+        let long_ago = Kill { at: START - AFTER_KILL, ..SERVER_KILL };
+        let unrelated = [other_process, after_repeat, long_ago];
         assert_eq!(violations("rust", &log, &unrelated), [Violation::UnexplainedRepeat]);
     }
 

@@ -104,6 +104,13 @@ impl Logs {
         self.modules.values().flatten().filter(move |record| record.outcome == outcome)
     }
 
+    /// Returns whether `module` has handled an event that was published after `time`.
+    pub(super) fn has_handled_new_event(&self, module: &str, time: Millis) -> bool {
+        let records = self.modules.get(module).into_iter().flatten();
+        let mut recent = records.rev().take_while(|record| record.at > time);
+        recent.any(|record| record.outcome == Outcome::Handled && record.tick.sent > time)
+    }
+
     /// Returns the process of each module that handled its latest event. It is not a standby.
     pub(super) fn active_processes(&self) -> Vec<u32> {
         let latest = self.modules.values().filter_map(|records| {

@@ -26,7 +26,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use self::check::{Kill, Report, Victim};
-use self::log::{Logs, Millis, now};
+use self::log::{Logs, Millis, Outcome, Record, now};
 use self::memory::Sampler;
 pub(crate) use self::module::run as run_module;
 use crate::Result;
@@ -39,6 +39,7 @@ const MODULES: [&str; 6] =
 const NODES: [&str; 2] = ["n1", "n2"];
 /// The modules publish while this file exists in the project's directory.
 const TRAFFIC_FILE: &str = "traffic";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a killed member of the cluster stays down.
 const MEMBER_DOWNTIME: Duration = Duration::from_secs(10);
 /// How far a deployment has come when a kill interrupts it.
@@ -100,6 +101,7 @@ pub(crate) fn run(runtime: &Runtime, events: usize, plot_file: Option<&Path>) ->
         let start = Instant::now();
         mesh.perform(step)?;
         eprintln!("{step:?} took {:.1?}", start.elapsed());
+        mesh.wait_for_every_module()?;
     }
     mesh.wait_for_events(events)?;
     fs::remove_file(&traffic)?;
@@ -115,6 +117,7 @@ pub(crate) fn run(runtime: &Runtime, events: usize, plot_file: Option<&Path>) ->
     if !report.violations.is_empty() {
         return Err(format!("{} events broke a guarantee", report.violations.len()).into());
     }
+    mesh.check_dead_letters()?;
     mesh.project.dir.disable_cleanup(false);
     Ok(())
 }
@@ -248,7 +251,7 @@ impl<'a> Mesh<'a> {
     fn wait_for_events(&mut self, count: usize) -> Result {
         let mut last_progress = Instant::now();
         while self.logs.confirmed < count {
-            sleep(Duration::from_millis(200));
+            sleep(POLL_INTERVAL);
             let before = self.logs.confirmed;
             self.logs.read()?;
             if self.logs.confirmed > before {
@@ -257,6 +260,36 @@ impl<'a> Mesh<'a> {
                 return Err(format!("no event was confirmed for {STALL_TIMEOUT:?}").into());
             }
         }
+        Ok(())
+    }
+
+    /// Waits until every module has handled an event that was published after this call.
+    fn wait_for_every_module(&mut self) -> Result {
+        let start = now();
+        for module in MODULES {
+            while !self.logs.has_handled_new_event(module, start) {
+                if Duration::from_millis(now().saturating_sub(start)) > STALL_TIMEOUT {
+                    return Err(
+                        format!("{module} handled no new event for {STALL_TIMEOUT:?}").into()
+                    );
+                }
+                sleep(POLL_INTERVAL);
+                self.logs.read()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks what the modules cannot see: that each event that they rejected is a dead letter.
+    fn check_dead_letters(&self) -> Result {
+        let letters = self.project.mesh("dlq list --json")?;
+        for Record { tick, .. } in self.logs.with_outcome(Outcome::Rejected) {
+            let id = format!("\"{}-{}\"", tick.key, tick.sequence);
+            if !letters.contains(&id) {
+                return Err(format!("the rejected event {id} is not a dead letter").into());
+            }
+        }
+        println!("Every rejected event is among the {} dead letters.", letters.lines().count());
         Ok(())
     }
 
@@ -269,6 +302,11 @@ impl<'a> Mesh<'a> {
             }
         }
     }
+}
+
+fn consumer_of(module: &str) -> &'static str {
+    let next = MODULES.into_iter().skip_while(|name| *name != module).nth(1);
+    next.unwrap_or(MODULES[0])
 }
 
 fn is_ordered(module: &str) -> bool {
@@ -315,8 +353,8 @@ fn write_manifests(dir: &Path, release: u32) -> Result {
         ("python", [install::ensure_python()?, source("python/endurance.py")]),
     ]);
     let python_sdk = source("../sdks/python");
-    for (index, name) in MODULES.into_iter().enumerate() {
-        let previous = MODULES[(index + MODULES.len() - 1) % MODULES.len()];
+    for previous in MODULES {
+        let name = consumer_of(previous);
         let ordered = is_ordered(name);
         let command = &programs[name.trim_end_matches("-ordered")];
         let manifest = format!(
