@@ -19,7 +19,8 @@ async fn on_temporary_runtime<T: Send + 'static>(
 ) -> T {
     let runtime = runtime();
     let output = runtime.spawn(work).await;
-    runtime.shutdown_background();
+    // Unlike `shutdown_background`, this returns only once every task has been dropped.
+    tokio::task::spawn_blocking(move || drop(runtime)).await.unwrap();
     output.unwrap()
 }
 
