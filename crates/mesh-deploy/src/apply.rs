@@ -14,8 +14,8 @@
 //!
 //! A mesh without hosts needs only steps 1 and 3.
 //!
-//! The secret stores are locked while a plan is made or applied, but not during the rollout, when
-//! the controller may need them. Another command can therefore run between two steps, and each
+//! The secret stores are locked while a plan reads them or is applied, but not during the rollout,
+//! when the controller may need them. Another command can therefore run between two steps, and each
 //! step that takes the lock first checks that the applied files are still those that it expects.
 
 use std::collections::BTreeMap;
@@ -321,7 +321,7 @@ fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
 /// - A consumer or queue exists before any user may publish its events, so none is dropped.
 /// - The files are recorded after the accounts, so `status` shows an interrupted run as unapplied.
 /// - A stream grows after the reload that raises its account's limit.
-/// - Consumers are deleted last, because that cannot be undone.
+/// - Approved deletions come last, because they cannot be undone.
 struct BrokerUpdate<'a> {
     plan: &'a Plan,
     new: &'a Deployment,

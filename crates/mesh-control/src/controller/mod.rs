@@ -15,7 +15,7 @@
 
 // The way from a desired state to a node: `plan` indexes it by node, `rollout` and `reconcile`
 // compare it with the `records`, `drive` commits the changes, and `tasks` publishes them. The
-// reports come back through `receive` and `validate`. Only `drive`, `tasks` and `receive` wait.
+// reports come back through `receive` and `validate`.
 mod api;
 mod catalog;
 mod declare;

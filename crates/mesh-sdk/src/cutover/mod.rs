@@ -10,8 +10,8 @@
 //! ```
 //!
 //! In `Both`, two facts from the orchestrator decide where the traffic goes. The *marker* on the
-//! target moves publishing there. The *fence* is the source's denial of this process's queue or
-//! appends, which follows once the source is drained. A rollback removes both again.
+//! target moves publishing there. The *fence* is the source's denial of this process's appends,
+//! which follows the marker, and of its queue, once that is drained. A rollback removes both again.
 //!
 //! | Module | Decides |
 //! |---|---|
