@@ -57,7 +57,8 @@ impl MeshFixture {
         setup: Setup,
         change: impl Fn(Topology) -> Topology,
     ) -> FixtureResult<Self> {
-        let (layout, base) = (layout(&setup)?, base_config(&setup)?);
+        let layout = layout(&setup)?;
+        let base = base_config(&setup)?;
         let mut peers = launch(&setup, base.clone().with(layout.to_config()?)).await?;
         let topology = change(compose(&setup, &[])?.topology().clone());
         let topology = topology.with_replicas(peers.len().try_into()?);

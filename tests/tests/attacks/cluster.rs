@@ -35,8 +35,8 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
         let differs = table.expected(attack.name, scoped) != table.expected(attack.name, responses);
         let modes = [Some(("", scoped)), differs.then_some(("_allow_responses", responses))];
         for (suffix, mode) in modes.into_iter().flatten() {
-            let (name, table) =
-                (format!("full_tier_cluster{suffix}::{}", attack.name), Arc::clone(table));
+            let name = format!("full_tier_cluster{suffix}::{}", attack.name);
+            let table = Arc::clone(table);
             trials.push(Trial::test(name, move || run_through_members(&table, attack, mode)));
         }
     }
@@ -53,8 +53,10 @@ fn run_through_members(table: &Table, attack: Attack, mode: Mode) -> Result<(), 
 
 /// Presents each certificate to a supervised member's route and admin listeners.
 async fn attack_listeners() -> FixtureResult<()> {
-    let (files, other) = (ClusterFiles::compose()?, ClusterFiles::compose()?);
-    let (dir, member) = (files.dir.path(), &files.cluster.members()[0]);
+    let files = ClusterFiles::compose()?;
+    let other = ClusterFiles::compose()?;
+    let dir = files.dir.path();
+    let member = &files.cluster.members()[0];
     let program = Program::find(Some(&find_program()?))?;
     let mut settings = Settings::new(files.cluster.member_dir(member), program);
     settings.log = LogSink::new(|_| {});

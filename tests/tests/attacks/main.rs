@@ -81,7 +81,8 @@ fn main() -> ExitCode {
     let mut trials = Vec::new();
     for attack in attacks() {
         for mode in Mode::ALL {
-            let (table, outcomes) = (Arc::clone(&table), Arc::clone(&outcomes));
+            let table = Arc::clone(&table);
+            let outcomes = Arc::clone(&outcomes);
             trials.push(Trial::test(format!("{}::{}", mode_name(mode), attack.name), move || {
                 let outcome = run_attack(attack, mode)?;
                 let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);

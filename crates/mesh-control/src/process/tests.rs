@@ -71,8 +71,10 @@ async fn wrong_digest_keeps_old_process_and_installed_artefact_needs_no_network(
 
 #[tokio::test]
 async fn corrupt_artefact_is_replaced_and_unused_one_is_removed_after_boot() {
-    let (dir, script) = (tempfile::tempdir().unwrap(), "#!/bin/sh\nexit 3");
-    let (source, unused) = (dir.path().join("source"), dir.path().join("unused"));
+    let dir = tempfile::tempdir().unwrap();
+    let script = "#!/bin/sh\nexit 3";
+    let source = dir.path().join("source");
+    let unused = dir.path().join("unused");
     fs::write(&source, script).unwrap();
     File::create(&unused).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     let process = process(dir.path(), &format!("file://{}", source.display()), script);
@@ -141,7 +143,9 @@ async fn module_has_only_the_documented_variables() {
 async fn build_program_must_succeed_and_name_its_artefact_last() {
     let digest = format!("seq 99999; echo '{}  /a b'; echo warning >&2", "0".repeat(64));
     for (end, expected) in [("true", "///a%20b"), ("exit 2", "code 2"), ("echo x", "last line")] {
-        let (id, reason, revision) = (String::new(), String::new(), format!("{digest}; {end}"));
+        let id = String::new();
+        let reason = String::new();
+        let revision = format!("{digest}; {end}");
         let request = BuildRequest { id, source: "-c".into(), revision, reason, check: None };
         let result = BuildProgram::new("sh").run(&request, &mut BuildLog::default()).await;
         assert!(format!("{result:?}").contains(expected), "{result:?}");

@@ -119,7 +119,8 @@ impl NatsServer {
     /// Checks that the server listens on the reserved address.
     async fn check_address(&self) -> Result<(), ServerError> {
         let varz = self.varz().await?;
-        let (host, port) = (varz["host"].as_str().unwrap_or_default(), &varz["port"]);
+        let host = varz["host"].as_str().unwrap_or_default();
+        let port = &varz["port"];
         if host == self.address().ip().to_string() && *port == self.address().port() {
             return Ok(());
         }

@@ -289,7 +289,8 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
-    let (project, port) = (Project::initialised(), Port::reserve().unwrap());
+    let project = Project::initialised();
+    let port = Port::reserve().unwrap();
     let up = project.up();
     project.place_order().await;
     let login = project.login(SHOP_FILE);
@@ -342,11 +343,13 @@ async fn renewed_certificate_is_not_activated_as_a_side_effect() {
 #[test]
 #[ignore = "requires a broker"]
 fn full_tier_certificate_that_the_server_has_not_loaded_never_stays_active() {
-    let (project, active) = (Project::initialised(), ".mesh/bus/active.pem");
+    let project = Project::initialised();
+    let active = ".mesh/bus/active.pem";
     let up = project.up();
     let original = project.read(active);
     // Only the server rejects a repeated extension.
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::default();
+    let key = KeyPair::generate().unwrap();
     params.custom_extensions = vec![CustomExtension::from_oid_content(&[1, 2, 3], vec![5, 0]); 2];
     project.write(".mesh/bus/tls/cert.pem", params.self_signed(&key).unwrap().pem());
     project.write(".mesh/bus/tls/key.pem", key.serialize_pem());
@@ -392,7 +395,8 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
     let manifest = ModuleManifest::parse("shop.toml", &project.read(SHOP)).unwrap();
     let connection = project.connect(SHOP_FILE).await.unwrap();
     let shop = Broker::builder(connection).manifest(&manifest).build().unwrap();
-    let (login, original) = (project.login(SHOP_FILE), project.read(SHOP_FILE));
+    let login = project.login(SHOP_FILE);
+    let original = project.read(SHOP_FILE);
 
     // Each step has the steps that are out of order before it, and the resulting number of pins.
     for (rejected, step, pins) in [
@@ -437,7 +441,8 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
 #[test]
 #[ignore = "requires a broker"]
 fn controller_waits_for_the_broker_and_stops_on_sigterm() {
-    let (project, http) = (Project::composed(""), Port::reserve().unwrap());
+    let project = Project::composed("");
+    let http = Port::reserve().unwrap();
     let flags = format!("--http {}", http.address());
     let controller = Supervisor::spawn(project.command(&["controller run", &flags]));
     wait_until(|| TcpStream::connect(http.address()).is_ok());

@@ -84,7 +84,8 @@ async fn assert_nothing_lost(rig: &mut Rig, unordered: &[&str]) {
 #[ignore = "full tier"]
 async fn killed_orchestrator_resumes_at_every_step() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let (mut rig, mut rng) = (Rig::start(setup(4, 60)).await, Rng::new(1));
+    let mut rig = Rig::start(setup(4, 60)).await;
+    let mut rng = Rng::new(1);
     for (round, (line, backend)) in ROUND_TRIP.into_iter().enumerate() {
         // The first half is killed after each step, and the second half also between steps.
         for _ in 0..if round < 4 { 0 } else { 8 } {
@@ -279,7 +280,8 @@ async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
 #[ignore = "full tier"]
 async fn twenty_modules_move_100_000_events_while_some_are_killed() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let (mut rig, killed) = (Rig::start(setup(20, 500)).await, ["audit", "module9", "module15"]);
+    let mut rig = Rig::start(setup(20, 500)).await;
+    let killed = ["audit", "module9", "module15"];
     for (round, (line, backend)) in (1..).zip(ROUND_TRIP) {
         if let Some(command) = run_until(&rig, line, |_| true).await {
             killed.iter().for_each(|module| rig.start_module(module));

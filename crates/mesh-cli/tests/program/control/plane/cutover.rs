@@ -50,9 +50,11 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     }
 
     for (node, other) in [("n1", "n2"), ("n2", "n1")] {
-        let (module, receiver) = (format!("{node}.web"), format!("{other}.web"));
+        let module = format!("{node}.web");
+        let receiver = format!("{other}.web");
         plane.expect_next(&module, "published");
-        let (published, prefix) = (plane.lines(&module, "published"), format!("handled {node}"));
+        let published = plane.lines(&module, "published");
+        let prefix = format!("handled {node}");
         wait_until(|| plane.lines(&receiver, &prefix).contains(published.last().unwrap()));
         assert_eq!(plane.lines(&receiver, &prefix)[..published.len()], published);
         assert_eq!(plane.starts(&module), ["1"]);
