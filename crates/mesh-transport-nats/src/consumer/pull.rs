@@ -299,7 +299,9 @@ impl Puller {
             self.answered_at = now;
         }
         let is_superseded = number != self.number;
-        let is_filled = description == "Batch Completed" && !self.is_outstanding();
+        // A filled pull ends with its last delivery. This status can arrive before that, because a
+        // cluster holds each delivery back until the consumer's replicas have recorded it.
+        let is_filled = description == "Batch Completed";
         if is_superseded || is_filled {
             return None;
         }
@@ -388,6 +390,20 @@ mod tests {
         assert!(puller.next_pull(Held::default(), now).is_none());
         assert_eq!(puller.next_pull(Held::default(), now + EXPIRY).unwrap().max_bytes, Some(1));
         assert_eq!(puller.next_pull(buffered(0), now + EXPIRY).unwrap().batch, 1);
+    }
+
+    #[test]
+    fn completion_that_overtakes_its_deliveries_does_not_delay_the_next_pull() {
+        let now = Instant::now();
+        let mut puller = Puller::new(now);
+        puller.taken(Duration::ZERO);
+        let pull = puller.next_pull(buffered(0), now).unwrap();
+        puller.delivered(delivery(1, 1), None, now);
+        assert_eq!(puller.ended(pull.number, 409, "Batch Completed", now), None);
+        assert!(puller.is_outstanding());
+
+        puller.delivered(delivery(2, 1), None, now);
+        assert_eq!(puller.next_pull(buffered(0), now).unwrap().batch, 2);
     }
 
     #[test]
