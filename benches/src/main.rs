@@ -53,7 +53,7 @@ enum Command {
     },
     /// Check a mesh of three languages through a cutover, deployments and kills.
     Endurance {
-        /// The least number of events. The default takes about 22 minutes.
+        /// The least number of events. The default takes about 25 minutes.
         #[arg(default_value_t = 1_000_000)]
         events: usize,
         /// Plot the timeline in this SVG file.
