@@ -282,7 +282,7 @@ impl<'a> Mesh<'a> {
 
     /// Checks what the modules cannot see: that each event that they rejected is a dead letter.
     fn check_dead_letters(&self) -> Result {
-        let letters = self.project.mesh("dlq list --json")?;
+        let letters = self.project.mesh("dlq show --json")?;
         for Record { tick, .. } in self.logs.with_outcome(Outcome::Rejected) {
             let id = format!("\"{}-{}\"", tick.key, tick.sequence);
             if !letters.contains(&id) {
