@@ -4,8 +4,7 @@ use mesh_testkit::mesh::{TestMesh, run_case};
 use mesh_testkit::strategies::declared_event;
 use proptest::prelude::*;
 
-/// The mesh file that `mesh init` creates. In your own crate, this is `"mesh.toml"`.
-const MESH_FILE: &str = "../crates/mesh-cli/src/commands/init/mesh.toml";
+const MESH_FILE: &str = "mesh.toml";
 
 proptest! {
     #[test]
