@@ -447,11 +447,14 @@ async fn restored_deliver_group_receives_messages() {
         let mut group = raw.0.queue_subscribe(subject, "builder".into()).await.unwrap();
         assert_eq!(receive(&raw, &mut group).await, "2");
         group.unsubscribe().await.unwrap();
+        // The server keeps delivering until the consumer notices that its subscriber has left.
+        let state = async || admin.inspect_consumer(&builder).await.unwrap();
+        eventually(state, &Some(ConsumerState { deliveries: Some(1), ..pending(0) })).await;
+
         // A subscriber outside the group receives nothing.
         let mut ungrouped = raw.0.subscribe(subject).await.unwrap();
         raw.append_all("mesh.build.request", &["3"]).await;
-        let expected = Some(ConsumerState { deliveries: Some(1), ..pending(1) });
-        eventually(async || admin.inspect_consumer(&builder).await.unwrap(), &expected).await;
+        eventually(state, &Some(ConsumerState { deliveries: Some(1), ..pending(1) })).await;
         ungrouped.unsubscribe().await.unwrap();
         let mut group = raw.0.queue_subscribe(subject, "builder".into()).await.unwrap();
         assert_eq!(receive(&raw, &mut group).await, "3");
@@ -492,7 +495,8 @@ async fn deliver_group_is_kept_while_subscribed() {
     assert_eq!(receive(&raw, &mut reader).await, "2");
     // Without a subscriber, the group can be changed.
     reader.unsubscribe().await.unwrap();
-    raw.0.flush().await.unwrap();
+    let is_bound = async || raw.consumer("BUILDS", "builder").await["push_bound"] == true;
+    eventually(is_bound, &false).await;
     let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("BUILDS/builder", "shared", true)]);
 }
