@@ -80,7 +80,7 @@ fn group_name(backend: Backend, workload: Workload) -> String {
         Backend::Nats { fsync: true } => "NATS, fsync",
         Backend::Nats { fsync: false } => "NATS, sync every 2 min",
         Backend::RabbitMq => "RabbitMQ",
-        Backend::Postgres => "PostgreSQL inbox and outbox",
+        Backend::Postgres => "PostgreSQL",
         Backend::Memory => "In memory",
     };
     format!("{broker}: {}", if workload == Workload::Events { "events" } else { "calls" })
