@@ -14,7 +14,8 @@
  * const broker = await connect("stock.toml");
  * ```
  *
- * @param manifest The path of the module's manifest.
+ * @param manifest The path of the module's manifest. Under a host, the applied manifest in
+ * `MESH_MANIFEST` takes its place.
  * @throws {MeshError} If `mesh` is missing, the manifest or the credential is invalid, or the broker
  * refuses the login.
  */

@@ -59,7 +59,8 @@ async def connect(
 ) -> "Broker":
     """Starts `mesh runtime`, and connects as the module that the file `manifest` describes.
 
-    The broker comes from `MESH_CREDENTIAL`, or else from `MESH_URL`.
+    The broker comes from `MESH_CREDENTIAL`, or else from `MESH_URL`. Under a host, the applied
+    manifest in `MESH_MANIFEST` takes the place of `manifest`.
 
         async with await connect("stock.toml") as broker:
             ...

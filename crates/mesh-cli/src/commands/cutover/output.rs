@@ -14,8 +14,8 @@ use crate::shell::{CommandOutput, table};
 /// The number of table rows, and of conditions, that the text form lists.
 const LISTED: usize = 20;
 
-const LAST_STEP: &str = "remove `[bus.amqp]` from the mesh file, run `mesh apply`, and replace your \
-    backups, which would restore the mesh on RabbitMQ";
+const LAST_STEP: &str = "delete .mesh/management.json, remove `[bus.amqp]` from the mesh file, run \
+    `mesh apply`, and replace your backups, which would restore the mesh on RabbitMQ";
 
 #[derive(Debug, Serialize)]
 pub(super) struct Output<'a, T>(pub(super) &'a T);

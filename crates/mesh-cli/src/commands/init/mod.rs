@@ -107,7 +107,7 @@ impl fmt::Display for Output<'_> {
         }
         write!(f, "{HINT}next{HINT:#}: ")?;
         if self.needs_login {
-            let example = r#"{"url": "https://USER:PASSWORD@HOST:15671"}"#;
+            let example = r#"{"url": "https://USER:PASSWORD@HOST:15671", "fingerprint": "…"}"#;
             write!(
                 f,
                 "put the administrator's login in .mesh/management.json, as\n  {example}\nand "
