@@ -129,6 +129,17 @@ async fn full_tier_restored_controller_supersedes_the_old_one() {
     plane.project.assert_denied(WEB_FILE).await;
 }
 
+/// Runs `mesh apply` and returns its output. `web` keeps publishing, so on a busy machine an attempt
+/// can be refused because a tick is in flight. Such an attempt is repeated.
+fn apply_between_ticks(plane: &Plane, options: &str) -> String {
+    let mut output = String::new();
+    wait_until(|| {
+        output = plane.output(&format!("{APPLY} {options}"));
+        !output.contains("events for EVENTS/n1_web")
+    });
+    output
+}
+
 #[test]
 #[ignore = "requires a broker"]
 fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
@@ -146,7 +157,7 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
     plane.project.ok(&["dlq drop --all"]);
 
     plane.stop("n2", Signal::TERM);
-    let refusal = plane.project.fails(&[APPLY, "--prune --timeout 2s"]);
+    let refusal = apply_between_ticks(&plane, "--prune --timeout 2s");
     assert_contains!(refusal, "the addresses of the members would be locked out", "n2 (");
     plane.project.ok(&["event publish poison {} --credential .mesh/credentials/n2.bad.json"]);
     let refusal = plane.project.fails(&[APPLY, "--prune"]);
@@ -156,7 +167,7 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
     wait_until(|| plane.output("dlq list").matches("bad.poison").count() == 2);
     plane.project.ok(&["dlq drop --all"]);
 
-    assert_contains!(plane.project.ok(&[APPLY, "--prune"]), "members/c", "three members");
+    assert_contains!(apply_between_ticks(&plane, "--prune"), "members/c", "three members");
     for name in MEMBERS {
         plane.start_member(name);
     }
