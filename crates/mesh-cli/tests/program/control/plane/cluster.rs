@@ -129,12 +129,13 @@ async fn full_tier_restored_controller_supersedes_the_old_one() {
     plane.project.assert_denied(WEB_FILE).await;
 }
 
-/// Runs `mesh apply` and returns its output. `web` keeps publishing, so on a busy machine an attempt
-/// can be refused because a tick is in flight. Such an attempt is repeated.
+/// Runs `mesh apply` and returns all that it prints. `web` keeps publishing, so on a busy machine an
+/// attempt can be refused because a tick is in flight. Such an attempt is repeated.
 fn apply_between_ticks(plane: &Plane, options: &str) -> String {
     let mut output = String::new();
     wait_until(|| {
-        output = plane.output(&format!("{APPLY} {options}"));
+        let attempt = plane.project.command(&[APPLY, options]).output().unwrap();
+        output = text(&attempt.stdout) + &text(&attempt.stderr);
         !output.contains("events for EVENTS/n1_web")
     });
     output
