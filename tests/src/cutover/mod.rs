@@ -382,8 +382,26 @@ impl Rig {
         self.wait_for_each(Role::Ring, time, is_published).await;
     }
 
+    /// Pauses the traffic until the modules have handled every confirmed event. Publishers do not
+    /// wait for consumers, so a rate that saturates the machine builds backlogs without limit.
+    pub async fn catch_up(&mut self) {
+        self.drain().await;
+        assert_eq!(self.logs.totals(&[]).lost, 0);
+        self.write(TRAFFIC_FILE, "");
+    }
+
     /// Ends the traffic, lets the modules handle their backlogs, and stops them.
     pub async fn stop(&mut self) -> &Logs {
+        self.drain().await;
+        // `shop` comes first, so its slow call ends before `stock` stops.
+        for config in self.configs.clone() {
+            self.stop_module(&config.process).await;
+        }
+        self.logs()
+    }
+
+    /// Ends the traffic, and waits until the backlogs are empty or have stopped shrinking.
+    async fn drain(&mut self) {
         fs::remove_file(self.dir.path().join(TRAFFIC_FILE)).unwrap();
         self.wait_for_each(Role::Ring, now(), |record| matches!(record, Record::Idle)).await;
         let mut totals = self.logs().totals(&[]);
@@ -395,11 +413,6 @@ impl Rig {
                 changed = Instant::now();
             }
         }
-        // `shop` comes first, so its slow call ends before `stock` stops.
-        for config in self.configs.clone() {
-            self.stop_module(&config.process).await;
-        }
-        self.logs()
     }
 }
 

@@ -280,7 +280,7 @@ async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
 #[ignore = "full tier"]
 async fn twenty_modules_move_100_000_events_while_some_are_killed() {
     let _exclusive = EXCLUSIVE.lock().await;
-    let mut rig = Rig::start(setup(20, 500)).await;
+    let mut rig = Rig::start(setup(20, 200)).await;
     let killed = ["audit", "module9", "module15"];
     for (round, (line, backend)) in (1..).zip(ROUND_TRIP) {
         if let Some(command) = run_until(&rig, line, |_| true).await {
@@ -288,6 +288,7 @@ async fn twenty_modules_move_100_000_events_while_some_are_killed() {
             assert_ne!(exit_code(command).await, 2, "{line}");
         }
         rig.complete(line).await;
+        rig.catch_up().await;
         while rig.logs().totals(&[]).published < round * 12_500 {
             rig.expect_traffic(backend).await;
             sleep(Duration::from_secs(5)).await;
