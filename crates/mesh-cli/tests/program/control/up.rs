@@ -239,14 +239,18 @@ async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
     project.write("starts", "");
     let up = project.up();
     wait_until(|| project.read("starts") == "start\n");
-    project.ok(&["controller backup backup"]);
+    project.ok(&["controller backup monday"]);
     project.place_order().await;
     drop(up);
 
-    let restore = GUIDE.split("```sh\n").last().unwrap();
-    let (script, _) = restore.split_once("mesh up\n```").unwrap();
-    let status = Command::new("sh").args(["-ec", script]).current_dir(&project.dir).status();
-    assert!(status.unwrap().success());
+    let last_block = GUIDE.split("```sh\n").last().unwrap();
+    let (script, _) = last_block.split_once(" && mesh up\n```").unwrap();
+    let mut restore = Command::new("sh");
+    restore.args(["-c", script]).current_dir(&project.dir);
+    // A first attempt with the wrong name must not displace the events.
+    assert!(!restore.output().unwrap().status.success());
+    fs::rename(project.path("monday"), project.path("backup")).unwrap();
+    assert!(restore.status().unwrap().success());
     project.write("starts", "");
     let _up = project.up();
     assert_contains!(project.run(1, &["status"]), "n1.stock  1");
