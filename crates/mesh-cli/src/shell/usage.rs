@@ -40,7 +40,7 @@ pub(crate) fn reject_logins() -> Option<ExitCode> {
             is_scheme && prefix != "matrix" && rest.contains('@')
         })
     })?;
-    let hint = "keep the login in a credential file, and pass the file's path";
+    let hint = "remove the login from the URL, or pass the path of a credential file";
     let failure = Failure::new("expected a path, or a URL without a user or password", hint);
     let shell = Shell::new(output_options(std::env::args_os()));
     Some(shell.finish(Err(failure.with_location(url))))

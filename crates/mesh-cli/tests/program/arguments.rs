@@ -95,6 +95,17 @@ fn broker_url_never_prints_its_password() {
 }
 
 #[test]
+fn init_never_prints_the_password_in_an_invalid_url() {
+    let dir = mesh_dir("arguments-init-url");
+    let pin = "0".repeat(64);
+    for url in ["ann:hunter2@bus/mesh", "amqps://bus/mesh?password=hunter2"] {
+        let (code, _, stderr) = dir.run(&format!("init new --amqp {url} --fingerprint {pin}"));
+        assert!(code == 2 && !stderr.contains("hunter2"), "{stderr}");
+        assert!(!dir.0.join("new").exists());
+    }
+}
+
+#[test]
 fn conflicting_seat_claims_are_not_applied() {
     let dir = mesh_dir("arguments-seats");
     dir.write("a.toml", format!("{MODULE}claims = ['mesh-broker']"));

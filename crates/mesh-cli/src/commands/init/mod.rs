@@ -14,8 +14,8 @@ use serde::Serialize;
 use crate::shell::style::{GOOD, HINT, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
-const TEMPLATES: [(&str, &str); 3] = [
-    (MESH_FILE, include_str!("mesh.toml")),
+const MESH_TEMPLATE: &str = include_str!("mesh.toml");
+const MANIFESTS: [(&str, &str); 2] = [
     ("modules/shop.toml", include_str!("modules/shop.toml")),
     ("modules/stock.toml", include_str!("modules/stock.toml")),
 ];
@@ -30,43 +30,57 @@ pub(crate) struct Init {
     #[arg(value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Put the mesh on RabbitMQ instead of NATS, at a URL such as amqps://HOST/VHOST.
-    #[arg(long, value_name = "URL", requires = "fingerprint", value_parser = parse_amqp)]
-    amqp: Option<BrokerUrl>,
-    /// The SHA-256 of RabbitMQ's certificate, from `openssl x509 -in FILE -noout -fingerprint -sha256`.
+    // A string, because clap would echo an invalid value with its password.
+    #[arg(long, value_name = "URL", requires = "fingerprint")]
+    amqp: Option<String>,
+    /// The SHA-256 of RabbitMQ's certificate: the text after `=` in the output of
+    /// `openssl x509 -in FILE -noout -fingerprint -sha256`.
     #[arg(long, value_name = "SHA256", requires = "amqp")]
     fingerprint: Option<Fingerprint>,
 }
 
-fn parse_amqp(text: &str) -> Result<BrokerUrl, &'static str> {
-    let url = text.parse().ok().filter(|url| matches!(url, BrokerUrl::Amqps { .. }));
-    url.ok_or("expected amqps://HOST/VHOST")
+fn parse_amqp(text: &str) -> Result<BrokerUrl, Failure> {
+    match text.parse() {
+        Ok(BrokerUrl::Amqps { server, vhost }) if server.login().is_none() => {
+            Ok(BrokerUrl::Amqps { server, vhost })
+        }
+        _ => {
+            let hint = "pass a URL such as amqps://HOST/VHOST, without a user or password";
+            Err(Failure::new("invalid --amqp", hint))
+        }
+    }
 }
 
 impl Init {
-    /// Adapts the mesh file's template to the broker.
-    fn mesh_file(&self, template: &str) -> String {
+    /// Returns the text of the mesh file, adapted to the broker.
+    fn mesh_file(&self) -> Result<String, Failure> {
         let Some((url, pin)) = self.amqp.as_ref().zip(self.fingerprint) else {
-            return template.to_owned();
+            return Ok(MESH_TEMPLATE.to_owned());
         };
-        let without_nats = template
+        let url = parse_amqp(url)?;
+        let without_nats = MESH_TEMPLATE
             .replace("listen = ", "# To prepare a cutover, name the NATS server:\n# listen = ");
-        format!("{without_nats}\n[bus.amqp]\nurl = \"{url}\"\nfingerprint = \"{pin}\"\n")
+        Ok(format!("{without_nats}\n[bus.amqp]\nurl = \"{url}\"\nfingerprint = \"{pin}\"\n"))
     }
 }
 
 pub(crate) fn run(args: &Init, shell: &mut Shell) -> Result<Exit, Failure> {
     let dir = args.dir.clone().unwrap_or_default();
+    let mesh_file = args.mesh_file()?;
+    let mut files = vec![(MESH_FILE, mesh_file.as_str())];
+    files.extend(MANIFESTS);
     let exists = |name: &str| dir.join(name).symlink_metadata().is_ok();
-    if let Some((name, _)) = TEMPLATES.iter().find(|(name, _)| exists(name)) {
-        let hint = "pass another directory, or start the existing mesh with `mesh up`";
+    if let Some((name, _)) = files.iter().find(|(name, _)| exists(name)) {
+        let hint = "pass another directory; if this one holds a mesh, start it with `mesh up`";
         return Err(Failure::new("already exists", hint).with_location(dir.join(name).display()));
     }
-    let gitignore = (!exists(GITIGNORE.0)).then_some(GITIGNORE);
+    if !exists(GITIGNORE.0) {
+        files.push(GITIGNORE);
+    }
     let mut created = Vec::new();
-    for (name, text) in TEMPLATES.into_iter().chain(gitignore) {
+    for (name, text) in files {
         let path = dir.join(name);
-        let text = if name == MESH_FILE { args.mesh_file(text) } else { text.to_owned() };
-        create(&path, &text).map_err(|error| {
+        create(&path, text).map_err(|error| {
             Failure::new(format!("cannot write: {error}"), "check that the directory is writable")
                 .with_location(path.display())
         })?;
@@ -108,10 +122,10 @@ impl fmt::Display for Output<'_> {
         write!(f, "{HINT}next{HINT:#}: ")?;
         if self.needs_login {
             let example = r#"{"url": "https://USER:PASSWORD@HOST:15671", "fingerprint": "…"}"#;
-            write!(
-                f,
-                "put the administrator's login in .mesh/management.json, as\n  {example}\nand "
-            )?;
+            let file = self.dir.unwrap_or(Path::new("")).join(".mesh/management.json");
+            let file = file.to_string_lossy();
+            let file = Printable(&file);
+            write!(f, "put the administrator's login in {file}, as\n  {example}\nand ")?;
         }
         let command = if self.needs_login { "mesh apply" } else { "mesh up" };
         write!(f, "run {STRONG}{command}{STRONG:#}")?;
