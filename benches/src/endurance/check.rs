@@ -7,7 +7,7 @@
 //!
 //! The guarantees allow any repeat on another node, because each node has its own store. This check
 //! is stricter: every repeat must also have a kill as its cause. So deployments, the cutover and the
-//! loss of the controller must repeat nothing.
+//! loss of the controller must repeat nothing, except around a kill that coincides with them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
