@@ -7,7 +7,7 @@
 //! |---|---|
 //! | With the marker, an event from the target is held until the process has *afterwards* caught up with the source | The event's predecessor was confirmed before it was sent, and has therefore been passed on |
 //! | Without the marker, the source is read only once the process has caught up with the target | The target is closed by then, so one check is enough. A standby cannot catch up while the active process holds events |
-//! | A standby on the source does not read the target | One process is active on both brokers |
+//! | A standby on the source does not read the target, except to finish its events in a rollback | One process is active on both brokers |
 //!
 //! None of the guards applies once the queue is denied, because the orchestrator has then seen it
 //! empty. A broker that stays unreachable is skipped, which can reorder events.
@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use super::marker::Marker;
 use super::{Shared, Side};
 
 /// How long a broker may be unreachable before it is skipped.
@@ -175,7 +176,14 @@ impl Gate {
 
     fn must_leave_target(&self) -> bool {
         let (role, time) = self.role();
-        role == Role::Standby && time >= MAX_STANDBY && !self.state.lock().is_returning
+        if role != Role::Standby || time < MAX_STANDBY || self.state.lock().is_returning {
+            return false;
+        }
+        // A process also stands by while it attaches to the source. Leaving revokes its deliveries,
+        // and in a rollback they would return behind the source's newer events.
+        let holds_older_events =
+            |target: Arc<Side>| !target.has_marker() && !target.unsettled.is_idle();
+        !self.shared.target().is_some_and(holds_older_events)
     }
 
     /// Waits until the orchestrator allows the queue, or its request may have been lost.
@@ -210,7 +218,7 @@ impl Gate {
                 None => None,
             };
             // The outage may have begun before this call.
-            let stale_since = target.marker.lock().stale_since;
+            let Marker { stale_since, has_existed, .. } = *target.marker.lock();
             let outage_start = stale_since.map_or(answered_at, |since| since.min(answered_at));
             let is_done = {
                 let mut state = self.state.lock();
@@ -220,7 +228,7 @@ impl Gate {
                     backlog.caught_up && state.held.is_empty()
                 } else {
                     // An outage of a target that was never used must not delay the source.
-                    let may_have_events = state.is_returning || target.has_marker();
+                    let may_have_events = state.is_returning || has_existed;
                     !may_have_events || clock.monotonic() >= outage_start + MAX_OUTAGE
                 }
             };

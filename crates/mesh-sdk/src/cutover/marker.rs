@@ -19,6 +19,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Marker {
     /// `None` until the first check has ended.
     pub(super) exists: Option<bool>,
+    /// Whether any check has found the marker, so that the target may have events.
+    pub(super) has_existed: bool,
     /// Since when every check has failed, in monotonic time. A failure leaves `exists` as it was.
     pub(super) stale_since: Option<Duration>,
     /// Checks run concurrently. They are numbered so that a late result cannot replace a newer one.
@@ -49,6 +51,7 @@ impl Shared {
 
         let mut marker = target.marker.lock();
         let existed = *marker.exists.get_or_insert(false);
+        marker.has_existed |= exists == Some(true);
         marker.stale_since = match exists {
             Some(_) => None,
             None => marker.stale_since.or(Some(self.clock().monotonic())),

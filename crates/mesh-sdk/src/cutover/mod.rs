@@ -138,6 +138,8 @@ struct Side {
     kind: SideKind,
     /// The subscriptions and deliveries that use the connection.
     in_flight: Arc<InFlight>,
+    /// The deliveries that the application has received and not settled.
+    unsettled: Arc<InFlight>,
     /// The running publishes and calls, in either direction.
     operations: Arc<InFlight>,
     /// Used only on a target.
@@ -391,6 +393,7 @@ impl Side {
             connection,
             kind,
             in_flight: Arc::default(),
+            unsettled: Arc::default(),
             operations: Arc::default(),
             marker: Mutex::default(),
             is_removed: AtomicBool::new(false),

@@ -198,8 +198,10 @@ impl Streams for Ports {
                     None => opened?,
                 };
                 // A removed broker stays connected until its deliveries are settled.
-                let guarded = deliveries
-                    .map_ok(move |delivery| delivery.with_guard(side.in_flight.begin_owned()));
+                let guarded = deliveries.map_ok(move |delivery| {
+                    delivery
+                        .with_guard((side.in_flight.begin_owned(), side.unsettled.begin_owned()))
+                });
                 Ok(Incoming::new(guarded))
             }
         })

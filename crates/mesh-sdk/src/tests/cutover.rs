@@ -1,6 +1,8 @@
 //! Rules of the connection decorator that a complete cutover does not exercise.
 
 use mesh_core::cutover::{marker, marker_subject};
+use mesh_core::manifest::ModuleManifest;
+use mesh_core::port::{AckKind, ConsumeOptions};
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom};
 use mesh_testkit::fixtures::permissions;
 
@@ -32,6 +34,84 @@ async fn create_marker(target: &Fixture) {
 fn deny_all(fixture: &Fixture, name: &str) {
     let principal = module("n1", name);
     fixture.broker.set_permissions(&principal, &permissions(&principal, &[], &[]));
+}
+
+/// An ordered `audit` after a switch: the marker exists, and the source denies its queue.
+struct Switched {
+    source: Fixture,
+    target: Fixture,
+    on_target: FakeTransport,
+    /// The handler finishes one event each time that this is opened.
+    handler: Gate,
+    runs: Recorder,
+    _audit: Broker,
+}
+
+impl Switched {
+    async fn new() -> Self {
+        let (source, target, cutover, _) = start("audit").await;
+        source.make_ordered().await;
+        target.make_ordered().await;
+        deny_all(&source, "audit");
+        create_marker(&target).await;
+        let on_target = target.fake("audit");
+        cutover.arm(on_target.connection()).unwrap();
+
+        let text = "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\ndelivery.ordered = true";
+        let manifest = ModuleManifest::parse("module.toml", text).unwrap();
+        let audit = Broker::builder(cutover.connection()).manifest(&manifest).build().unwrap();
+        let one_key = SubscribeOptions::new(filter("mail.sent")).ordered_by(|_| 0);
+        let handler = Gate::default();
+        let runs = listen(&audit, one_key, data, handler.handler()).await;
+        source.advance(SECOND).await;
+        Self { source, target, on_target, handler, runs, _audit: audit }
+    }
+
+    /// Deletes the marker and allows the queue. The module notices both within 3 s.
+    async fn roll_back(&self) {
+        self.target.controller.administration().unwrap().retire(&marker()).await.unwrap();
+        self.source.broker.set_permissions(&module("n1", "audit"), &Permissions::allow_all());
+    }
+}
+
+#[tokio::test]
+async fn rollback_keeps_queued_events_of_the_target_while_attaching_to_the_source_is_slow() {
+    let mesh = Switched::new().await;
+    for number in [1, 2] {
+        mesh.target.publish(number).await;
+    }
+    // Until this subscriber leaves, the module is a standby, as it is during a slow election.
+    let rival = mesh.source.controller.streams().unwrap();
+    let queue = consumer(StreamName::Events, "n1_audit");
+    let mut rival = rival.consume(queue, ConsumeOptions::default()).await.unwrap();
+    mesh.source.publish(0).await;
+    rival.next().await.unwrap().unwrap().settle(AckKind::Ack).await.unwrap();
+
+    mesh.roll_back().await;
+    mesh.source.advance(10 * SECOND).await;
+    assert_eq!(mesh.on_target.calls.count("dropped"), 0);
+
+    drop(rival);
+    mesh.source.publish(3).await;
+    for _ in 0..3 {
+        mesh.source.advance(5 * SECOND).await;
+        mesh.handler.open();
+    }
+    let runs = mesh.runs.wait(3).await;
+    assert_eq!(Vec::from_iter(runs.iter().map(|run| &run[..1])), ["1", "2", "3"]);
+}
+
+#[tokio::test]
+async fn rollback_skips_the_target_only_after_five_seconds_without_an_answer() {
+    let mesh = Switched::new().await;
+    let queue = consumer(StreamName::Events, "n1_audit");
+    mesh.on_target.faults.lock().unanswered_backlog = Some(queue);
+    mesh.source.publish(1).await;
+    mesh.roll_back().await;
+    mesh.source.advance(4 * SECOND).await;
+    assert_eq!(mesh.runs.read(), [""; 0]);
+    mesh.source.advance(10 * SECOND).await;
+    assert_eq!(mesh.runs.read(), ["1 #1"]);
 }
 
 #[tokio::test]

@@ -33,6 +33,8 @@ pub(super) struct Faults {
     pub(super) is_clustered: bool,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
     pub(super) append_errors: VecDeque<ErrorKind>,
+    /// Requests for this consumer's backlog time out.
+    pub(super) unanswered_backlog: Option<ConsumerRef>,
     pub(super) refuse_failure_records: bool,
     /// Whether deliveries and calls are refused, as AMQP messages without `user_id` are.
     pub(super) refuse_messages: bool,
@@ -162,6 +164,9 @@ impl Streams for FakeTransport {
         consumer: &ConsumerRef,
         timeout: Duration,
     ) -> Result<port::Backlog, TransportError> {
+        if self.faults.lock().unanswered_backlog.as_ref() == Some(consumer) {
+            return Err(TransportError::new(ErrorKind::TimedOut, Operation::Inspect));
+        }
         self.inner.streams()?.backlog(consumer, timeout).await
     }
 
