@@ -26,6 +26,8 @@ const EVENTS: &str = AmqpExchange::Events.as_str();
 const TRACKING_DELAY: Duration = Duration::from_millis(50);
 /// How often to check whether a failed request has closed its connections nevertheless.
 const CLOSE_POLLS: u32 = 20;
+/// How often to repeat a failed request that has left some of its connections open.
+const CLOSE_RETRIES: u32 = 5;
 /// Selects the broker's current state instead of its statistics, which lag by several seconds.
 const CURRENT: Option<&str> = Some("disable_stats=true");
 
@@ -225,6 +227,21 @@ impl ManagementApi {
         self.http.delete(&["topic-permissions", &self.vhost, &name]).await
     }
 
+    /// Returns whether the user's connections with these names end within about a second.
+    async fn wait_until_closed(
+        &self,
+        user: &Principal,
+        names: &[String],
+    ) -> Result<bool, TransportError> {
+        for _ in 0..CLOSE_POLLS {
+            tokio::time::sleep(TRACKING_DELAY).await;
+            if !self.connections(user).await?.iter().any(|name| names.contains(name)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn publishers(&self) -> Result<Vec<Publisher>, TransportError> {
         let users: Vec<Permissions> = self.list(&["vhosts", &self.vhost, "permissions"]).await?;
         let topics: Vec<Permissions> =
@@ -297,18 +314,20 @@ impl BrokerAccounts for ManagementApi {
     /// Closes by user, because closing by name fails until a connection appears in the statistics.
     async fn disconnect(&self, user: &Principal) -> Result<(), TransportError> {
         let open = self.connections(user).await?;
-        let result = self.http.delete(&["connections", "username", &self.user_name(user)]).await;
-        // The request fails with status 500 if a connection ends by itself meanwhile, as a client's
-        // second one does. Repeating it would also close the client's new connections.
-        if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Broker) {
-            for _ in 0..CLOSE_POLLS {
-                tokio::time::sleep(TRACKING_DELAY).await;
-                if !self.connections(user).await?.iter().any(|name| open.contains(name)) {
-                    return Ok(());
-                }
+        let path = ["connections", "username", &self.user_name(user)];
+        for _ in 0..CLOSE_RETRIES {
+            // The request fails with status 500 if a connection ends by itself meanwhile, as a
+            // client's second one does. It then skips the rest, such as those of a replica.
+            match self.http.delete(&path).await {
+                Err(error) if error.kind() == ErrorKind::Broker => {}
+                result => return result,
+            }
+            // Repeating it is the last resort, because that also closes the new connections.
+            if self.wait_until_closed(user, &open).await? {
+                return Ok(());
             }
         }
-        result
+        self.http.delete(&path).await
     }
 
     async fn remove_user(&self, user: &Principal) -> Result<(), TransportError> {

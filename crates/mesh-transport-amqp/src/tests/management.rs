@@ -166,6 +166,27 @@ async fn failed_disconnect_succeeds_once_the_old_connections_have_ended() {
     wait(async { tokio::join!(serve, async { api.disconnect(&user).await.unwrap() }) }).await;
 }
 
+#[tokio::test]
+async fn failed_disconnect_is_repeated_while_a_replica_stays_connected() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let api = open(&format!("http://a:b@{}", listener.local_addr().unwrap()), None, "v").unwrap();
+    let list = json!([{ "name": "replica", "user": "n1.mail", "vhost": "v" }]);
+    let serve = async {
+        let mut delete_statuses = vec![500, 200];
+        while !delete_statuses.is_empty() {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            let mut request = Vec::with_capacity(4096);
+            socket.read_buf(&mut request).await.unwrap();
+            let is_delete = request.starts_with(b"DELETE");
+            let status = if is_delete { delete_statuses.remove(0) } else { 200 };
+            let response = format!("HTTP/1.1 {status} -\r\nconnection: close\r\n\r\n{list}");
+            socket.write_all(response.as_bytes()).await.unwrap();
+        }
+    };
+    let user = fixtures::module("n1", "mail");
+    wait(async { tokio::join!(serve, async { api.disconnect(&user).await.unwrap() }) }).await;
+}
+
 /// Reads requests to LavinMQ with their responses, from the files with these names.
 fn recorded(names: &str) -> Vec<Value> {
     let read = |name| std::fs::read(format!("../../tests/fixtures/lavinmq-2.9.1/{name}.json"));
