@@ -192,7 +192,7 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
     assert_contains(&rig.expect(1, "mesh cutover switch --timeout 10s").await, "n1.mail");
 
     // A frozen process does not count as armed, so it freezes once the switch has begun. It stays
-    // frozen until `switch` has closed its connections.
+    // frozen until `switch` closes its connections, or RabbitMQ does so first for missed heartbeats.
     let line = "mesh cutover switch --without n1.mail --timeout 25s";
     let switch = run_until(&rig, line, |step| step.contains("\"opened\"")).await.unwrap();
     rig.signal("module4", Signal::STOP);
@@ -213,7 +213,10 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
                 waiting.map(|item| ["kind", "user"].map(|key| item[key].as_str().unwrap()));
             let waiting: Vec<_> = waiting.map(|item| item.join(" ")).collect();
             let has = |item: &str| waiting.iter().any(|waiting| waiting == item);
-            if output.contains("n1.module4 has a connection that is closing") {
+            let users = status["users"].as_array().unwrap();
+            let frozen = users.iter().find(|user| user["user"] == "n1.module4").unwrap();
+            let has_left_source = frozen["state"] == "target" || frozen["state"] == "offline";
+            if has_left_source || output.contains("n1.module4 has a connection that is closing") {
                 was_closed = true;
                 rig.signal("module4", Signal::CONT);
             }
