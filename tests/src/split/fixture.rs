@@ -170,7 +170,9 @@ fn base_config(setup: &Setup) -> FixtureResult<NatsConfig> {
     let strict = format!("strict: {}", setup.strict);
     let edit = move |_: &_, file: String| file.replace("strict: true", &strict);
     let config = match setup.member {
-        Some(_) => ClusterFiles::compose()?.into_config(edit),
+        // Raw clients answer pings only while they read. With the composed ping interval, the
+        // server would close an idle probe after 42 seconds.
+        Some(_) => ClusterFiles::compose()?.into_config(edit).with("ping_max: 100"),
         None => NatsConfig::new().tls(Certificate::local()?).jetstream(),
     };
     let config = config

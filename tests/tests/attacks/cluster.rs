@@ -1,7 +1,7 @@
 //! Runs the attacks through each member of a cluster, and attacks its other listeners.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, RwLock};
 
 use futures_util::future::try_join_all;
 use libtest_mimic::{Failed, Trial};
@@ -45,6 +45,12 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
 
 /// An attack succeeds if it does through any member. Otherwise, all outcomes must match the table.
 fn run_through_members(table: &Table, attack: Attack, mode: Mode) -> Result<(), Failed> {
+    // Each trial runs nine servers. Floods run alone, or their load would time out other trials.
+    static MACHINE: RwLock<()> = RwLock::new(());
+    let is_flood = attack.name.starts_with("fill_") || attack.name.starts_with("flood_");
+    let _exclusive = is_flood.then(|| MACHINE.write());
+    let _shared = (!is_flood).then(|| MACHINE.read());
+
     let modes = [0, 1, 2].map(|member| Mode { member: Some(member), ..mode });
     let outcomes = runtime()?.block_on(try_join_all(modes.map(attack.run)))?;
     let succeeds = outcomes.contains(&Outcome::Succeeds).then_some(Outcome::Succeeds);
