@@ -16,8 +16,8 @@ const USAGE: &str = "\
 Usage: cargo xtask <TASK>
 
 Tasks:
-  test [FILTER]...           Install the brokers and run all but the slow tests
-  test --full [FILTER]...    Also run the slow tests; without a filter, also test the oldest
+  test [FILTER]              Install the brokers and run all but the slow tests
+  test --full [FILTER]       Also run the slow tests; without a filter, also test the oldest
                              supported brokers, each Cargo feature, the licences and the book
   lint                       Check formatting, clippy, documentation and crate dependencies
   audit                      Check the dependencies for security advisories; needs the network
@@ -33,8 +33,11 @@ fn main() -> ExitCode {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let is_filter = |argument: &&str| !argument.starts_with('-');
     let result = match arguments.as_slice() {
-        ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
-        ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
+        // Test binaries that use libtest-mimic accept only one filter.
+        ["test"] => test::default(None),
+        ["test", filter] if is_filter(filter) => test::default(Some(filter)),
+        ["test", "--full"] => test::full(None),
+        ["test", "--full", filter] if is_filter(filter) => test::full(Some(filter)),
         ["lint"] => lint::all(),
         ["audit"] => lint::deny("advisories"),
         ["book"] => book(),

@@ -31,21 +31,21 @@ const NOT_ON_OLDEST_NATS: &[&str] = &[
     "stream_with_discard_old_is_not_shrunk",
 ];
 
-/// Runs the default tier, or the tests in it whose names contain one of `filters`.
-pub(crate) fn default(filters: &[&str]) -> Result {
+/// Runs the default tier, or the tests in it whose names contain `filter`.
+pub(crate) fn default(filter: Option<&str>) -> Result {
     let mut tests = tests("", "")?;
     // The default tier gates every change, so its property tests must be repeatable.
     if env::var_os("PROPTEST_RNG_SEED").is_none() {
         tests.env("PROPTEST_RNG_SEED", "1");
     }
-    timed(tests.args(["--skip", "full_tier"]).args(filters))
+    timed(tests.args(["--skip", "full_tier"]).args(filter))
 }
 
-/// Runs both tiers. Without `filters`, also checks the oldest brokers, the features, the
+/// Runs both tiers. Without a `filter`, also checks the oldest brokers, the features, the
 /// dependencies and the book.
-pub(crate) fn full(filters: &[&str]) -> Result {
-    timed(tests("", "")?.env("MESH_TEST_FULL", "1").args(filters))?;
-    if !filters.is_empty() {
+pub(crate) fn full(filter: Option<&str>) -> Result {
+    timed(tests("", "")?.env("MESH_TEST_FULL", "1").args(filter))?;
+    if filter.is_some() {
         return Ok(());
     }
     let broker_tests = "--test conformance --test amqp";
