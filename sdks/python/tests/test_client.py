@@ -1,6 +1,7 @@
 """What the conformance suite does not cover. These tests need a broker in MESH_URL, and `mesh`."""
 
 import asyncio
+import itertools
 import multiprocessing
 import os
 import queue
@@ -111,10 +112,13 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
     async def test_plain_function_is_not_retried_before_its_thread_returns(self) -> None:
         broker, _ = await self.start("handler_timeout = '100ms'\ninitial_delay = '1ms'")
         steps = queue.Queue[str]()
+        # Runs differ from attempts: on a busy machine, an attempt can time out before its thread starts.
+        runs = itertools.count(1)
 
-        def handle(event: Event) -> None:
-            steps.put(f"start {event.attempt}")
-            if event.attempt == 1:
+        def handle(_: Event) -> None:
+            run = next(runs)
+            steps.put(f"start {run}")
+            if run == 1:
                 time.sleep(1)
                 asyncio.run(broker.health())
                 steps.put("end")
