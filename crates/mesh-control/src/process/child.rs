@@ -172,7 +172,8 @@ mod tests {
 
     #[tokio::test]
     async fn program_of_a_script_without_exec_finishes_its_shutdown() {
-        let program = "trap 'sleep 0.3; echo finished; exit' TERM; sleep 3600 & echo; wait";
+        // The subshell reports readiness, because it misses signals until it has reset the trap.
+        let program = "trap 'sleep 0.3; echo finished; exit' TERM; (echo; exec sleep 3600) & wait";
         let mut command = Command::new("sh");
         command.args(["-c", r#"sh -c "$0"; true"#, program]).stdout(Stdio::piped());
         let mut child = Child::spawn(command).unwrap();
