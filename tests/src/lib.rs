@@ -19,7 +19,8 @@ pub mod split;
 
 /// Returns `full` under `cargo xtask test --full` and `default` otherwise.
 ///
-/// Use it to run more random seeds, test cases or account layouts in the full test tier.
+/// Use it to run more random seeds, test cases or account layouts in the full test tier. When
+/// that tier repeats a test on the oldest brokers, this returns `default`.
 pub fn by_tier<T>(default: T, full: T) -> T {
     if std::env::var_os("MESH_TEST_FULL").is_some() { full } else { default }
 }

@@ -12,6 +12,22 @@ use crate::{Result, lint};
 /// and compile the dependencies again.
 const CARGO_TEST: &str = "test --workspace --locked --no-fail-fast";
 
+/// Part of the name of a test whose load would time out the tests that run beside it.
+const LOAD_TEST: &str = "cutover::full_tier::twenty_modules";
+
+type Stage = fn() -> Result;
+
+/// The stages of the full tier, and their names.
+const FULL_STAGES: &[(&str, Stage)] = &[
+    ("current brokers", || timed(both_tiers("")?.args(["--skip", LOAD_TEST]))),
+    ("load test", || timed(both_tiers("--test program")?.arg(LOAD_TEST))),
+    ("oldest RabbitMQ", oldest_rabbitmq),
+    ("oldest nats-server", oldest_nats),
+    ("features", lint::each_feature),
+    ("dependencies", || lint::deny("bans licenses sources")),
+    ("book", crate::book),
+];
+
 /// Parts of the names of tests that do not apply to nats-server 2.12 (decision 13).
 const NOT_ON_OLDEST_NATS: &[&str] = &[
     // These use RabbitMQ.
@@ -44,22 +60,42 @@ pub(crate) fn default(filter: Option<&str>) -> Result {
 /// Runs both tiers. Without a `filter`, also checks the oldest brokers, the features, the
 /// dependencies and the book.
 pub(crate) fn full(filter: Option<&str>) -> Result {
-    timed(tests("", "")?.env("MESH_TEST_FULL", "1").args(filter))?;
-    if filter.is_some() {
-        return Ok(());
+    if let Some(filter) = filter {
+        return timed(both_tiers("")?.arg(filter));
     }
+    // A run takes hours, so a stage that fails does not keep the others from running.
+    let mut failed = Vec::new();
+    for (name, stage) in FULL_STAGES {
+        if let Err(error) = stage() {
+            eprintln!("error: {name}: {error}");
+            failed.push(*name);
+        }
+    }
+    if failed.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("these stages failed: {}", failed.join(", ")).into())
+    }
+}
+
+fn both_tiers(targets: &str) -> Result<Command> {
+    let mut tests = tests("", targets)?;
+    tests.env("MESH_TEST_FULL", "1");
+    Ok(tests)
+}
+
+fn oldest_rabbitmq() -> Result {
     let broker_tests = "--test conformance --test amqp";
     timed(tests("--oldest", broker_tests)?.args(["--skip", "full_tier"]))?;
-    timed(tests("--oldest", "--test program")?.arg("cutover::"))?;
+    timed(tests("--oldest", "--test program")?.arg("cutover::"))
+}
+
+fn oldest_nats() -> Result {
     let skipped = NOT_ON_OLDEST_NATS.iter().flat_map(|name| ["--skip", name]);
     let nats_tests = "--test conformance --test sdk --test nats --test control";
     timed(tests("--oldest-nats", nats_tests)?.args(skipped.clone()))?;
     timed(tests("--oldest-nats", "--test program")?.arg("control::adoption::"))?;
-    timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))?;
-
-    lint::each_feature()?;
-    lint::deny("bans licenses sources")?;
-    crate::book()
+    timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))
 }
 
 /// Compiles the tests and returns a command that runs `targets` under `with-brokers`. Further

@@ -118,7 +118,8 @@ async fn order_survives_deployments_kills_and_restarts(kind: Kind) {
 async fn order_survives_every_fault(kind: Kind) {
     use Fault::{CutConnections, Kill, KillServer, Restart, RollingDeployment};
     let faults = [RollingDeployment, CutConnections, Kill, KillServer, Restart].repeat(4);
-    order_survives(kind, 50_000, Duration::from_millis(5), &faults).await;
+    let events = mesh_tests::by_tier(10_000, 50_000);
+    order_survives(kind, events, Duration::from_millis(5), &faults).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

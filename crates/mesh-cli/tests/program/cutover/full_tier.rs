@@ -279,12 +279,14 @@ async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
     wait_until(|| rig.logs().since("shop", start).filter(is_tick).count() >= count).await;
 }
 
+/// This saturates two cores, so `cargo xtask test --full` selects it by name and runs it alone.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn twenty_modules_move_100_000_events_while_some_are_killed() {
+async fn twenty_modules_move_under_load_while_some_are_killed() {
     let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(setup(20, 200)).await;
     let killed = ["audit", "module9", "module15"];
+    let events_per_round = mesh_tests::by_tier(2_500, 12_500);
     for (round, (line, backend)) in (1..).zip(ROUND_TRIP) {
         if let Some(command) = run_until(&rig, line, |_| true).await {
             killed.iter().for_each(|module| rig.start_module(module));
@@ -292,7 +294,7 @@ async fn twenty_modules_move_100_000_events_while_some_are_killed() {
         }
         rig.complete(line).await;
         rig.catch_up().await;
-        while rig.logs().totals(&[]).published < round * 12_500 {
+        while rig.logs().totals(&[]).published < round * events_per_round {
             rig.expect_traffic(backend).await;
             sleep(Duration::from_secs(5)).await;
         }
