@@ -4,7 +4,9 @@
 
 use std::fmt::Debug;
 
-use mesh_conformance::adapter::differential::{Difference, compare, compare_core};
+use mesh_conformance::adapter::differential::{
+    Difference, Operation, Target, compare, compare_core,
+};
 use mesh_conformance::adapter::memory::DurableHarness;
 use mesh_conformance::adapter::strategies::{
     core_operations, durable_operations, expiring_operations,
@@ -61,6 +63,17 @@ fn full_tier_streams_in_another_account_match() {
 #[test]
 fn full_tier_expired_ack_waits_match() {
     check(12, &expiring_operations(16), async |operations| {
+        compare(&DurableHarness, &NatsHarness::OneAccount, operations).await
+    });
+}
+
+#[test]
+fn full_tier_partly_used_ack_wait_expires_once() {
+    let append = Operation::Append { to: Target::Sold, id: None, last: None, restricted: false };
+    let mut operations = vec![Operation::Attach { consumer: 1 }, append, append];
+    // Each delay of the first message uses a part of the second one's ack wait.
+    operations.extend([Operation::Nak { held: 0, delay: Some(1) }, Operation::Expire].repeat(5));
+    check(1, &Just(operations), async |operations| {
         compare(&DurableHarness, &NatsHarness::OneAccount, operations).await
     });
 }

@@ -309,8 +309,10 @@ pub(super) struct DurableSession {
     dead_letters: Vec<(DeadLetter, Message)>,
     /// The last number given to a message or a reader.
     counter: u64,
-    /// When [`keep_alive`](Self::keep_alive) last extended all ack waits.
+    /// When all ack waits were last restarted.
     extended_at: Duration,
+    /// The earliest time at which a delivery that has not been taken can have arrived.
+    unread_since: Duration,
     too_slow: Option<String>,
 }
 
@@ -355,6 +357,7 @@ impl Session for DurableSession {
             subscription: fixture.subscribe(&controller, events).await?,
             model: is_model.then(|| Model::new(specs())),
             extended_at: controller.clock().monotonic(),
+            unread_since: controller.clock().monotonic(),
             shared: shared.to_vec(),
             fixture,
             topology,
@@ -522,6 +525,13 @@ impl DurableSession {
 
     /// Takes all deliveries that have arrived.
     fn receive(&mut self) -> CaseResult {
+        // An adapter may requeue a delivery that waits in its buffer, which raises the delivery count.
+        let unread = self.now().saturating_sub(self.unread_since);
+        if self.expires && unread >= self.ack_wait / 4 {
+            self.too_slow.get_or_insert(format!("the test took no deliveries for {unread:?}"));
+        }
+        self.unread_since = self.now();
+
         for (index, consumer) in self.consumers.iter_mut().enumerate() {
             for held in consumer.drain() {
                 if let Some(model) = &mut self.model {
@@ -613,9 +623,14 @@ impl DurableSession {
     /// Extends short ack waits, so that they only expire through [`Operation::Expire`].
     async fn keep_alive(&mut self) -> CaseResult {
         let elapsed = self.now().saturating_sub(self.extended_at);
-        if !self.expires || elapsed < self.ack_wait / 4 {
-            return Ok(());
+        if self.expires && elapsed >= self.ack_wait / 4 {
+            self.restart_ack_waits().await?;
         }
+        Ok(())
+    }
+
+    async fn restart_ack_waits(&mut self) -> CaseResult {
+        let elapsed = self.now().saturating_sub(self.extended_at);
         if elapsed > self.ack_wait * 3 / 4 {
             self.too_slow.get_or_insert(format!("the test stalled for {elapsed:?}"));
         }
@@ -942,12 +957,15 @@ impl DurableSession {
     async fn expire(&mut self) -> CaseResult {
         if self.expires {
             self.wait_for_delayed().await?;
+            // A partly used ack wait would end early, while nothing takes the redelivery.
+            self.restart_ack_waits().await?;
             for index in 0..self.consumers.len() {
                 let expired = self.take_requeued(index, None);
                 self.consumers[index].stale.extend(expired);
             }
             self.fixture.advance_time(self.ack_wait).await;
-            self.extended_at = self.now();
+            self.extended_at += self.ack_wait;
+            self.unread_since = self.extended_at;
         }
         Ok(())
     }

@@ -90,8 +90,7 @@ impl State {
         let delivers_twice = self.has_defect("delivers everything twice");
         let fixed_count = self.has_defect("never increments the delivery count");
         let expires_early = self.has_defect("expires the ack wait early");
-        let never_expires =
-            self.has_defect("never redelivers after the ack wait") || !self.has_ack_wait;
+        let never_expires = self.never_expires();
         let counts_wait = self.has_defect("counts time in the backlog as deliveries");
         let omits_ack_wait = self.has_defect("does not report the ack wait");
         let strips_replay_prefix = self.has_defect("strips the prefix of a replay");
@@ -191,13 +190,17 @@ impl State {
 
     pub fn extend(&mut self, consumer_ref: &ConsumerRef, sequence: u64, token: u64) {
         let wait = self.consumers.get(consumer_ref).map(|consumer| consumer.spec.config.ack_wait);
-        let expires = match self.has_ack_wait {
-            true => self.now + wait.unwrap_or_default(),
-            false => Duration::MAX,
+        let expires = match self.never_expires() {
+            true => Duration::MAX,
+            false => self.now + wait.unwrap_or_default(),
         };
         if let Some(in_flight) = self.in_flight_mut(consumer_ref, sequence, token) {
             in_flight.expires = expires;
         }
+    }
+
+    fn never_expires(&self) -> bool {
+        self.has_defect("never redelivers after the ack wait") || !self.has_ack_wait
     }
 
     /// Requeues a delivery, or dead-letters it after its last delivery.
