@@ -857,6 +857,9 @@ impl DurableSession {
             let is_last = self.consumers[index].readers.is_empty();
             drop(self.take_requeued(index, (!is_last).then_some(reader.id)));
         }
+        // Unsubscribing takes time. Until it ends, a message that the next operation makes available
+        // can still reach this reader and be requeued, which raises its delivery count.
+        self.fixture.flush(&reader.connection).await?;
         self.detached.push(reader.connection);
         Ok(acked)
     }
