@@ -35,6 +35,7 @@ const ROUND_TRIP: [(&str, Backend); 8] = [
 /// The ordered modules of the smallest mesh.
 const ORDERED: [&str; 4] = ["shop", "stock", "mail", "ledger"];
 
+/// Held by each test that moves a mesh under load. Two such meshes can overload a small machine.
 pub(super) static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
 /// Starts a command and returns it, still running, once it reports a step that `is_wanted`.

@@ -62,6 +62,7 @@ async fn move_to(rig: &mut Rig, verb: &str, backend: Backend) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn runbook_moves_a_running_mesh_of_three_languages() {
+    let _exclusive = full_tier::EXCLUSIVE.lock().await;
     // Each SDK has an ordered module and an unordered one. `shop`, `ledger` and `cron` use Rust.
     let programs = [
         ("stock", Sdk::TypeScript),
