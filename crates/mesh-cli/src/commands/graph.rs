@@ -1,7 +1,9 @@
-//! `mesh graph`: renders a mesh as SVG, Mermaid, Graphviz DOT or AsyncAPI.
+//! `mesh graph`: renders a mesh as Mermaid, Graphviz DOT, AsyncAPI or an image.
 
 use std::fs;
-use std::path::PathBuf;
+use std::io::{self, Seek as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use clap::{Args, ValueEnum};
 use mesh_deploy::MeshFiles;
@@ -14,23 +16,27 @@ const AFTER_HELP: &str = "\
 Exit codes:
   0  success
   1  the graph omits modules whose manifests are invalid; stderr lists them
-  2  the files cannot be read, or the output cannot be written";
+  2  the files cannot be read, Graphviz is missing or fails, or the output cannot be written";
+
+/// The extensions of images, which are also Graphviz's names for their formats.
+const IMAGE_TYPES: [&str; 7] = ["svg", "png", "pdf", "jpg", "jpeg", "gif", "webp"];
 
 /// Draw the event flows and tool permissions of a mesh.
 ///
-/// In the SVG format, rows are modules and people, grouped by node. Vertical lines are events,
-/// tools and the resources that manifests list under `provides`. Each line has a filled marker at
-/// the module that offers it and an open marker at each user. A line is red if nothing offers it or
-/// nothing uses it.
+/// Boxes are modules and people, grouped by node. The shapes between them are events, tools and the
+/// resources that manifests list under `provides`. A shape is red if nothing offers it or nothing
+/// uses it.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct GraphArgs {
     #[command(flatten)]
     mesh: MeshArgs,
-    /// The output format.
-    #[arg(long, value_name = "FORMAT", value_enum, default_value_t = Format::Svg)]
-    format: Format,
+    /// The text format. Default: mermaid.
+    #[arg(long, value_name = "FORMAT", value_enum)]
+    format: Option<Format>,
     /// The output file. An existing file is replaced. Default: stdout.
+    ///
+    /// A name that ends in .svg, .png, .pdf, .jpg, .gif or .webp gives an image, which needs Graphviz.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// The title of the graph. Default: the name of the mesh file.
@@ -40,8 +46,6 @@ pub(crate) struct GraphArgs {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Format {
-    /// An SVG image
-    Svg,
     /// A Mermaid flowchart
     Mermaid,
     /// A Graphviz graph
@@ -55,15 +59,19 @@ pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> 
     let loaded = MeshFiles::read(&path)?;
     let title = args.title.clone().unwrap_or_else(|| input::display_name(&path));
     let graph = Graph::new(loaded.composition()).with_title(&title);
-    let text = match args.format {
-        Format::Svg => graph.to_svg(),
-        Format::Mermaid => graph.to_mermaid(),
-        Format::Dot => graph.to_dot(),
-        Format::Asyncapi => to_asyncapi(loaded.composition(), &title),
+    let bytes = match (args.out.as_deref().and_then(image_type), args.format) {
+        (None, None | Some(Format::Mermaid)) => graph.to_mermaid().into_bytes(),
+        (None, Some(Format::Dot)) => graph.to_dot().into_bytes(),
+        (None, Some(Format::Asyncapi)) => to_asyncapi(loaded.composition(), &title).into_bytes(),
+        (Some(image_type), None | Some(Format::Dot)) => draw(&graph, image_type)?,
+        (Some(image_type), Some(_)) => {
+            let message = format!("cannot write this --format to a .{image_type} image");
+            return Err(Failure::new(message, "omit --format, or give --out another extension"));
+        }
     };
     match &args.out {
-        None => drop(shell.print_raw(text.as_bytes())?),
-        Some(file) => fs::write(file, text).map_err(|error| {
+        None => drop(shell.print_raw(&bytes)?),
+        Some(file) => fs::write(file, bytes).map_err(|error| {
             let hint = "check that the directory exists and is writable";
             Failure::new(format!("cannot write: {error}"), hint).with_location(file.display())
         })?,
@@ -77,4 +85,36 @@ pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> 
         ));
     }
     Ok(if errors.is_empty() { Exit::Success } else { Exit::Failed })
+}
+
+fn image_type(file: &Path) -> Option<&'static str> {
+    let extension = file.extension()?;
+    IMAGE_TYPES.into_iter().find(|name| extension.eq_ignore_ascii_case(name))
+}
+
+/// Returns the image. Graphviz does not write the output file, because a failure would damage it.
+fn draw(graph: &Graph, image_type: &str) -> Result<Vec<u8>, Failure> {
+    // With a pipe, `dot` could block on its warnings while this process is still writing.
+    let source = temporary_file(&graph.to_dot()).map_err(|error| {
+        Failure::new(format!("cannot write a temporary file: {error}"), "check TMPDIR")
+    })?;
+    let output = Command::new("dot").arg(format!("-T{image_type}")).stdin(source).output();
+    let output = output.map_err(|error| {
+        let hint = "install Graphviz with `apt install graphviz`, `brew install graphviz` or from \
+            https://graphviz.org/download/, or omit --out to print Mermaid";
+        Failure::new(format!("cannot run Graphviz's `dot` to draw the image: {error}"), hint)
+    })?;
+    if !output.status.success() {
+        let cause = String::from_utf8_lossy(&output.stderr);
+        let message = format!("Graphviz's `dot` failed ({}): {}", output.status, cause.trim());
+        return Err(Failure::new(message, "run `mesh graph --format dot` to see its input"));
+    }
+    Ok(output.stdout)
+}
+
+fn temporary_file(text: &str) -> io::Result<fs::File> {
+    let mut file = tempfile::tempfile()?;
+    file.write_all(text.as_bytes())?;
+    file.rewind()?;
+    Ok(file)
 }

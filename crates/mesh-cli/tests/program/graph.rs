@@ -28,7 +28,6 @@ fn run_graph(dir: &TestDir, arguments: &[&str]) -> (Option<i32>, String, String)
 fn renders_each_format_from_file_or_directory() {
     let dir = example("graph-formats");
     for (format, prefix, expected) in [
-        ("svg", "<svg ", ">mail.letter.sent<"),
         ("mermaid", "flowchart LR\n", "([\"mail.letter.sent\"])"),
         ("dot", "digraph mesh {\n", "[label=\"mail.letter.sent\""),
     ] {
@@ -39,26 +38,51 @@ fn renders_each_format_from_file_or_directory() {
             assert!(graph.starts_with(prefix) && graph.contains(expected), "{graph}");
         }
     }
-    // By default, `mesh.toml` is rendered as SVG with its file name as the title.
+    // By default, `mesh.toml` is rendered as Mermaid with its file name as the title.
     let (code, graph, _) = run_graph(&dir, &[]);
     assert_eq!(code, Some(0));
-    assert!(graph.contains("<title>mesh.toml</title>"), "{graph}");
+    assert!(graph.contains("accTitle: mesh.toml"), "{graph}");
 }
 
 #[test]
 fn out_writes_deterministic_file() {
     let dir = example("graph-output");
     let write_graph = || {
-        let result = run_graph(&dir, &["--out", "mesh.svg"]);
+        let result = run_graph(&dir, &["--out", "mesh.mmd"]);
         assert_eq!(result, (Some(0), String::new(), String::new()));
-        fs::read_to_string(dir.0.join("mesh.svg")).unwrap()
+        fs::read_to_string(dir.0.join("mesh.mmd")).unwrap()
     };
     let first = write_graph();
     assert_eq!(first, run_graph(&dir, &[]).1);
     assert_eq!(first, write_graph());
-    let (code, _, stderr) = run_graph(&dir, &["--out", "absent/mesh.svg"]);
+    let (code, _, stderr) = run_graph(&dir, &["--out", "absent/mesh.mmd"]);
     assert_eq!(code, Some(2));
-    assert!(stderr.contains("absent/mesh.svg") && stderr.contains("hint: "), "{stderr}");
+    assert!(stderr.contains("absent/mesh.mmd") && stderr.contains("hint: "), "{stderr}");
+}
+
+#[cfg(unix)]
+#[test]
+fn image_is_replaced_only_if_graphviz_succeeds() {
+    let dir = example("graph-image");
+    let image = dir.write("mesh.PNG", "old");
+    let check = |options: &[&str], code, message: &str, content: &str| {
+        let mut command = program();
+        command.current_dir(&dir.0).env("PATH", &dir.0);
+        let run = command.args(["graph", "--out", &image]).args(options).output().unwrap();
+        assert_eq!(run.status.code(), Some(code), "{run:?}");
+        assert!(text(&run.stderr).contains(message), "{run:?}");
+        assert_eq!(fs::read_to_string(&image).unwrap(), content);
+    };
+    let install_dot = |script: &str| {
+        let path = dir.write("dot", format!("#!/bin/sh\n{script}\n"));
+        fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    };
+    check(&[], 2, "install Graphviz", "old");
+    install_dot("echo partial; echo no fonts >&2; exit 1");
+    check(&[], 2, "no fonts", "old");
+    install_dot("read -r line; echo \"$* $line\"");
+    check(&["--format", "mermaid"], 2, "omit --format", "old");
+    check(&[], 0, "", "-Tpng digraph mesh {\n");
 }
 
 #[test]
@@ -67,8 +91,8 @@ fn invalid_module_is_reported_and_omitted() {
     dir.write("modules/mail.toml", "name = 'mail'\nversion = '1'\nemit = ['sent']\n");
     let (code, graph, stderr) = run_graph(&dir, &[]);
     assert_eq!(code, Some(1));
-    assert!(graph.contains("1 module omitted (manifest rejected): mail"), "{graph}");
-    assert!(graph.contains(">ledger.entry.posted"), "{graph}");
+    assert!(graph.contains("mail: manifest rejected"), "{graph}");
+    assert!(graph.contains("ledger.entry.posted"), "{graph}");
     assert!(stderr.contains("modules/mail.toml:3"), "{stderr}");
 }
 

@@ -7,7 +7,7 @@ use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::text::Printable;
 
-use super::model::{Graph, Group, Link, LinkKind, PEOPLE_GROUP, Row, pluralize};
+use super::model::{Graph, Group, Link, LinkKind, PEOPLE_GROUP, Row};
 use crate::compose::Composition;
 
 const UNASSIGNED_GROUP: &str = "unassigned";
@@ -213,7 +213,8 @@ impl<'m> GraphBuilder<'m> {
                 let mut link =
                     new_link(LinkKind::Provision, &name, Some(self.modules[provider]), users);
                 let fields = provision.credential.len();
-                link.description = Some(format!("credential with {}", pluralize(fields, "field")));
+                let noun = if fields == 1 { "field" } else { "fields" };
+                link.description = Some(format!("credential with {fields} {noun}"));
                 links.push(link);
             }
         }

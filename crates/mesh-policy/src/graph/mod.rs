@@ -2,14 +2,11 @@
 //! or a user.
 //!
 //! [`Graph::new`] builds the graph from a [`Composition`](crate::compose::Composition) without
-//! contacting a server. It can be rendered as [SVG](Graph::to_svg), [Mermaid](Graph::to_mermaid) or
+//! contacting a server. It can be rendered as [Mermaid](Graph::to_mermaid) or
 //! [Graphviz](Graph::to_dot). [`to_asyncapi`] exports the events and tools with their schemas.
 //!
-//! The SVG is a matrix. Each module or person is a row, and modules are grouped by the nodes that
-//! run them. Each event, tool or provision is a *link*, drawn as one vertical line. The line has a
-//! filled marker on its provider's row and an open marker on each user's row, so labels never
-//! overlap however many consumers an event has. A large mesh is split into panels by group, with an
-//! overview of the links between nodes.
+//! Modules are grouped by the nodes that run them. Each event, tool or provision is a *link* between
+//! its provider and its users.
 //!
 //! The output does not depend on the order of files or lists, and all text from the files is
 //! escaped.
@@ -28,7 +25,7 @@
 //!     emits = ['sent']
 //! " };
 //! let graph = Graph::new(&Composition::new(mesh, &[mail], &ComposeOptions::default())?);
-//! assert!(graph.to_svg().contains(">mail.sent: no consumers<"));
+//! assert!(graph.to_dot().contains("mail.sent: no consumers"));
 //! assert!(graph.to_mermaid().starts_with("flowchart LR\n"));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -37,14 +34,8 @@ mod asyncapi;
 mod build;
 mod dot;
 mod flows;
-mod font;
-mod layout;
 mod mermaid;
 mod model;
-mod overview;
-mod panel;
-mod picture;
-mod svg;
 #[cfg(test)]
 mod tests;
 

@@ -62,8 +62,6 @@ pub(super) struct Link {
 }
 
 impl LinkKind {
-    pub(super) const ALL: [Self; 3] = [Self::Event, Self::Tool, Self::Provision];
-
     /// Returns the term for the provider of this kind of link.
     pub(super) fn provider_noun(self) -> &'static str {
         match self {
@@ -81,21 +79,6 @@ impl LinkKind {
             Self::Provision => "dependents",
         }
     }
-
-    /// Formats a number of links of this kind, such as `3 events`.
-    pub(super) fn format_count(self, count: usize) -> String {
-        let noun = match self {
-            Self::Event => "event",
-            Self::Tool => "tool",
-            Self::Provision => "provision",
-        };
-        pluralize(count, noun)
-    }
-}
-
-/// Formats a count and a noun, such as `3 events`.
-pub(super) fn pluralize(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 impl Link {
@@ -125,7 +108,7 @@ impl Graph {
         Self { title: Printable(title).to_string(), ..self }
     }
 
-    /// Describes a link, its provider and its users, for tooltips and screen readers.
+    /// Describes a link, its provider and its users.
     pub(super) fn tooltip(&self, link: &Link) -> String {
         let name = |row: &usize| self.rows[*row].name.as_str();
         let mut text = format!("{}\n{}: ", link.name, link.kind.provider_noun());
@@ -142,41 +125,5 @@ impl Graph {
             text.push_str(&format!("\n{description}"));
         }
         text
-    }
-
-    /// Returns a one-line summary of the number of modules, people and links.
-    pub(super) fn summary(&self) -> String {
-        let is_module = |row: &&Row| self.groups[row.group].title != PEOPLE_GROUP;
-        let modules = self.rows.iter().filter(is_module).count();
-        let mut parts = vec![pluralize(modules, "module")];
-        let people = self.rows.len() - modules;
-        if people > 0 {
-            parts.push(if people == 1 {
-                "1 person".to_owned()
-            } else {
-                format!("{people} people")
-            });
-        }
-        for kind in LinkKind::ALL {
-            let all = self.links.iter().filter(|link| link.kind == kind);
-            let (provided, unprovided): (Vec<&Link>, Vec<&Link>) =
-                all.partition(|link| link.provider.is_some());
-            if !provided.is_empty() {
-                let unused = provided.iter().filter(|link| link.missing_end().is_some()).count();
-                let suffix = match unused {
-                    0 => String::new(),
-                    unused => format!(" ({unused} without {})", kind.user_noun()),
-                };
-                parts.push(format!("{}{suffix}", kind.format_count(provided.len())));
-            }
-            if !unprovided.is_empty() {
-                parts.push(format!(
-                    "{} without {}",
-                    kind.format_count(unprovided.len()),
-                    kind.provider_noun()
-                ));
-            }
-        }
-        parts.join(", ")
     }
 }

@@ -35,9 +35,17 @@ fn rejected_module_is_listed_as_omitted() {
     files.manifests[0].1.push_str("emits_too = 1\n");
     let graph = files.graph();
     assert_eq!(graph.omitted, ["shop"]);
-    for text in [graph.to_svg(), graph.to_mermaid(), graph.to_dot()] {
-        assert!(text.contains("shop"), "{text}");
+    for text in [graph.to_mermaid(), graph.to_dot()] {
+        assert!(text.contains("shop: manifest rejected"), "{text}");
     }
-    let label = "1 module omitted (manifest rejected): shop";
-    assert!(graph.layout().labels.iter().any(|drawn| drawn.text == label));
+}
+
+#[test]
+fn graph_is_independent_of_input_order() {
+    let mut files = shop();
+    files.mesh = files.mesh.replace("'south', 'north'", "'north', 'south'");
+    let manifest = &mut files.manifests[0].1;
+    *manifest = manifest.replace("'order.placed', 'order.lost'", "'order.lost', 'order.placed'");
+    files.manifests.reverse();
+    assert_eq!(files.graph(), shop().graph());
 }

@@ -1,7 +1,6 @@
 //! Untrusted text cannot inject markup into any output format.
 
 use proptest::prelude::*;
-use roxmltree::Document;
 
 use super::shop;
 use crate::graph::model::{Graph, Group, Link, LinkKind, Row};
@@ -34,10 +33,7 @@ fn graph_filled_with(text: &str) -> Graph {
     };
     Graph {
         title: String::new(),
-        groups: vec![
-            Group { title: text.to_owned(), is_node_group: true },
-            Group { title: text.to_owned(), is_node_group: true },
-        ],
+        groups: vec![Group { title: text.to_owned(), is_node_group: true }; 2],
         rows: vec![row(0), row(0)],
         links: vec![
             link(LinkKind::Event, Some(0), vec![1]),
@@ -47,42 +43,6 @@ fn graph_filled_with(text: &str) -> Graph {
         omitted: vec![text.to_owned()],
     }
     .with_title(text)
-}
-
-/// Returns whether the document has only the expected elements and no event handler attributes.
-fn has_only_expected_markup(document: &Document<'_>) -> bool {
-    let tags = ["svg", "title", "desc", "style", "rect", "line", "circle", "path", "text"];
-    document.descendants().filter(roxmltree::Node::is_element).all(|element| {
-        let attributes = element.attributes().all(|attribute| !attribute.name().starts_with("on"));
-        tags.contains(&element.tag_name().name()) && attributes
-    })
-}
-
-fn assert_svg_escapes(text: &str) {
-    let hostile = graph_filled_with(text);
-    let plain = graph_filled_with("x");
-    let svg = hostile.to_svg();
-    let document = Document::parse(&svg).unwrap_or_else(|error| panic!("{error}\n{svg}"));
-    assert!(has_only_expected_markup(&document), "{svg}");
-    let label_count = |graph: &Graph| graph.layout().labels.len();
-    let found = document.descendants().filter(|node| node.has_tag_name("text")).count();
-    assert_eq!((found, label_count(&hostile)), (label_count(&plain), label_count(&plain)));
-    // The parsed text must match the labels in the layout.
-    let parsed_texts: Vec<String> = document
-        .descendants()
-        .filter(|node| node.has_tag_name("text"))
-        // A tooltip element may follow the text.
-        .map(|node| node.first_child().filter(roxmltree::Node::is_text))
-        .map(|text| text.and_then(|text| text.text()).unwrap_or_default().to_owned())
-        .collect();
-    let layout = hostile.layout();
-    for (parsed, label) in parsed_texts.iter().zip(&layout.labels) {
-        let as_xml = |c: char| match c {
-            '\u{0}'..='\u{8}' | '\u{b}'..='\u{1f}' | '\u{fffe}' | '\u{ffff}' => '\u{fffd}',
-            c => c,
-        };
-        assert_eq!(*parsed, label.text.chars().map(as_xml).collect::<String>());
-    }
 }
 
 /// Removes the quoted strings, honouring backslash escapes.
@@ -129,7 +89,6 @@ fn assert_dot_and_mermaid_escape(text: &str) {
 #[test]
 fn injection_attempts_are_escaped_in_all_formats() {
     for text in INJECTIONS {
-        assert_svg_escapes(text);
         assert_dot_and_mermaid_escape(text);
     }
 }
@@ -137,29 +96,12 @@ fn injection_attempts_are_escaped_in_all_formats() {
 proptest! {
     #[test]
     fn arbitrary_text_is_escaped_in_all_formats(text in any::<String>()) {
-        assert_svg_escapes(&text);
         assert_dot_and_mermaid_escape(&text);
-    }
-}
-
-/// Unlike names, titles and tool descriptions may contain arbitrary characters.
-#[test]
-fn titles_and_tool_descriptions_are_escaped() {
-    for text in INJECTIONS {
-        let mut files = shop();
-        let quoted = serde_json::to_string(&text.replace(char::is_control, " ")).unwrap();
-        let manifest = &mut files.manifests[1].1;
-        *manifest = manifest.replace("'Returns the stock level.'", &quoted);
-        let graph = files.graph().with_title(text);
-        let svg = graph.to_svg();
-        let document = Document::parse(&svg).unwrap();
-        assert!(has_only_expected_markup(&document), "{svg}");
     }
 }
 
 #[test]
 fn control_characters_in_title_are_escaped() {
     let graph = shop().graph().with_title("a\u{1b}[2J\n\u{202e}b");
-    let first = graph.layout().labels.remove(0).text;
-    assert_eq!(first, "a\\u{1b}[2J\\n\\u{202e}b");
+    assert_eq!(graph.title, "a\\u{1b}[2J\\n\\u{202e}b");
 }

@@ -1,7 +1,5 @@
 mod build;
 mod escaping;
-mod layout;
-mod random;
 mod rendering;
 
 use mesh_core::manifest::Diagnostics;

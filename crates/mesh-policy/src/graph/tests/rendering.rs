@@ -3,11 +3,6 @@
 use super::shop;
 
 #[test]
-fn renders_svg() {
-    insta::assert_snapshot!(shop().graph().with_title("A shop").to_svg());
-}
-
-#[test]
 fn renders_mermaid() {
     insta::assert_snapshot!(shop().graph().with_title("A shop").to_mermaid());
 }
