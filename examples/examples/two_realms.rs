@@ -11,8 +11,7 @@ use mesh_core::json::RawJson;
 use mesh_core::name::RealmName;
 use mesh_federation::edge::EdgeConfig;
 use mesh_federation::{Call, RealmClient, RealmOptions, ResolvedClient, WatchEvent};
-use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
-use mesh_transport_util::SystemClock;
+use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker, SystemClock};
 
 /// Starts a realm with its own local bus. Other realms may not access its `billing` component.
 async fn start_realm(

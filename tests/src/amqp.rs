@@ -21,9 +21,8 @@ use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 
 use crate::servers::rabbit::{self, Account, Definitions, RabbitServer, VirtualHost};
-
-/// How long a test waits for an expected result before it fails.
-pub const TIMEOUT: Duration = Duration::from_secs(120);
+pub use crate::wait::TIMEOUT;
+use crate::wait::wait;
 
 /// Returns the password of `user`. All virtual hosts on a RabbitMQ node share its users, so every
 /// test must give a user the same password.
@@ -201,21 +200,6 @@ impl Fixture {
         self.add(account(user).all_permissions()).await;
         self.connect(user).await
     }
-}
-
-/// Awaits `future`, and fails the test after [`TIMEOUT`].
-pub async fn wait<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
-}
-
-/// Polls `condition` until it holds, and fails the test after [`TIMEOUT`].
-pub async fn wait_until(mut condition: impl FnMut() -> bool) {
-    wait(async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
 }
 
 /// Returns the error of `result`, which must be of this kind.

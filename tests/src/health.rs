@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::servers::Proxy;
+use crate::wait::wait_until;
 use mesh_core::port::{Connection, ConnectionState};
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::{Broker, Health};
@@ -17,17 +18,11 @@ async fn wait_for_health(
     description: &str,
     predicate: impl Fn(&Health) -> bool + Send + Sync,
 ) -> Health {
-    let poll = async {
-        loop {
-            let health = broker.health();
-            if predicate(&health) {
-                return health;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    let result = tokio::time::timeout(TIMEOUT, poll).await;
-    result.unwrap_or_else(|_| panic!("timed out waiting for {description}: {:?}", broker.health()))
+    wait_until(async || match broker.health() {
+        health if predicate(&health) => Ok(health),
+        health => Err(format!("expected {description}, found {health:?}")),
+    })
+    .await
 }
 
 /// Runs the check. `connection` must go through `proxy` and belong to a module that consumes all

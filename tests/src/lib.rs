@@ -13,9 +13,11 @@ pub mod amqp_endpoint;
 pub mod cutover;
 pub mod harness;
 pub mod health;
+pub mod schedule;
 pub mod servers;
 pub mod skewed_clock;
 pub mod split;
+pub mod wait;
 
 /// Returns `full` under `cargo xtask test --full` and `default` otherwise.
 ///

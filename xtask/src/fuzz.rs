@@ -25,9 +25,7 @@ pub(crate) fn fuzz(arguments: &[&str]) -> Result {
             "run --sanitizer none --features libfuzzer {target} -- \
              -max_total_time={seconds} -timeout=30 -rss_limit_mb=1024"
         );
-        let mut fuzz = cargo_tool("fuzz", CARGO_FUZZ_VERSION, &arguments)?;
-        // Link-time optimisation discards the coverage counters.
-        run(fuzz.env("CARGO_PROFILE_RELEASE_LTO", "off"))?;
+        run(&mut cargo_tool("fuzz", CARGO_FUZZ_VERSION, &arguments)?)?;
     }
     Ok(())
 }

@@ -26,6 +26,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("mesh-transport-mem", &["async-nats", "lapin"]),
     ("mesh-transport-nats", &["lapin", "mesh-transport-mem"]),
     ("mesh-transport-amqp", &["async-nats", "mesh-transport-mem"]),
+    // The README's first command must compile quickly.
+    ("mesh-demo", &["async-nats", "lapin", "rustls", "rusqlite", "clap", "proptest"]),
     ("mesh-cli", &["mesh-testkit", "mesh-tests"]),
 ];
 
@@ -34,7 +36,8 @@ pub(crate) fn all() -> Result {
     run(&mut cargo("fmt --all --check"))?;
     dependencies()?;
     run(&mut cargo("clippy --workspace --all-targets --locked -- -D warnings"))?;
-    let doc = "doc --workspace --no-deps --locked";
+    // An example enables the features of development dependencies, so clippy's output is reused.
+    let doc = "doc --workspace --lib --bins --example quickstart --no-deps --locked";
     run(cargo(doc).env("RUSTDOCFLAGS", "-D warnings"))
 }
 

@@ -16,9 +16,9 @@ const USAGE: &str = "\
 Usage: cargo xtask <TASK>
 
 Tasks:
-  test [FILTER]              Install the brokers and run all but the slow tests
-  test --full [FILTER]       Also run the slow tests; without a filter, also test the oldest
-                             supported brokers, each Cargo feature, the licences and the book
+  test [FILTER]...           Install the brokers and run all but the slow tests
+  test --full [FILTER]...    Also run the slow tests; without a filter, run every stage
+  test --stage NAME...       Run some stages of `--full`; without a name, list them
   lint                       Check formatting, clippy, documentation and crate dependencies
   audit                      Check the dependencies for security advisories; needs the network
   book                       Build the documentation into target/book
@@ -33,11 +33,9 @@ fn main() -> ExitCode {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let is_filter = |argument: &&str| !argument.starts_with('-');
     let result = match arguments.as_slice() {
-        // Test binaries that use libtest-mimic accept only one filter.
-        ["test"] => test::default(None),
-        ["test", filter] if is_filter(filter) => test::default(Some(filter)),
-        ["test", "--full"] => test::full(None),
-        ["test", "--full", filter] if is_filter(filter) => test::full(Some(filter)),
+        ["test", filters @ ..] if filters.iter().all(is_filter) => test::default(filters),
+        ["test", "--full", filters @ ..] if filters.iter().all(is_filter) => test::full(filters),
+        ["test", "--stage", names @ ..] => test::stages(names),
         ["lint"] => lint::all(),
         ["audit"] => lint::deny("advisories"),
         ["book"] => book(),
@@ -71,13 +69,12 @@ fn book() -> Result {
 fn run_with_mesh(program: &str, options: &str, arguments: &[&str]) -> Result {
     // One invocation builds both programs, so that their dependencies are compiled once.
     run(&mut cargo(&format!("build --locked -p mesh-cli --bin mesh --bin {program} {options}")))?;
-    let profile = if options.contains("--profile bench") { "release" } else { "debug" };
+    let profile = if options.contains("--release") { "release" } else { "debug" };
     let programs = std::env::current_exe()?.with_file_name("..").join(profile);
     run(command(programs.join(program), "").args(arguments))
 }
 
 fn bench(program: &str, arguments: &[&str]) -> Result {
-    let options =
-        "--profile bench -p mesh-tests -p mesh-benches --features mesh-benches/ruststream";
+    let options = "--release -p mesh-tests -p mesh-benches --features mesh-benches/ruststream";
     run_with_mesh(program, options, arguments)
 }

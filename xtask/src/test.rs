@@ -12,20 +12,24 @@ use crate::{Result, lint};
 /// and compile the dependencies again.
 const CARGO_TEST: &str = "test --workspace --locked --no-fail-fast";
 
-/// Part of the name of a test whose load would time out the tests that run beside it.
-const LOAD_TEST: &str = "cutover::full_tier::twenty_modules";
+/// A part of the full tier. Each should take less than 30 minutes on two cores, after compiling.
+enum Stage {
+    /// Runs the tests of both tiers whose names contain this, and that no earlier stage runs.
+    Tests(&'static str),
+    Task(fn() -> Result),
+}
 
-type Stage = fn() -> Result;
-
-/// The stages of the full tier, and their names.
-const FULL_STAGES: &[(&str, Stage)] = &[
-    ("current brokers", || timed(both_tiers("")?.args(["--skip", LOAD_TEST]))),
-    ("load test", || timed(both_tiers("--test program")?.arg(LOAD_TEST))),
-    ("oldest RabbitMQ", oldest_rabbitmq),
-    ("oldest nats-server", oldest_nats),
-    ("features", lint::each_feature),
-    ("dependencies", || lint::deny("bans licenses sources")),
-    ("book", crate::book),
+const STAGES: &[(&str, Stage)] = &[
+    ("load", Stage::Tests("cutover::full_tier::twenty_modules")),
+    ("cutover", Stage::Tests("cutover::")),
+    ("deployment", Stage::Tests("control::")),
+    ("attacks", Stage::Tests("attacks::")),
+    ("general", Stage::Tests("")),
+    ("oldest-rabbitmq", Stage::Task(oldest_rabbitmq)),
+    ("oldest-nats", Stage::Task(oldest_nats)),
+    ("features", Stage::Task(lint::each_feature)),
+    ("dependencies", Stage::Task(|| lint::deny("bans licenses sources"))),
+    ("book", Stage::Task(crate::book)),
 ];
 
 /// Parts of the names of tests that do not apply to nats-server 2.12 (decision 13).
@@ -47,40 +51,76 @@ const NOT_ON_OLDEST_NATS: &[&str] = &[
     "stream_with_discard_old_is_not_shrunk",
 ];
 
-/// Runs the default tier, or the tests in it whose names contain `filter`.
-pub(crate) fn default(filter: Option<&str>) -> Result {
-    let mut tests = tests("", "")?;
+/// Runs the default tier, or the tests in it whose names contain one of the `filters`.
+pub(crate) fn default(filters: &[&str]) -> Result {
+    let mut tests = select(filters, &["full_tier"])?;
     // The default tier gates every change, so its property tests must be repeatable.
     if env::var_os("PROPTEST_RNG_SEED").is_none() {
         tests.env("PROPTEST_RNG_SEED", "1");
     }
-    timed(tests.args(["--skip", "full_tier"]).args(filter))
+    timed(&mut tests)
 }
 
-/// Runs both tiers. Without a `filter`, also checks the oldest brokers, the features, the
-/// dependencies and the book.
-pub(crate) fn full(filter: Option<&str>) -> Result {
-    if let Some(filter) = filter {
-        return timed(both_tiers("")?.arg(filter));
+/// Runs every stage, or the tests of both tiers whose names contain one of the `filters`.
+pub(crate) fn full(filters: &[&str]) -> Result {
+    if filters.is_empty() { stages(&stage_names()) } else { both_tiers(filters, &[]) }
+}
+
+/// Runs the named stages of the full tier.
+pub(crate) fn stages(names: &[&str]) -> Result {
+    let known = stage_names();
+    if names.is_empty() || !names.iter().all(|name| known.contains(name)) {
+        return Err(format!("--stage takes one or more of: {}", known.join(", ")).into());
     }
-    // A run takes hours, so a stage that fails does not keep the others from running.
+    // A run can take hours, so a stage that fails does not keep the others from running.
     let mut failed = Vec::new();
-    for (name, stage) in FULL_STAGES {
-        if let Err(error) = stage() {
-            eprintln!("error: {name}: {error}");
-            failed.push(*name);
+    for (index, (name, stage)) in STAGES.iter().enumerate() {
+        let result = match stage {
+            _ if !names.contains(name) => continue,
+            Stage::Tests(filter) => both_tiers(&[filter], &filters_of(&STAGES[..index])),
+            Stage::Task(task) => task(),
+        };
+        match result {
+            Ok(()) => eprintln!("stage {name} passed"),
+            Err(error) => {
+                eprintln!("error: {name}: {error}");
+                failed.push(*name);
+            }
         }
     }
     if failed.is_empty() {
         Ok(())
     } else {
-        Err(format!("these stages failed: {}", failed.join(", ")).into())
+        Err(format!("to repeat the failed stages: cargo xtask test --stage {}", failed.join(" "))
+            .into())
     }
 }
 
-fn both_tiers(targets: &str) -> Result<Command> {
-    let mut tests = tests("", targets)?;
-    tests.env("MESH_TEST_FULL", "1");
+fn stage_names() -> Vec<&'static str> {
+    STAGES.iter().map(|(name, _)| *name).collect()
+}
+
+fn filters_of(stages: &[(&str, Stage)]) -> Vec<&'static str> {
+    let filters = stages.iter().filter_map(|(_, stage)| match stage {
+        Stage::Tests(filter) => Some(*filter),
+        Stage::Task(_) => None,
+    });
+    filters.collect()
+}
+
+fn both_tiers(filters: &[&str], skipped: &[&str]) -> Result {
+    timed(select(filters, skipped)?.env("MESH_TEST_FULL", "1"))
+}
+
+/// Returns a command for the tests whose names contain one of the `filters` and none of `skipped`.
+fn select(filters: &[&str], skipped: &[&str]) -> Result<Command> {
+    // Like `cargo test FILTER`, a filter omits the documentation tests, which every run recompiles.
+    let is_filtered = filters.iter().any(|filter| !filter.is_empty());
+    let mut tests = tests("", if is_filtered { "--tests" } else { "" })?;
+    tests.args(skipped.iter().flat_map(|name| ["--skip", name]));
+    if is_filtered {
+        tests.arg("--").args(filters);
+    }
     Ok(tests)
 }
 
@@ -106,9 +146,7 @@ fn tests(broker_options: &str, targets: &str) -> Result<Command> {
     let wrapper = env::current_exe()?.with_file_name("with-brokers");
     let mut tests = command(wrapper, broker_options);
     tests.arg(env!("CARGO")).args(CARGO_TEST.split(' ')).args(targets.split_whitespace());
-    // Most broker tests wait on I/O, so they benefit from more threads than there are cores.
-    let threads = std::thread::available_parallelism()?.get().max(6);
-    tests.args(["--", "--include-ignored", "--test-threads", &threads.to_string()]);
+    tests.args(["--", "--include-ignored"]);
     if pid_namespaces_available() {
         tests.env("MESH_NAMESPACES", "required");
     } else {
@@ -134,6 +172,13 @@ fn timed(tests: &mut Command) -> Result {
         eprintln!("{line}");
     }
     result?;
-    eprintln!("tests passed in {} s", start.elapsed().as_secs());
+    let count = |line: &String| {
+        line.strip_prefix("test result: ok. ")?.split(' ').next()?.parse::<usize>().ok()
+    };
+    let passed: usize = lines.iter().filter_map(count).sum();
+    if passed == 0 {
+        return Err("no test has a matching name; slow tests also need --full".into());
+    }
+    eprintln!("{passed} tests passed in {} s", start.elapsed().as_secs());
     Ok(())
 }

@@ -52,10 +52,8 @@ pub use remote::{
     CallOptions, RealmClient, RealmOptions, RemoteError, ResolvedClient, SendCounts, SendOutcome,
     StartError, Watch, WatchEnd, WatchEvent,
 };
-pub use requests::{
-    PendingRequests, RegisterError, Reply, ReplyFuture, ReplyMatch, RequestCounts, RequestLimits,
-    TableClosedError,
-};
+pub use requests::{PendingRequests, RegisterError, Reply, RequestCounts, RequestLimits};
+use requests::{ReplyMatch, TableClosedError};
 pub use sign::{Sign, SignError};
 #[cfg(test)]
 use state::{MemoryKv, MemoryKvLimits};

@@ -20,30 +20,12 @@ pub type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 /// A bounded table of requests that await a reply. Clones share the table.
 ///
 /// The caller registers a request before sending it, and the gateway passes every incoming reply to
-/// [`complete`](Self::complete). A reply matches if it has the request's `correlationId` and names
+/// the table. A reply matches if it has the request's `correlationId` and names
 /// the realm that was called, in either profile.
 ///
 /// A legacy reply may omit its realm. It then matches by `correlationId` alone, provided that the
 /// request was sent in the `matrix3` profile. Only the called realm knows that random ID, so this is
 /// no less secure than checking an unauthenticated `fromRealm`.
-///
-/// ```
-/// use mesh_core::json::RawJson;
-/// use mesh_core::mx::{DEFAULT_MAX_BYTES, Profile, decode};
-/// use mesh_federation::{PendingRequests, ReplyMatch, RequestLimits};
-///
-/// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
-/// let requests = PendingRequests::new(RequestLimits::default());
-/// let response = requests.register(&"shop".parse()?, "c-1", Profile::Matrix3)?;
-///
-/// let bytes = br#"{"correlationId":"c-1","ok":true,"fromRealm":"shop","body":[1]}"#;
-/// let reply = decode(bytes, DEFAULT_MAX_BYTES)?.as_reply().expect("a reply");
-/// assert_eq!(requests.complete(&reply), ReplyMatch::Matched);
-/// assert_eq!(response.await?, Ok(RawJson::new("[1]")?));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// # })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Clone)]
 pub struct PendingRequests(Arc<Inner>);
 
@@ -95,8 +77,7 @@ impl Default for RequestLimits {
 /// The result of matching a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
-pub enum ReplyMatch {
+pub(crate) enum ReplyMatch {
     /// The reply was delivered to the caller.
     Matched,
     /// No pending request has this `correlationId`.
@@ -123,7 +104,7 @@ pub struct RequestCounts {
     pub wrong_realm: u64,
 }
 
-/// An error from [`PendingRequests::register`].
+/// The reason why a request cannot be added to [`PendingRequests`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegisterError {
@@ -150,8 +131,7 @@ pub enum RegisterError {
 /// The table was closed before a reply arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the request table is closed")]
-#[expect(clippy::exhaustive_structs, reason = "carries no data")]
-pub struct TableClosedError;
+pub(crate) struct TableClosedError;
 
 impl PendingRequests {
     /// Creates an empty table.
@@ -165,7 +145,7 @@ impl PendingRequests {
     ///
     /// # Errors
     /// Fails if a limit is reached, the ID is in use or the table is closed.
-    pub fn register(
+    pub(crate) fn register(
         &self,
         realm: &RealmName,
         correlation_id: &str,
@@ -190,7 +170,7 @@ impl PendingRequests {
     }
 
     /// Delivers `reply` to the matching request. Only the first reply matches.
-    pub fn complete(&self, reply: &RemoteReply<'_>) -> ReplyMatch {
+    pub(crate) fn complete(&self, reply: &RemoteReply<'_>) -> ReplyMatch {
         let realm = reply.from_realm.as_ref().map(AsRef::as_ref);
         self.complete_with(realm, &reply.correlation_id, || match &reply.outcome {
             Ok(body) => Ok(body.clone().into_owned()),
@@ -302,7 +282,7 @@ impl Request {
 /// A future for the reply to one request. It has no timeout, and dropping it cancels the request.
 #[derive(Debug)]
 #[must_use = "dropping this cancels the request"]
-pub struct ReplyFuture {
+pub(crate) struct ReplyFuture {
     table: PendingRequests,
     id: String,
     reply: oneshot::Receiver<Reply>,

@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::pin::pin;
 
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
@@ -28,14 +29,17 @@ pub(crate) struct HttpsClient {
 
 impl HttpsClient {
     /// Sends one request on a new connection, without a time limit.
-    pub(crate) async fn send(
+    pub(crate) fn send(
         &self,
         request: Builder,
         body: Vec<u8>,
-    ) -> Result<(StatusCode, Bytes), BoxError> {
-        let stream = connect_tcp(&self.address).await?;
-        let stream = self.tls.handshake(&self.address.host, stream).await?;
-        exchange(stream, request.header(HOST, self.address.to_string()).body(body.into())?).await
+    ) -> BoxFuture<'_, Result<(StatusCode, Bytes), BoxError>> {
+        Box::pin(async move {
+            let stream = connect_tcp(&self.address).await?;
+            let stream = self.tls.handshake(&self.address.host, stream).await?;
+            exchange(stream, request.header(HOST, self.address.to_string()).body(body.into())?)
+                .await
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::try_join_all;
+use futures_util::future::{BoxFuture, try_join_all};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::HOST;
@@ -166,16 +166,19 @@ impl Monitor {
         response.map_err(|error| self.error(path, error))?.map_err(|error| self.error(path, error))
     }
 
-    async fn send(&self, path: &str) -> Result<(StatusCode, Bytes), BoxError> {
-        match &self.target {
-            Target::Direct(address) => {
-                let request = Request::get(path).header(HOST, address.to_string());
-                exchange(TcpStream::connect(address).await?, request.body(Full::default())?).await
+    fn send<'a>(&'a self, path: &'a str) -> BoxFuture<'a, Result<(StatusCode, Bytes), BoxError>> {
+        Box::pin(async move {
+            match &self.target {
+                Target::Direct(address) => {
+                    let request = Request::get(path).header(HOST, address.to_string());
+                    exchange(TcpStream::connect(address).await?, request.body(Full::default())?)
+                        .await
+                }
+                Target::Relayed(admin) => {
+                    admin.send(Request::get(format!("/monitor{path}")), Vec::new()).await
+                }
             }
-            Target::Relayed(admin) => {
-                admin.send(Request::get(format!("/monitor{path}")), Vec::new()).await
-            }
-        }
+        })
     }
 
     fn error(&self, path: &str, source: impl Into<BoxError>) -> MonitorError {

@@ -254,7 +254,6 @@ pub struct ModuleReport {
     /// The state of the process.
     pub state: ModuleState,
     /// Whether the process has been ready for the `stable_for` of its `[run]` table.
-    #[serde(default)]
     pub stable: bool,
     /// The number of restarts since `digest` changed or the host started.
     pub restarts: u32,

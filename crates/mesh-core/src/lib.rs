@@ -1,10 +1,13 @@
 #![doc = include_str!("../README.md")]
 
 pub mod binding;
+#[doc(hidden)]
 pub mod catalog;
 pub mod credential;
+#[doc(hidden)]
 pub mod cutover;
 pub mod dead_letter;
+#[doc(hidden)]
 pub mod declaration;
 pub mod event;
 pub mod guard;
@@ -21,6 +24,7 @@ pub mod port;
 pub mod provision;
 pub mod store;
 pub mod subject;
+#[doc(hidden)]
 pub mod text;
 pub mod time;
 pub mod tool;

@@ -93,7 +93,6 @@ pub(crate) struct Record {
     pub(crate) without: BTreeSet<String>,
     pub(crate) restart_only: BTreeSet<String>,
     /// The users named in `finish --abandon`. `finish` does not wait for the hosts among them.
-    #[serde(default)]
     pub(crate) abandoned: BTreeSet<String>,
     /// Whether the restart-only modules have been stopped together with no backlog.
     pub(crate) stopped: bool,
@@ -102,16 +101,12 @@ pub(crate) struct Record {
     /// The connections that were open after each user's latest restriction, and have yet to end.
     pub(crate) closing: BTreeMap<String, Vec<String>>,
     /// Since when each user has had a process that does not answer, in milliseconds.
-    #[serde(default)]
     pub(crate) silent_since: BTreeMap<String, i64>,
     /// The modules whose queues were proven empty.
-    #[serde(default)]
     pub(crate) drained: BTreeSet<String>,
     /// Whether `finish` has given up the source.
-    #[serde(default)]
     pub(crate) source_lost: bool,
     /// Whether a rollback has yet to move the traffic.
-    #[serde(default)]
     pub(crate) is_returning: bool,
     pub(crate) unordered: bool,
     /// The number of messages that stay on the source. It is set once `finish` has read the queues
@@ -138,11 +133,8 @@ impl Record {
         let Some(document) = document else { return Ok(Self::default()) };
         let corrupt = |error: serde_json::Error| JournalError::Corrupt(error.to_string());
         let document: serde_json::Value = serde_json::from_str(document).map_err(corrupt)?;
-        let record = Self::deserialize(&document["state"]).map_err(corrupt);
         match u64::deserialize(&document["version"]).map_err(corrupt)? {
-            VERSION => record,
-            // Version 1 fenced the source differently, so its cutover cannot be continued or undone.
-            1 if record.as_ref().is_ok_and(|record| !record.phase.is_active()) => record,
+            VERSION => Self::deserialize(&document["state"]).map_err(corrupt),
             other => Err(JournalError::Version(other)),
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{BoxFuture, join};
 use mesh_core::identity::Principal;
 use mesh_core::port::{ConsumerState, ErrorKind, Operation, Restrictions, TransportError, timeout};
 use mesh_core::time::Timestamp;
@@ -84,61 +84,63 @@ impl Cutover {
     }
 
     /// Reads both brokers. What cannot be read stays empty, and its error is in the survey.
-    pub(crate) async fn survey(&self, record: &Record) -> Survey<'_> {
-        let phase = record.phase;
-        let mut users: Vec<_> = self.users.iter().map(Observation::new).collect();
-        let has_source = phase != Phase::Finished && !record.source_lost;
+    pub(crate) fn survey<'s: 'r, 'r>(&'s self, record: &'r Record) -> BoxFuture<'r, Survey<'s>> {
+        Box::pin(async move {
+            let phase = record.phase;
+            let mut users: Vec<_> = self.users.iter().map(Observation::new).collect();
+            let has_source = phase != Phase::Finished && !record.source_lost;
 
-        // Connections are read before backlogs, so that the backlog of a stopped module is exact.
-        let accounts =
-            if has_source { self.read_accounts(&mut users).await } else { Ok(Vec::new()) };
-        let processes = self.read_processes(record, &mut users).await;
-        if accounts.is_ok() && processes.is_ok() {
-            users.iter_mut().for_each(|seen| seen.state = seen.user_state(phase));
-        }
-        let stopped_nodes = accounts.as_ref().cloned().unwrap_or_default();
-        let source = all(self.users.iter().map(|user| async {
-            match &user.consumer {
-                Some(consumer) if has_source && phase != Phase::Finishing => {
-                    self.source_state(consumer, &stopped_nodes).await.map(Some)
-                }
-                _ => Ok(None),
+            // Connections are read before backlogs, so that the backlog of a stopped module is exact.
+            let accounts =
+                if has_source { self.read_accounts(&mut users).await } else { Ok(Vec::new()) };
+            let processes = self.read_processes(record, &mut users).await;
+            if accounts.is_ok() && processes.is_ok() {
+                users.iter_mut().for_each(|seen| seen.state = seen.user_state(phase));
             }
-        }));
-        let target = all(self.users.iter().map(|user| async {
-            let Some(consumer) = &user.consumer else { return Ok(None) };
-            self.target_state(consumer).await
-        }));
-        let (source, target) = join(source, target).await;
-        for (index, seen) in users.iter_mut().enumerate() {
-            seen.source = source.as_ref().ok().and_then(|states| *states.get(index)?);
-            seen.target = target.as_ref().ok().and_then(|states| *states.get(index)?);
-        }
+            let stopped_nodes = accounts.as_ref().cloned().unwrap_or_default();
+            let source = all(self.users.iter().map(|user| async {
+                match &user.consumer {
+                    Some(consumer) if has_source && phase != Phase::Finishing => {
+                        self.source_state(consumer, &stopped_nodes).await.map(Some)
+                    }
+                    _ => Ok(None),
+                }
+            }));
+            let target = all(self.users.iter().map(|user| async {
+                let Some(consumer) = &user.consumer else { return Ok(None) };
+                self.target_state(consumer).await
+            }));
+            let (source, target) = join(source, target).await;
+            for (index, seen) in users.iter_mut().enumerate() {
+                seen.source = source.as_ref().ok().and_then(|states| *states.get(index)?);
+                seen.target = target.as_ref().ok().and_then(|states| *states.get(index)?);
+            }
 
-        let mut status = summarise(record, &users);
-        let mut source_error = accounts.err().or(source.err());
-        let mut target_error = target.err().or(processes.err());
-        status.waiting_for.extend(self.host_conditions(record).await);
-        // A running controller keeps reading the source's reports after `arm`.
-        let is_unattended = phase == Phase::Idle && self.hosts.is_none();
-        if !stopped_nodes.is_empty() {
-            let message = format!(
-                "{} is down, so the source is not checked for unread reports and build requests",
-                stopped_nodes.join(", ")
-            );
-            status.warnings.push(Finding::new("source-node-down", message));
-        } else if source_error.is_none() && (is_unattended || phase == Phase::Switched) {
-            source_error = self.check_control_queues(&mut status).await.err();
-        }
-        if target_error.is_none() {
-            target_error = self.check_target(record, &users, &mut status).await.err();
-        }
-        if source_error.is_none() && target_error.is_none() && stopped_nodes.is_empty() {
-            status.warnings.extend(self.dead_letters_on_idle_broker(phase).await);
-        }
-        add_outages(&mut status, source_error.as_ref(), target_error.as_ref());
-        status.complete = status.waiting_for.is_empty();
-        Survey { users, status, source_error, target_error }
+            let mut status = summarise(record, &users);
+            let mut source_error = accounts.err().or(source.err());
+            let mut target_error = target.err().or(processes.err());
+            status.waiting_for.extend(self.host_conditions(record).await);
+            // A running controller keeps reading the source's reports after `arm`.
+            let is_unattended = phase == Phase::Idle && self.hosts.is_none();
+            if !stopped_nodes.is_empty() {
+                let message = format!(
+                    "{} is down, so the source is not checked for unread reports and build requests",
+                    stopped_nodes.join(", ")
+                );
+                status.warnings.push(Finding::new("source-node-down", message));
+            } else if source_error.is_none() && (is_unattended || phase == Phase::Switched) {
+                source_error = self.check_control_queues(&mut status).await.err();
+            }
+            if target_error.is_none() {
+                target_error = self.check_target(record, &users, &mut status).await.err();
+            }
+            if source_error.is_none() && target_error.is_none() && stopped_nodes.is_empty() {
+                status.warnings.extend(self.dead_letters_on_idle_broker(phase).await);
+            }
+            add_outages(&mut status, source_error.as_ref(), target_error.as_ref());
+            status.complete = status.waiting_for.is_empty();
+            Survey { users, status, source_error, target_error }
+        })
     }
 
     /// Reads the users on the source, and returns the names of its stopped nodes.

@@ -21,6 +21,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mesh_bus::adoption::Claim;
 use mesh_bus::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
 use mesh_core::name::{ModuleName, SeatName};
@@ -120,12 +121,12 @@ impl Project {
     /// error, planning and applying again completes the work.
     pub async fn apply(&self, plan: &Plan, approvals: &[Approval]) -> Result<Applied> {
         check_approvals(plan, approvals)?;
-        let interim = Box::pin(self.plan_without_removals(plan)).await?;
+        let interim = self.plan_without_removals(plan).await?;
         let first_plan = interim.as_ref().unwrap_or(plan);
         let mut applied = self.apply_to_brokers(first_plan, approvals).await?;
 
         if self.can_roll_out(plan, applied.outcome) {
-            Box::pin(self.roll_out(first_plan.new_files(), plan, approvals, &mut applied)).await?;
+            self.roll_out(first_plan.new_files(), plan, approvals, &mut applied).await?;
         } else if interim.is_some() {
             self.note("the removals wait for the rollout; run `mesh apply` again to make them");
         }
@@ -256,19 +257,20 @@ impl Project {
     }
 
     /// Locks the stores, and runs a [`BrokerUpdate`] if the plan is approved and up to date.
-    pub(crate) async fn apply_to_brokers(
-        &self,
-        plan: &Plan,
-        approvals: &[Approval],
-    ) -> Result<Applied> {
-        check_approvals(plan, approvals)?;
-        let stores = Stores::lock(self, "mesh apply").await?;
-        self.check_current(plan).await?;
-        // The plan may come from a clone of this project with another observer or timeout.
-        let new = Deployment { project: self.clone(), ..plan.new.clone() };
-        let applied = Applied::default();
-        let update = BrokerUpdate { plan, new: &new, approvals, stores, applied };
-        Box::pin(update.run()).await
+    pub(crate) fn apply_to_brokers<'a>(
+        &'a self,
+        plan: &'a Plan,
+        approvals: &'a [Approval],
+    ) -> BoxFuture<'a, Result<Applied>> {
+        Box::pin(async move {
+            check_approvals(plan, approvals)?;
+            let stores = Stores::lock(self, "mesh apply").await?;
+            self.check_current(plan).await?;
+            // The plan may come from a clone of this project with another observer or timeout.
+            let new = Deployment { project: self.clone(), ..plan.new.clone() };
+            let applied = Applied::default();
+            BrokerUpdate { plan, new: &new, approvals, stores, applied }.run().await
+        })
     }
 
     /// Refuses a plan for another mesh, or one that depends on something that has changed.

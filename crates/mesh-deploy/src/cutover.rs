@@ -40,7 +40,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// Call [`arm`](Self::arm), [`switch`](Self::switch) and [`finish`](Self::finish) in this order. Each
 /// waits for up to the project's [timeout](Project::with_timeout). If its [`Status`] is not
-/// `complete`, call it again. [`mesh_cutover::Cutover`] describes the steps.
+/// `complete`, call it again. `docs/guides/cutover.md` describes the steps.
 ///
 /// # Errors
 /// A method fails with [`Blocked`](ErrorKind::Blocked) if a precondition does not hold, and with

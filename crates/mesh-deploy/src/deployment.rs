@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use mesh_bus::genesis::{FloorFile, Genesis};
 use mesh_bus::secrets::{Endpoint, Method, Record, SecretStore};
 use mesh_core::credential::{BrokerUrl, LegacyModules, ServerTrust};
@@ -74,7 +75,7 @@ impl Project {
     }
 
     /// Connects as the controller to the broker that carries the events, for example to read the
-    /// [dead letters](mesh_bus::dead_letters).
+    /// [dead letters](crate::dead_letters).
     ///
     /// # Errors
     /// Fails if the mesh has never been applied, or the broker is unreachable.
@@ -86,12 +87,14 @@ impl Project {
     ///
     /// # Errors
     /// The errors of [`connect`](Self::connect).
-    pub async fn connect_to(&self, broker: BrokerKind) -> Result<Connection> {
-        let credential = self.controller_credential(broker);
-        if !credential.exists() && !self.applied_file().exists() {
-            return Err(never_applied());
-        }
-        connect::once(&credential).await
+    pub fn connect_to(&self, broker: BrokerKind) -> BoxFuture<'_, Result<Connection>> {
+        Box::pin(async move {
+            let credential = self.controller_credential(broker);
+            if !credential.exists() && !self.applied_file().exists() {
+                return Err(never_applied());
+            }
+            connect::once(&credential).await
+        })
     }
 
     /// Returns the deployment of the [files in effect](Self::files).

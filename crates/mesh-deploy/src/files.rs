@@ -26,7 +26,6 @@ pub(crate) struct Sources {
     pub(crate) manifests: Vec<(String, String)>,
     /// What the hosts run. It is empty until the files have been planned.
     #[cfg(unix)]
-    #[serde(default)]
     pub(crate) releases: mesh_control::controller::Releases,
 }
 
@@ -115,6 +114,7 @@ impl MeshFiles {
 
     /// Returns the users, permissions and topology, regardless of revocations.
     #[must_use]
+    #[doc(hidden)]
     pub fn composition(&self) -> &Composition {
         &self.composition
     }
@@ -136,6 +136,7 @@ impl MeshFiles {
     ///
     /// # Errors
     /// Fails if the name is unknown or ambiguous.
+    #[doc(hidden)]
     pub fn user(&self, name: &str) -> Result<&User> {
         let users = self.composition.users();
         if let Some(user) = users.iter().find(|user| user.display_name() == name) {

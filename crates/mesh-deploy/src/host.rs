@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_control::builder::Builder;
-use mesh_control::host::{self, Host, HostDir};
+pub use mesh_control::host::HostDir;
+use mesh_control::host::{self, Host};
 use mesh_control::messages::Membership;
 use mesh_control::process::{BuildProgram, ProcessRuntime};
 use mesh_core::credential::{EnrolmentToken, Secret};

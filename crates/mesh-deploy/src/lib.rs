@@ -1,8 +1,10 @@
 #![doc = include_str!("../README.md")]
 
+#[doc(hidden)]
 pub mod connect;
 mod error;
 mod files;
+#[doc(hidden)]
 pub mod read;
 
 pub use error::{Error, ErrorKind, Result, error_chain};
@@ -45,8 +47,11 @@ mod project;
 #[cfg(unix)]
 mod releases;
 #[cfg(unix)]
+pub mod report;
+#[cfg(unix)]
 mod rollout;
 #[cfg(unix)]
+#[doc(hidden)]
 pub mod server;
 #[cfg(unix)]
 mod status;
@@ -73,4 +78,10 @@ pub use self::{
     project::{BrokerKind, Project},
     status::{Member, Server, Status, export_status},
     up::{Launcher, LocalHost, Ready, Running, Service, UpOptions},
+};
+#[cfg(unix)]
+pub use {
+    mesh_bus::{dead_letters, secrets::Recipient},
+    mesh_control::controller::NewBuild,
+    mesh_control::messages::{NodeKeys, SdkUsage},
 };

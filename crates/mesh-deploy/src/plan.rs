@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_bus::secrets::read_credential;
 use mesh_core::manifest::{AssignedModule, Bus, ClusterMember, Isolation, Mesh};
@@ -289,35 +290,42 @@ impl Project {
     }
 
     /// Plans `files`, and releases `stores` as soon as it has read them.
-    pub(crate) async fn plan_files(&self, files: MeshFiles, mut stores: Stores) -> Result<Plan> {
-        let new = Deployment::new(self, files)?;
-        let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
+    pub(crate) fn plan_files(
+        &self,
+        files: MeshFiles,
+        mut stores: Stores,
+    ) -> BoxFuture<'_, Result<Plan>> {
+        Box::pin(async move {
+            let new = Deployment::new(self, files)?;
+            let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
 
-        let facts = Facts::gather(old.as_ref(), &new).await?;
-        let mut plan = Plan::new(old, new, facts)?;
-        plan.notes.extend(self.cutover_note());
-        plan.notes.extend(tls::pending_step(&self.bus_dir(), &plan.new.bus().tls).map(Into::into));
-        if let Some(server) = Adopted::new(&plan.new) {
-            plan.notes.extend(server.check(&stores.nats).await?.into_iter().map(Into::into));
-        }
-        if plan.new.is_on_amqp() && !facts.is_cutover_active {
-            plan.compare_with_amqp(&mut stores).await?;
-        }
-        // A cluster without a leader takes long to answer, and must not delay a revocation.
-        drop(stores);
+            let facts = Facts::gather(old.as_ref(), &new).await?;
+            let mut plan = Plan::new(old, new, facts)?;
+            plan.notes.extend(self.cutover_note());
+            plan.notes
+                .extend(tls::pending_step(&self.bus_dir(), &plan.new.bus().tls).map(Into::into));
+            if let Some(server) = Adopted::new(&plan.new) {
+                plan.notes.extend(server.check(&stores.nats).await?.into_iter().map(Into::into));
+            }
+            if plan.new.is_on_amqp() && !facts.is_cutover_active {
+                plan.compare_with_amqp(&mut stores).await?;
+            }
+            // A cluster without a leader takes long to answer, and must not delay a revocation.
+            drop(stores);
 
-        if let Some(old) = plan.outgrown() {
-            growth::check(old).await?;
-            let note = "the cluster starts without the history of handled events, and the bus is \
-                unavailable until all three members are running";
-            plan.notes.push(note.to_owned());
-        } else if facts.is_nats_running {
-            plan.compare_with_nats().await?;
-        } else {
-            plan.check_address(false)?;
-        }
-        plan.check_orphans();
-        Ok(plan)
+            if let Some(old) = plan.outgrown() {
+                growth::check(old).await?;
+                let note = "the cluster starts without the history of handled events, and the bus is \
+                    unavailable until all three members are running";
+                plan.notes.push(note.to_owned());
+            } else if facts.is_nats_running {
+                plan.compare_with_nats().await?;
+            } else {
+                plan.check_address(false)?;
+            }
+            plan.check_orphans();
+            Ok(plan)
+        })
     }
 }
 

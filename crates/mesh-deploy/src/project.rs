@@ -84,7 +84,7 @@ impl Project {
     }
 
     /// Returns the path of the file with the login of RabbitMQ's administrator. See
-    /// [`ManagementApi::from_file`](mesh_transport_amqp::management::ManagementApi::from_file).
+    /// `docs/guides/rabbitmq.md`.
     #[must_use]
     pub fn management_file(&self) -> PathBuf {
         self.state_dir().join("management.json")
@@ -92,6 +92,7 @@ impl Project {
 
     /// Returns the directory of the NATS server that the mesh runs.
     #[must_use]
+    #[doc(hidden)]
     pub fn bus_dir(&self) -> BusDir {
         BusDir::new(self.state_dir().join("bus"))
     }
@@ -195,7 +196,7 @@ impl Project {
         if self.cutover_phase()?.is_active() { Err(frozen(action)) } else { Ok(()) }
     }
 
-    /// Checks that dead letters may be [replayed](mesh_bus::dead_letters::replay) now.
+    /// Checks that dead letters may be [replayed](crate::dead_letters::replay) now.
     ///
     /// # Errors
     /// Fails while a cutover is moving the consumers, because a replay would bypass its fence.

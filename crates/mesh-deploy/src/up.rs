@@ -109,6 +109,7 @@ impl Running {
     /// Returns a sender of commands. A second [`Command::Stop`] stops the server without waiting for
     /// the host. The other commands have no effect on a broker that the mesh does not run.
     #[must_use]
+    #[doc(hidden)]
     pub fn commands(&self) -> mpsc::Sender<Command> {
         self.commands.clone()
     }

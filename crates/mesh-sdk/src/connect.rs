@@ -8,6 +8,7 @@ mod state;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use futures_util::future::BoxFuture;
 use mesh_core::credential::{BrokerUrl, Credential, Document};
 use mesh_core::identity::Principal;
 use mesh_core::name::{InstanceName, ModuleName, NodeName};
@@ -101,8 +102,8 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// `MESH_MODULE` disagrees with it, the variable is ignored and a warning is logged.
 ///
 /// # Moving to NATS
-/// With both the `amqp` and `nats` features, an AMQP connection other than the controller's is a
-/// [`CutoverConnection`](crate::CutoverConnection) that checks two files every second:
+/// With both the `amqp` and `nats` features, an AMQP connection other than the controller's
+/// checks two files every second:
 ///
 /// | `<path>` | `<path>.move` | Brokers in use |
 /// |---|---|---|
@@ -152,40 +153,44 @@ pub async fn connect_without_store(path: impl AsRef<Path>) -> Result<Connection,
     Ok(open(path.as_ref()).await?.0)
 }
 
-async fn open(path: &Path) -> Result<(Connection, Credential), ConnectError> {
-    let credential = match Document::parse(read_credential_file(path)?) {
-        Ok(Document::Scoped(credential)) => credential,
-        Ok(Document::Bootstrap(_)) => return Err(ConnectError::Bootstrap { path: path.into() }),
-        Err(error) => {
-            return Err(credential_error(error).with_subject(path.to_string_lossy()).into());
-        }
-    };
-    let connection = match credential.url() {
-        #[cfg(feature = "memory")]
-        BrokerUrl::Memory { .. } => mesh_transport_mem::connect(&credential)?,
-        #[cfg(all(feature = "nats", feature = "amqp"))]
-        BrokerUrl::Amqps { .. }
-            if !matches!(credential.principal(), Principal::Controller { .. }) =>
+fn open(path: &Path) -> BoxFuture<'_, Result<(Connection, Credential), ConnectError>> {
+    Box::pin(async move {
+        let credential = match Document::parse(read_credential_file(path)?) {
+            Ok(Document::Scoped(credential)) => credential,
+            Ok(Document::Bootstrap(_)) => {
+                return Err(ConnectError::Bootstrap { path: path.into() });
+            }
+            Err(error) => {
+                return Err(credential_error(error).with_subject(path.to_string_lossy()).into());
+            }
+        };
+        let connection = match credential.url() {
+            #[cfg(feature = "memory")]
+            BrokerUrl::Memory { .. } => mesh_transport_mem::connect(&credential)?,
+            #[cfg(all(feature = "nats", feature = "amqp"))]
+            BrokerUrl::Amqps { .. }
+                if !matches!(credential.principal(), Principal::Controller { .. }) =>
+            {
+                cutover::connect(path, credential.clone()).await?
+            }
+            #[cfg(any(feature = "nats", feature = "amqp"))]
+            BrokerUrl::Nats { .. } | BrokerUrl::Amqps { .. } => {
+                connect_endpoint(crate::CredentialProvider::from_file(path)).await?
+            }
+            other => return Err(feature_disabled_error(other)),
+        };
+        for EnvMismatch { variable, env_value, credential_value } in
+            env_mismatches(connection.principal(), std::env::var_os)
         {
-            cutover::connect(path, credential.clone()).await?
+            tracing::warn!(
+                variable,
+                ?env_value,
+                credential_value,
+                "ignoring an environment variable that contradicts the credential"
+            );
         }
-        #[cfg(any(feature = "nats", feature = "amqp"))]
-        BrokerUrl::Nats { .. } | BrokerUrl::Amqps { .. } => {
-            connect_endpoint(crate::CredentialProvider::from_file(path)).await?
-        }
-        other => return Err(feature_disabled_error(other)),
-    };
-    for EnvMismatch { variable, env_value, credential_value } in
-        env_mismatches(connection.principal(), std::env::var_os)
-    {
-        tracing::warn!(
-            variable,
-            ?env_value,
-            credential_value,
-            "ignoring an environment variable that contradicts the credential"
-        );
-    }
-    Ok((connection, credential))
+        Ok((connection, credential))
+    })
 }
 
 /// Connects to any NATS server or RabbitMQ broker, given a URL, a comma-separated list of URLs, an

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 /// It deduplicates and counts attempts for the lifetime of the process. It cannot know which
 /// handlers were running when an earlier process died, so on NATS an event that kills the process is
 /// redelivered, together with the other events in flight, until the broker's limit dead-letters them
-/// all. `mesh-store` provides a durable store.
+/// all. `mesh_sdk::store` provides a durable store.
 pub struct MemoryDedupStore(Mutex<Entries>);
 
 /// Separate maps keep heavy traffic from evicting the failure counts.

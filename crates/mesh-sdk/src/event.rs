@@ -120,8 +120,7 @@ impl HandlerError {
     }
 
     /// Returns whether the error requests a retry.
-    #[must_use]
-    pub fn is_retry(&self) -> bool {
+    pub(crate) fn is_retry(&self) -> bool {
         self.action != Action::Reject
     }
 

@@ -37,6 +37,7 @@ struct Observability;
 pub use broker::{Broker, BrokerBuilder, ShutdownReport};
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 pub use connect::{ConnectError, connect, connect_without_store, credential_path};
+#[doc(hidden)]
 pub use cutover::CutoverConnection;
 pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};
@@ -45,7 +46,7 @@ pub use health::{Health, SubscriptionState};
 /// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;
 pub use mesh_core::manifest::RetryPolicy;
-/// Re-export of `mesh-store`. Requires the `store` feature.
+/// Durable local state in SQLite. Requires the `store` feature.
 #[cfg(feature = "store")]
 pub use mesh_store as store;
 /// Re-export of `mesh-transport-amqp`. Requires the `amqp` feature.
@@ -70,3 +71,11 @@ pub use {
     mesh_transport_util::tls::{Tls, Trust},
     mesh_transport_util::{Auth, CredentialProvider, Endpoint},
 };
+
+/// Building blocks for a new transport. See `docs/guides/adding-a-transport.md` in the repository.
+pub mod transport {
+    pub use mesh_transport_util::{
+        CloseStage, ConnectionSlot, InFlight, InFlightCounts, InFlightGuard, Queue, Session,
+        SubscriptionRegistry, SystemClock, supervise,
+    };
+}

@@ -31,7 +31,12 @@ pub use process::{init_logging, shutdown_signal};
 pub use service::{Handler, Response, Route, Service};
 pub use start::Handle;
 
-/// What `mesh-runtime` shares with typed services. Not part of the public API.
+/// Prepares a broker that has no mesh file, as a [`Service`] does with `MESH_URL`.
+pub mod standalone {
+    pub use mesh_bus::standalone::{Error, Registration, controller, module};
+}
+
+/// What `mesh runtime` shares with typed services.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::event_ids::EventIds;

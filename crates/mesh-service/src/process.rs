@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::BoxFuture;
 use mesh_bus::standalone::{self, Registration};
 use mesh_core::credential::Credential;
 use mesh_core::manifest::ModuleManifest;
@@ -135,37 +136,41 @@ enum Store {
     Own,
 }
 
-async fn connect_with(
-    manifest: &ModuleManifest,
+fn connect_with<'a>(
+    manifest: &'a ModuleManifest,
     store: Store,
     if_unavailable: IfUnavailable,
-    tasks: &mut JoinSet<()>,
-) -> Result<Connection, Error> {
-    // Even an empty variable counts: a deployment that lost its credential must not use the URL.
-    if env::var_os("MESH_CREDENTIAL").is_some() {
-        let path = credential_path()?;
-        return match store {
-            Store::Default => if_unavailable.run(|| mesh_sdk::connect(&path)).await,
-            Store::Own => if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await,
-        };
-    }
-
-    let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
-    let endpoint: Endpoint = url.parse().map_err(Error::Url)?;
-
-    // No `mesh apply` has prepared this broker, so the service acts as its own controller.
-    let controller = endpoint.clone().into_standalone(standalone::controller());
-    let controller = if_unavailable.run(|| mesh_sdk::connect_endpoint(controller.clone())).await?;
-    let registration = if_unavailable.run(|| Registration::create(&controller, manifest)).await?;
-    tasks.spawn(registration.maintain());
-
-    let module = endpoint.into_standalone(standalone::module(&manifest.name));
-    match store {
-        Store::Default => {
-            if_unavailable.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
+    tasks: &'a mut JoinSet<()>,
+) -> BoxFuture<'a, Result<Connection, Error>> {
+    Box::pin(async move {
+        // Even an empty variable counts: a deployment that lost its credential must not use the URL.
+        if env::var_os("MESH_CREDENTIAL").is_some() {
+            let path = credential_path()?;
+            return match store {
+                Store::Default => if_unavailable.run(|| mesh_sdk::connect(&path)).await,
+                Store::Own => if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await,
+            };
         }
-        Store::Own => if_unavailable.run(|| mesh_sdk::connect_endpoint(module.clone())).await,
-    }
+
+        let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
+        let endpoint: Endpoint = url.parse().map_err(Error::Url)?;
+
+        // No `mesh apply` has prepared this broker, so the service acts as its own controller.
+        let controller = endpoint.clone().into_standalone(standalone::controller());
+        let controller =
+            if_unavailable.run(|| mesh_sdk::connect_endpoint(controller.clone())).await?;
+        let registration =
+            if_unavailable.run(|| Registration::create(&controller, manifest)).await?;
+        tasks.spawn(registration.maintain());
+
+        let module = endpoint.into_standalone(standalone::module(&manifest.name));
+        match store {
+            Store::Default => {
+                if_unavailable.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
+            }
+            Store::Own => if_unavailable.run(|| mesh_sdk::connect_endpoint(module.clone())).await,
+        }
+    })
 }
 
 /// Logs to standard error, unless a `tracing` subscriber is installed. [`Service::run`] calls this.

@@ -33,7 +33,7 @@ pub async fn with_timer_owner<F: Future>(owner: u64, future: F) -> F::Output {
 /// ```
 /// use std::time::Duration;
 /// use mesh_core::port::Clock as _;
-/// use mesh_simulation::clock::ManualClock;
+/// # use mesh_simulation::clock::ManualClock;
 ///
 /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
 /// let clock = ManualClock::new();

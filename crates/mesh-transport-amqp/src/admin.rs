@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Queue};
@@ -20,6 +19,7 @@ use mesh_core::topology::{
 use mesh_transport_util::deadline;
 
 use crate::client::Handle;
+use crate::delegate::delegate;
 use crate::error::optional;
 use crate::registry;
 use crate::session::{Session, bind};
@@ -140,8 +140,26 @@ impl Admin {
     }
 }
 
-#[async_trait]
 impl Administration for Admin {
+    delegate! {
+        fn assert<'a, 'b>(self: &'a Admin, topology: &'b Topology, mode: DriftMode)
+            -> Result<Vec<Drift>, TransportError>;
+        fn reconcile<'a, 'b, 'c>(self: &'a Admin, topology: &'b Topology, drift: &'c [Drift])
+            -> Result<Vec<Drift>, TransportError>;
+        fn list<'a>(self: &'a Admin) -> Result<Vec<Resource>, TransportError>;
+        fn read<'a>(self: &'a Admin, stream: StreamName, position: Position)
+            -> Result<Option<StoredMessage>, TransportError>;
+        fn inspect<'a>(self: &'a Admin, stream: StreamName)
+            -> Result<Option<StreamState>, TransportError>;
+        fn inspect_consumer<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
+            -> Result<Option<ConsumerState>, TransportError>;
+        fn retire<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
+            -> Result<bool, TransportError>;
+        fn unbind<'a, 'b>(self: &'a Admin, spec: &'b ConsumerSpec) -> Result<(), TransportError>;
+    }
+}
+
+impl Admin {
     async fn assert(
         &self,
         topology: &Topology,

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::Message;
 use mesh_core::port::{
@@ -22,6 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::admin::Admin;
 use crate::client::{Client, Counter, Handle};
 use crate::consumer::{Consumer, Consumers};
+use crate::delegate::delegate;
 use crate::error::timed_out;
 use crate::options::AmqpOptions;
 use crate::request::Requester;
@@ -68,56 +68,66 @@ pub async fn connect(
     provider: impl Into<CredentialProvider>,
     options: AmqpOptions,
 ) -> Result<Connection, TransportError> {
-    let provider = provider.into();
-    let endpoint = provider.read()?;
-    let principal = endpoint.principal.clone();
-    // Boxed to keep lapin's types out of the caller's future.
-    let (slot, session) = match Session::open(1, &endpoint, &options).boxed().await {
-        Ok(session) => (ConnectionSlot::new(Arc::clone(&session)), Some(session)),
-        Err(error) if options.retry_on_initial_connect && error.kind() != ErrorKind::Invalid => {
-            (ConnectionSlot::disconnected(error), None)
-        }
-        Err(error) => return Err(error),
-    };
-    let mut limits = Limits::default();
-    // A message must also fit on a default nats-server, where one limit covers all of it.
-    limits.max_payload -= limits.max_header_bytes + NATS_FRAMING_BYTES;
-    // All headers of a message must fit in one frame, together with its other properties.
-    if let Some(session) = &session {
-        limits.max_header_bytes = limits.max_header_bytes.min(session.publishing.frame_max() / 4);
-    }
-    let client = Arc::new(Client {
-        slot,
-        principal: principal.clone(),
-        options,
-        clock: Arc::new(SystemClock::new()),
-        capabilities: Capabilities::new(limits, CAPABILITIES),
-        late: Counter::default(),
-        refused: Counter::default(),
-        resent: Counter::default(),
-        requeued: Mutex::default(),
-    });
-    let broker = session.as_ref().and_then(|session| session.consuming.broker.clone());
-    tokio::spawn(reconnect(Arc::clone(&client), provider, session));
+    open(provider.into(), options).await
+}
 
-    let clock = Arc::clone(&client.clock);
-    let handle = Arc::new(Handle { client });
-    let ports = Arc::new(Ports {
-        handle: Arc::clone(&handle),
-        subscriptions: Subscriptions::default(),
-        consumers: Consumers::default(),
-        requester: Requester::default(),
-    });
-    let mut connection = Connection::new(principal.clone(), clock, Arc::clone(&ports) as _)
-        .with_system("rabbitmq")
-        .with_streams(Arc::clone(&ports) as _)
-        .with_requests(ports);
-    if let Some(broker) = broker {
-        connection = connection.with_broker(broker);
-    }
-    Ok(match principal {
-        Principal::Controller { .. } => connection.with_administration(Arc::new(Admin(handle))),
-        _ => connection,
+fn open(
+    provider: CredentialProvider,
+    options: AmqpOptions,
+) -> BoxFuture<'static, Result<Connection, TransportError>> {
+    Box::pin(async move {
+        let endpoint = provider.read()?;
+        let principal = endpoint.principal.clone();
+        let (slot, session) = match Session::open(1, &endpoint, &options).await {
+            Ok(session) => (ConnectionSlot::new(Arc::clone(&session)), Some(session)),
+            Err(error)
+                if options.retry_on_initial_connect && error.kind() != ErrorKind::Invalid =>
+            {
+                (ConnectionSlot::disconnected(error), None)
+            }
+            Err(error) => return Err(error),
+        };
+        let mut limits = Limits::default();
+        // A message must also fit on a default nats-server, where one limit covers all of it.
+        limits.max_payload -= limits.max_header_bytes + NATS_FRAMING_BYTES;
+        // All headers of a message must fit in one frame, together with its other properties.
+        if let Some(session) = &session {
+            limits.max_header_bytes =
+                limits.max_header_bytes.min(session.publishing.frame_max() / 4);
+        }
+        let client = Arc::new(Client {
+            slot,
+            principal: principal.clone(),
+            options,
+            clock: Arc::new(SystemClock::new()),
+            capabilities: Capabilities::new(limits, CAPABILITIES),
+            late: Counter::default(),
+            refused: Counter::default(),
+            resent: Counter::default(),
+            requeued: Mutex::default(),
+        });
+        let broker = session.as_ref().and_then(|session| session.consuming.broker.clone());
+        tokio::spawn(reconnect(Arc::clone(&client), provider, session));
+
+        let clock = Arc::clone(&client.clock);
+        let handle = Arc::new(Handle { client });
+        let ports = Arc::new(Ports {
+            handle: Arc::clone(&handle),
+            subscriptions: Subscriptions::default(),
+            consumers: Consumers::default(),
+            requester: Requester::default(),
+        });
+        let mut connection = Connection::new(principal.clone(), clock, Arc::clone(&ports) as _)
+            .with_system("rabbitmq")
+            .with_streams(Arc::clone(&ports) as _)
+            .with_requests(ports);
+        if let Some(broker) = broker {
+            connection = connection.with_broker(broker);
+        }
+        Ok(match principal {
+            Principal::Controller { .. } => connection.with_administration(Arc::new(Admin(handle))),
+            _ => connection,
+        })
     })
 }
 
@@ -144,8 +154,16 @@ impl std::fmt::Debug for Ports {
     }
 }
 
-#[async_trait]
 impl Transport for Ports {
+    delegate! {
+        fn publish<'a>(self: &'a Ports, message: Message, options: PublishOptions)
+            -> Result<(), TransportError>;
+        fn subscribe<'a>(self: &'a Ports, filter: Filter, options: SubscribeOptions)
+            -> Result<Subscription, TransportError>;
+        fn flush<'a>(self: &'a Ports, timeout: Duration) -> Result<(), TransportError>;
+        fn close<'a>(self: &'a Ports, timeout: Duration) -> CloseReport;
+    }
+
     fn capabilities(&self) -> &Capabilities {
         &self.handle.client.capabilities
     }
@@ -157,7 +175,9 @@ impl Transport for Ports {
     fn session(&self) -> u64 {
         self.handle.client.slot.latest_session()
     }
+}
 
+impl Ports {
     async fn publish(
         &self,
         message: Message,
@@ -199,8 +219,22 @@ impl Transport for Ports {
     }
 }
 
-#[async_trait]
 impl Streams for Ports {
+    delegate! {
+        fn append<'a>(self: &'a Ports, message: Message, options: AppendOptions)
+            -> Result<AppendAck, TransportError>;
+        fn consume<'a>(self: &'a Ports, consumer: ConsumerRef, options: ConsumeOptions)
+            -> Result<Deliveries, TransportError>;
+        fn backlog<'a, 'b>(self: &'a Ports, consumer: &'b ConsumerRef, timeout: Duration)
+            -> Result<Backlog, TransportError>;
+    }
+
+    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
+        self.consumers.state(consumer)
+    }
+}
+
+impl Ports {
     async fn append(
         &self,
         message: Message,
@@ -224,14 +258,19 @@ impl Streams for Ports {
     ) -> Result<Backlog, TransportError> {
         self.consumers.backlog(consumer, deadline(timeout)).await
     }
+}
 
-    fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
-        self.consumers.state(consumer)
+impl Requests for Ports {
+    delegate! {
+        fn request<'a>(self: &'a Ports, responder: Responder, message: Message, timeout: Duration)
+            -> Result<Message, TransportError>;
+        fn serve<'a>(self: &'a Ports, filter: Filter, options: ServeOptions)
+            -> Result<Calls, TransportError>;
+        fn drain<'a>(self: &'a Ports, timeout: Duration) -> ();
     }
 }
 
-#[async_trait]
-impl Requests for Ports {
+impl Ports {
     async fn request(
         &self,
         responder: Responder,

@@ -5,8 +5,10 @@ mod client;
 mod connect;
 mod consumer;
 mod convert;
+mod delegate;
 mod error;
 #[cfg(feature = "management")]
+#[doc(hidden)]
 pub mod management;
 mod options;
 mod publish;
@@ -20,7 +22,7 @@ mod tests;
 
 pub use connect::connect;
 pub use mesh_transport_util::tls::{Tls, Trust};
-pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint, credential_error};
+pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint};
 pub use options::AmqpOptions;
 #[cfg(feature = "raw")]
 pub use session::connect_lapin;

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use lapin::message::Delivery;
@@ -26,6 +25,7 @@ use tokio::time::Instant;
 
 use crate::client::{Client, Handle};
 use crate::convert;
+use crate::delegate::delegate;
 use crate::error::session_lost;
 use crate::publish::publication;
 use crate::sender::{SenderPolicy, refusal, user_of};
@@ -321,8 +321,14 @@ struct AmqpReplier {
     correlation_id: Option<ShortString>,
 }
 
-#[async_trait]
 impl Replier for AmqpReplier {
+    delegate! {
+        fn send(self: Box<AmqpReplier>, headers: Headers, payload: Bytes)
+            -> Result<(), TransportError>;
+    }
+}
+
+impl AmqpReplier {
     async fn send(self: Box<Self>, headers: Headers, payload: Bytes) -> Result<(), TransportError> {
         const OPERATION: Operation = Operation::Reply;
         let Self { handle, subject, reply_to: key, correlation_id } = *self;

@@ -7,7 +7,6 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{
     Capabilities, Capability, Clock, Connection, ErrorKind, Limits, Operation, TransportError,
 };
-use mesh_core::time::Timestamp;
 use mesh_core::topology::Account;
 use tokio::runtime::Handle;
 
@@ -108,7 +107,6 @@ impl InMemoryDurableBroker {
         InMemoryDurableBrokerBuilder {
             clock,
             limits: Limits::default(),
-            epoch: None,
             seed: None,
             discard_settled: false,
             like_rabbitmq: false,
@@ -176,13 +174,6 @@ impl InMemoryDurableBroker {
         self.0.disconnect(|client| *client.principal == *principal)
     }
 
-    /// Returns the broker's epoch: the timestamp that is the prefix of its dead-letter IDs
-    /// (protocol §2).
-    #[must_use]
-    pub fn epoch(&self) -> Timestamp {
-        self.0.epoch
-    }
-
     /// Returns the current statistics.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
@@ -195,7 +186,6 @@ impl InMemoryDurableBroker {
 pub struct InMemoryDurableBrokerBuilder {
     clock: Arc<dyn Clock>,
     limits: Limits,
-    epoch: Option<Timestamp>,
     seed: Option<u64>,
     discard_settled: bool,
     like_rabbitmq: bool,
@@ -206,13 +196,6 @@ impl InMemoryDurableBrokerBuilder {
     #[must_use]
     pub fn limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
-        self
-    }
-
-    /// Sets the timestamp that is the prefix of dead-letter IDs. Default: the clock's current time.
-    #[must_use]
-    pub fn epoch(mut self, epoch: Timestamp) -> Self {
-        self.epoch = Some(epoch);
         self
     }
 
@@ -248,7 +231,6 @@ impl InMemoryDurableBrokerBuilder {
             .filter(|capability| !self.like_rabbitmq || *capability != Capability::Deduplication);
         let capabilities = Capabilities::new(self.limits, supported);
         let mut broker = Broker::new(capabilities, self.clock, self.seed);
-        broker.epoch = self.epoch.unwrap_or(broker.epoch);
         broker.discard_settled = self.discard_settled;
         broker.like_rabbitmq = self.like_rabbitmq;
         InMemoryDurableBroker(Arc::new(broker))

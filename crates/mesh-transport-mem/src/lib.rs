@@ -23,4 +23,5 @@ pub use brokers::{
 };
 pub use listen::{Listener, NameInUseError, connect};
 pub use mesh::InMemoryMesh;
+pub use mesh_transport_util::SystemClock;
 pub use users::User;

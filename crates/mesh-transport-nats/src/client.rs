@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use mesh_core::credential::{Protocol, ServerAddress};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
@@ -111,43 +112,53 @@ pub(crate) struct Handle(Arc<CloseOnDrop>);
 
 impl Handle {
     /// Connects and starts the task that reconnects.
-    pub(crate) async fn connect(
+    pub(crate) fn connect(
         provider: CredentialProvider,
         options: NatsOptions,
-    ) -> Result<Self, TransportError> {
-        let endpoint = provider.read()?;
-        let counters = Arc::<Counters>::default();
-        let members = Members::default();
-        let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
-        let session = match Session::open(1, &dialer, &counters).await {
-            // nats-server can reject or drop a valid login while it reloads its configuration.
-            Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Disconnected) => {
-                tokio::time::sleep(CONNECT_RETRY_DELAY).await;
-                Session::open(1, &dialer, &counters).await?
-            }
-            result => result?,
-        };
-        let serves_hosts = NatsFeature::Hosts.check(&session.info.version).is_ok();
-        let capabilities = Capability::ALL
-            .into_iter()
-            .filter(|capability| serves_hosts || *capability != Capability::NewestPerSubject);
-        let shared = Arc::new(Shared {
-            slot: ConnectionSlot::new(Arc::clone(&session)),
-            principal: endpoint.principal,
-            consumer: endpoint.consumer,
-            clock: Arc::new(SystemClock::new()),
-            capabilities: Capabilities::new(limits(session.info.max_payload), capabilities),
-            server_version: crate::error::sanitize(&session.info.version),
-            is_clustered: session.info.cluster.is_some(),
-            append_window: Semaphore::new(options.append_window.get()),
-            known_streams: Mutex::default(),
-            imports_info: OnceLock::new(),
-            drain_calls: tokio::sync::watch::Sender::new(false),
-            options,
-            counters,
-        });
-        tokio::spawn(reconnect(Arc::clone(&shared), provider, endpoint.servers, members, session));
-        Ok(Self(Arc::new(CloseOnDrop(shared))))
+    ) -> BoxFuture<'static, Result<Self, TransportError>> {
+        Box::pin(async move {
+            let endpoint = provider.read()?;
+            let counters = Arc::<Counters>::default();
+            let members = Members::default();
+            let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
+            let session = match Session::open(1, &dialer, &counters).await {
+                // nats-server can reject or drop a valid login while it reloads its configuration.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Disconnected) =>
+                {
+                    tokio::time::sleep(CONNECT_RETRY_DELAY).await;
+                    Session::open(1, &dialer, &counters).await?
+                }
+                result => result?,
+            };
+            let serves_hosts = NatsFeature::Hosts.check(&session.info.version).is_ok();
+            let capabilities = Capability::ALL
+                .into_iter()
+                .filter(|capability| serves_hosts || *capability != Capability::NewestPerSubject);
+            let shared = Arc::new(Shared {
+                slot: ConnectionSlot::new(Arc::clone(&session)),
+                principal: endpoint.principal,
+                consumer: endpoint.consumer,
+                clock: Arc::new(SystemClock::new()),
+                capabilities: Capabilities::new(limits(session.info.max_payload), capabilities),
+                server_version: crate::error::sanitize(&session.info.version),
+                is_clustered: session.info.cluster.is_some(),
+                append_window: Semaphore::new(options.append_window.get()),
+                known_streams: Mutex::default(),
+                imports_info: OnceLock::new(),
+                drain_calls: tokio::sync::watch::Sender::new(false),
+                options,
+                counters,
+            });
+            tokio::spawn(reconnect(
+                Arc::clone(&shared),
+                provider,
+                endpoint.servers,
+                members,
+                session,
+            ));
+            Ok(Self(Arc::new(CloseOnDrop(shared))))
+        })
     }
 }
 

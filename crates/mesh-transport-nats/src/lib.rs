@@ -37,6 +37,8 @@ pub use mesh_transport_util::tls::{Tls, Trust};
 pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint};
 pub use options::NatsOptions;
 #[cfg(feature = "admin")]
+#[doc(hidden)]
 pub use probe::{Greeting, NatsProbe, ProbedClient};
 #[cfg(feature = "admin")]
+#[doc(hidden)]
 pub use seats::{NatsSeats, ReleaseOutcome, TakeOutcome};

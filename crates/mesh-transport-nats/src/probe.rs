@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_nats::{Client, HeaderMap, Subscriber};
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mesh_core::credential::ServerAddress;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::subject::Subject;
@@ -98,15 +98,20 @@ impl NatsProbe {
     /// # Errors
     /// `Denied` if the server has no TLS or is not trusted, and `TimedOut` or `Disconnected` if it is
     /// unreachable or expects TLS first.
-    pub async fn greet(endpoint: &Endpoint) -> Result<Greeting, TransportError> {
-        let dialer =
-            &Dialer { endpoint, options: &NatsOptions::default(), members: &Members::default() };
-        let greet = |server| async move {
-            let opened = timeout(TIMEOUT, dialer.open_socket(&server)).await;
-            let (_socket, info) = opened.map_err(|_| no_answer("the connection"))??;
-            serde_json::from_value(info).map_err(failed)
-        };
-        endpoint.connect_any(1, greet).await
+    pub fn greet(endpoint: &Endpoint) -> BoxFuture<'_, Result<Greeting, TransportError>> {
+        Box::pin(async move {
+            let dialer = &Dialer {
+                endpoint,
+                options: &NatsOptions::default(),
+                members: &Members::default(),
+            };
+            let greet = |server| async move {
+                let opened = timeout(TIMEOUT, dialer.open_socket(&server)).await;
+                let (_socket, info) = opened.map_err(|_| no_answer("the connection"))??;
+                serde_json::from_value(info).map_err(failed)
+            };
+            endpoint.connect_any(1, greet).await
+        })
     }
 
     /// Logs in at the first server that accepts the endpoint's user.
@@ -161,11 +166,16 @@ impl NatsProbe {
         echo.map(drop).ok_or_else(|| no_answer("an echo"))
     }
 
-    async fn dial(endpoint: &Endpoint, server: ServerAddress) -> Result<Self, TransportError> {
-        let announced = Members::default();
-        let dialer = Dialer { endpoint, options: &NatsOptions::default(), members: &announced };
-        let client = dialer.dial(&server, |_| {}).await?;
-        Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal), announced })
+    fn dial(
+        endpoint: &Endpoint,
+        server: ServerAddress,
+    ) -> BoxFuture<'_, Result<Self, TransportError>> {
+        Box::pin(async move {
+            let announced = Members::default();
+            let dialer = Dialer { endpoint, options: &NatsOptions::default(), members: &announced };
+            let client = dialer.dial(&server, |_| {}).await?;
+            Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal), announced })
+        })
     }
 
     /// Returns whether the server is part of a cluster.

@@ -12,7 +12,7 @@ use mesh_core::port::{
     ConnectionState, ErrorKind, Operation, ReceiveError, RefusalReason, TransportError,
 };
 use mesh_core::subject::Subject;
-use mesh_transport_util::Queue;
+use mesh_sdk::transport::Queue;
 use parking_lot::Mutex;
 use tokio::io::{BufReader, BufWriter};
 use tokio::net::TcpStream;

@@ -13,7 +13,7 @@ use mesh_core::port::{
     Limits, Operation, PublishOptions, SubscribeOptions, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
-use mesh_transport_util::SystemClock;
+use mesh_sdk::transport::SystemClock;
 use tokio::net::TcpStream;
 
 use super::link::{Link, SubscriptionGuard};

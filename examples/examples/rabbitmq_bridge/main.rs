@@ -18,10 +18,10 @@ use std::time::Duration;
 use std::{env, fs};
 
 use lapin::{Channel, Connection};
-use mesh_bus::standalone::{self, Registration};
 use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint, Handlers, Health};
 use mesh_service::Result;
+use mesh_service::standalone::{self, Registration};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::{Certificate, rabbit};
 
@@ -32,6 +33,7 @@ const APPLICATIONS: [(&str, &str); 3] = [
 
 #[tokio::test]
 async fn full_tier_services_run_beside_common_libraries() {
+    schedule::declare(Weight::Exclusive);
     let certificate = Certificate::local().unwrap();
     let nats =
         NatsServer::launch(NatsConfig::new().jetstream().tls(certificate.clone())).await.unwrap();

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::Port;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
@@ -39,6 +40,7 @@ fn binary(name: &str) -> PathBuf {
 }
 
 pub(crate) fn example(name: &str) -> Command {
+    schedule::declare(Weight::Normal);
     let mut command = Command::new(binary(name));
     command.env_remove("MESH_CREDENTIAL").stdin(Stdio::null());
     command

@@ -2,6 +2,7 @@
 
 use mesh_postgres::{Outbox, Transaction, inbox};
 use mesh_service::{Event, Failure, Result, Service};
+use mesh_tests::wait::wait_until;
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 
@@ -108,12 +109,8 @@ async fn order_is_reserved_on_a_stock_broker() -> Result {
     let mut log = BufReader::new(stock.stderr.take().unwrap()).lines();
     while !log.next_line().await?.expect("stock has exited").contains("started") {}
     assert!(process("postgres::shop_process").status().await?.success());
-    let is_done = "SELECT count = 2 AND NOT EXISTS (SELECT FROM _mesh.outbox) FROM shelf";
-    mesh_tests::amqp::wait(async {
-        while !sqlx::query_scalar::<_, bool>(is_done).fetch_one(&pool).await.unwrap() {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let sql = "SELECT count = 2 AND NOT EXISTS (SELECT FROM _mesh.outbox) FROM shelf";
+    let is_done = async || sqlx::query_scalar::<_, bool>(sql).fetch_one(&pool).await.unwrap();
+    wait_until(is_done).await;
     Ok(())
 }

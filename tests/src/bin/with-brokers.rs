@@ -1,14 +1,16 @@
 //! Usage: `with-brokers [--oldest | --oldest-nats] COMMAND...`
 //!
 //! Installs missing brokers, starts one RabbitMQ node for all test binaries to share, and runs the
-//! command with an empty `MESH_STATE` directory. With `--oldest`, the command uses the oldest
-//! supported RabbitMQ, and with `--oldest-nats`, the oldest supported nats-server.
+//! command with an empty `MESH_STATE` directory and enough test threads for the [`schedule`]. With
+//! `--oldest`, the command uses the oldest supported RabbitMQ, and with `--oldest-nats`, the oldest
+//! supported nats-server.
 #![expect(clippy::print_stderr, reason = "a command-line program")]
 
 use std::env;
 use std::error::Error;
 use std::process::{Command, ExitCode};
 
+use mesh_tests::schedule;
 use mesh_tests::servers::install::{self, RabbitInstallation};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer, SHARED_NODE_VARIABLE};
 
@@ -51,6 +53,7 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
         .env(install::RABBITMQ_VARIABLE, sbin)
         .env(install::PYTHON_VARIABLE, python)
         .env(SHARED_NODE_VARIABLE, node.share()?)
+        .env("RUST_TEST_THREADS", schedule::capacity().to_string())
         .env("MESH_STATE", state.path())
         .status()
         .map_err(|error| format!("cannot run {}: {error}", program.display()))?;

@@ -39,11 +39,13 @@ pub use source::{Source, SourceKind};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use crate::amqp::{TIMEOUT, wait_until};
+use crate::amqp::TIMEOUT;
+use crate::schedule::{self, Weight};
 use crate::servers::install::find_nats_server;
 use crate::servers::process::ChildProcess;
 use crate::servers::rabbit::Management;
 use crate::servers::{Port, http};
+use crate::wait::wait_until;
 
 /// The first modules, which every mesh has. The others are `module4`, `module5` and so on.
 const NAMES: [&str; 4] = ["shop", "stock", "audit", "mail"];
@@ -97,6 +99,7 @@ impl Rig {
 
     /// Like [`start`](Self::start), with a cluster of the named servers as the target.
     pub async fn start_with_members(setup: Setup, members: &[&'static str]) -> Self {
+        schedule::declare(Weight::Heavy);
         let members =
             members.iter().map(|name| (*name, [(); 4].map(|()| Port::reserve().unwrap())));
         let ports = [(); 3].map(|()| Port::reserve().unwrap());
@@ -224,14 +227,14 @@ impl Rig {
         self.serve(BUS_DIR, "up --no-host", log);
         for name in Vec::from_iter(self.members.iter().map(|(name, _)| *name)) {
             let dir = format!("{BUS_DIR}/members/{name}");
-            wait_until(|| self.read("logs/up.log")[start..].contains(&dir)).await;
+            wait_until(async || self.read("logs/up.log")[start..].contains(&dir)).await;
             let mut copy = Command::new("cp");
             assert!(
                 copy.args(["-a", &dir, name]).current_dir(&self.dir).status().unwrap().success()
             );
             self.start_member(name);
         }
-        wait_until(|| self.read("logs/up.log")[start..].contains("ready: ")).await;
+        wait_until(async || self.read("logs/up.log")[start..].contains("ready: ")).await;
     }
 
     /// Starts a member of the cluster without waiting for it.
@@ -306,7 +309,7 @@ impl Rig {
     pub async fn stop_module(&mut self, name: &str) {
         self.signal(name, Signal::TERM);
         let mut process = self.processes.remove(name).unwrap();
-        wait_until(|| process.try_wait().unwrap().is_some()).await;
+        wait_until(async || process.try_wait().unwrap().is_some()).await;
         assert!(process.try_wait().unwrap().unwrap().success(), "{name} failed");
     }
 

@@ -9,8 +9,8 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::amqp::wait;
 use crate::servers::rabbit::{Account, Definitions};
+use crate::wait::wait;
 
 /// The name of the user, and of its exchange and queue.
 pub const PREDECESSOR: &str = "predecessor";

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::schedule::{self, Weight};
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 use tokio::time::sleep;
@@ -33,6 +34,7 @@ pub struct PostgresServer {
 impl PostgresServer {
     /// Creates a database cluster, and waits until its server accepts connections.
     pub async fn launch() -> Result<Self, ServerError> {
+        schedule::declare(Weight::Normal);
         let failed = || ServerError::io("preparing PostgreSQL");
         let mut server = Self {
             process: None,

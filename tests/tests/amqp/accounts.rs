@@ -17,6 +17,7 @@ use mesh_testkit::fixtures::{consumer, filter, module, module_name, node, person
 use mesh_tests::amqp::*;
 use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::{self, Definitions, RabbitConfig, RabbitServer};
+use mesh_tests::wait::wait;
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use serde_json::{Value, json};
 

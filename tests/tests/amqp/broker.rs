@@ -19,6 +19,7 @@ use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
 use mesh_testkit::fixtures::{self, filter, message, module_name, node};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
+use mesh_tests::wait::{wait, wait_until};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -116,7 +117,8 @@ async fn full_tier_kills_under_load_lose_no_event_and_handle_none_twice() {
     });
     let killing = async {
         for kill in 1..=KILLS {
-            wait_until(|| confirmed.load(Ordering::Relaxed) >= kill * EVENTS / (KILLS + 1)).await;
+            wait_until(async || confirmed.load(Ordering::Relaxed) >= kill * EVENTS / (KILLS + 1))
+                .await;
             server.kill().unwrap();
             server.start().await.unwrap();
         }
@@ -128,7 +130,7 @@ async fn full_tier_kills_under_load_lose_no_event_and_handle_none_twice() {
     for number in [0, EVENTS] {
         append_event(&connection, number).await;
     }
-    wait_until(|| runs.lock().len() as u64 > EVENTS).await;
+    wait_until(async || runs.lock().len() as u64 > EVENTS).await;
     module.close(TIMEOUT).await;
     assert!(runs.lock().values().all(|count| *count == 1));
 }

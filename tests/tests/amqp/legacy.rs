@@ -10,6 +10,7 @@ use mesh_sdk::{Broker, ReceivedEvent, ToolCall};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::install::find_python;
 use mesh_tests::servers::rabbit;
+use mesh_tests::wait::wait;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, BufReader};

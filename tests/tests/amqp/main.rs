@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::port::{Connection, ConnectionState};
-use mesh_tests::amqp::{Fixture, wait_until};
+use mesh_tests::amqp::Fixture;
+use mesh_tests::wait::wait_until;
 use mesh_transport_amqp::AmqpOptions;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -66,11 +67,11 @@ impl StateRecorder {
     }
 
     async fn wait_for_disconnect(&self, reason: &str) {
-        wait_until(|| self.was_disconnected(reason)).await;
+        wait_until(async || self.was_disconnected(reason)).await;
     }
 
     async fn wait_for_reconnect(&self) {
         self.wait_for_disconnect("").await;
-        wait_until(|| self.0.lock().last().is_some_and(ConnectionState::is_connected)).await;
+        wait_until(async || self.0.lock().last().is_some_and(ConnectionState::is_connected)).await;
     }
 }

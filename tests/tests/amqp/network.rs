@@ -11,6 +11,7 @@ use mesh_core::message::Headers;
 use mesh_core::port::{CloseReport, Connection, ErrorKind};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::{Direction, Proxy};
+use mesh_tests::wait::{wait, wait_until};
 use mesh_transport_amqp::{AmqpOptions, CredentialProvider, Endpoint, connect};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -54,7 +55,8 @@ async fn appends_survive_repeated_cuts() {
     });
     let cutting = async {
         for cut in 1..=cuts {
-            wait_until(|| confirmed.load(Ordering::Relaxed) >= cut * events / (cuts + 1)).await;
+            wait_until(async || confirmed.load(Ordering::Relaxed) >= cut * events / (cuts + 1))
+                .await;
             proxy.cut().await;
         }
     };
@@ -249,7 +251,7 @@ async fn deleted_virtual_host_is_reported_with_the_brokers_reason() {
         // The broker closes each connection twice, as "deleted" and as "down", in either order.
         // Under load it sometimes closes one with an internal error first.
         let reasons = [&format!("CONNECTION_FORCED - vhost '{name}' is "), "INTERNAL_ERROR"];
-        wait_until(|| reasons.iter().any(|reason| states.was_disconnected(reason))).await;
+        wait_until(async || reasons.iter().any(|reason| states.was_disconnected(reason))).await;
         states.wait_for_disconnect(&format!("vhost {name} not found")).await;
     }
 }

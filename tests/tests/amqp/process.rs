@@ -6,6 +6,7 @@ use std::process::Command;
 use mesh_core::port::{ErrorKind, PublishOptions};
 use mesh_testkit::fixtures::message;
 use mesh_tests::amqp::*;
+use mesh_tests::wait::wait_until;
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use tracing::level_filters::LevelFilter;
 
@@ -45,10 +46,10 @@ async fn run_child(url: &str, pin: &str) {
     append(&mail, EVENT, "1").await;
     let _delivery = next(&mut deliveries, "1").await;
     mail.transport().close(TIMEOUT).await;
-    wait_until(|| io_threads() == 0).await;
+    wait_until(async || io_threads() == 0).await;
 
     drop(connect(endpoint, AmqpOptions::default()).await.unwrap());
-    wait_until(|| io_threads() == 0).await;
+    wait_until(async || io_threads() == 0).await;
 }
 
 #[tokio::test]

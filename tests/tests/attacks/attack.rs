@@ -3,6 +3,8 @@
 use std::future::Future;
 use std::pin::Pin;
 
+use mesh_tests::schedule::Weight;
+
 use crate::split::{FixtureResult, MeshFixture, Mode, Setup};
 
 /// The outcome of an attack.
@@ -66,6 +68,15 @@ pub struct Attack {
     /// The attacker's action, as a verb phrase.
     pub description: &'static str,
     pub run: AttackFn,
+    /// The weight of the trial that runs the attack on three clusters at once.
+    pub cluster_weight: Weight,
+}
+
+impl Attack {
+    /// Marks an attack that sends as fast as it can, which on clusters would time out other trials.
+    pub const fn flood(self) -> Self {
+        Self { cluster_weight: Weight::Exclusive, ..self }
+    }
 }
 
 /// `attack!(function, by "attacker", "description")` defines an attack named after its function.
@@ -80,6 +91,7 @@ macro_rules! attack {
             attacker: $attacker,
             description: $description,
             run: |$mode| Box::pin($run),
+            cluster_weight: mesh_tests::schedule::Weight::Normal,
         }
     };
 }

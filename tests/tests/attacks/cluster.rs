@@ -1,11 +1,12 @@
 //! Runs the attacks through each member of a cluster, and attacks its other listeners.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use libtest_mimic::{Failed, Trial};
 use mesh_bus::supervisor::{Command, LogSink, Program, Settings, Supervisor};
+use mesh_tests::schedule::Weight;
 use mesh_tests::servers::nats::{ClusterFiles, find_program};
 use mesh_transport_util::SystemClock;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,7 +20,7 @@ use crate::attack::{Attack, Outcome};
 use crate::helpers::wait_for;
 use crate::split::{FixtureResult, Mode};
 use crate::table::Table;
-use crate::{compare, recovery, runtime};
+use crate::{compare, recovery, runtime, trial};
 
 /// Returns a trial per attack in the default mode, and one with `allow_responses` if that matters.
 pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
@@ -28,8 +29,12 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
     let recover =
         || Ok(runtime()?.block_on(recovery::stopped_stream_is_recovered_as_documented())?);
     let mut trials = vec![
-        Trial::test("full_tier_cluster::routes_and_admin_endpoint", listeners),
-        Trial::test("full_tier_cluster::stopped_stream_is_recovered_as_documented", recover),
+        trial("full_tier_cluster::routes_and_admin_endpoint", Weight::Normal, listeners),
+        trial(
+            "full_tier_cluster::stopped_stream_is_recovered_as_documented",
+            Weight::Normal,
+            recover,
+        ),
     ];
     for &attack in attacks {
         let differs = table.expected(attack.name, scoped) != table.expected(attack.name, responses);
@@ -37,7 +42,8 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
         for (suffix, mode) in modes.into_iter().flatten() {
             let name = format!("full_tier_cluster{suffix}::{}", attack.name);
             let table = Arc::clone(table);
-            trials.push(Trial::test(name, move || run_through_members(&table, attack, mode)));
+            let run = move || run_through_members(&table, attack, mode);
+            trials.push(trial(&name, attack.cluster_weight, run));
         }
     }
     trials
@@ -45,12 +51,6 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
 
 /// An attack succeeds if it does through any member. Otherwise, all outcomes must match the table.
 fn run_through_members(table: &Table, attack: Attack, mode: Mode) -> Result<(), Failed> {
-    // Each trial runs nine servers. Floods run alone, or their load would time out other trials.
-    static MACHINE: RwLock<()> = RwLock::new(());
-    let is_flood = attack.name.starts_with("fill_") || attack.name.starts_with("flood_");
-    let _exclusive = is_flood.then(|| MACHINE.write());
-    let _shared = (!is_flood).then(|| MACHINE.read());
-
     let modes = [0, 1, 2].map(|member| Mode { member: Some(member), ..mode });
     let outcomes = runtime()?.block_on(try_join_all(modes.map(attack.run)))?;
     let succeeds = outcomes.contains(&Outcome::Succeeds).then_some(Outcome::Succeeds);

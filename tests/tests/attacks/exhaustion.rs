@@ -19,13 +19,17 @@ pub const ATTACKS: &[Attack] = &[
     attack!(publish_oversized_message, by "module",
         "exceeds `max_payload`"),
     attack!(fill_control_by_count, by "enrolment",
-        "floods CONTROL with small messages to block reports"),
+        "floods CONTROL with small messages to block reports")
+    .flood(),
     attack!(fill_control_by_size, by "enrolment",
-        "floods CONTROL with large messages to block reports"),
+        "floods CONTROL with large messages to block reports")
+    .flood(),
     attack!(fill_events_by_count, by "module",
-        "floods EVENTS with small messages to block other modules"),
+        "floods EVENTS with small messages to block other modules")
+    .flood(),
     attack!(fill_events_by_size, by "module",
-        "floods EVENTS with large messages to block other modules"),
+        "floods EVENTS with large messages to block other modules")
+    .flood(),
 ];
 
 async fn exhaust_connections(mode: Mode) -> AttackResult {

@@ -13,10 +13,12 @@ use crate::victim::{event_headers, stored_body};
 pub const ATTACKS: &[Attack] = &[
     attack!(fill_advisories_by_size, by "module",
         "sends oversized `+TERM` reasons and failure records to block other modules' records",
-        |mode| fill_advisories(mode, 20, (768 << 10) - 300)),
+        |mode| fill_advisories(mode, 20, (768 << 10) - 300))
+    .flood(),
     attack!(fill_advisories_by_count, by "module",
         "floods ADVISORIES with `+TERM` and failure records to block other modules' records",
-        |mode| fill_advisories(mode, 2_500, 1_600)),
+        |mode| fill_advisories(mode, 2_500, 1_600))
+    .flood(),
     attack!(terminate_unreadable_event, by "module",
         "sends `+TERM` for an event that it may not read, to have it dead-lettered and replayed",
         |mode| report_both_events(mode, Report::Termination)),

@@ -1,9 +1,10 @@
 //! Helpers that check whether an attack was denied and whether it had any effect.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mesh_core::topology::Topology;
 use mesh_tests::servers::nats::{MeshCluster, RawMessage, RawNats, User};
+use mesh_tests::wait::poll_every;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
@@ -259,21 +260,11 @@ pub async fn poll_until<T>(
     description: &str,
     mut poll: impl AsyncFnMut() -> FixtureResult<Option<T>>,
 ) -> FixtureResult<T> {
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    loop {
-        if let Some(value) = poll().await? {
-            return Ok(value);
-        }
-        if Instant::now() > deadline {
-            return Err(
-                format!("timed out after {STEP_TIMEOUT:?} waiting for {description}").into()
-            );
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let polling = poll_every(Duration::from_millis(20), async || poll().await.transpose());
+    wait_for(description, polling).await?
 }
 
-/// Awaits `future` with a timeout.
+/// Awaits `future` for at most [`STEP_TIMEOUT`], so that an attack cannot delay it unnoticed.
 pub async fn wait_for<F: Future>(description: &str, future: F) -> FixtureResult<F::Output> {
     let result = tokio::time::timeout(STEP_TIMEOUT, future).await;
     result.map_err(|_| format!("timed out after {STEP_TIMEOUT:?} waiting for {description}").into())

@@ -38,7 +38,8 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use attack::{Attack, Outcome};
-use libtest_mimic::{Arguments, Failed, Trial};
+use libtest_mimic::{Failed, Trial};
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::split::{self, FixtureResult, Isolation, Mode, ReplyPolicy};
 use table::Table;
 
@@ -71,8 +72,8 @@ fn attacks() -> Vec<Attack> {
 type Outcomes = Arc<Mutex<BTreeMap<(&'static str, usize), Outcome>>>;
 
 fn main() -> ExitCode {
-    let arguments = Arguments::from_args();
-    let update_table = env::var_os("MESH_WRITE_TABLE").is_some() && !arguments.list;
+    let is_listing = env::args().any(|argument| argument == "--list");
+    let update_table = env::var_os("MESH_WRITE_TABLE").is_some() && !is_listing;
     let table = match Table::read() {
         Ok(table) => Arc::new(table),
         Err(error) => return report_error(&*error),
@@ -83,7 +84,8 @@ fn main() -> ExitCode {
         for mode in Mode::ALL {
             let table = Arc::clone(&table);
             let outcomes = Arc::clone(&outcomes);
-            trials.push(Trial::test(format!("{}::{}", mode_name(mode), attack.name), move || {
+            let name = format!("{}::{}", mode_name(mode), attack.name);
+            trials.push(trial(&name, Weight::Normal, move || {
                 let outcome = run_attack(attack, mode)?;
                 let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
                 outcomes.insert(table::key(attack.name, mode), outcome);
@@ -95,7 +97,7 @@ fn main() -> ExitCode {
         trials.extend(documentation::trials(&table, &attacks()));
         trials.extend(cluster::trials(&table, &attacks()));
     }
-    let conclusion = libtest_mimic::run(&arguments, trials);
+    let conclusion = schedule::run_trials(trials);
     // A trial that failed keeps its previously recorded outcome.
     if update_table {
         let outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
@@ -106,6 +108,17 @@ fn main() -> ExitCode {
         }
     }
     conclusion.exit_code()
+}
+
+fn trial(
+    name: &str,
+    weight: Weight,
+    run: impl FnOnce() -> Result<(), Failed> + Send + 'static,
+) -> Trial {
+    Trial::test(format!("attacks::{name}"), move || {
+        let _permit = schedule::acquire(weight);
+        run()
+    })
 }
 
 #[expect(clippy::print_stderr, reason = "the test runner reports its own errors")]

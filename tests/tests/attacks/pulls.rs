@@ -32,7 +32,8 @@ pub const ATTACKS: &[Attack] = &[
     attack!(forge_pin_id, by "module",
         "emits events with `Nats-Pin-Id` to an ordered consumer"),
     attack!(flood_consumer_info, by "module",
-        "sends 50,000 info requests while another module starts"),
+        "sends 50,000 info requests while another module starts")
+    .flood(),
 ];
 
 const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.EVENTS.n1_evil";

@@ -19,7 +19,8 @@ pub const ATTACKS: &[Attack] = &[
         "makes a cluster member store a message as a declaration",
         |mode| trace_delivery(mode, "mesh.node.n2.declare")),
     attack!(fill_nodes_across_route, by "module",
-        "makes a cluster member fill NODES"),
+        "makes a cluster member fill NODES")
+    .flood(),
     attack!(block_control_across_route, by "enrolment",
         "makes a cluster member block reports"),
     attack!(close_route, by "module",

@@ -6,7 +6,6 @@ mod faults;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use libtest_mimic::Arguments;
 use mesh_conformance::adapter::memory::{DurableHarness, ExactHarness, FilterHarness};
 use mesh_conformance::adapter::suite::{self, FaultyHarness};
 use mesh_tests::harness::amqp::AmqpHarness;
@@ -29,5 +28,5 @@ fn main() -> ExitCode {
     trials.extend(faults::manual_clock("memory_faults", &DurableHarness));
     trials.extend(faults::portable("full_tier_nats_faults", &NatsHarness::OneAccount));
     trials.extend(faults::portable("full_tier_amqp_faults", &AmqpHarness));
-    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+    mesh_tests::schedule::run_trials(trials).exit_code()
 }

@@ -168,6 +168,7 @@ const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
         r#"{"durable_name": null, "inactive_threshold": 3600000000000}"#,
     ),
     (BUILDER, "deliver_subject", Update, Reconciled, r#"{"deliver_subject": "elsewhere.a"}"#),
+    (MAIL, "deliver_subject", Recreate, Blocked, r#"{"deliver_subject":"a", "max_waiting":null}"#),
     (BUILDER, "shared", Update, Reconciled, r#"{"deliver_group": "another"}"#),
     (MAIL, "filters", Update, Reconciled, r#"{"filter_subjects": ["mesh.events.shop.>"]}"#),
     (
@@ -211,7 +212,7 @@ fn status_of(report: &Report, object: &str, field: &str) -> Option<DriftStatus> 
 /// Returns the message counts of EVENTS and NODES and mail's backlog, once they are stable.
 async fn stored(bus: &TestBus) -> [u64; 3] {
     let mut previous = None;
-    eventually(async || {
+    wait_until(async || {
         let count = async |stream| bus.info(stream).await["state"]["messages"].as_u64().unwrap();
         let mail = bus.info(MAIL).await;
         let backlog =

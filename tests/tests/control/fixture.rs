@@ -16,9 +16,11 @@ use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec, Topology};
 use mesh_testkit::fixtures::{consumer, message, permissions, person};
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawNats, User, find_program};
 use mesh_tests::servers::{Certificate, Port, ServerError};
 use mesh_tests::skewed_clock::SkewedClock;
+pub(crate) use mesh_tests::wait::wait_until;
 use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
@@ -78,19 +80,6 @@ pub(crate) fn with_user(layout: &Layout, name: &str) -> Layout {
     layout.clone().with_user(User::named(name, Account::Edge, principal, no_permissions).unwrap())
 }
 
-/// Polls until `check` returns a value.
-pub(crate) async fn eventually<T>(mut check: impl AsyncFnMut() -> Option<T>) -> T {
-    let poll = async {
-        loop {
-            if let Some(value) = check().await {
-                return value;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, poll).await.expect("timed out")
-}
-
 pub(crate) async fn publish(shop: &Connection, body: &str) -> Result<(), TransportError> {
     let event = message("mesh.events.shop.sold", body);
     shop.streams().unwrap().append(event, AppendOptions::default()).await.map(drop)
@@ -106,6 +95,7 @@ pub(crate) struct TestBus {
 
 impl TestBus {
     pub(crate) async fn empty() -> Self {
+        schedule::declare(Weight::Light);
         Self::attach(Arc::new(MeshServer::launch(layout()).await.unwrap())).await
     }
 
@@ -223,6 +213,7 @@ pub(crate) struct SupervisedBus {
 
 impl SupervisedBus {
     pub(crate) fn new(layout: Layout) -> Self {
+        schedule::declare(Weight::Normal);
         let root = tempfile::tempdir().unwrap();
         let certificate = Certificate::local().unwrap();
         for (name, pem) in [("cert", certificate.cert_pem()), ("key", certificate.key_pem())] {
@@ -302,7 +293,7 @@ impl SupervisedBus {
         &self,
         matches: impl Fn(&ReloadReport) -> bool + Send + Sync,
     ) -> ReloadReport {
-        eventually(async || self.settings.dir.report().unwrap().filter(&matches)).await
+        wait_until(async || self.settings.dir.report().unwrap().filter(&matches)).await
     }
 
     pub(crate) async fn varz(&self) -> Varz {
@@ -325,7 +316,7 @@ impl SupervisedBus {
 
     /// Waits until the server admits a user.
     pub(crate) async fn login(&self, user: &str) -> RawNats {
-        eventually(async || self.try_login(user).await.ok()).await
+        wait_until(async || self.try_login(user).await.ok()).await
     }
 
     pub(crate) async fn connect(&self, name: &str) -> Connection {

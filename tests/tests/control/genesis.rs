@@ -85,26 +85,8 @@ async fn deleted_consumer_is_recreated_after_its_recorded_floor() {
         let report = genesis.run(&bus.controller, Mode::Create).await;
         assert!(report.is_converged(), "{report:?}");
         assert_eq!(bus.receive(2).await, bodies);
-        eventually(async || {
-            (bus.info("EVENTS/n1_mail").await["num_ack_pending"] == 0).then_some(())
-        })
-        .await;
+        wait_until(async || bus.info("EVENTS/n1_mail").await["num_ack_pending"] == 0).await;
     }
-}
-
-#[tokio::test]
-async fn push_consumer_of_an_earlier_version_is_replaced_with_its_backlog() {
-    let bus = TestBus::provisioned().await;
-    let push = json!({ "deliver_subject": "mesh.deliver.EVENTS.n1_mail", "max_waiting": null });
-    bus.reconfigure("EVENTS/n1_mail", push, true).await;
-    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
-
-    let topology = topology();
-    let dir = tempfile::tempdir().unwrap();
-    let genesis = Genesis::new(&topology).with_floors(FloorFile::new(dir.path().join("floors")));
-    let report = genesis.run(&bus.controller, Mode::Reconcile).await;
-    assert!(report.is_converged(), "{report:?}");
-    assert_eq!(bus.receive(1).await, ["1"]);
 }
 
 #[tokio::test]
@@ -116,7 +98,7 @@ async fn unmanaged_resources_are_reported_and_retired_only_on_request() {
     bus.call("CREATE", "EVENTS/n1_old", config.clone()).await;
     bus.call("CREATE", "ORDERS", json!({ "name": "ORDERS" })).await;
     publish(&bus.connect("shop.n1").await, "1").await.unwrap();
-    eventually(async || (bus.info("EVENTS/n1_old").await["num_pending"] == 1).then_some(())).await;
+    wait_until(async || bus.info("EVENTS/n1_old").await["num_pending"] == 1).await;
 
     let genesis = Genesis::new(&topology);
     let report = genesis.run(&bus.controller, Mode::Reconcile).await;
@@ -151,7 +133,7 @@ async fn managed_or_subscribed_consumer_is_not_retired() {
     let mut deliveries =
         mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
     tokio::spawn(async move { deliveries.next().await });
-    eventually(async || (bus.info("EVENTS/n1_mail").await["num_waiting"] != 0).then_some(())).await;
+    wait_until(async || bus.info("EVENTS/n1_mail").await["num_waiting"] != 0).await;
     let without_events = topology().without_stream(StreamName::Events);
     assert!(matches!(
         Genesis::new(&without_events)

@@ -103,7 +103,7 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
     }
     running.store(false, Ordering::Relaxed);
     let published = clients.join_all().await.concat();
-    eventually(async || (handled.lock().len() == published.len()).then_some(())).await;
+    wait_until(async || handled.lock().len() == published.len()).await;
     assert!(published.len() > CHANGES && published.iter().all(|id| handled.lock()[id] == 1));
     assert!(before.is_subset(&connection_ids(&bus).await));
     for broker in [shop, mail] {

@@ -19,10 +19,11 @@ use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{
     consumer, consumer_spec, controller, filter, message, module_name, node, with_stream,
 };
+use mesh_tests::wait::wait_until;
 use mesh_transport_mem::InMemoryDurableBroker;
 use tokio::task::JoinSet;
 
-use crate::fixture::{TIMEOUT, TestBus, eventually, mail_consumer, publish};
+use crate::fixture::{TIMEOUT, TestBus, mail_consumer, publish};
 use crate::interrupted::{Fault, Faulty};
 
 const SOLD: &str = "mesh.events.shop.sold";
@@ -495,7 +496,7 @@ async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
                 result => Some(result),
             };
             // The SDK retries for this long.
-            let published = tokio::time::timeout(Duration::from_secs(10), eventually(attempt));
+            let published = tokio::time::timeout(Duration::from_secs(10), wait_until(attempt));
             published.await.unwrap().unwrap();
         }
     };
@@ -543,7 +544,7 @@ async fn records_and_floors_survive_an_update_between_restarts() {
     let task = Maintenance::new(bus.controller.clone(), topology(|_| ())).unwrap();
     let letter = tokio::select! {
         () = task.run() => panic!("maintenance stopped"),
-        letter = eventually(async || admin.read(EventsDead, Position::Sequence(1)).await.unwrap()) => letter,
+        letter = wait_until(async || admin.read(EventsDead, Position::Sequence(1)).await.unwrap()) => letter,
     };
     assert_eq!(letter.message.payload().as_ref(), b"kept");
 }

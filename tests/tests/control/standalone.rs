@@ -9,8 +9,8 @@ use mesh_core::port::{AppendOptions, Connection, DriftMode};
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_sdk::Endpoint;
 use mesh_testkit::fixtures::consumer;
-use mesh_tests::amqp::wait;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::wait::{poll_every, wait_until};
 
 struct Bus {
     controller: Connection,
@@ -54,12 +54,7 @@ impl Bus {
 
     /// The server counts an event shortly after it has confirmed it.
     async fn assert_backlog(&self, expected: u64) {
-        wait(async {
-            while self.backlog().await < Some(expected) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        })
-        .await;
+        wait_until(async || self.backlog().await >= Some(expected)).await;
         assert_eq!(self.backlog().await, Some(expected));
     }
 
@@ -91,12 +86,7 @@ async fn ordering_ends_when_the_last_ordered_replica_stops() {
 
     bus.stop(ordered).await;
     tokio::spawn(unordered.maintain());
-    wait(async {
-        while bus.spec().await.config.ordered {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    })
-    .await;
+    poll_every(Duration::from_millis(100), async || !bus.spec().await.config.ordered).await;
 }
 
 #[tokio::test]

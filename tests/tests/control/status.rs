@@ -39,16 +39,16 @@ async fn full_tier_cluster_reports_leaders_lagging_replicas_and_a_lost_quorum() 
     let genesis = Genesis::new(&topology);
     let inspect = async || Status::inspect(&genesis, &controller, None).await;
     assert_eq!(genesis.run(&controller, Mode::Create).await.created.len(), RESOURCES);
-    let status = eventually(async || inspect().await.ok().filter(|it| it.alarms.is_empty())).await;
+    let status = wait_until(async || inspect().await.ok().filter(|it| it.alarms.is_empty())).await;
     assert_eq!(status.replication.unwrap().leaders.values().flatten().count(), 6);
 
     members[0].kill().unwrap();
     // The elections delay the report, but do not make it fail.
     let expected = format!("{RESOURCES} replicas on member n1 are offline or behind");
-    eventually(async || has_alarm(&inspect().await.unwrap(), &expected).then_some(())).await;
+    wait_until(async || has_alarm(&inspect().await.unwrap(), &expected)).await;
 
     members[1].kill().unwrap();
-    let error = eventually(async || inspect().await.err()).await;
+    let error = wait_until(async || inspect().await.err()).await;
     assert_eq!(error.source.kind(), ErrorKind::NoQuorum, "{error}");
 }
 
@@ -60,7 +60,7 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
         mail.streams().unwrap().consume(mail_consumer(), ConsumeOptions::default()).await.unwrap();
     publish(&bus.connect("shop.n1").await, "1").await.unwrap();
     let _held = deliveries.next().await;
-    eventually(async || {
+    wait_until(async || {
         let status = inspect(&bus, None).await;
         let mail = status.consumers.iter().find(|status| status.consumer == mail_consumer())?;
         (mail.in_flight == Some(1)

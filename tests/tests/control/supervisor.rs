@@ -50,7 +50,7 @@ async fn comments_cause_no_reload_but_the_reload_command_does() {
     assert_eq!(bus.apply(&format!("# Comment\n{}", bus.config())).await.outcome, Outcome::Live);
     assert_eq!(bus.varz().await.config_load_time, loaded);
     bus.send(Command::Reload).await;
-    eventually(async || (bus.varz().await.config_load_time != loaded).then_some(())).await;
+    wait_until(async || bus.varz().await.config_load_time != loaded).await;
 }
 
 #[tokio::test]
@@ -101,7 +101,7 @@ async fn file_may_be_swapped_through_symlinks_removed_or_moved_with_its_director
     fs::rename(bus.settings.dir.path(), bus.root.path().join("old")).unwrap();
     let config = bus.add_user("third");
     assert_eq!(bus.apply(&config).await.outcome, Outcome::Live);
-    eventually(async || bus.settings.dir.is_supervised().unwrap().then_some(())).await;
+    wait_until(async || bus.settings.dir.is_supervised().unwrap()).await;
     assert!(fs::read_to_string(bus.path("running.conf")).unwrap().contains("third"));
 }
 
@@ -224,7 +224,7 @@ async fn lame_duck_keeps_existing_clients_and_can_be_stopped() {
     bus.send(Command::LameDuck).await;
     // Polling with a login would not work: the server never serves a connection that it accepts
     // while entering the mode, so the login would hang until existing clients are disconnected.
-    eventually(async || TcpStream::connect(bus.client.address()).err()).await;
+    wait_until(async || TcpStream::connect(bus.client.address()).err()).await;
     assert_eq!(client.flush().await.unwrap().errors, [""; 0]);
     bus.send(Command::Stop).await;
     assert_eq!(bus.join().await.status, ExitStatus::Code(0));
@@ -282,7 +282,7 @@ async fn reload_cancels_allow_responses_but_not_scoped_replies() {
         let mut request = OpenRequest::new(mode).await;
         let config = request.bus.add_user("new");
         request.bus.apply(&config).await;
-        eventually(async || (request.bus.reloads()() > 0).then_some(())).await;
+        wait_until(async || request.bus.reloads()() > 0).await;
         assert_eq!(request.reply().await, survives);
     }
 }
@@ -293,6 +293,7 @@ async fn full_tier_allow_responses_expires_but_scoped_replies_do_not() {
     let limit = ResponseBudget { max: 100_000, expires: Duration::from_secs(2) };
     let mut limited = OpenRequest::new(ReplyMode::AllowResponses(limit)).await;
     assert!(limited.reply().await);
-    eventually(async || (!limited.reply().await).then_some(())).await;
+    // After `TIMEOUT`, the permission to reply would expire anyway.
+    tokio::time::timeout(TIMEOUT, wait_until(async || !limited.reply().await)).await.unwrap();
     assert!(scoped.reply().await);
 }

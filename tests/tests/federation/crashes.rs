@@ -28,8 +28,7 @@ const GREET: &str = "app.accepts.greet";
 /// Waits for ten more successful requests.
 async fn wait_for_progress(successes: &AtomicU32) {
     let target = successes.load(Ordering::SeqCst) + 10;
-    wait_until("successful requests", || async { successes.load(Ordering::SeqCst) >= target })
-        .await;
+    wait_until(async || successes.load(Ordering::SeqCst) >= target).await;
 }
 
 async fn watch_resumes_and_reports_gap(backend: Backend) {
@@ -113,10 +112,11 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
     assert!(gaps > 0);
     tokio::join!(home.wait_healthy(), sink.wait_healthy());
     watch.stop().await;
-    wait_until("no lease", || async { facade.status().leases == 0 }).await;
+    // After `TIMEOUT`, the lease would expire anyway.
+    tokio::time::timeout(TIMEOUT, wait_until(async || facade.status().leases == 0)).await.unwrap();
     facade.close(TIMEOUT).await;
     for realm in [home, sink] {
-        wait_until("no pending requests", || async {
+        wait_until(async || {
             realm.gateway.status().in_flight == 0
                 && realm.client.pending_requests().counts().pending == 0
         })
@@ -165,8 +165,7 @@ async fn every_request_gets_reply_despite_local_bus_kills(backend: Backend) {
     }
     wait_for_progress(&successes).await;
     for _ in 0..2 {
-        let outage =
-            wait_until("an unhealthy gateway", || async { !home.gateway.status().is_healthy() });
+        let outage = wait_until(async || !home.gateway.status().is_healthy());
         local_network.crash_until(outage).await;
         wait_for_progress(&successes).await;
     }
@@ -175,10 +174,7 @@ async fn every_request_gets_reply_despite_local_bus_kills(backend: Backend) {
     while let Some(done) = callers.join_next().await {
         sent += done.unwrap();
     }
-    wait_until("all replies", || async {
-        peer.inspect(|traffic| traffic.replies.len()) == sent as usize
-    })
-    .await;
+    wait_until(async || peer.inspect(|traffic| traffic.replies.len()) == sent as usize).await;
     peer.inspect(|traffic| {
         let once = traffic.replies.values().all(|(calls, _)| *calls == 1);
         assert!(once, "{:?}", traffic.replies);
@@ -261,7 +257,7 @@ async fn every_call_completes_once_despite_backbone_kills(backend: Backend) {
     assert_eq!((counts.pending, counts.wrong_realm), (0, 0), "{counts:?}");
     assert!((replied..=replied + in_doubt).contains(&counts.matched), "{replied}: {counts:?}");
     for realm in [home, caller] {
-        wait_until("no pending requests", || async { realm.gateway.status().in_flight == 0 }).await;
+        wait_until(async || realm.gateway.status().in_flight == 0).await;
         realm.client.close(TIMEOUT).await;
         realm.gateway.close(TIMEOUT).await;
     }

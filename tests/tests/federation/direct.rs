@@ -79,7 +79,7 @@ async fn direct_delivery_is_preferred(backend: Backend) {
     let peer = Peer::listen(context.network.realm(1)).await;
     let call = home.client.call(URI, &RawJson::NULL);
     let reply = async {
-        wait_until("a direct message", || async { context.sent().len() == 1 }).await;
+        wait_until(async || context.sent().len() == 1).await;
         context.reply(&peer, &context.sent()[0], Profile::MxEnv1).await;
     };
     let (call, ()) = tokio::join!(call, reply);
@@ -132,9 +132,8 @@ async fn direct_delivery_in_doubt_is_not_resent(backend: Backend) {
     let home = context.home().await;
     let call = home.client.call(URI, &RawJson::NULL);
     let advance = async {
-        wait_until("a direct message", || async { context.sent().len() == 1 }).await;
-        wait_until("a pending call", || async { home.client.outbound().counts().in_doubt == 1 })
-            .await;
+        wait_until(async || context.sent().len() == 1).await;
+        wait_until(async || home.client.outbound().counts().in_doubt == 1).await;
         context.clock.advance(Duration::from_secs(10)).await;
     };
     let (call, ()) = tokio::join!(call, advance);
@@ -152,8 +151,7 @@ async fn realm_without_gateway_is_unavailable(backend: Backend) {
     if matches!(backend, Backend::Amqp | Backend::AmqpMemoryBus) {
         let call = home.client.call(URI, &RawJson::NULL);
         let advance = async {
-            wait_until("a message", || async { home.client.outbound().counts().backbone == 1 })
-                .await;
+            wait_until(async || home.client.outbound().counts().backbone == 1).await;
             context.clock.advance(Duration::from_secs(10)).await;
         };
         let (call, ()) = tokio::join!(call, advance);

@@ -122,13 +122,9 @@ async fn watch_receives_events_and_refreshes_its_lease(backend: Backend) {
             for _ in 0..4 {
                 let before = facade.status().counts.refreshed;
                 clock.advance(Duration::from_secs(20)).await;
-                wait_until("a refresh", || async { facade.status().counts.refreshed > before })
-                    .await;
+                wait_until(async || facade.status().counts.refreshed > before).await;
                 // The next refresh is scheduled when this reply arrives.
-                wait_until("the reply", || async {
-                    sink.client.pending_requests().counts().pending == 0
-                })
-                .await;
+                wait_until(async || sink.client.pending_requests().counts().pending == 0).await;
             }
             emit(&home, &format!("[{round}]")).await;
             match watch.next().await {
@@ -137,7 +133,7 @@ async fn watch_receives_events_and_refreshes_its_lease(backend: Backend) {
             }
         }
         watch.stop().await;
-        wait_until("no lease", || async { facade.status().leases == 0 }).await;
+        wait_until(async || facade.status().leases == 0).await;
     }
     assert_eq!(facade.close(TIMEOUT).await.discarded, 0);
     sink.close().await;

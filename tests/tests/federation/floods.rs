@@ -8,9 +8,10 @@ use mesh_store::Store;
 
 use crate::fixture::*;
 
-test_on!({ nats: NatsMemoryBus }: hostile_peer_does_not_affect_listed_peer);
+// Floods measure the memory of the whole process.
+test_on!(Exclusive, { nats: NatsMemoryBus }: hostile_peer_does_not_affect_listed_peer);
 test_on!(
-    { full_tier_nats: NatsMemoryBus }:
+    Exclusive, { full_tier_nats: NatsMemoryBus }:
     malformed_messages_are_counted,
     forged_realms_do_not_starve_listed_ones,
     flooding_realm_does_not_starve_others
@@ -18,9 +19,6 @@ test_on!(
 
 const ECHO: &str = "app.accepts.echo";
 const FLOOD_SIZE: usize = 50_000;
-
-// Floods measure the memory of the whole process, so they run one at a time.
-static EXCLUSIVE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 async fn start(backend: Backend) -> (Network, Gateway) {
     start_with(backend, Arc::new(SystemClock::new())).await
@@ -63,7 +61,6 @@ async fn wait_served(peer: &mut Peer<'_>, sequence: &mut u32) {
 
 /// The clock stands still, so no token bucket refills and nothing times out.
 async fn hostile_peer_does_not_affect_listed_peer(backend: Backend) {
-    let _exclusive = EXCLUSIVE.lock().await;
     let clock = Arc::new(ManualClock::new()) as Arc<dyn Clock>;
     let acme = realm("acme.com");
     let (network, home) = start_with(backend, Arc::clone(&clock)).await;
@@ -99,7 +96,7 @@ async fn hostile_peer_does_not_affect_listed_peer(backend: Backend) {
         let command = listed.command(&acme, ECHO, &format!("q-{call}"), "2");
         assert_eq!(listed.request(profile, &command).await.as_deref(), Ok("2"), "call {call}");
     }
-    wait_until("the store", || async { home.gateway.status().waiting == 0 }).await;
+    wait_until(async || home.gateway.status().waiting == 0).await;
     let status = home.gateway.status();
     assert!(status.subscriptions.iter().all(|s| s.interrupted + s.lost == 0), "{status:?}");
     // Only the shared burst of 1,000 and the listed peer's calls reached the store.
@@ -108,7 +105,6 @@ async fn hostile_peer_does_not_affect_listed_peer(backend: Backend) {
 }
 
 async fn malformed_messages_are_counted(backend: Backend) {
-    let _exclusive = EXCLUSIVE.lock().await;
     let (network, home) = start(backend).await;
     let flood = Peer::without_subscriptions(network.realm(1));
     let mut other = Peer::listen(network.realm(2)).await;
@@ -144,7 +140,6 @@ async fn malformed_messages_are_counted(backend: Backend) {
 }
 
 async fn forged_realms_do_not_starve_listed_ones(backend: Backend) {
-    let _exclusive = EXCLUSIVE.lock().await;
     let (network, home) = start(backend).await;
     let mut rules = EdgeRules::default();
     let quota = Quota::new(1_000, 1_000).unwrap();
@@ -166,7 +161,7 @@ async fn forged_realms_do_not_starve_listed_ones(backend: Backend) {
         }
     }
     wait_served(&mut other, &mut number).await;
-    wait_until("no requests in flight", || async { home.gateway.status().in_flight == 0 }).await;
+    wait_until(async || home.gateway.status().in_flight == 0).await;
     let status = home.gateway.status();
     assert!(
         resident_bytes() < before + (128 << 20),
@@ -178,7 +173,6 @@ async fn forged_realms_do_not_starve_listed_ones(backend: Backend) {
 }
 
 async fn flooding_realm_does_not_starve_others(backend: Backend) {
-    let _exclusive = EXCLUSIVE.lock().await;
     let (network, home) = start(backend).await;
     let flood = Peer::without_subscriptions(network.realm(1));
     let mut other = Peer::listen(network.realm(2)).await;
@@ -193,7 +187,7 @@ async fn flooding_realm_does_not_starve_others(backend: Backend) {
             wait_served(&mut other, &mut number).await;
         }
     }
-    wait_until("no requests in flight", || async { home.gateway.status().in_flight == 0 }).await;
+    wait_until(async || home.gateway.status().in_flight == 0).await;
     assert!(home.refused("rate") > 0);
     assert!(
         resident_bytes() < before + (256 << 20),

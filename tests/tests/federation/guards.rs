@@ -154,8 +154,7 @@ async fn misaddressed_expired_and_malformed_messages_are_dropped(backend: Backen
         for bytes in ["", "[]", "{\"ok\":1}", "\u{feff}{}", "not json"] {
             peer.publish(acme, mailbox, bytes.into()).await;
         }
-        let undecodable = || async { home.gateway.guard_counters().undecodable == 5 * number };
-        wait_until("no envelopes", undecodable).await;
+        wait_until(async || home.gateway.guard_counters().undecodable == 5 * number).await;
     }
     for (number, profile) in (1..).zip(PROFILES) {
         let mut misaddressed = peer.command(acme, PATH, &format!("elsewhere-{profile}"), "1");

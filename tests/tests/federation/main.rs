@@ -24,12 +24,16 @@ macro_rules! test_on {
         }: $($case),+);
     };
     ($backends:tt: $($case:ident),+) => {
-        $(test_on!(@module $case $backends);)+
+        test_on!(Normal, $backends: $($case),+);
     };
-    (@module $case:ident { $($test:ident: $backend:ident),+ }) => {
+    ($weight:ident, $backends:tt: $($case:ident),+) => {
+        $(test_on!(@module $weight $case $backends);)+
+    };
+    (@module $weight:ident $case:ident { $($test:ident: $backend:ident),+ }) => {
         mod $case {
             $(#[tokio::test]
             async fn $test() {
+                mesh_tests::schedule::declare(mesh_tests::schedule::Weight::$weight);
                 let case = super::$case(crate::fixture::Backend::$backend);
                 tokio::time::timeout(crate::fixture::CASE_TIMEOUT, case).await.expect("timed out");
             })+

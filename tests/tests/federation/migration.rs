@@ -135,10 +135,8 @@ impl Traffic {
     async fn wait_for_progress(&self, additional: usize) {
         for (name, link) in &self.links {
             let before = link.succeeded.load(Ordering::SeqCst);
-            wait_until(name, || async {
-                link.succeeded.load(Ordering::SeqCst) >= before + additional
-            })
-            .await;
+            let has_progressed = || link.succeeded.load(Ordering::SeqCst) >= before + additional;
+            wait_until(async || has_progressed().then_some(()).ok_or(name)).await;
         }
     }
 
@@ -189,7 +187,7 @@ impl Traffic {
         }
         for id in (0..self.links[EVENTS].next.load(Ordering::SeqCst)).map(event) {
             if !is_lost(&id) && !self.in_doubt.lock().contains(&id) {
-                wait_until(&id, || async { self.was_delivered(&id) }).await;
+                wait_until(async || self.was_delivered(&id).then_some(()).ok_or(&id)).await;
             }
         }
         let counts = self.home.client.pending_requests().counts();

@@ -79,7 +79,7 @@ impl Tree {
     async fn wait_dropped(&self, name: &str, reason: DropReason, count: u64) {
         let number = TREE.iter().position(|(realm, ..)| *realm == name).unwrap();
         let dropped = || self.routers[number].status().counters.dropped(reason);
-        wait_until("a message is dropped", || async { dropped() >= count }).await;
+        wait_until(async || dropped() >= count).await;
         assert_eq!(dropped(), count, "{name}");
     }
 }

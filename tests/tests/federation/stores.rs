@@ -197,7 +197,7 @@ async fn sessions_are_shared_and_survive_a_server_kill() {
 
     server.server.start().await.unwrap();
     assert_eq!(directory(server.bucket("gw1").await).await.lookup("ada").len(), 1);
-    wait_until("replication to resume", || async {
+    wait_until(async || {
         two.register("eve", &tab, Profile::Matrix3).await.is_ok() && one.lookup("eve").len() == 1
     })
     .await;
@@ -299,7 +299,7 @@ async fn forward_despite(faults: &[Fault]) {
     let mut notified = false;
     for fault in faults {
         let active = || facades.iter().position(|(_, facade)| facade.status().forwarding);
-        wait_until("an active forwarder", || async { active().is_some() }).await;
+        wait_until(async || active().is_some()).await;
         let mut stopped = None;
         match fault {
             Fault::KillForwarder => stopped = Some(facades.remove(active().unwrap()).0),
@@ -310,13 +310,13 @@ async fn forward_despite(faults: &[Fault]) {
             }
             Fault::PauseServer => {
                 server.server.pause().unwrap();
-                wait_until("the lock to expire", || async { active().is_none() }).await;
+                wait_until(async || active().is_none()).await;
                 server.server.resume().unwrap();
             }
             Fault::RestartServer | Fault::ServerOutage => {
                 server.server.kill().unwrap();
                 if matches!(fault, Fault::ServerOutage) {
-                    wait_until("the lock to expire", || async { active().is_none() }).await;
+                    wait_until(async || active().is_none()).await;
                 }
                 server.server.start().await.unwrap();
             }

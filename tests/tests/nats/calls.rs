@@ -9,6 +9,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use mesh_core::port::{SubscribeOptions, Subscription};
 use mesh_testkit::fixtures::filter;
 use mesh_tests::by_tier;
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::Proxy;
 use mesh_tests::servers::nats::RawNats;
 use mesh_transport_nats::connect;
@@ -41,7 +42,8 @@ async fn cancelled_calls_leave_no_state() {
         }
         client.flush().await;
         for counter in ["pending", "subscriptions", "consumers"] {
-            eventually(counter, async || client.counter(counter) == 0).await;
+            let released = wait_until(async || client.counter(counter) == 0);
+            tokio::time::timeout(TIMEOUT, released).await.expect(counter);
         }
         // Only the inbox subscription remains.
         wait_for_connections(&fixture.server, &[1]).await;
@@ -84,7 +86,7 @@ async fn timed_out_requests_leave_no_state_and_late_replies_are_counted() {
     for _ in 0..100 {
         reply(next(&mut calls).await).await.unwrap();
     }
-    eventually("late replies", async || caller.counter("late_responses") == 100).await;
+    wait_until(async || caller.counter("late_responses") == 100).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,6 +159,7 @@ async fn slow_subscribers_account_for_every_message() {
         assert_eq!(total, expected);
     }
 
+    schedule::declare(Weight::Normal);
     let total = by_tier(50_000, 500_000);
     let fixture = Fixture::start().await;
     let client = fixture.connect("mail").await;

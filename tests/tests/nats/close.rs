@@ -166,7 +166,7 @@ async fn dropped_connection_sends_queued_acks() {
     }
     drop((client, events));
     wait_for_connections(&fixture.server, &[]).await;
-    eventually("all acks", async || fixture.consumer_state().await.backlog() == 0).await;
+    wait_until(async || fixture.consumer_state().await.backlog() == 0).await;
 }
 
 #[tokio::test]

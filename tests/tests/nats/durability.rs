@@ -30,7 +30,7 @@ async fn run_with_faults(fixture: &Fixture, events: u64, faults: u64, fault: imp
     let injecting = async {
         for number in 1..=faults {
             let threshold = number * events / (faults + 1);
-            eventually("progress", async || appended.load(Ordering::Relaxed) >= threshold).await;
+            wait_until(async || appended.load(Ordering::Relaxed) >= threshold).await;
             fault().await;
         }
     };
@@ -80,7 +80,7 @@ async fn full_tier_lame_duck_mode_ends_no_consumer_and_fails_no_append() {
 
     let server = &fixture.server;
     server.enter_lame_duck().unwrap();
-    eventually("JetStream to stop", async || server.jsz().await.unwrap()["streams"] == 0).await;
+    wait_until(async || server.jsz().await.unwrap()["streams"] == 0).await;
     let restart = async {
         // Core NATS keeps working until the connections close.
         let mut messages = unknown.subscribe(TOOL).await.unwrap();

@@ -23,7 +23,7 @@ async fn start() -> (Fixture, Client) {
 async fn record(controller: &Client, sequence: u64) -> FailureRecord {
     let administration = controller.administration().unwrap();
     let read = || administration.read(StreamName::Advisories, Position::Sequence(sequence));
-    eventually("a record", async || read().await.unwrap().is_some()).await;
+    wait_until(async || read().await.unwrap().is_some()).await;
     FailureRecord::parse(&read().await.unwrap().unwrap().message).unwrap()
 }
 
@@ -72,7 +72,7 @@ async fn event_with_an_invalid_subject_is_terminated_and_dead_lettered() {
 
     let administration = controller.administration().unwrap();
     let read = || administration.read(StreamName::EventsDead, Position::Sequence(1));
-    eventually("a dead letter", async || read().await.unwrap().is_some()).await;
+    wait_until(async || read().await.unwrap().is_some()).await;
     let stored = read().await.unwrap().unwrap().message;
     assert_eq!(payload_text(&stored), "invalid");
     assert_eq!(DeadLetter::parse(&stored).unwrap().reason, DeadLetterReason::Undecodable);
@@ -130,6 +130,6 @@ async fn deliveries_outlive_their_stream_and_a_reconnect() {
     retried.nak(Some(Duration::from_millis(10))).await.unwrap();
     next(&mut events).await.ack().await.unwrap();
     assert_eq!(fixture.backlog(&client).await, 0);
-    eventually("the old tasks to stop", async || client.counter("consumers") == 1).await;
+    with_timeout(wait_until(async || client.counter("consumers") == 1)).await;
     assert_eq!(client.counter("subscriptions"), 1);
 }

@@ -18,9 +18,11 @@ pub(crate) use mesh_core::port::{ConnectionState, ErrorKind, ReceiveError, Trans
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{self, filter, message, module};
 use mesh_tests::harness::nats::plain_endpoint;
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::RawNats;
 pub(crate) use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::{Certificate, Proxy};
+pub(crate) use mesh_tests::wait::wait_until;
 pub(crate) use mesh_transport_nats::NatsOptions;
 use mesh_transport_nats::{CredentialProvider, Endpoint, connect};
 use parking_lot::Mutex;
@@ -141,7 +143,7 @@ pub(crate) async fn jetstream(address: SocketAddr) -> async_nats::jetstream::Con
 
 /// Waits until the server's connections have exactly these numbers of subscriptions.
 pub(crate) async fn wait_for_connections(server: &NatsServer, subscriptions: &[u64]) {
-    eventually("the expected connections", async || {
+    wait_until(async || {
         let connz = server.connz().await.unwrap();
         let connections = connz["connections"].as_array().into_iter().flatten();
         connections.map(|c| c["subscriptions"].as_u64().unwrap()).eq(subscriptions.iter().copied())
@@ -149,17 +151,7 @@ pub(crate) async fn wait_for_connections(server: &NatsServer, subscriptions: &[u
     .await;
 }
 
-pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let polling = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, polling)
-        .await
-        .unwrap_or_else(|_| panic!("timed out: {description}"));
-}
-
+/// Asserts that `future` does not have to wait for a call to reach its own [`TIMEOUT`].
 pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
@@ -196,6 +188,7 @@ pub(crate) struct Fixture {
 impl Fixture {
     /// Starts a server whose consumer does not redeliver on its own during a test.
     pub(crate) async fn start() -> Self {
+        schedule::declare(Weight::Light);
         Self::with_config(config(), consumer_config(NEVER)).await
     }
 
@@ -282,7 +275,8 @@ impl Client {
     /// Waits until the client is disconnected with an error that contains `reason`.
     pub(crate) async fn disconnected(&self, reason: &str) {
         let matches = |state: &ConnectionState| matches!(state, ConnectionState::Disconnected(error) if error.to_string().contains(reason));
-        eventually(reason, async || self.states.lock().last().is_some_and(matches)).await;
+        let is_disconnected = || self.states.lock().last().is_some_and(matches);
+        wait_until(async || is_disconnected().then_some(()).ok_or(reason)).await;
     }
 
     /// Runs `fault` and waits until the client has lost the connection and restored it.
@@ -290,7 +284,7 @@ impl Client {
         let before = self.states.lock().len();
         let output = fault.await;
         // Only changes are recorded, so any new state implies a disconnect.
-        eventually("reconnect", async || {
+        wait_until(async || {
             self.states.lock()[before..].last().is_some_and(ConnectionState::is_connected)
         })
         .await;

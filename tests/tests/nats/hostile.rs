@@ -121,7 +121,7 @@ async fn unexpected_server_input_costs_at_most_one_session() {
     ];
     for input in inputs.into_iter().chain(FORMER_PANICS.map(str::to_owned)) {
         let _ = server.broadcast(input);
-        eventually("a flush", async || client.transport().flush(TIMEOUT).await.is_ok()).await;
+        wait_until(async || client.transport().flush(TIMEOUT).await.is_ok()).await;
     }
 }
 

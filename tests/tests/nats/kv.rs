@@ -19,8 +19,10 @@ use mesh_core::store::{
 };
 use mesh_testkit::fixtures::node;
 use mesh_tests::harness::nats::plain_endpoint;
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::{Account, Layout, NatsConfig, NatsServer, RawNats, User};
 use mesh_tests::servers::{Direction, Proxy};
+use mesh_tests::wait::wait_until;
 use mesh_transport_nats::{BucketSettings, BucketStorage, NatsBucket, NatsKv, NatsOptions};
 use serde_json::json;
 
@@ -33,6 +35,7 @@ struct NatsHarness;
 #[async_trait]
 impl StoreHarness for NatsHarness {
     async fn start(&self) -> Result<Arc<dyn TestStore>, StartError> {
+        schedule::declare(Weight::Light);
         Ok(Arc::new(KvServer::start().await?))
     }
 
@@ -254,16 +257,8 @@ impl Proxied {
 
     /// Waits until the direct connection reads `value`.
     async fn wait_for(&self, name: &str, value: Option<&'static str>) {
-        let polling = async {
-            loop {
-                let stored = self.direct.read(&key(name)).await.unwrap().map(|entry| entry.value);
-                if stored.as_deref() == value.map(str::as_bytes) {
-                    return;
-                }
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), polling).await.unwrap();
+        let stored = async || self.direct.read(&key(name)).await.unwrap().map(|entry| entry.value);
+        wait_until(async || stored().await.as_deref() == value.map(str::as_bytes)).await;
     }
 }
 

@@ -77,7 +77,7 @@ async fn subscriptions_are_restored_after_every_disconnect_without_leaking_tasks
         next(&mut events).await.ack().await.unwrap();
         client.flush().await;
     }
-    eventually("the original number of tasks", async || tasks() <= before).await;
+    with_timeout(wait_until(async || tasks() <= before)).await;
 }
 
 #[tokio::test]

@@ -127,8 +127,7 @@ async fn connection_recovers_from_a_flood_of_denied_acks() {
     for delivery in held {
         delivery.unwrap().ack().await.unwrap();
     }
-    eventually("a publish", async || client.publish("mesh.tools.good.open", "").await.is_ok())
-        .await;
+    wait_until(async || client.publish("mesh.tools.good.open", "").await.is_ok()).await;
 }
 
 #[tokio::test]

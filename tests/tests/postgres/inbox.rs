@@ -33,7 +33,7 @@ impl Gate {
     }
 
     async fn wait_for_runs(&self, count: usize) {
-        wait_until(|| *self.runs.borrow() >= count).await;
+        wait_until(async || *self.runs.borrow() >= count).await;
     }
 
     fn open(&self) {
@@ -69,12 +69,8 @@ impl Fixture {
     async fn settle(&self) -> (i64, u64) {
         let admin = self.mesh.controller().administration().unwrap();
         let consumer = events_of("n1_stock");
-        wait(async {
-            while admin.inspect_consumer(&consumer).await.unwrap().unwrap().backlog() > 0 {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
+        let state = async || admin.inspect_consumer(&consumer).await.unwrap().unwrap();
+        wait_until(async || state().await.backlog() == 0).await;
         wait_for_count(&self.pool, "SELECT count(*) FROM _mesh.outbox", 0).await;
         let mut failed = 0;
         for stream in [StreamName::Advisories, StreamName::EventsDead] {
@@ -155,12 +151,8 @@ async fn replayed_dead_letter_commits_only_if_no_copy_has() {
     fixture.place(1).await;
     fixture.place(2).await;
     let admin = controller.administration().unwrap();
-    wait(async {
-        while admin.inspect(StreamName::EventsDead).await.unwrap().unwrap().messages < 2 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    let dead_letters = async || admin.inspect(StreamName::EventsDead).await.unwrap().unwrap();
+    wait_until(async || dead_letters().await.messages >= 2).await;
     closed.shutdown().await;
 
     // A replica that does not know of the rejection commits a copy of the first order.
@@ -191,11 +183,11 @@ async fn outage_uses_no_attempt_and_shows_in_health() {
     gate.wait_for_runs(9).await;
     fixture.server.kill();
     gate.open();
-    wait_until(|| !stock.client().is_healthy()).await;
+    wait_until(async || !stock.client().is_healthy()).await;
     fixture.server.start().await.unwrap();
     assert_eq!(fixture.settle().await, (30, 0));
     assert_eq!(fixture.published(30).await.len(), 30);
-    wait_until(|| stock.client().is_healthy()).await;
+    wait_until(async || stock.client().is_healthy()).await;
 }
 
 #[tokio::test]

@@ -16,8 +16,8 @@ use mesh_sdk::ReceivedEvent;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_service::{Context, Event, Handle, Result, Service};
 use mesh_testkit::fixtures::{module_name, node};
-use mesh_tests::amqp::{wait, wait_until};
 use mesh_tests::servers::PostgresServer;
+use mesh_tests::wait::wait_until;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
@@ -111,7 +111,7 @@ impl Fixture {
     async fn published(&self, count: usize) -> Vec<i64> {
         // A large backlog may take long, as long as it makes progress.
         for expected in 1..=count {
-            wait_until(|| self.events.lock().len() >= expected).await;
+            wait_until(async || self.events.lock().len() >= expected).await;
         }
         let number = |event: &ReceivedEvent| {
             let data: serde_json::Value = event.decode().unwrap();
@@ -127,10 +127,5 @@ async fn count(pool: &PgPool, sql: &'static str) -> i64 {
 
 /// Polls a query until it returns `expected`.
 async fn wait_for_count(pool: &PgPool, sql: &'static str, expected: i64) {
-    wait(async {
-        while count(pool, sql).await != expected {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    wait_until(async || count(pool, sql).await == expected).await;
 }

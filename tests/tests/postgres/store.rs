@@ -59,7 +59,7 @@ async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
 
     proxy.refuse(true).await.unwrap();
     server.kill();
-    wait_until(|| !observer.is_connected() && !owner.is_connected()).await;
+    wait_until(async || !observer.is_connected() && !owner.is_connected()).await;
     server.start().await.unwrap();
     assert_eq!(status(&observer, 1).await, DedupStatus::Running);
     assert!(!owner.is_connected());

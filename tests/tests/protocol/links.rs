@@ -45,6 +45,29 @@ fn comments_and_messages_name_existing_pages() {
     }
 }
 
+#[test]
+fn guides_and_examples_name_no_internal_crate() {
+    let read = |path: &Path| fs::read_to_string(path).unwrap();
+    let mut pages = files(&root().join(BOOK), "md");
+    pages.extend(["README.md", "examples/Cargo.toml"].map(|file| root().join(file)));
+    let mut internal = Vec::new();
+    for entry in fs::read_dir(root().join("crates")).unwrap().map(Result::unwrap) {
+        let front_page = read(&entry.path().join("README.md"));
+        if front_page.contains("**supported**") {
+            pages.extend(files(&entry.path(), "md"));
+        } else {
+            assert!(front_page.contains("**internal**"), "{entry:?} must be supported or internal");
+            let name = entry.file_name().into_string().unwrap();
+            internal.extend([name.replace('-', "_") + "::", name]);
+        }
+    }
+    for page in pages {
+        let text = read(&page);
+        let named = internal.iter().find(|name| text.contains(*name));
+        assert_eq!(named, None, "{} names an internal crate", page.display());
+    }
+}
+
 fn check_link(page: &Path, link: &str) -> Result<(), &'static str> {
     let is_rustdoc = page.starts_with(root().join("crates")) && !link.contains(['/', '.', '#']);
     if link.contains("://") || is_rustdoc {

@@ -13,9 +13,10 @@ use mesh_core::port::{Administration, Connection, DriftMode, ErrorKind, ReplicaG
 use mesh_core::topology::{StreamName, Topology};
 use mesh_sdk::{Broker, HandlerError, PublishError, ReceivedEvent};
 use mesh_testkit::fixtures::{module_name, node};
-use mesh_tests::amqp::{TIMEOUT, events_of, wait, wait_until};
+use mesh_tests::amqp::{TIMEOUT, events_of};
 use mesh_tests::servers::nats::{Layout, MeshCluster, NatsServer, ServerPaths};
 use mesh_tests::servers::{Direction, Proxy};
+use mesh_tests::wait::{poll_every, wait_until};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -109,14 +110,10 @@ impl Fixture {
             let name = group.leader.as_deref().filter(|_| group.lagging.is_empty());
             (0..3).find(|index| Some(self.member(*index).name()) == name)
         };
-        wait(async {
-            loop {
-                let groups = self.admin().replica_groups(StreamName::Events).await;
-                match groups.map(|groups| groups.iter().filter_map(leader).collect::<Vec<_>>()) {
-                    Ok(leaders) if leaders.len() == 3 => return leaders,
-                    _ => sleep(POLL_INTERVAL * 10).await,
-                }
-            }
+        poll_every(POLL_INTERVAL * 10, async || {
+            let groups = self.admin().replica_groups(StreamName::Events).await.ok()?;
+            let leaders: Vec<_> = groups.iter().filter_map(leader).collect();
+            (leaders.len() == 3).then_some(leaders)
         })
         .await
     }
@@ -153,12 +150,7 @@ impl Fixture {
             pending += self.admin().inspect(StreamName::Advisories).await.ok()??.messages;
             (pending == 0).then_some(())
         };
-        wait(async {
-            while is_settled().await.is_none() {
-                sleep(POLL_INTERVAL * 10).await;
-            }
-        })
-        .await;
+        poll_every(POLL_INTERVAL * 10, is_settled).await;
         let mut letters = Vec::new();
         let all = Selection::default();
         let list = dead_letters::list(&self.controller, &all, |entry| {
@@ -294,5 +286,5 @@ async fn full_tier_lost_quorum_fails_publishes_and_keeps_subscriptions() {
     fixture.repair().await;
     fixture.leaders().await;
     mail.publish("sent", &3).await.unwrap();
-    wait_until(|| [1, 3].iter().all(|number| audit.runs.lock().contains_key(number))).await;
+    wait_until(async || [1, 3].iter().all(|number| audit.runs.lock().contains_key(number))).await;
 }

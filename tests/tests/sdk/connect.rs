@@ -7,8 +7,9 @@ use mesh_core::port::ConnectionState;
 use mesh_core::store::{DedupKey, DedupStatus, RunHistory, RunKey};
 use mesh_sdk::{Broker, ConnectError, connect, credential_path};
 use mesh_testkit::fixtures::{filter, module, module_name};
-use mesh_tests::amqp::{self, TIMEOUT, assert_contains, wait, wait_until};
+use mesh_tests::amqp::{self, TIMEOUT, assert_contains};
 use mesh_tests::servers::nats::User;
+use mesh_tests::wait::{wait, wait_until};
 use serde_json::json;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -55,7 +56,7 @@ async fn rotate(backend: &mut Backend) -> Credential {
 }
 
 async fn wait_for_disconnect(broker: &Broker, reason: &str) {
-    wait_until(|| match broker.health().connection {
+    wait_until(async || match broker.health().connection {
         Some(ConnectionState::Disconnected(error)) => error.to_string().contains(reason),
         _ => false,
     })
@@ -69,7 +70,7 @@ async fn reconnect_rereads_the_credential_file(kind: Kind) {
     let (audit, mut events) = start_audit(&backend).await;
     mail.handle("send", |_| ready(Ok(1))).await.unwrap();
     let mut expect_working = async |number: u32| {
-        wait_until(|| mail.health().is_healthy() && audit.health().is_healthy()).await;
+        wait_until(async || mail.health().is_healthy() && audit.health().is_healthy()).await;
         mail.publish("sent", &number).await.unwrap();
         assert_eq!(wait(events.recv()).await.unwrap(), format!("{NODE} {number}"));
         assert_eq!(audit.request::<_, _, u32>(("mail", "send"), &()).await.unwrap(), 1);
@@ -111,16 +112,16 @@ async fn replaced_credential_moves_the_process_to_nats() {
         (old.write("amqp", &old.credential("mail")), "expected a nats://"),
     ] {
         std::fs::rename(staged, old.dir.path().join("mail.json.move")).unwrap();
-        wait_until(|| has_error(expected)).await;
+        wait_until(async || has_error(expected)).await;
         assert!(mail.health().is_healthy() && state().target.is_none());
     }
     old.write("mail", &new.credential("mail"));
-    wait_until(|| state().source.is_none()).await;
+    wait_until(async || state().source.is_none()).await;
     mail.publish("sent", &1).await.unwrap();
     assert_eq!(wait(events.recv()).await.unwrap(), "n1 1");
     std::fs::remove_file(old.dir.path().join("mail.json.move")).unwrap();
     old.write("mail", &old.credential("mail"));
-    wait_until(|| has_error("restart it")).await;
+    wait_until(async || has_error("restart it")).await;
 }
 
 #[tokio::test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use mesh_core::event::TraceContext;
 use mesh_sdk::{Broker, HandlerError, Propagator, ReceivedEvent};
-use mesh_tests::amqp::{TIMEOUT, wait};
+use mesh_tests::amqp::TIMEOUT;
+use mesh_tests::wait::wait;
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{Status, TracerProvider as _};
 use opentelemetry_sdk::propagation::TraceContextPropagator;

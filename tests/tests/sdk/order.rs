@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
 use mesh_testkit::fixtures::filter;
-use mesh_tests::amqp::{TIMEOUT, wait};
+use mesh_tests::amqp::TIMEOUT;
+use mesh_tests::wait::wait;
 use tokio::sync::watch;
 
 use crate::backend::{Backend, Kind};

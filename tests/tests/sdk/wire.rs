@@ -17,7 +17,8 @@ use mesh_sdk::{
     Broker, HandlerError, OutgoingEvent, ReceivedEvent, RequestError, ToolCall, ToolRequest,
 };
 use mesh_testkit::fixtures::{controller, event_name, filter, module_name, tool_name};
-use mesh_tests::amqp::{TIMEOUT, wait};
+use mesh_tests::amqp::TIMEOUT;
+use mesh_tests::wait::wait;
 use mesh_transport_util::SystemClock;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::unbounded_channel;

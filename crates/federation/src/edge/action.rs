@@ -51,8 +51,7 @@ pub enum Action<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DroppedMessage {
-    /// The name of the guard that dropped the message, or `decode` if it could not be decoded, or
-    /// `overload` at a concurrency limit, or `route` if it failed a check after the guards.
+    /// The guard that dropped the message, as in [`DecisionRecord`](super::DecisionRecord).
     pub guard: &'static str,
     /// The reason.
     pub reason: Cow<'static, str>,

@@ -14,7 +14,7 @@ use super::facade_policy::FacadePolicy;
 use super::guards::{EdgeRules, RulesError};
 use crate::{ListedRealms, OsRandom, PendingRequests, Random, Sign};
 
-/// Configuration of an [`Edge`](super::Edge).
+/// Configuration of an [`EdgeGateway`](super::EdgeGateway).
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct EdgeConfig {

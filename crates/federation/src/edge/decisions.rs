@@ -21,7 +21,8 @@ pub struct DecisionRecord {
     pub message: Option<MessageSummary>,
     /// The size of the message in bytes.
     pub bytes: usize,
-    /// The decision. See [`DroppedMessage::guard`](super::DroppedMessage::guard) for the guard names.
+    /// The decision. In place of a guard, it names `decode` for an undecodable message, `overload`
+    /// at a concurrency limit, or `route` for a failed check after the guards.
     pub outcome: Outcome,
     /// The result of each guard. Empty if the message could not be decoded.
     pub trace: Trace,
@@ -56,7 +57,7 @@ impl MessageSummary {
     }
 }
 
-/// A subscription created by [`Edge::decisions`](super::Edge::decisions).
+/// A subscription created by [`EdgeGateway::decisions`](super::EdgeGateway::decisions).
 #[derive(Debug)]
 pub struct DecisionStream(pub(super) broadcast::Receiver<Arc<DecisionRecord>>);
 

@@ -214,7 +214,7 @@ impl Edge {
     }
 
     /// Returns the error to send instead of a reply that is too large for the backbone.
-    pub fn replace_oversized(&self, reply: OutgoingReply, now: Now) -> OutgoingReply {
+    pub(crate) fn replace_oversized(&self, reply: OutgoingReply, now: Now) -> OutgoingReply {
         increment(&self.counters.oversized);
         let error = ErrorBody::from_edge_code(EdgeCode::HandlerError, "reply too large");
         self.error_reply(reply.caller, &error, now)
@@ -297,20 +297,12 @@ impl Edge {
 
     /// Returns the notices (protocol §8) to publish on the local bus, for sinks that lost
     /// events since the last call. A [`Watch`](crate::Watch) is notified directly instead.
-    #[must_use]
-    pub fn take_notices(&self) -> Vec<Message> {
+    pub(crate) fn take_notices(&self) -> Vec<Message> {
         self.losses.take_notices(&self.realm)
     }
 
-    /// Applies new rules to all later messages. The replay cache and the counters are kept, and so
-    /// are the token buckets if the rate limits are unchanged.
-    ///
-    /// A message that is waiting for an asynchronous guard finishes under the old rules, and its
-    /// remaining checks are not included in [`guard_counters`](Self::guard_counters).
-    ///
-    /// # Errors
-    /// Fails if the rules are invalid. The current rules then stay in effect.
-    pub fn reload(&self, rules: EdgeRules) -> Result<(), RulesError> {
+    /// See [`EdgeGateway::reload`](super::EdgeGateway::reload).
+    pub(crate) fn reload(&self, rules: EdgeRules) -> Result<(), RulesError> {
         let listed: Vec<_> = rules.rate.listed.keys().cloned().collect();
         let mut guards = self.guards.write();
         let facade_rules = FacadeRules::from(&rules);
@@ -325,10 +317,7 @@ impl Edge {
         self.guard_set().reclaim(now)
     }
 
-    /// Subscribes to decisions, with a buffer of 1,024. Decisions are traced only while a
-    /// subscriber exists.
-    #[must_use]
-    pub fn decisions(&self) -> DecisionStream {
+    pub(crate) fn decisions(&self) -> DecisionStream {
         DecisionStream(
             self.decisions.get_or_init(|| broadcast::Sender::new(DECISION_BUFFER)).subscribe(),
         )

@@ -92,7 +92,7 @@ impl Guard for InternalPathGuard {
     }
 }
 
-/// The guard settings that [`Edge::reload`](super::Edge::reload) can replace at run time.
+/// The guard settings that [`reload`](super::EdgeGateway::reload) can replace at run time.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct EdgeRules {

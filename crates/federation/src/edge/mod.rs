@@ -15,12 +15,14 @@ mod ordering;
 mod pending;
 mod status;
 
+#[doc(hidden)]
 pub use action::{
     Action, DroppedMessage, LocalEvent, LocalRequest, OutgoingReply, PendingCheck, PendingRelease,
     ReplyOutcome, RequestFailure,
 };
 pub use config::{EdgeConfig, EdgeLimits, GatewayOptions, QueueGroupMode, ReplySubscriptionMode};
 pub use decisions::{DecisionRecord, DecisionStream, Lagged, MessageSummary};
+#[doc(hidden)]
 pub use engine::Edge;
 pub use gateway::{EdgeGateway, EdgeReport, GatewayError};
 pub use guards::{AsyncGuard, EdgeRules, InternalPathGuard, RulesError};

@@ -47,7 +47,7 @@ use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign
 /// use mesh_federation::{ComponentHost, HostOptions};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_transport_util::SystemClock::new());
+/// # let clock = Arc::new(mesh_transport_mem::SystemClock::new());
 /// # let me = || Ok::<_, mesh_core::name::NameError>(Principal::Gateway { name: InstanceName::new("g1")? });
 /// # let local = mesh_transport_mem::InMemoryFilterBroker::new(clock.clone()).connect(me()?);
 /// # let backbone = mesh_transport_mem::InMemoryExactBroker::new(clock).connect(me()?);

@@ -150,8 +150,7 @@ impl Lease {
     }
 
     /// Returns whether the lease has expired.
-    #[must_use]
-    pub fn is_expired(&self, now: Now) -> bool {
+    pub(crate) fn is_expired(&self, now: Now) -> bool {
         self.expiry_ms <= millis(now.monotonic)
     }
 }

@@ -106,7 +106,7 @@ pub struct RouterReport {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// use std::sync::Arc;
 /// use std::time::Duration;
-/// use mesh_transport_util::SystemClock;
+/// use mesh_transport_mem::SystemClock;
 /// use mesh_core::identity::Principal;
 /// use mesh_core::message::Message;
 /// use mesh_core::mx::{MailboxKind, Shard, Topic};

@@ -26,7 +26,7 @@ pub enum DropReason {
 
 impl DropReason {
     /// All variants.
-    pub const ALL: [Self; 9] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Malformed,
         Self::TtlTooLarge,
         Self::TtlExpired,

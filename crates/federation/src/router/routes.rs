@@ -171,12 +171,6 @@ impl Routes {
         self.children.iter()
     }
 
-    /// Returns whether `realm` is a direct child.
-    #[must_use]
-    pub fn has_child(&self, realm: &RealmName) -> bool {
-        self.children.contains(realm)
-    }
-
     /// Returns the next hop for a message to `to` (protocol §8). Unlike [`route`](Self::route), it
     /// does not check for [`DropReason::Transit`].
     ///
@@ -207,8 +201,8 @@ impl Routes {
         }
     }
 
-    /// Like [`next_hop`](Self::next_hop), but returns [`DropReason::Transit`] unless the router
-    /// [covers](Self::covers) the sender or the destination. Neither name is authenticated.
+    /// Like [`next_hop`](Self::next_hop), but returns [`DropReason::Transit`] unless the sender or the
+    /// destination is this realm, a child, or below either. Neither name is authenticated.
     #[must_use]
     pub fn route(&self, envelope: &Envelope<'_>) -> Hop<'_> {
         match self.next_hop(&envelope.to.realm, envelope.ttl) {
@@ -218,8 +212,7 @@ impl Routes {
     }
 
     /// Returns whether `realm` is the router's own realm, a child, or below either.
-    #[must_use]
-    pub fn covers(&self, realm: &MxRealm<'_>) -> bool {
+    pub(crate) fn covers(&self, realm: &MxRealm<'_>) -> bool {
         *realm == self.realm
             || is_descendant(realm.as_str(), self.realm.as_str())
             || self.matching_child(realm.as_str()).is_some()

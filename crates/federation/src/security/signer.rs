@@ -110,8 +110,7 @@ impl Signer {
     }
 
     /// Returns the signature algorithm.
-    #[must_use]
-    pub const fn algorithm(&self) -> Algorithm {
+    pub(crate) const fn algorithm(&self) -> Algorithm {
         match self.key {
             PrivateKey::EdDsa(_) => Algorithm::EdDsa,
             PrivateKey::Es256(_) => Algorithm::Es256,

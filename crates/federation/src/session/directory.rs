@@ -185,8 +185,7 @@ impl SessionDirectory {
     }
 
     /// Returns up to `limit` sessions, sorted by principal and realm, after skipping `offset`.
-    #[must_use]
-    pub fn page(&self, offset: usize, limit: usize) -> Vec<Session> {
+    pub(crate) fn page(&self, offset: usize, limit: usize) -> Vec<Session> {
         let table = self.inner.table.lock();
         table.sessions.iter().skip(offset).take(limit).map(|(_, session)| session.clone()).collect()
     }

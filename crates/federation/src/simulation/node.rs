@@ -21,9 +21,10 @@ use super::state::{Event, MAX_TIMER_DELAY, Simulation};
 use super::workload::{SOURCE, encode, router_inbox};
 use crate::edge::{Action, Edge, EdgeConfig, OutgoingReply, ReplyOutcome};
 use crate::lease::{Lease, LeaseId, LeaseLimits, LeaseRequest, LeaseTable, check_source};
+use crate::requests::ReplyFuture;
 use crate::router::{Hop, Routes};
 use crate::testing::{mailbox, path};
-use crate::{PendingRequests, ReplyFuture, ReplyMatch, RequestLimits, SeededRandom};
+use crate::{PendingRequests, ReplyMatch, RequestLimits, SeededRandom};
 
 /// The error codes that a caller may receive.
 const CODES: [&str; 5] = [
@@ -309,7 +310,7 @@ impl Simulation {
             prefixes.any(|prefix| format!("{name}.").starts_with(&format!("{prefix}.")))
         };
         assert!(covers(from.realm.as_str()) || covers(to.realm.as_str()), "transit traffic");
-        assert!(routes.parent() == Some(next) || routes.has_child(next));
+        assert!(routes.parent() == Some(next) || routes.children().any(|child| child == next));
         assert!((1..64).contains(&ttl) && ttl + 1 == received_ttl.unwrap_or(8));
         let forwarded = Bytes::from(parsed.with_ttl(ttl));
         let reparsed = ForwardedEnvelope::decode(&forwarded, DEFAULT_MAX_BYTES).unwrap();

@@ -3,7 +3,7 @@
 //!
 //! | Store | Scope | Entries are expired by |
 //! |---|---|---|
-//! | `mesh_store::Store::key_value` | one gateway, across crashes and restarts | the process |
+//! | `mesh_sdk::store::Store::key_value` | one gateway, across crashes and restarts | the process |
 //! | `mesh_transport_nats::NatsKv` | several gateways of one realm | the server |
 
 #[cfg(test)]

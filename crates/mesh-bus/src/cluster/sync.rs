@@ -4,7 +4,7 @@ use std::fmt;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use mesh_core::manifest::ClusterMember;
 use mesh_core::name::InstanceName;
 use mesh_core::text::Printable;
@@ -113,15 +113,19 @@ struct Update {
 impl Cluster {
     /// Returns each member's state without changing anything. A member that does not respond within
     /// 5 s is unreachable.
-    pub async fn status(&self) -> Vec<MemberStatus> {
-        join_all(self.members.iter().map(|member| async { self.compare(member).await.0 })).await
+    pub fn status(&self) -> BoxFuture<'_, Vec<MemberStatus>> {
+        Box::pin(async move {
+            join_all(self.members.iter().map(|member| async { self.compare(member).await.0 })).await
+        })
     }
 
     /// Updates the members' directories and then the members, one after another. Waits up to
     /// `timeout` for their reloads, but not for an unreachable member to return.
-    pub async fn sync(&self, timeout: Duration) -> Vec<MemberStatus> {
-        let reloading = Mutex::new(());
-        join_all(self.members.iter().map(|it| self.sync_member(it, &reloading, timeout))).await
+    pub fn sync(&self, timeout: Duration) -> BoxFuture<'_, Vec<MemberStatus>> {
+        Box::pin(async move {
+            let reloading = Mutex::new(());
+            join_all(self.members.iter().map(|it| self.sync_member(it, &reloading, timeout))).await
+        })
     }
 
     async fn sync_member(

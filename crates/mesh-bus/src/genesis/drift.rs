@@ -275,6 +275,9 @@ impl DriftReport {
         let safe = (DriftStatus::Reconcilable, None, "run `mesh apply`".to_owned());
         let policy = match (field, found.as_str()) {
             ("deny_purge", "true") => PURGE_DENIED,
+            ("deliver_subject", _) if expected == "none" => {
+                Immutable("a push consumer cannot become a pull consumer", RECREATE_CONSUMER)
+            }
             _ => ResourceKind::from_name(&object).policy(field),
         };
         let (status, reason, hint) = match policy {

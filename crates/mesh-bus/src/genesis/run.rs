@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::BoxFuture;
 use mesh_core::port::{
     Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
     TransportError,
@@ -173,12 +174,14 @@ impl<'a> Genesis<'a> {
     /// Runs genesis on the controller's connection. It is idempotent and resumes an interrupted run.
     ///
     /// On a NATS cluster, each request waits about 15 s for a leader, and then fails with `NoQuorum`.
-    pub async fn run(&self, connection: &Connection, mode: Mode) -> Report {
-        let mut report = Report::default();
-        report.error = self.try_run(connection, mode, &mut report).await.err();
-        let created: BTreeSet<&Resource> = report.created.iter().collect();
-        report.missing.retain(|resource| !created.contains(resource));
-        report
+    pub fn run<'r>(&'r self, connection: &'r Connection, mode: Mode) -> BoxFuture<'r, Report> {
+        Box::pin(async move {
+            let mut report = Report::default();
+            report.error = self.try_run(connection, mode, &mut report).await.err();
+            let created: BTreeSet<&Resource> = report.created.iter().collect();
+            report.missing.retain(|resource| !created.contains(resource));
+            report
+        })
     }
 
     async fn try_run(
@@ -210,12 +213,6 @@ impl<'a> Genesis<'a> {
             let mut drift = admin.assert(&part, DriftMode::Report).await?;
             drift.retain(|drift| !(opens_events && is_events_size(drift)));
             drift.retain(|drift| !(self.fenced && is_events_subjects(drift)));
-            if mode == Mode::Reconcile {
-                let removed = self.remove_push_consumers(connection, &mut drift).await;
-                for consumer in removed.map_err(during("replacing push consumers"))? {
-                    existing.remove(&Resource::Consumer(consumer));
-                }
-            }
             let usage = Usage { admin, topology, now: connection.clock().now() };
             report.drift = self.handle_drift(&usage, &part, drift, mode).await?;
         }
@@ -285,32 +282,6 @@ impl<'a> Genesis<'a> {
             }
         }
         Ok(existing)
-    }
-
-    /// Deletes the event consumers that are push consumers, which the server cannot convert, and
-    /// removes their drift. The run then recreates them after their recorded floors.
-    async fn remove_push_consumers(
-        &self,
-        connection: &Connection,
-        drift: &mut Vec<Drift>,
-    ) -> Result<Vec<ConsumerRef>, TransportError> {
-        let admin = connection.administration()?;
-        let mut removed = Vec::new();
-        for consumer in event_consumers(self.topology).map(|spec| &spec.reference) {
-            let name = consumer.to_string();
-            let is_push =
-                drift.iter().any(|drift| drift.object == name && drift.field == "deliver_subject");
-            // A new consumer would have the new filters, and would not be paused.
-            let is_replaceable = is_push
-                && !drift.iter().any(|drift| drift.object == name && drift.field == "filters")
-                && admin.inspect_consumer(consumer).await?.is_some_and(|state| !state.paused);
-            if is_replaceable && self.record_floors(connection).await?.is_some() {
-                admin.retire(consumer).await?;
-                drift.retain(|drift| drift.object != name);
-                removed.push(consumer.clone());
-            }
-        }
-        Ok(removed)
     }
 
     async fn handle_drift(

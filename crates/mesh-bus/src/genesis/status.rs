@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{AckFloor, Connection, Resource};
 use mesh_core::time::Timestamp;
@@ -40,67 +41,78 @@ impl Status {
     ///
     /// # Errors
     /// Fails if a request to the broker fails.
-    pub async fn inspect(
-        genesis: &Genesis<'_>,
-        connection: &Connection,
+    pub fn inspect<'a>(
+        genesis: &'a Genesis<'_>,
+        connection: &'a Connection,
         ignore_dead_letters_before: Option<Timestamp>,
-    ) -> Result<Self, GenesisError> {
-        let mut report = genesis.run(connection, Mode::DryRun).await;
-        if let Some(error) = report.error {
-            return Err(error);
-        }
-        let admin = &**connection.administration()?;
-        let missing: BTreeSet<&Resource> = report.missing.iter().collect();
-        let mut streams = Vec::new();
-        for spec in genesis.topology.streams() {
-            let exists = !missing.contains(&Resource::Stream(spec.name));
-            streams.push(StreamStatus::inspect(admin, spec, exists).await?);
-        }
-        let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
-        let has_events =
-            streams.iter().any(|stream| stream.stream == StreamName::Events && stream.exists);
-        let listed = if has_events {
-            if_supported(admin.ack_floors(StreamName::Events).await)?
-        } else {
-            None
-        };
-        let floors: BTreeMap<&Resource, &AckFloor> =
-            listed.iter().flatten().map(|floor| (&floor.consumer, floor)).collect();
-        let now = connection.clock().now();
-        let mut requests = Vec::new();
-        for spec in genesis.topology.consumers() {
-            let resource = Resource::Consumer(spec.reference.clone());
-            let exists = !missing.contains(&resource);
-            let floor = floors.get(&resource).copied();
-            requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists, floor, now));
-        }
-        let mut consumers: Vec<ConsumerStatus> =
-            stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await?;
-        for status in &mut consumers {
-            status.dead_letters = dead_letters.count_for(&status.consumer);
-        }
+    ) -> BoxFuture<'a, Result<Self, GenesisError>> {
+        Box::pin(async move {
+            let mut report = genesis.run(connection, Mode::DryRun).await;
+            if let Some(error) = report.error {
+                return Err(error);
+            }
+            let admin = &**connection.administration()?;
+            let missing: BTreeSet<&Resource> = report.missing.iter().collect();
+            let mut streams = Vec::new();
+            for spec in genesis.topology.streams() {
+                let exists = !missing.contains(&Resource::Stream(spec.name));
+                streams.push(StreamStatus::inspect(admin, spec, exists).await?);
+            }
+            let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
+            let has_events =
+                streams.iter().any(|stream| stream.stream == StreamName::Events && stream.exists);
+            let listed = if has_events {
+                if_supported(admin.ack_floors(StreamName::Events).await)?
+            } else {
+                None
+            };
+            let floors: BTreeMap<&Resource, &AckFloor> =
+                listed.iter().flatten().map(|floor| (&floor.consumer, floor)).collect();
+            let now = connection.clock().now();
+            let mut requests = Vec::new();
+            for spec in genesis.topology.consumers() {
+                let resource = Resource::Consumer(spec.reference.clone());
+                let exists = !missing.contains(&resource);
+                let floor = floors.get(&resource).copied();
+                requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists, floor, now));
+            }
+            let mut consumers: Vec<ConsumerStatus> =
+                stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+            for status in &mut consumers {
+                status.dead_letters = dead_letters.count_for(&status.consumer);
+            }
 
-        let missing_alarm =
-            |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
-        let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
-        let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
-        alarms.extend(replication.iter().flat_map(Replication::alarms));
-        alarms.extend(streams.iter().filter_map(alarms::stream_usage));
-        let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
-        for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
-            let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
-            let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
-            alarms.extend(Progress { status, config: spec.config, since_ack }.alarm());
-            alarms.extend(alarms::expiry(status, max_age));
-        }
-        if let Some(listed) = listed {
-            alarms.extend(alarms::trimming(genesis, connection, listed).await?);
-        }
-        alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
-        alarms.extend(alarms::dead_letters(&dead_letters));
-        alarms.extend(alarms::dead_letter_exchanges(admin, genesis.topology, &mut report).await?);
-        alarms.extend(report.drift.iter().map(Alarm::drift));
-        let broker = connection.broker().map(str::to_owned);
-        Ok(Self { broker, streams, consumers, replication, dead_letters, genesis: report, alarms })
+            let missing_alarm =
+                |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
+            let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
+            let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
+            alarms.extend(replication.iter().flat_map(Replication::alarms));
+            alarms.extend(streams.iter().filter_map(alarms::stream_usage));
+            let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
+            for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
+                let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
+                let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
+                alarms.extend(Progress { status, config: spec.config, since_ack }.alarm());
+                alarms.extend(alarms::expiry(status, max_age));
+            }
+            if let Some(listed) = listed {
+                alarms.extend(alarms::trimming(genesis, connection, listed).await?);
+            }
+            alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
+            alarms.extend(alarms::dead_letters(&dead_letters));
+            alarms
+                .extend(alarms::dead_letter_exchanges(admin, genesis.topology, &mut report).await?);
+            alarms.extend(report.drift.iter().map(Alarm::drift));
+            let broker = connection.broker().map(str::to_owned);
+            Ok(Self {
+                broker,
+                streams,
+                consumers,
+                replication,
+                dead_letters,
+                genesis: report,
+                alarms,
+            })
+        })
     }
 }

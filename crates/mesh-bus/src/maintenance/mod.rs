@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{BoxFuture, select};
 use mesh_core::port::{
     AckFloor, Administration, Capability, Clock, Connection, ErrorKind, Operation, TransportError,
 };
@@ -125,11 +125,13 @@ impl Maintenance {
 
     /// Runs until the connection is closed. Errors are logged and retried. Dropping the future
     /// stops the task safely.
-    pub async fn run(&self) {
-        describe_metrics();
-        let mut states = self.controller.transport().states();
-        let closed = async { while states.next().await.is_some() {} };
-        select(pin!(closed), pin!(self.run_rounds())).await;
+    pub fn run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            describe_metrics();
+            let mut states = self.controller.transport().states();
+            let closed = async { while states.next().await.is_some() {} };
+            select(pin!(closed), pin!(self.run_rounds())).await;
+        })
     }
 
     async fn run_rounds(&self) {

@@ -2,12 +2,12 @@
 #![allow(clippy::panic, reason = "test helpers")]
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use mesh_tests::servers::install::find_python;
 use mesh_tests::servers::nats::find_program;
 use mesh_tests::servers::rabbit;
+use mesh_tests::wait::block_until;
 
 use super::{TestDir, program, text};
 
@@ -214,13 +214,11 @@ fn broken_drivers_fail_with_the_cause_and_leave_nothing_behind() {
 }
 
 fn wait_for_no_process(argument: &str) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
+    block_until(|| {
         let processes = Command::new("ps").args(["-Aww", "-o", "args"]).output().unwrap();
         assert!(processes.status.success());
         let processes = String::from_utf8_lossy(&processes.stdout);
-        let Some(process) = processes.lines().find(|line| line.contains(argument)) else { return };
-        assert!(Instant::now() < deadline, "still running: {process}");
-        thread::sleep(Duration::from_millis(10));
-    }
+        let process = processes.lines().find(|line| line.contains(argument));
+        process.map_or(Ok(()), |process| Err(format!("still running: {process}")))
+    });
 }

@@ -1,7 +1,7 @@
 //! `mesh dlq` on NATS and RabbitMQ.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mesh_bus::maintenance::Maintenance;
 use mesh_core::identity::Principal;
@@ -13,6 +13,7 @@ use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_sdk::{Broker, HandlerError, OutgoingEvent};
 use mesh_tests::servers::nats::{Layout, MeshServer};
 use mesh_tests::servers::rabbit::{self, DeclarePolicy, VirtualHost};
+use mesh_tests::wait::block_until;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
@@ -132,14 +133,10 @@ impl Project {
 
     /// Waits for a dead letter of a module, and returns its ID.
     fn wait_for(&self, module: &str) -> String {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            if let [letter] = &self.list(&format!("--consumer {module}"))[..] {
-                return letter["id"].as_str().unwrap().to_owned();
-            }
-            assert!(Instant::now() < deadline, "no dead letter of {module}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        block_until(|| match &self.list(&format!("--consumer {module}"))[..] {
+            [letter] => Ok(letter["id"].as_str().unwrap().to_owned()),
+            letters => Err(format!("{module} has {} dead letters", letters.len())),
+        })
     }
 }
 

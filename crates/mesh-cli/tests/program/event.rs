@@ -7,7 +7,8 @@ use std::process::Stdio;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
 use mesh_core::topology::StreamName;
-use mesh_tests::amqp::{assert_contains, wait, wait_until};
+use mesh_tests::amqp::assert_contains;
+use mesh_tests::wait::{wait, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
@@ -19,7 +20,8 @@ pub(crate) async fn start_tail(dir: &Path, arguments: &str, stdout: Stdio) -> Ch
     command.args(format!("event tail {arguments}").split_whitespace()).current_dir(dir);
     let notes = File::create(dir.join("notes.log")).unwrap();
     let child = command.stdout(stdout).stderr(notes).kill_on_drop(true).spawn().unwrap();
-    wait_until(|| fs::read_to_string(dir.join("notes.log")).unwrap().contains("listening")).await;
+    wait_until(async || fs::read_to_string(dir.join("notes.log")).unwrap().contains("listening"))
+        .await;
     child
 }
 

@@ -38,10 +38,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+#[cfg(unix)]
+use mesh_tests::schedule::{self, Weight};
+
 const MANUAL: &str = include_str!("../../../../docs/reference/cli.md");
 
 /// Returns a command for the binary, without the environment variables that affect its output.
 fn program() -> Command {
+    #[cfg(unix)]
+    schedule::declare(Weight::Normal);
     let mut program = Command::new(env!("CARGO_BIN_EXE_mesh"));
     program.stdin(Stdio::null());
     program

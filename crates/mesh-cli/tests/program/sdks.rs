@@ -8,10 +8,11 @@ use std::process::{Child, Command};
 use std::sync::LazyLock;
 use std::{env, fs};
 
-use mesh_tests::amqp::{assert_contains, wait_until};
+use mesh_tests::amqp::assert_contains;
 use mesh_tests::servers::install::{find_node, find_python};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, find_program};
 use mesh_tests::servers::rabbit::{self, Account};
+use mesh_tests::wait::wait_until;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::json;
 use tempfile::TempDir;
@@ -151,7 +152,7 @@ impl Bus {
     }
 
     async fn expect(&self, line: &str) {
-        wait_until(|| self.read("stdout").lines().any(|printed| printed == line)).await;
+        wait_until(async || self.read("stdout").lines().any(|printed| printed == line)).await;
     }
 }
 
@@ -172,7 +173,7 @@ impl Module {
             let mut states = processes.lines().filter_map(|line| line.trim().split_once(' '));
             states.any(|(id, state)| id == group && !state.trim().starts_with('Z'))
         };
-        wait_until(|| !is_running()).await;
+        wait_until(async || !is_running()).await;
         self.0.wait().unwrap().code()
     }
 }

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use async_rs::Runtime;
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use lapin::message::Delivery;
 use lapin::options::{
@@ -103,75 +103,85 @@ impl AmqpWire {
     }
 }
 
-#[async_trait]
 impl Wire for AmqpWire {
-    async fn reset(&mut self) -> Result<(), WireError> {
-        // This fails if the broker has closed the channel in an earlier case.
-        let _ = self.channel.close(200, "OK".into()).await;
-        self.consumers.clear();
-        self.channel = self.controller.connection.create_channel().await?;
-        self.channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
-        self.set_mode(Mode::Normal).await?;
-        for queue in TOOL_QUEUES {
-            self.purge(queue).await?;
-        }
-        self.purge(&self.event_queue("sample")).await?;
-        for (source, queue) in self.observed_queues() {
-            self.purge(&queue).await?;
-            let options = BasicConsumeOptions::default();
-            let arguments = FieldTable::default();
-            let consumer = self.channel.basic_consume(queue.into(), "".into(), options, arguments);
-            self.consumers.push((source, consumer.await?));
-        }
-        Ok(())
+    fn reset(&mut self) -> BoxFuture<'_, Result<(), WireError>> {
+        Box::pin(async move {
+            // This fails if the broker has closed the channel in an earlier case.
+            let _ = self.channel.close(200, "OK".into()).await;
+            self.consumers.clear();
+            self.channel = self.controller.connection.create_channel().await?;
+            self.channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
+            self.set_mode(Mode::Normal).await?;
+            for queue in TOOL_QUEUES {
+                self.purge(queue).await?;
+            }
+            self.purge(&self.event_queue("sample")).await?;
+            for (source, queue) in self.observed_queues() {
+                self.purge(&queue).await?;
+                let options = BasicConsumeOptions::default();
+                let arguments = FieldTable::default();
+                let consumer =
+                    self.channel.basic_consume(queue.into(), "".into(), options, arguments);
+                self.consumers.push((source, consumer.await?));
+            }
+            Ok(())
+        })
     }
 
-    async fn set_mode(&mut self, mode: Mode) -> Result<(), WireError> {
-        self.channel.queue_delete(FULL_QUEUE.into(), QueueDeleteOptions::default()).await?;
-        if mode == Mode::RefusesEvents {
-            let mut limits = FieldTable::default();
-            limits.insert("x-max-length".into(), AMQPValue::LongInt(0));
-            limits.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
-            let channel = &self.channel;
-            channel
-                .queue_declare(FULL_QUEUE.into(), QueueDeclareOptions::exclusive(), limits)
-                .await?;
-            let options = QueueBindOptions::default();
-            let none = FieldTable::default();
-            channel
-                .queue_bind(
-                    FULL_QUEUE.into(),
-                    "mesh.events".into(),
-                    "sample.#".into(),
-                    options,
-                    none,
-                )
-                .await?;
-        }
-        Ok(())
+    fn set_mode(&mut self, mode: Mode) -> BoxFuture<'_, Result<(), WireError>> {
+        Box::pin(async move {
+            self.channel.queue_delete(FULL_QUEUE.into(), QueueDeleteOptions::default()).await?;
+            if mode == Mode::RefusesEvents {
+                let mut limits = FieldTable::default();
+                limits.insert("x-max-length".into(), AMQPValue::LongInt(0));
+                limits.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+                let channel = &self.channel;
+                channel
+                    .queue_declare(FULL_QUEUE.into(), QueueDeclareOptions::exclusive(), limits)
+                    .await?;
+                let options = QueueBindOptions::default();
+                let none = FieldTable::default();
+                channel
+                    .queue_bind(
+                        FULL_QUEUE.into(),
+                        "mesh.events".into(),
+                        "sample.#".into(),
+                        options,
+                        none,
+                    )
+                    .await?;
+            }
+            Ok(())
+        })
     }
 
-    async fn inject(&mut self, sender: Sender, message: Message) -> Result<(), WireError> {
-        match sender {
-            Sender::Peer => self.peer.publish(message).await,
-            Sender::Controller => self.controller.publish(message).await,
-        }
+    fn inject(&mut self, sender: Sender, message: Message) -> BoxFuture<'_, Result<(), WireError>> {
+        Box::pin(async move {
+            match sender {
+                Sender::Peer => self.peer.publish(message).await,
+                Sender::Controller => self.controller.publish(message).await,
+            }
+        })
     }
 
-    async fn observe(&mut self, source: Source) -> Result<Message, WireError> {
-        let consumers = self.consumers.iter_mut().filter(|(other, _)| *other == source);
-        let mut deliveries = stream::select_all(consumers.map(|(_, consumer)| consumer));
-        let delivery = deliveries.next().await.ok_or("RabbitMQ cancelled the consumer")??;
-        delivery.ack(BasicAckOptions::default()).await?;
-        Ok(decode(&delivery))
+    fn observe(&mut self, source: Source) -> BoxFuture<'_, Result<Message, WireError>> {
+        Box::pin(async move {
+            let consumers = self.consumers.iter_mut().filter(|(other, _)| *other == source);
+            let mut deliveries = stream::select_all(consumers.map(|(_, consumer)| consumer));
+            let delivery = deliveries.next().await.ok_or("RabbitMQ cancelled the consumer")??;
+            delivery.ack(BasicAckOptions::default()).await?;
+            Ok(decode(&delivery))
+        })
     }
 
-    async fn backlog(&mut self, driver_running: bool) -> Result<u64, WireError> {
-        let queue = self.event_queue("sample");
-        if !driver_running {
-            self.wait_until_unused(&queue).await?;
-        }
-        Ok(self.inspect(&queue).await?.message_count().into())
+    fn backlog(&mut self, driver_running: bool) -> BoxFuture<'_, Result<u64, WireError>> {
+        Box::pin(async move {
+            let queue = self.event_queue("sample");
+            if !driver_running {
+                self.wait_until_unused(&queue).await?;
+            }
+            Ok(self.inspect(&queue).await?.message_count().into())
+        })
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::{RawMessageErrorKind, Stream};
 use async_nats::{Client, ConnectOptions, HeaderMap, Subscriber, jetstream};
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Select};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::credential::Credential;
@@ -123,115 +123,138 @@ impl NatsWire {
     }
 }
 
-#[async_trait]
 impl Wire for NatsWire {
-    async fn reset(&mut self) -> Result<(), WireError> {
-        self.set_mode(Mode::Normal).await?;
-        self.events.purge().await?;
-        // This stream does not allow purging.
-        while take_stored(&self.advisories, ">").await?.is_some() {}
-        // An echo arrives after every earlier message, and confirms the subscriptions.
-        for (client, name) in [(&self.peer, "peer"), (&self.controller_edge, "controller")] {
-            let subject = format!("_INBOX.{name}.{}.echo.reset", self.node);
-            let mut echo = client.subscribe(subject.clone()).await?;
-            client.publish(subject, "".into()).await?;
-            echo.next().await;
-        }
-        while let Some(Some(_)) = self.requests.next().now_or_never() {}
-        while let Some(Some(_)) = self.replies.next().now_or_never() {}
-        Ok(())
-    }
-
-    async fn set_mode(&mut self, mode: Mode) -> Result<(), WireError> {
-        const SECOND: u64 = 1_000_000_000;
-        if let Some((resource, original)) = self.changed.take() {
-            self.write_config(resource, original).await?;
-        }
-        let (resource, changes) = match mode {
-            Mode::Normal => return Ok(()),
-            Mode::RefusesEvents => (Resource::Stream("EVENTS"), json!({ "max_msg_size": 1 })),
-            Mode::RefusesRecords => (Resource::Stream("ADVISORIES"), json!({ "max_msg_size": 1 })),
-            Mode::OmitsConfirmations => (Resource::Stream("EVENTS"), json!({ "no_ack": true })),
-            Mode::ShortAckWait => {
-                (Resource::Consumer, json!({ "ack_wait": 3 * SECOND, "max_deliver": 1 }))
+    fn reset(&mut self) -> BoxFuture<'_, Result<(), WireError>> {
+        Box::pin(async move {
+            self.set_mode(Mode::Normal).await?;
+            self.events.purge().await?;
+            // This stream does not allow purging.
+            while take_stored(&self.advisories, ">").await?.is_some() {}
+            // An echo arrives after every earlier message, and confirms the subscriptions.
+            for (client, name) in [(&self.peer, "peer"), (&self.controller_edge, "controller")] {
+                let subject = format!("_INBOX.{name}.{}.echo.reset", self.node);
+                let mut echo = client.subscribe(subject.clone()).await?;
+                client.publish(subject, "".into()).await?;
+                echo.next().await;
             }
-            Mode::Ordered => (
-                Resource::Consumer,
-                json!({
-                    "ack_wait": 5 * SECOND,
-                    "priority_groups": ["ordered"],
-                    "priority_policy": "pinned_client",
-                    "priority_timeout": 3 * SECOND,
-                }),
-            ),
-        };
-        let mut config = self.read_config(resource).await?;
-        self.changed = Some((resource, config.clone()));
-        merge(&mut config, &changes);
-        self.write_config(resource, config).await
+            while let Some(Some(_)) = self.requests.next().now_or_never() {}
+            while let Some(Some(_)) = self.replies.next().now_or_never() {}
+            Ok(())
+        })
     }
 
-    async fn inject(&mut self, sender: Sender, mut message: Message) -> Result<(), WireError> {
-        let client = if sender == Sender::Peer { &self.peer } else { &self.controller_edge };
-        let subject = message.properties.remove("subject").ok_or("the message has no subject")?;
-        let mut headers = HeaderMap::new();
-        message.headers.into_iter().for_each(|(name, value)| headers.insert(name, value));
-        let body = message.body.into();
-        if subject.starts_with("mesh.events.") || subject.starts_with("mesh.replay.") {
-            let jetstream = match sender {
-                Sender::Peer => context(client.clone()),
-                Sender::Controller => self.controller.clone(),
+    fn set_mode(&mut self, mode: Mode) -> BoxFuture<'_, Result<(), WireError>> {
+        Box::pin(async move {
+            const SECOND: u64 = 1_000_000_000;
+            if let Some((resource, original)) = self.changed.take() {
+                self.write_config(resource, original).await?;
+            }
+            let (resource, changes) = match mode {
+                Mode::Normal => return Ok(()),
+                Mode::RefusesEvents => (Resource::Stream("EVENTS"), json!({ "max_msg_size": 1 })),
+                Mode::RefusesRecords => {
+                    (Resource::Stream("ADVISORIES"), json!({ "max_msg_size": 1 }))
+                }
+                Mode::OmitsConfirmations => (Resource::Stream("EVENTS"), json!({ "no_ack": true })),
+                Mode::ShortAckWait => {
+                    (Resource::Consumer, json!({ "ack_wait": 3 * SECOND, "max_deliver": 1 }))
+                }
+                Mode::Ordered => (
+                    Resource::Consumer,
+                    json!({
+                        "ack_wait": 5 * SECOND,
+                        "priority_groups": ["ordered"],
+                        "priority_policy": "pinned_client",
+                        "priority_timeout": 3 * SECOND,
+                    }),
+                ),
             };
-            let confirmation = jetstream.publish_with_headers(subject, headers, body).await?;
-            self.last_injected = Some(confirmation.await?.sequence);
-        } else if let Some(reply) = message.properties.remove("reply") {
-            client.publish_with_reply_and_headers(subject, reply, headers, body).await?;
-        } else {
-            client.publish_with_headers(subject, headers, body).await?;
-        }
-        Ok(())
+            let mut config = self.read_config(resource).await?;
+            self.changed = Some((resource, config.clone()));
+            merge(&mut config, &changes);
+            self.write_config(resource, config).await
+        })
     }
 
-    async fn redirect(&mut self, address: &str) -> Result<(), WireError> {
-        let address = match address {
-            "<deliveries>" => self.delivery_address().await?,
-            other => other.to_owned(),
-        };
-        let consumer = format!("{}_peer", self.node);
-        let subject = format!("mesh.replay.{consumer}.sample.order.placed");
-        self.controller.publish(subject, "\"redirected\"".into()).await?.await?;
-        let pull = format!("$JS.API.CONSUMER.MSG.NEXT.EVENTS.{consumer}");
-        let delivered = async || {
-            self.events.consumer_info(&consumer).await.map(|info| info.delivered.consumer_sequence)
-        };
-        let before = delivered().await?;
-        self.peer.publish_with_reply(pull, address, "1".into()).await?;
-        while delivered().await? == before {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
+    fn inject(
+        &mut self,
+        sender: Sender,
+        mut message: Message,
+    ) -> BoxFuture<'_, Result<(), WireError>> {
+        Box::pin(async move {
+            let client = if sender == Sender::Peer { &self.peer } else { &self.controller_edge };
+            let subject =
+                message.properties.remove("subject").ok_or("the message has no subject")?;
+            let mut headers = HeaderMap::new();
+            message.headers.into_iter().for_each(|(name, value)| headers.insert(name, value));
+            let body = message.body.into();
+            if subject.starts_with("mesh.events.") || subject.starts_with("mesh.replay.") {
+                let jetstream = match sender {
+                    Sender::Peer => context(client.clone()),
+                    Sender::Controller => self.controller.clone(),
+                };
+                let confirmation = jetstream.publish_with_headers(subject, headers, body).await?;
+                self.last_injected = Some(confirmation.await?.sequence);
+            } else if let Some(reply) = message.properties.remove("reply") {
+                client.publish_with_reply_and_headers(subject, reply, headers, body).await?;
+            } else {
+                client.publish_with_headers(subject, headers, body).await?;
+            }
+            Ok(())
+        })
     }
 
-    async fn observe(&mut self, source: Source) -> Result<Message, WireError> {
-        let received = match source {
-            Source::Events => return await_stored(&self.events, "mesh.events.sample.>").await,
-            Source::DeadLetters => return await_stored(&self.advisories, ">").await,
-            Source::Requests => self.requests.next().await,
-            Source::Replies => self.replies.next().await,
-        };
-        let received = received.ok_or("the connection is closed")?;
-        if received.status.is_some() {
-            return Err("no responders: the driver has not subscribed to the tool".into());
-        }
-        let headers = received.headers.unwrap_or_default();
-        let mut message = to_message(&received.subject, &headers, &received.payload);
-        message.properties.extend(received.reply.map(|reply| ("reply".into(), reply.to_string())));
-        Ok(message)
+    fn redirect<'a>(&'a mut self, address: &'a str) -> BoxFuture<'a, Result<(), WireError>> {
+        Box::pin(async move {
+            let address = match address {
+                "<deliveries>" => self.delivery_address().await?,
+                other => other.to_owned(),
+            };
+            let consumer = format!("{}_peer", self.node);
+            let subject = format!("mesh.replay.{consumer}.sample.order.placed");
+            self.controller.publish(subject, "\"redirected\"".into()).await?.await?;
+            let pull = format!("$JS.API.CONSUMER.MSG.NEXT.EVENTS.{consumer}");
+            let delivered = async || {
+                self.events
+                    .consumer_info(&consumer)
+                    .await
+                    .map(|info| info.delivered.consumer_sequence)
+            };
+            let before = delivered().await?;
+            self.peer.publish_with_reply(pull, address, "1".into()).await?;
+            while delivered().await? == before {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(())
+        })
     }
 
-    async fn backlog(&mut self, _driver_running: bool) -> Result<u64, WireError> {
-        let consumer = self.events.consumer_info(format!("{}_sample", self.node)).await?;
-        Ok(consumer.num_pending + consumer.num_ack_pending as u64)
+    fn observe(&mut self, source: Source) -> BoxFuture<'_, Result<Message, WireError>> {
+        Box::pin(async move {
+            let received = match source {
+                Source::Events => return await_stored(&self.events, "mesh.events.sample.>").await,
+                Source::DeadLetters => return await_stored(&self.advisories, ">").await,
+                Source::Requests => self.requests.next().await,
+                Source::Replies => self.replies.next().await,
+            };
+            let received = received.ok_or("the connection is closed")?;
+            if received.status.is_some() {
+                return Err("no responders: the driver has not subscribed to the tool".into());
+            }
+            let headers = received.headers.unwrap_or_default();
+            let mut message = to_message(&received.subject, &headers, &received.payload);
+            message
+                .properties
+                .extend(received.reply.map(|reply| ("reply".into(), reply.to_string())));
+            Ok(message)
+        })
+    }
+
+    fn backlog(&mut self, _driver_running: bool) -> BoxFuture<'_, Result<u64, WireError>> {
+        Box::pin(async move {
+            let consumer = self.events.consumer_info(format!("{}_sample", self.node)).await?;
+            Ok(consumer.num_pending + consumer.num_ack_pending as u64)
+        })
     }
 
     fn last_sequence(&self) -> Option<u64> {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 /// The pause between two reads of a broker's state.
@@ -73,29 +73,29 @@ pub enum Mode {
 }
 
 /// Injects and observes messages. The runner applies a timeout to every call.
-#[async_trait]
+// With `#[async_trait]`, the implementation on lapin would take rustc many seconds to check.
 pub trait Wire: Send {
     /// Discards the messages and the mode of earlier cases. No driver is running.
-    async fn reset(&mut self) -> Result<(), WireError>;
+    fn reset(&mut self) -> BoxFuture<'_, Result<(), WireError>>;
 
     /// Replaces the previous mode.
-    async fn set_mode(&mut self, mode: Mode) -> Result<(), WireError>;
+    fn set_mode(&mut self, mode: Mode) -> BoxFuture<'_, Result<(), WireError>>;
 
     /// Publishes a message, and waits for its confirmation if it is an event.
-    async fn inject(&mut self, sender: Sender, message: Message) -> Result<(), WireError>;
+    fn inject(&mut self, sender: Sender, message: Message) -> BoxFuture<'_, Result<(), WireError>>;
 
     /// Makes the broker deliver an event of `peer`'s consumer to `address`, if a client can do that.
     /// `<deliveries>` stands for the address at which the driver receives its own events.
-    async fn redirect(&mut self, _address: &str) -> Result<(), WireError> {
-        Ok(())
+    fn redirect<'a>(&'a mut self, _address: &'a str) -> BoxFuture<'a, Result<(), WireError>> {
+        Box::pin(async move { Ok(()) })
     }
 
     /// Waits for the next message from `source`.
-    async fn observe(&mut self, source: Source) -> Result<Message, WireError>;
+    fn observe(&mut self, source: Source) -> BoxFuture<'_, Result<Message, WireError>>;
 
     /// Returns the number of events that `sample` has not settled. While the driver is running, the
     /// number may omit those that it has received. After the driver has exited, it must be exact.
-    async fn backlog(&mut self, driver_running: bool) -> Result<u64, WireError>;
+    fn backlog(&mut self, driver_running: bool) -> BoxFuture<'_, Result<u64, WireError>>;
 
     /// Returns the stream sequence of the last injected event, if the broker has sequences.
     fn last_sequence(&self) -> Option<u64> {

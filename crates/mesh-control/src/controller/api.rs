@@ -76,7 +76,6 @@ pub struct Status {
     /// Every node in the mesh, in file order.
     pub nodes: Vec<NodeStatus>,
     /// The releases that are being rolled out, or have failed.
-    #[serde(default)]
     pub releases: Vec<ReleaseStatus>,
     /// Current problems, such as an unavailable store or a grant that cannot be withdrawn.
     pub warnings: Vec<String>,
@@ -181,7 +180,6 @@ pub struct ModuleStatus {
     /// The reported state of the process.
     pub state: Option<ModuleState>,
     /// Whether the process has been ready for its `stable_for`.
-    #[serde(default)]
     pub is_stable: bool,
     /// The reported number of restarts.
     pub restarts: u32,

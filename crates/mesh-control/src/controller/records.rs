@@ -42,7 +42,6 @@ pub(super) struct HostRecord {
     /// The modules' versions in the last declaration that was reported as applied.
     pub versions: BTreeMap<ModuleName, String>,
     /// The modules whose output has been requested and has not arrived.
-    #[serde(default)]
     pub logs: BTreeSet<ModuleName>,
 }
 

@@ -76,7 +76,7 @@ struct AdvisoryPayload {
 
 impl FailureRecord {
     /// The filter for the failure records of all consumers.
-    pub const SUBJECTS: &'static str = "mesh.failed.*";
+    pub(crate) const SUBJECTS: &'static str = "mesh.failed.*";
 
     /// Returns the subject of a consumer's failure records, `mesh.failed.<consumer>`.
     #[must_use]

@@ -23,9 +23,9 @@ pub struct TraceContext {
 
 impl TraceContext {
     /// The maximum size of a propagated `tracestate`, which may have 32 members.
-    pub const MAX_STATE_BYTES: usize = 512;
+    pub(crate) const MAX_STATE_BYTES: usize = 512;
     /// The maximum size of a propagated `baggage`, which may have 64 members.
-    pub const MAX_BAGGAGE_BYTES: usize = 8192;
+    pub(crate) const MAX_BAGGAGE_BYTES: usize = 8192;
 
     /// Extracts the context from message headers. Lowercase names take precedence. Conflicting
     /// `traceparent` values and values with line breaks are discarded.
@@ -212,7 +212,7 @@ const FLAGS_OFFSET: usize = 53;
 
 impl TraceParent {
     /// The maximum length accepted for a later version.
-    pub const MAX_BYTES: usize = 256;
+    pub(crate) const MAX_BYTES: usize = 256;
 
     /// Returns the trace ID.
     #[must_use]

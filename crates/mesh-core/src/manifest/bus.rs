@@ -265,7 +265,7 @@ pub struct ConfigText(Box<str>);
 
 impl ConfigText {
     /// The maximum length in bytes.
-    pub const MAX_BYTES: usize = 1024;
+    pub(crate) const MAX_BYTES: usize = 1024;
 
     /// Returns `None` if `text` is too long or contains a control character.
     #[must_use]

@@ -53,7 +53,7 @@ impl EventPattern {
     const PREFIX: &str = "mesh.events.";
 
     /// The maximum length in bytes.
-    pub const MAX_BYTES: usize = MAX_SUBJECT_BYTES - Self::PREFIX.len();
+    pub(crate) const MAX_BYTES: usize = MAX_SUBJECT_BYTES - Self::PREFIX.len();
 
     /// Validates `text`.
     ///

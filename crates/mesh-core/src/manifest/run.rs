@@ -33,7 +33,6 @@ pub struct Run {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artefact: Option<Artefact>,
     /// How the host decides that the process works.
-    #[serde(default)]
     pub readiness: Readiness,
 }
 

@@ -21,6 +21,8 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
-pub use annotated::{AnnotatedPermissions, AnnotatedRule, Direction, Effect, Origin};
+#[doc(hidden)]
+pub use annotated::{AnnotatedPermissions, AnnotatedRule};
+pub use annotated::{Direction, Effect, Origin};
 pub use principals::{ModuleGrants, PersonGrants, RealmGrants};
 pub use rules::{AccessDecision, Permissions, ReplyMode, ResponseBudget, Rule, Rules};

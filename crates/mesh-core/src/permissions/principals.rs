@@ -40,6 +40,7 @@ pub enum PersonGrants {
     Tools(Vec<(ModuleName, ToolName)>),
 }
 
+#[doc(hidden)]
 impl Permissions {
     /// Returns the permissions of [`AnnotatedPermissions::for_module`] with [`ReplyMode::Scoped`].
     ///
@@ -101,7 +102,9 @@ impl Permissions {
     pub fn for_controller_edge() -> Self {
         AnnotatedPermissions::for_controller_edge().permissions()
     }
+}
 
+impl Permissions {
     /// Lets a gateway subscribe to its realm's backbone mailboxes and publish to those of its
     /// `peers`.
     #[must_use]

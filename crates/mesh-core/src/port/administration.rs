@@ -51,7 +51,7 @@ pub trait Administration: Send + Sync + fmt::Debug {
     ) -> Result<Vec<Drift>, TransportError>;
 
     /// Lists all streams and consumers on the broker, except for a cutover's
-    /// [marker](crate::cutover::marker).
+    /// marker (protocol §9).
     ///
     /// - `list_returns_all_resources`: the list includes resources that are not in any topology.
     ///   \[`Reconcile`, else `Unsupported`, and resources can only be inspected by name]

@@ -95,6 +95,7 @@ impl AmqpRoute {
     }
 }
 
+#[doc(hidden)]
 impl MeshSubject {
     /// Returns the AMQP route.
     #[must_use]
@@ -208,6 +209,7 @@ pub enum AmqpQueueKind {
     Legacy,
 }
 
+#[doc(hidden)]
 impl ConsumerSpec {
     /// Returns the consumer's queues, primary first. See [`ConsumerRef::amqp_queues`].
     ///
@@ -424,6 +426,7 @@ pub enum DurableQueueError {
     },
 }
 
+#[doc(hidden)]
 impl Topology {
     /// Returns the topic exchanges to declare.
     pub fn amqp_exchanges(&self) -> impl Iterator<Item = AmqpExchange> + '_ {

@@ -25,15 +25,18 @@ mod subject;
 #[cfg(test)]
 mod tests;
 
+#[doc(hidden)]
 pub use amqp::{
     AmqpArgument, AmqpExchange, AmqpQueue, AmqpQueueKind, AmqpRoute, DurableQueue,
     DurableQueueError, is_lavinmq,
 };
-pub use inbox::{
-    AddressError, DeliverySubject, Inbox, InboxAddress, InboxPurpose, ReplyAddress, api_filter,
-};
+pub use inbox::{AddressError, Inbox, ReplyAddress, api_filter};
+#[doc(hidden)]
+pub use inbox::{DeliverySubject, InboxAddress, InboxPurpose};
+pub use nats::Account;
+#[doc(hidden)]
 pub use nats::{
-    Account, AckAddress, AckMetadata, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Export,
+    AckAddress, AckMetadata, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Export,
     PullSubjects, SeatAddress,
 };
 pub use streams::{

@@ -85,14 +85,4 @@ mod tests {
         assert_eq!(Record::parse(Some(r#"{"version": 9}"#)).unwrap_err(), JournalError::Version(9));
         assert!(matches!(Record::parse(Some("[]")), Err(JournalError::Corrupt(_))));
     }
-
-    #[test]
-    fn journal_of_version_1_is_refused_only_during_a_cutover() {
-        let parse = |phase| {
-            let state = Record { phase, ..Record::default() };
-            Record::parse(Some(&serde_json::json!({"version": 1, "state": state}).to_string()))
-        };
-        assert_eq!(parse(Phase::Switched), Err(JournalError::Version(1)));
-        assert_eq!(parse(Phase::Finished).unwrap().phase, Phase::Finished);
-    }
 }

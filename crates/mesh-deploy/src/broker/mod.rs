@@ -15,6 +15,7 @@ pub(crate) mod growth;
 pub(crate) mod own;
 pub(crate) mod queues;
 
+use futures_util::future::BoxFuture;
 use mesh_bus::monitor::Monitor;
 use mesh_bus::secrets::SecretStore;
 use mesh_core::name::UserName;
@@ -29,21 +30,23 @@ use crate::project::BrokerKind;
 
 /// Gives a broker the accounts that have a secret in `store`, and waits until it confirms them. The
 /// users in `changed` have a new secret, or one that a rotation has staged.
-pub(crate) async fn publish(
-    deployment: &Deployment,
+pub(crate) fn publish<'a>(
+    deployment: &'a Deployment,
     broker: BrokerKind,
-    store: &SecretStore,
-    changed: &[UserName],
-) -> Result<Activation> {
-    let config = Config::new(deployment, broker, store, changed)?;
-    match (broker, Adopted::new(deployment)) {
-        (BrokerKind::Amqp, _) => Amqp::new(deployment)?.publish(&config, store).await,
-        (BrokerKind::Nats, Some(server)) => server.publish(&config, store).await,
-        (BrokerKind::Nats, None) => {
-            let file = own::write(deployment, &config, store, changed)?;
-            own::wait_for_start_or_reload(deployment, file).await
+    store: &'a SecretStore,
+    changed: &'a [UserName],
+) -> BoxFuture<'a, Result<Activation>> {
+    Box::pin(async move {
+        let config = Config::new(deployment, broker, store, changed)?;
+        match (broker, Adopted::new(deployment)) {
+            (BrokerKind::Amqp, _) => Amqp::new(deployment)?.publish(&config, store).await,
+            (BrokerKind::Nats, Some(server)) => server.publish(&config, store).await,
+            (BrokerKind::Nats, None) => {
+                let file = own::write(deployment, &config, store, changed)?;
+                own::wait_for_start_or_reload(deployment, file).await
+            }
         }
-    }
+    })
 }
 
 /// Like [`publish`] with the active secrets, but does not wait for a reload.

@@ -1,5 +1,7 @@
 //! Rehearsal of a cutover between two in-memory brokers.
 
+pub mod demo;
+
 mod checker;
 mod rehearsal;
 mod traffic;

@@ -53,7 +53,7 @@ const MAX_LOGGED: usize = 65_536;
 /// ```
 /// use mesh_core::message::Message;
 /// use mesh_core::port::{Connection, PublishOptions};
-/// use mesh_simulation::faults::{Fault, Faults, Plan, Rule};
+/// # use mesh_simulation::faults::{Fault, Faults, Plan, Rule};
 ///
 /// async fn lossy(connection: Connection) -> Result<(), Box<dyn std::error::Error>> {
 ///     let faults = Faults::new(Plan::new(1).with(Rule::new(Fault::Drop).times(1))?);

@@ -308,7 +308,7 @@ pub(super) fn matches_principal(filter: &Filter, principal: &Principal) -> bool 
 /// A seed and a list of rules. `Display` prints TOML that [`from_toml`](Self::from_toml) accepts.
 ///
 /// ```
-/// use mesh_simulation::faults::{Fault, InjectionPoint, Plan, Rate, Rule};
+/// # use mesh_simulation::faults::{Fault, InjectionPoint, Plan, Rate, Rule};
 ///
 /// let plan = Plan::new(7)
 ///     .with(Rule::new(Fault::Drop).on([InjectionPoint::Publish]).rate(Rate::percent(5)))?

@@ -103,6 +103,7 @@ pub(super) fn read(path: &Path) -> Result<Composition, SetupError> {
 ///
 /// Returns `None` if the user's account does not exist in the in-memory broker.
 #[must_use]
+#[doc(hidden)]
 pub fn in_memory_user(user: &compose::User) -> Option<User> {
     let account = match user.account() {
         compose::Account::Bus => Account::Bus,

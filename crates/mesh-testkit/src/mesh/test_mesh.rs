@@ -87,6 +87,7 @@ impl TestMesh {
     /// # Errors
     /// Returns [`SetupError::Broker`] if the in-memory broker rejects the configuration. Like every
     /// constructor, it returns [`SetupError::MultiThreadRuntime`] on such a runtime.
+    #[doc(hidden)]
     pub async fn from_composition(composition: Composition) -> Result<Self, SetupError> {
         let flavor = runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor());
         if matches!(flavor, Ok(RuntimeFlavor::MultiThread)) {

@@ -29,16 +29,20 @@ use uris::{accepts_path, few_paths};
 
 pub use crate::mesh::property::declared_event;
 pub use bindings::{binding_pattern, few_bindings};
+#[doc(hidden)]
 pub use credentials::{
     bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint_with_text,
 };
 pub use envelopes::{envelope, error_body, few_envelopes, mx_principal};
 pub use events::{event, event_id};
+#[doc(hidden)]
 pub use internal::internal_request;
+#[doc(hidden)]
 pub use legacy::{legacy_event, legacy_reply, legacy_request, mailbox_bytes};
 pub use manifests::{event_pattern, few_patterns, mesh_file, module_manifest};
 pub use meshes::{GeneratedMesh, mesh};
 pub use messages::{header_name, header_value, headers, message, publish_id};
+#[doc(hidden)]
 pub use mutations::mutated_bytes;
 pub use names::{
     consumer_name, event_name, few_events, few_modules, module_name, node_name, principal,
@@ -46,6 +50,7 @@ pub use names::{
 };
 pub use permissions::{permissions, rules};
 pub use plans::fault_plan;
+#[doc(hidden)]
 pub use provisions::{
     few_provision_keys, grant_request, granted_credential, provision_key, withdraw_request,
 };

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::message::Message;
 use mesh_core::port::{
@@ -14,6 +13,7 @@ use mesh_transport_util::{closed_error, runtime_shutdown_error};
 use tokio::time::Instant;
 
 use super::{Action, Consumer, DeliveryId};
+use crate::delegate::delegate;
 use crate::publish::append;
 
 pub(super) struct AmqpAcker {
@@ -103,8 +103,20 @@ impl AmqpAcker {
     }
 }
 
-#[async_trait]
 impl Acker for AmqpAcker {
+    delegate! {
+        fn settle(self: Box<AmqpAcker>, kind: AckKind) -> Result<(), TransportError>;
+        fn progress<'a>(self: &'a AmqpAcker) -> Result<(), TransportError>;
+        fn revoked<'a>(self: &'a AmqpAcker) -> ();
+    }
+
+    fn release(self: Box<Self>) {
+        // If the channel is lost, the broker has requeued the message already.
+        let _ = self.apply(&AckKind::Nak { delay: None });
+    }
+}
+
+impl AmqpAcker {
     async fn settle(mut self: Box<Self>, kind: AckKind) -> Result<(), TransportError> {
         if let Some(event) = self.event.take()
             && let AckKind::Terminate(reason) = kind
@@ -135,10 +147,5 @@ impl Acker for AmqpAcker {
             Arc::clone(&state.replaced).notified_owned()
         };
         replaced.await;
-    }
-
-    fn release(self: Box<Self>) {
-        // If the channel is lost, the broker has requeued the message already.
-        let _ = self.apply(&AckKind::Nak { delay: None });
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fmt, iter};
 
+use futures_util::future::BoxFuture;
 use mesh_core::credential::{Fingerprint, Secret, redact_url};
 use mesh_core::json;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
@@ -119,53 +120,58 @@ impl Http {
     }
 
     /// Returns the body of the response, or `None` for status 404.
-    async fn send(
-        &self,
+    fn send<'a>(
+        &'a self,
         method: Method,
-        path: &[&str],
-        query: Option<&str>,
-        body: Option<&Value>,
-    ) -> Result<Option<Vec<u8>>, TransportError> {
-        let mut url = self.url.clone();
-        url.set_query(query);
-        if let Ok(mut segments) = url.path_segments_mut() {
-            segments.pop_if_empty().push("api").extend(path);
-        }
-        let timeout = if method == Method::POST { IMPORT_TIMEOUT } else { TIMEOUT };
-        let mut request = self.client.request(method, url).timeout(timeout);
-        if let Some(body) = body {
-            request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
-        }
-        let mut response = request.send().await.map_err(|error| self.unreachable(error))?;
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|error| self.unreachable(error))? {
-            if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
-                let detail = format!("the response exceeds {MAX_RESPONSE_BYTES} bytes");
-                return Err(self.error(ErrorKind::TooLarge, detail));
+        path: &'a [&'a str],
+        query: Option<&'a str>,
+        body: Option<&'a Value>,
+    ) -> BoxFuture<'a, Result<Option<Vec<u8>>, TransportError>> {
+        Box::pin(async move {
+            let mut url = self.url.clone();
+            url.set_query(query);
+            if let Ok(mut segments) = url.path_segments_mut() {
+                segments.pop_if_empty().push("api").extend(path);
             }
-            body.extend_from_slice(&chunk);
-        }
-        let status = response.status();
-        if status.is_success() || status == StatusCode::NOT_FOUND {
-            return Ok(status.is_success().then_some(body));
-        }
-        let body: Value = json::from_slice(&body).unwrap_or_default();
-        let reason = body["reason"].as_str();
-        let detail = reason.map_or(format!("HTTP {status}"), |it| format!("HTTP {status}, {it:?}"));
-        let denied = |check| {
-            let hint = format!("check {check}, and that the user has the `administrator` tag");
-            self.error(ErrorKind::Denied, format!("{detail}: {hint}"))
-        };
-        let error = match status {
-            StatusCode::UNAUTHORIZED => denied("the password"),
-            // This is also LavinMQ's response for a missing virtual host.
-            StatusCode::FORBIDDEN => denied("that the virtual host exists"),
-            _ if reason.is_none() => {
-                self.error(ErrorKind::Broker, format!("{detail}: {CHECK_URL}"))
+            let timeout = if method == Method::POST { IMPORT_TIMEOUT } else { TIMEOUT };
+            let mut request = self.client.request(method, url).timeout(timeout);
+            if let Some(body) = body {
+                request = request.header(CONTENT_TYPE, "application/json").body(body.to_string());
             }
-            _ => self.error(ErrorKind::Broker, detail),
-        };
-        Err(error.with_retryable(status.is_server_error()))
+            let mut response = request.send().await.map_err(|error| self.unreachable(error))?;
+            let mut body = Vec::new();
+            while let Some(chunk) =
+                response.chunk().await.map_err(|error| self.unreachable(error))?
+            {
+                if body.len() + chunk.len() > MAX_RESPONSE_BYTES {
+                    let detail = format!("the response exceeds {MAX_RESPONSE_BYTES} bytes");
+                    return Err(self.error(ErrorKind::TooLarge, detail));
+                }
+                body.extend_from_slice(&chunk);
+            }
+            let status = response.status();
+            if status.is_success() || status == StatusCode::NOT_FOUND {
+                return Ok(status.is_success().then_some(body));
+            }
+            let body: Value = json::from_slice(&body).unwrap_or_default();
+            let reason = body["reason"].as_str();
+            let detail =
+                reason.map_or(format!("HTTP {status}"), |it| format!("HTTP {status}, {it:?}"));
+            let denied = |check| {
+                let hint = format!("check {check}, and that the user has the `administrator` tag");
+                self.error(ErrorKind::Denied, format!("{detail}: {hint}"))
+            };
+            let error = match status {
+                StatusCode::UNAUTHORIZED => denied("the password"),
+                // This is also LavinMQ's response for a missing virtual host.
+                StatusCode::FORBIDDEN => denied("that the virtual host exists"),
+                _ if reason.is_none() => {
+                    self.error(ErrorKind::Broker, format!("{detail}: {CHECK_URL}"))
+                }
+                _ => self.error(ErrorKind::Broker, detail),
+            };
+            Err(error.with_retryable(status.is_server_error()))
+        })
     }
 
     pub(super) fn error(&self, kind: ErrorKind, detail: String) -> TransportError {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use lapin::options::{BasicConsumeOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Consumer, Queue};
@@ -103,16 +104,18 @@ impl mesh_transport_util::Session for Session {
 
 impl Session {
     /// Opens both connections to the first server that accepts them.
-    pub(crate) async fn open(
+    pub(crate) fn open<'a>(
         id: u64,
-        endpoint: &Endpoint,
-        options: &AmqpOptions,
-    ) -> Result<Arc<Self>, TransportError> {
-        options.validate().map_err(|detail| {
-            let error = TransportError::new(ErrorKind::Invalid, Operation::Connect);
-            error.with_detail(detail).with_subject(endpoint.to_string())
-        })?;
-        endpoint.connect_any(id, |server| Self::open_at(id, endpoint, server, options)).await
+        endpoint: &'a Endpoint,
+        options: &'a AmqpOptions,
+    ) -> BoxFuture<'a, Result<Arc<Self>, TransportError>> {
+        Box::pin(async move {
+            options.validate().map_err(|detail| {
+                let error = TransportError::new(ErrorKind::Invalid, Operation::Connect);
+                error.with_detail(detail).with_subject(endpoint.to_string())
+            })?;
+            endpoint.connect_any(id, |server| Self::open_at(id, endpoint, server, options)).await
+        })
     }
 
     async fn open_at(

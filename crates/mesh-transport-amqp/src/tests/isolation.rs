@@ -83,7 +83,7 @@ async fn reconnect_does_not_restart_isolation_and_stale_deliveries_do_not_stall_
     let mut deliveries = start(&mail, 2).await;
     let stale = [next(&mut deliveries, "1").await, next(&mut deliveries, "2").await];
     proxy.cut().await;
-    wait_until(|| stale[0].progress().now_or_never().unwrap().is_err()).await;
+    wait_until(async || stale[0].progress().now_or_never().unwrap().is_err()).await;
     expect_nothing(&mut deliveries).await;
     drop(stale);
     let _first = receive(&mut deliveries).await;

@@ -148,7 +148,7 @@ async fn nack_after_a_reconnect_is_retried_until_the_timeout() {
     expect_error(append_within(&mail, SENT, "1", Duration::from_secs(3)).await, ErrorKind::Full);
     let before = format!("{mail:?}");
     let delete_full_queue = async {
-        wait_until(|| format!("{mail:?}") != before).await;
+        wait_until(async || format!("{mail:?}") != before).await;
         fixture.delete("queues", "n1.mail.events").await;
     };
     tokio::join!(append(&mail, SENT, "1"), delete_full_queue);
@@ -227,7 +227,7 @@ async fn ending_a_session_fails_all_calls_in_progress() {
             tokio::spawn(use_until_error(Arc::clone(&session), number, Arc::clone(&calls)))
         };
         let tasks: Vec<_> = (0..64).map(spawn).collect();
-        wait_until(|| calls.load(Ordering::Relaxed) >= round * 20).await;
+        wait_until(async || calls.load(Ordering::Relaxed) >= round * 20).await;
         match round % 4 {
             0 => session.publishing.abort(),
             1 => session.consuming.abort(),

@@ -186,9 +186,8 @@ impl Consumer {
         let info = Info::read(&self.shared, session, &self.reference, deadline).await?;
         let name = self.reference.to_string();
         if info.config.deliver_subject.is_some() {
-            return Err(error(ErrorKind::NotFound, CONSUME, &name).with_detail(
-                "found a push consumer; `mesh apply` replaces it with a pull consumer",
-            ));
+            return Err(error(ErrorKind::NotFound, CONSUME, &name)
+                .with_detail("found a push consumer, expected a pull consumer"));
         }
 
         let state = &mut *self.state.lock();

@@ -4,14 +4,15 @@ use std::fs;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use mesh_bus::standalone::{self, Registration};
 use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint, ReceivedEvent, SubscribeOptions};
-use mesh_tests::amqp::wait;
+use mesh_service::standalone::{self, Registration};
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::install::{RabbitInstallation, find_python};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use mesh_tests::servers::{Port, Proxy};
+use mesh_tests::wait::wait;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -49,6 +50,7 @@ impl Fixture {
     pub(super) async fn new(topology: &str) -> Self {
         static NODE: OnceCell<(RabbitServer, Port)> = OnceCell::const_new();
         static NEXT: AtomicU32 = AtomicU32::new(0);
+        schedule::declare(Weight::Light);
         let (server, port) = NODE.get_or_init(launch_rabbitmq).await;
 
         let name = format!("legacy{}", NEXT.fetch_add(1, Ordering::Relaxed));

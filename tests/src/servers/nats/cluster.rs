@@ -6,6 +6,7 @@ use serde_json::Value;
 use super::paths::Reservation;
 use super::server::TIMEOUT;
 use super::{NatsConfig, NatsServer};
+use crate::schedule::{self, Weight};
 use crate::servers::ServerError;
 
 /// A three-server JetStream cluster that tolerates the loss of one server.
@@ -26,6 +27,7 @@ impl Cluster {
     /// # Errors
     /// See [`NatsServer::launch`].
     pub async fn launch(config: NatsConfig) -> Result<Self, ServerError> {
+        schedule::declare(Weight::Normal);
         let config = config.jetstream();
         let mut reservations = ["n1", "n2", "n3"]
             .into_iter()

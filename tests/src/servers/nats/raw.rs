@@ -60,8 +60,7 @@ impl RawNats {
     /// # Errors
     /// Returns [`ServerError::Io`] if the connection fails or the server sends no INFO.
     pub async fn connect_plain(address: SocketAddr) -> Result<Self, ServerError> {
-        let connect =
-            async { Self::read_info(Wire::new(TcpStream::connect(address).await?)).await };
+        let connect = async { Self::read_info(Wire::new(connect_tcp(address).await?)).await };
         with_deadline(TIMEOUT, "connecting", connect).await
     }
 
@@ -78,7 +77,7 @@ impl RawNats {
         let connect = async {
             let connector = tls::connector(fingerprint)?;
             let name = ServerName::from(address.ip());
-            let stream = TcpStream::connect(address).await?;
+            let stream = connect_tcp(address).await?;
             if handshake_first {
                 return Self::read_info(Wire::new(connector.connect(name, stream).await?)).await;
             }
@@ -393,4 +392,11 @@ impl fmt::Debug for RawNats {
             .field("buffered", &self.buffered.len())
             .finish_non_exhaustive()
     }
+}
+
+async fn connect_tcp(address: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    // Otherwise, a `PING` after a command waits 40 ms for the server's delayed acknowledgement.
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }

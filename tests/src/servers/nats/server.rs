@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::paths::Reservation;
 use super::{NatsConfig, find_program};
+use crate::schedule::{self, Weight};
 use crate::servers::process::ChildProcess;
 use crate::servers::{Certificate, ServerError};
 
@@ -48,6 +49,7 @@ impl NatsServer {
     /// - [`ServerError::Rejected`] if the configuration is invalid.
     /// - [`ServerError::Failed`], with the log, if the server exits or is not ready within 30 s.
     pub async fn launch(config: NatsConfig) -> Result<Self, ServerError> {
+        schedule::declare(Weight::Normal);
         let mut attempt = 1;
         loop {
             let server = Self::prepare(Reservation::reserve("mesh-test")?, &config)?;

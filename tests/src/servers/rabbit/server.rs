@@ -20,6 +20,7 @@ use super::management::ADMINISTRATOR;
 use super::paths::{NodePaths, write_private};
 use super::users::Users;
 use super::{Account, Definitions, Management, RabbitConfig, VirtualHost};
+use crate::schedule::{self, Weight};
 use crate::servers::install::RabbitInstallation;
 use crate::servers::process::ChildProcess;
 use crate::servers::{Certificate, Port, ServerError};
@@ -50,6 +51,7 @@ const NOT_RUNNING: ServerError =
 /// Under `cargo xtask test`, all test binaries use the same node, one binary at a time. Otherwise
 /// the first caller launches a node that ends with the process. Do not stop it.
 pub async fn shared() -> Result<&'static RabbitServer, ServerError> {
+    schedule::declare(Weight::Normal);
     static SHARED: OnceCell<RabbitServer> = OnceCell::const_new();
     let connect = async || match env::var_os(SHARED_NODE_VARIABLE) {
         Some(directory) => RabbitServer::attach(Path::new(&directory)),
@@ -87,6 +89,7 @@ struct State {
 impl RabbitServer {
     /// Launches a node and waits until it accepts connections and has all of its definitions.
     pub async fn launch(config: RabbitConfig) -> Result<Self, ServerError> {
+        schedule::declare(Weight::Normal);
         Self::launch_from(RabbitInstallation::find()?, config).await
     }
 

@@ -14,9 +14,10 @@ use mesh_core::dead_letter::DeadLetter;
 use mesh_core::port::Connection;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, StreamName};
 use mesh_sdk::Broker;
-use mesh_tests::amqp::{TIMEOUT, events_of, wait};
+use mesh_tests::amqp::{TIMEOUT, events_of};
 use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::RabbitServer;
+use mesh_tests::wait::{wait, wait_until};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -158,12 +159,7 @@ impl Fixture {
     pub(super) async fn stop(&mut self) -> Option<Record> {
         let mut module = self.modules.remove(0);
         drop(module.child.stdin.take());
-        wait(async {
-            while !self.has_exited(&mut module) {
-                sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        wait_until(async || self.has_exited(&mut module)).await;
         self.journal.read();
         let last = self.journal.records.iter().rfind(|(process, _)| *process == module.process);
         last.map(|(_, record)| *record).filter(|record| matches!(record, Record::Closed { .. }))

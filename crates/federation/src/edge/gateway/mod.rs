@@ -192,7 +192,11 @@ impl EdgeGateway {
         sender
     }
 
-    /// Applies new rules to all later messages; see [`Edge::reload`].
+    /// Applies new rules to all later messages. The replay cache and the counters are kept, and so
+    /// are the token buckets if the rate limits are unchanged.
+    ///
+    /// A message that is waiting for an asynchronous guard finishes under the old rules, and its
+    /// remaining checks are not included in [`guard_counters`](Self::guard_counters).
     ///
     /// # Errors
     /// Fails if the rules are invalid. The current rules then stay in effect.
@@ -200,7 +204,8 @@ impl EdgeGateway {
         self.shared.edge.reload(rules)
     }
 
-    /// Subscribes to decisions; see [`Edge::decisions`].
+    /// Subscribes to decisions, with a buffer of 1,024. Decisions are traced only while a
+    /// subscriber exists.
     #[must_use]
     pub fn decisions(&self) -> DecisionStream {
         self.shared.edge.decisions()
@@ -212,9 +217,8 @@ impl EdgeGateway {
         self.shared.edge.guard_counters()
     }
 
-    /// Returns the underlying state machine.
-    #[must_use]
-    pub fn edge(&self) -> &Edge {
+    #[cfg(test)]
+    pub(super) fn edge(&self) -> &Edge {
         &self.shared.edge
     }
 

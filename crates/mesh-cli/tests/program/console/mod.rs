@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mesh_bus::maintenance::Maintenance;
 use mesh_bus::standalone::{self, Registration};
@@ -11,12 +11,12 @@ use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint, HandlerError};
 use mesh_tests::servers::install::{ensure_chromium, find_node, install_playwright};
 use mesh_tests::servers::nats::{MeshServer, NatsConfig, NatsServer};
+use mesh_tests::wait::{TIMEOUT, block_until};
 use serde_json::{Value, json};
 
 use crate::dlq::Project;
 use crate::{TestDir, program, text};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const HOSTILE: &str = "<img src=x onerror=alert()>'; touch pwned #\u{202e}";
 
 /// A running console, which is killed on drop.
@@ -53,16 +53,11 @@ impl Console {
     /// Requests `/api/<name>` until the answer meets `condition`, and returns that answer.
     fn wait_for(&self, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let headers = ["Host: localhost", &format!("Authorization: Bearer {}", self.token)];
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        block_until(|| {
             let response = self.send(&format!("GET /api/{name}"), &headers);
             let body = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
-            if condition(&body) {
-                return body;
-            }
-            assert!(Instant::now() < deadline, "{body}");
-            std::thread::sleep(Duration::from_millis(200));
-        }
+            if condition(&body) { Ok(body) } else { Err(body) }
+        })
     }
 }
 

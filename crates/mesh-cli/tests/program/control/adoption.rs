@@ -183,7 +183,7 @@ async fn credential_changes_succeed_only_after_the_owners_reload() {
     assert_contains!(project.fails(&[ROTATE, "mail --timeout 0s"]), "not live");
     assert_eq!(shared.accounts(), accounts);
     let mut interrupted = Supervisor::spawn(project.command(&[ROTATE, "mail"]));
-    wait_until(|| shared.accounts() != accounts);
+    block_until(|| shared.accounts() != accounts);
     signal(interrupted.child.id(), Signal::INT);
     interrupted.child.wait().unwrap();
     assert_eq!(shared.accounts(), accounts);
@@ -437,7 +437,7 @@ async fn remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it
     let up = project.up();
     assert_delivers(project, MAIL_FILE, "n1_mail").await;
     // Maintenance trims the acknowledged events.
-    wait_until(|| {
+    block_until(|| {
         let status = project.command(&["status --json"]).output().unwrap();
         let status: Value = serde_json::from_slice(&status.stdout).unwrap();
         let streams = status["streams"].as_array().unwrap();

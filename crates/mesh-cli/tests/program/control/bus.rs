@@ -53,12 +53,12 @@ async fn apply_and_status_work_with_a_separate_supervisor() {
     let event = Message::new("mesh.events.mail.sent".parse().unwrap(), "1");
     mail.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
     project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_age = '1s'");
-    wait_until(|| project.ok(&["apply --dry-run"]).contains("would expire"));
+    block_until(|| project.ok(&["apply --dry-run"]).contains("would expire"));
     assert_contains!(project.run(1, &[APPLY]), "--accept EVENTS.max_age", "partly applied");
     project.ok(&[APPLY, "--accept EVENTS.max_age"]);
 
     project.bus().write(&(project.config() + "nonsense: 1\n")).unwrap();
-    wait_until(|| project.run(1, &["status"]).contains("not live (refused)"));
+    block_until(|| project.run(1, &["status"]).contains("not live (refused)"));
 }
 
 #[test]

@@ -31,7 +31,7 @@ impl Project {
         let _supervisor = self.silent_supervisor();
         let before = self.config();
         let mut child = self.command(parts).stdout(Stdio::piped()).spawn().unwrap();
-        wait_until(|| self.config() != before);
+        block_until(|| self.config() != before);
         child.kill().unwrap();
         assert_eq!(child.wait_with_output().unwrap().stdout, b"");
     }
@@ -41,7 +41,7 @@ impl Project {
         let _supervisor = self.silent_supervisor();
         let before = self.config();
         let child = self.command(parts).stderr(Stdio::piped()).spawn().unwrap();
-        wait_until(|| self.config() != before);
+        block_until(|| self.config() != before);
         let report = ReloadReport::new(
             Timestamp::UNIX_EPOCH,
             Outcome::Refused,

@@ -28,8 +28,10 @@ use mesh_bus::dir::BusDir;
 use mesh_bus::secrets::{SecretStore, State};
 use mesh_core::credential::{Credential, Login};
 use mesh_core::port::{Connection, ErrorKind, TransportError};
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::find_program;
 use mesh_tests::servers::{Certificate, Port};
+use mesh_tests::wait::{block_until, poll_every, wait, wait_until};
 use mesh_transport_nats::{CredentialProvider, NatsOptions, connect};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -71,6 +73,7 @@ struct Project {
 
 impl Project {
     fn empty() -> Self {
+        schedule::declare(Weight::Normal);
         Self {
             dir: tempfile::tempdir().unwrap(),
             certificate: Certificate::local().unwrap(),
@@ -287,13 +290,4 @@ impl Drop for Orphan {
 
 fn signal(pid: u32, signal: Signal) {
     let _ = kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal);
-}
-
-#[track_caller]
-fn wait_until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

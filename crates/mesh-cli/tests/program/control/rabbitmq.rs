@@ -88,23 +88,18 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
     mesh.host.management().put(&foreign, &json!({ "durable": true })).await.unwrap();
     project.edit("mesh.toml", "nodes = ['prune']", "nodes = []");
     let queue = "the queue of prune.mail with a backlog of 2";
-    wait_until(|| project.ok(&["apply --dry-run"]).contains(queue));
+    block_until(|| project.ok(&["apply --dry-run"]).contains(queue));
     for command in ["apply", "status"] {
         assert_contains!(project.ok(&[command]), &format!("keep {queue}"));
     }
     assert!(!mesh.admits(&mesh.mail_file()).await);
     assert_contains!(project.ok(&["apply --prune"]), &format!("deleted {queue}"));
     // The management API reports a queue's policy with a delay.
-    let policy_is_removed = async {
-        loop {
-            let queue = mesh.host.management().get(&foreign).await.unwrap();
-            if queue["effective_policy_definition"] == json!({}) {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+    let policy_is_removed = async || {
+        let queue = mesh.host.management().get(&foreign).await.unwrap();
+        queue["effective_policy_definition"] == json!({})
     };
-    tokio::time::timeout(Duration::from_secs(60), policy_is_removed).await.unwrap();
+    poll_every(Duration::from_millis(100), policy_is_removed).await;
     let queues = mesh.queues().await;
     assert!(!queues.contains("prune.mail") && queues.contains("other.app"), "{queues}");
 }
@@ -247,7 +242,7 @@ async fn existing_classic_queue_is_healthy_once_a_policy_covers_it() {
     mesh.host.management().put(&queue, &json!({ "durable": true })).await.unwrap();
     assert_contains!(mesh.project.ok(&[APPLY]), "keep their arguments");
     // RabbitMQ 3.10 reports policies with a delay.
-    wait_until(|| mesh.project.command(&["status"]).output().unwrap().status.success());
+    block_until(|| mesh.project.command(&["status"]).output().unwrap().status.success());
 }
 
 #[test]

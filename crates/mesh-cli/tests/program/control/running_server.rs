@@ -19,12 +19,7 @@ async fn connection_id(project: &Project, name: &str) -> Value {
 }
 
 async fn wait_for_reconnect(connection: &Connection) {
-    let flushed = async {
-        while connection.transport().flush(TIMEOUT).await.is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, flushed).await.unwrap();
+    wait_until(async || connection.transport().flush(TIMEOUT).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -156,7 +151,7 @@ fn orphaned_server_blocks_confirmation_and_a_second_server() {
     assert_contains!(start(), "still running");
 
     drop(orphan);
-    wait_until(|| !project.bus().has_server().unwrap());
+    block_until(|| !project.bus().has_server().unwrap());
     assert_eq!(project.apply(0)["activation"], "no-server");
     project.start();
 }

@@ -91,7 +91,7 @@ impl Bus {
             write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;
             std::io::read_to_string(stream)
         };
-        wait_until(|| get().is_ok_and(|response| response.contains(expected)));
+        block_until(|| get().is_ok_and(|response| response.contains(expected)));
     }
 
     fn command(&self, arguments: &str) -> Command {
@@ -111,7 +111,7 @@ impl Bus {
     }
 
     fn wait_for_handled(&self, expected: &str) {
-        wait_until(|| self.project.read("handled") == expected);
+        block_until(|| self.project.read("handled") == expected);
     }
 
     /// Follows a service from its first event to its retirement.
@@ -130,10 +130,10 @@ impl Bus {
         let log = File::create(self.project.path("tail")).unwrap();
         let mut tail = self.command("event tail --count 1");
         let _tail = Terminal(tail.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-        wait_until(|| self.project.read("tail").contains("listening"));
+        block_until(|| self.project.read("tail").contains("listening"));
         self.place(1);
         self.wait_for_handled("1\n");
-        wait_until(|| self.project.read("tail").contains(r#"{"id":1}"#));
+        block_until(|| self.project.read("tail").contains(r#"{"id":1}"#));
         assert_contains!(self.mesh("status"), "standalone.stock", "\nhealthy");
     }
 
@@ -141,7 +141,7 @@ impl Bus {
         self.project.write("reject", "");
         self.place(2);
         self.mesh(r#"event publish shop.placed {"id":"x"}"#);
-        wait_until(|| self.mesh("status").contains("2 new dead letters"));
+        block_until(|| self.mesh("status").contains("2 new dead letters"));
         assert_contains!(self.mesh("dlq list"), "stocktaking", "undecodable", "data.id: invalid");
         fs::remove_file(self.project.path("reject")).unwrap();
         assert_contains!(self.mesh("dlq drop --reason undecodable"), "dropped");
@@ -154,7 +154,7 @@ impl Bus {
         assert_contains!(self.mesh("consumer remove stock --pattern shop.placed"), "still handles");
         self.project.write("hold", "");
         self.place(3);
-        wait_until(|| self.project.path("started-3").exists());
+        block_until(|| self.project.path("started-3").exists());
         self.wait_for_http(0, "/metrics", "messaging_client_consumed_messages");
         signal(replica.0.id(), Signal::TERM);
         self.wait_for_http(0, "/readyz", "not ready");
@@ -165,7 +165,7 @@ impl Bus {
 
     fn backlog_survives_until_the_consumer_is_removed(&self) {
         self.place(4);
-        wait_until(|| self.mesh("status").contains("1 pending messages and no subscriber"));
+        block_until(|| self.mesh("status").contains("1 pending messages and no subscriber"));
         assert_contains!(self.mesh("consumer remove stock"), "backlog of 1");
         let replica = self.start(0);
         self.wait_for_handled("1\n2\n3\n4\n");
@@ -173,10 +173,10 @@ impl Bus {
 
         // The broker may not have noticed the kill, or received the last acknowledgement.
         let remove_pattern = "consumer remove stock --pattern shop.placed --force";
-        wait_until(|| self.mesh(remove_pattern).contains("removed shop"));
+        block_until(|| self.mesh(remove_pattern).contains("removed shop"));
         // This would be a backlog, which prevents the removal.
         self.place(5);
-        wait_until(|| self.mesh("consumer remove stock").contains("removed the consumer"));
+        block_until(|| self.mesh("consumer remove stock").contains("removed the consumer"));
         assert!(!self.mesh("status").contains("stock"));
     }
 }
@@ -212,7 +212,7 @@ async fn service_waits_for_a_stock_nats_server_and_runs_on_it() {
     server.stop().await.unwrap();
     let bus = Bus::new(server.url());
     let replica = bus.start(0);
-    wait_until(|| bus.project.read("log-0").contains("waiting for the broker"));
+    block_until(|| bus.project.read("log-0").contains("waiting for the broker"));
     bus.wait_for_http(0, "/readyz", "not ready");
     server.start().await.unwrap();
     bus.exercise(replica);
@@ -234,8 +234,8 @@ async fn full_tier_service_runs_on_a_cluster_and_survives_the_loss_of_a_member()
     let leader = cluster.members().iter().find(|it| events["cluster"]["leader"] == it.name());
     leader.unwrap().kill().unwrap();
     // Publishing can fail until the others have elected a leader.
-    wait_until(|| bus.mesh(r#"event publish shop.placed {"id":6}"#).starts_with("published"));
-    wait_until(|| bus.project.read("handled").ends_with("6\n"));
+    block_until(|| bus.mesh(r#"event publish shop.placed {"id":6}"#).starts_with("published"));
+    block_until(|| bus.project.read("handled").ends_with("6\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -249,7 +249,7 @@ async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
 
     let queue = ["queues", host.name(), "standalone.stock.events"];
     host.management().delete(&queue).await.unwrap();
-    wait_until(|| bus.mesh("status").contains("standalone.stock"));
+    block_until(|| bus.mesh("status").contains("standalone.stock"));
     let restored = host.management().get(&queue).await.unwrap();
     assert_eq!(restored["arguments"]["x-dead-letter-exchange"], "mesh.events.dead");
     bus.exercise(replica);
@@ -270,6 +270,6 @@ async fn full_tier_backlog_on_rabbitmq_is_reported_and_can_be_removed_during_an_
     drop(replica);
 
     server.control(&["set_vm_memory_high_watermark", "absolute", "1000"]).await.unwrap();
-    wait_until(|| bus.mesh("status").contains("the broker accepts no events"));
+    block_until(|| bus.mesh("status").contains("the broker accepts no events"));
     assert_contains!(bus.mesh("consumer remove stock --force"), "removed the consumer");
 }

@@ -51,7 +51,7 @@ fn second_sigterm_ends_the_lame_duck_period() {
     BufReader::new(&client).read_line(&mut String::new()).unwrap();
     signal(supervisor.child.id(), Signal::TERM);
     supervisor.wait_for_line("lame-duck");
-    wait_until(|| !is_listening(&project));
+    block_until(|| !is_listening(&project));
     signal(supervisor.child.id(), Signal::TERM);
     assert_eq!(supervisor.wait().0, Some(0));
 }
@@ -161,7 +161,7 @@ fn pid_1_handles_signals_and_reaps_orphans() {
     nsenter.args(["--target", &init.to_string(), "--pid", "--mount", "sh", "-c", "sleep 0.1 &"]);
     assert!(nsenter.status().unwrap().success());
     // A zombie would remain listed next to the server.
-    wait_until(|| children(init).len() == 1);
+    block_until(|| children(init).len() == 1);
     signal(init, Signal::TERM);
     assert_eq!(supervisor.wait().0, Some(0));
 }

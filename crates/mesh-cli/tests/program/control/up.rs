@@ -92,7 +92,7 @@ fn get(port: &Port, path: &str) -> String {
 /// Returns the first response of `/metrics` that has this line.
 fn scrape_until(port: &Port, line: &str) -> String {
     let mut metrics = String::new();
-    wait_until(|| {
+    block_until(|| {
         metrics = get(port, "/metrics");
         metrics.lines().any(|it| it == line)
     });
@@ -134,7 +134,8 @@ fn cutover_freezes_the_mesh() {
     drop(project.up());
     let journal = r#"{"version": 2, "state": {"phase": "armed", "controller": "", "modules": {},
         "staged": [], "without": [], "restart_only": [], "stopped": false, "switched_at": 0,
-        "closing": {}, "unordered": false}}"#;
+        "closing": {}, "unordered": false, "abandoned": [], "silent_since": {}, "drained": [],
+        "source_lost": false, "is_returning": false}}"#;
     project.write(".mesh/cutover/journal.json", journal);
     let original = project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     let _up = project.up();
@@ -159,7 +160,7 @@ fn up_explains_conflicts_and_recovers_from_kills() {
 
     let http = Port::reserve().unwrap();
     let mut up = Supervisor::spawn(project.up_command(&format!("--http {}", http.address())));
-    wait_until(|| is_ready(&http));
+    block_until(|| is_ready(&http));
     assert_contains!(project.ok(&["status"]), "n1.stock  0        0          0             no");
     up.wait_for_line(SHOP_FILE);
     assert_eq!([".mesh", SHOP_FILE].map(|name| project.mode(name)), [0o700, 0o600]);
@@ -177,7 +178,7 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     }
     drop(orphan);
     let bus = BusDir::new(project.path(".mesh/bus"));
-    wait_until(|| !bus.has_server().unwrap());
+    block_until(|| !bus.has_server().unwrap());
 
     let mut watch = Supervisor::spawn(project.command(&["status --watch"]));
     let up = project.up();
@@ -238,7 +239,7 @@ async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
     project.write(SHOP, project.read(SHOP) + &run);
     project.write("starts", "");
     let up = project.up();
-    wait_until(|| project.read("starts") == "start\n");
+    block_until(|| project.read("starts") == "start\n");
     project.ok(&["controller backup monday"]);
     project.place_order().await;
     drop(up);
@@ -254,7 +255,7 @@ async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
     project.write("starts", "");
     let _up = project.up();
     assert_contains!(project.run(1, &["status"]), "n1.stock  1");
-    wait_until(|| !project.read("starts").is_empty());
+    block_until(|| !project.read("starts").is_empty());
     assert_contains!(project.read("starts"), "start\nstart\n");
 }
 
@@ -283,7 +284,9 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
 
     project.edit("mesh.toml", audit, "");
     let consumer = "the consumer of n1.audit with a backlog of 1";
-    wait_until(|| project.ok(&["apply --prune --dry-run"]).contains(&format!("delete {consumer}")));
+    block_until(|| {
+        project.ok(&["apply --prune --dry-run"]).contains(&format!("delete {consumer}"))
+    });
     assert_contains!(project.ok(&["apply"]), &format!("keep {consumer}"), "deactivated n1.audit");
     project.assert_denied(".mesh/credentials/n1.audit.json").await;
     assert_contains!(project.ok(&["apply --prune"]), &format!("deleted {consumer}"));
@@ -312,7 +315,7 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
     let _up = project.up();
     assert_eq!(project.login(SHOP_FILE), login);
     project.place_order().await;
-    wait_until(|| project.run(1, &["status"]).contains("n1.stock  2"));
+    block_until(|| project.run(1, &["status"]).contains("n1.stock  2"));
     assert_contains!(project.ok(&["apply"]), "permissions are unchanged", "applied");
 }
 
@@ -382,7 +385,7 @@ fn full_tier_certificate_that_the_server_has_not_loaded_never_stays_active() {
     let mut run = project.command(&["bus run --dir .mesh/bus"]);
     run.env("MESH_NATS_SERVER", find_program().unwrap());
     let mut run = Supervisor::spawn(run);
-    wait_until(|| run.child.try_wait().unwrap().is_some());
+    block_until(|| run.child.try_wait().unwrap().is_some());
     assert_eq!((run.wait().0, project.path(active).exists()), (Some(2), false));
 }
 
@@ -449,11 +452,11 @@ fn controller_waits_for_the_broker_and_stops_on_sigterm() {
     let http = Port::reserve().unwrap();
     let flags = format!("--http {}", http.address());
     let controller = Supervisor::spawn(project.command(&["controller run", &flags]));
-    wait_until(|| TcpStream::connect(http.address()).is_ok());
+    block_until(|| TcpStream::connect(http.address()).is_ok());
     assert!(!is_ready(&http));
     let supervisor = project.start();
     project.ok(&[APPLY]);
-    wait_until(|| is_ready(&http));
+    block_until(|| is_ready(&http));
     assert!(project.path(".mesh/floors.json").exists());
     scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1_mail\"} 0");
     drop(supervisor);

@@ -1,17 +1,16 @@
-//! Cutovers with faults. Each test runs many processes, so only one runs at a time.
+//! Cutovers with faults.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
 use mesh_simulation::Rng;
-use mesh_tests::amqp::wait;
 use mesh_tests::cutover::REPLICATED;
+use mesh_tests::schedule::{self, Weight};
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Child;
-use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::*;
@@ -34,9 +33,6 @@ const ROUND_TRIP: [(&str, Backend); 8] = [
 ];
 /// The ordered modules of the smallest mesh.
 const ORDERED: [&str; 4] = ["shop", "stock", "mail", "ledger"];
-
-/// Held by each test that moves a mesh under load. Two such meshes can overload a small machine.
-pub(super) static EXCLUSIVE: Mutex<()> = Mutex::const_new(());
 
 /// Starts a command and returns it, still running, once it reports a step that `is_wanted`.
 async fn run_until(
@@ -84,7 +80,6 @@ async fn assert_nothing_lost(rig: &mut Rig, unordered: &[&str]) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn killed_orchestrator_resumes_at_every_step() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(setup(4, 60)).await;
     let mut rng = Rng::new(1);
     for (round, (line, backend)) in ROUND_TRIP.into_iter().enumerate() {
@@ -114,18 +109,13 @@ async fn killed_orchestrator_resumes_at_every_step() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn controller_moves_the_traffic_for_a_killed_rollback() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = switched_rig().await;
     let mut rollback = rig.command(ROLLBACK).stdout(Stdio::null()).spawn().unwrap();
-    let journalled = async {
-        while !rig.read(".mesh/cutover/journal.json").contains("rolling-back") {
-            sleep(Duration::from_millis(1)).await;
-        }
-    };
-    wait(journalled).await;
+    let is_journalled = async || rig.read(".mesh/cutover/journal.json").contains("rolling-back");
+    poll_every(Duration::from_millis(1), is_journalled).await;
     rollback.kill().await.unwrap();
 
-    wait_until(|| is_back_on_source(&rig)).await;
+    wait_until(async || is_back_on_source(&rig)).await;
     rig.expect_traffic(Backend::RabbitMq).await;
     assert_undisturbed(&mut rig).await;
 }
@@ -133,16 +123,11 @@ async fn controller_moves_the_traffic_for_a_killed_rollback() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn rollback_refuses_a_source_that_blocks_publishers() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = switched_rig().await;
     let lower_limit = ["set_vm_memory_high_watermark", "absolute", "1000"];
     rig.source.nodes[0].control(&lower_limit).await.unwrap();
-    let reported = async {
-        while rig.source.management.get(&["nodes"]).await.unwrap()[0]["mem_alarm"] != true {
-            sleep(Duration::from_millis(200)).await;
-        }
-    };
-    wait(reported).await;
+    let nodes = async || rig.source.management.get(&["nodes"]).await.unwrap();
+    poll_every(Duration::from_millis(200), async || nodes().await[0]["mem_alarm"] == true).await;
     assert_contains(&rig.expect(1, ROLLBACK).await, "memory or disk alarm");
     rig.expect_traffic(Backend::Nats).await;
 }
@@ -150,7 +135,6 @@ async fn rollback_refuses_a_source_that_blocks_publishers() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn killed_brokers_lose_nothing() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(setup(4, 60)).await;
     let start_switch = async |rig: &Rig, step| {
         rig.complete(ARM).await;
@@ -165,7 +149,7 @@ async fn killed_brokers_lose_nothing() {
     rig.expect(1, "mesh cutover rollback --unordered --timeout 5s").await;
     rig.expect_traffic(Backend::RabbitMq).await;
     rig.start_nats().await;
-    wait_until(|| is_back_on_source(&rig)).await;
+    wait_until(async || is_back_on_source(&rig)).await;
     rig.expect_traffic(Backend::RabbitMq).await;
     rig.complete("mesh cutover rollback --unordered").await;
 
@@ -183,7 +167,6 @@ async fn killed_brokers_lose_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn offline_frozen_and_restart_only_modules_keep_their_order() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(Setup { restart_only: Some("module5"), ..setup(7, 70) }).await;
     rig.stop_module("mail").await;
     // RabbitMQ takes a few seconds to list the properties of a new client.
@@ -246,7 +229,6 @@ async fn offline_frozen_and_restart_only_modules_keep_their_order() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn ordered_modules_that_crash_during_switch_keep_their_order() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(setup(4, 120)).await;
     rig.complete(ARM).await;
     rig.complete(STATUS).await;
@@ -277,14 +259,13 @@ async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
         Record::Published { stream, backend, .. } => stream == "shop.tick" && *backend == broker,
         _ => false,
     };
-    wait_until(|| rig.logs().since("shop", start).filter(is_tick).count() >= count).await;
+    wait_until(async || rig.logs().since("shop", start).filter(is_tick).count() >= count).await;
 }
 
-/// This saturates two cores, so `cargo xtask test --full` selects it by name and runs it alone.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn twenty_modules_move_under_load_while_some_are_killed() {
-    let _exclusive = EXCLUSIVE.lock().await;
+    schedule::declare(Weight::Exclusive);
     let mut rig = Rig::start(setup(20, 200)).await;
     let killed = ["audit", "module9", "module15"];
     let events_per_round = mesh_tests::by_tier(2_500, 12_500);
@@ -308,7 +289,6 @@ async fn twenty_modules_move_under_load_while_some_are_killed() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn mesh_moves_to_a_cluster_whose_leader_is_killed() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start_with_members(setup(4, 20), &["a", "b", "c"]).await;
     for (round, (line, backend)) in ROUND_TRIP.into_iter().enumerate() {
         // The first switch is undisturbed. Each later move loses the leader after its first step.
@@ -316,7 +296,8 @@ async fn mesh_moves_to_a_cluster_whose_leader_is_killed() {
             assert_eq!(rig.logs().totals(&[]).reordered, 0);
         }
         if round >= 3 && [ROLLBACK, SWITCH, FINISH].contains(&line) {
-            let victim = wait(find_leader(&rig)).await;
+            let leader = async || rig.events_leader().await;
+            let victim = poll_every(Duration::from_millis(100), leader).await;
             let command = run_until(&rig, line, |_| true).await.unwrap();
             rig.kill_server(victim);
             rig.start_member(victim);
@@ -332,19 +313,9 @@ async fn mesh_moves_to_a_cluster_whose_leader_is_killed() {
     assert_eq!(rig.logs().failures().0, [""; 0]);
 }
 
-async fn find_leader(rig: &Rig) -> &'static str {
-    loop {
-        match rig.events_leader().await {
-            Some(leader) => return leader,
-            None => sleep(Duration::from_millis(100)).await,
-        }
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn mesh_leaves_a_rabbitmq_cluster_that_lost_its_classic_queues() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(Setup { source: SourceKind::Cluster, ..setup(4, 20) }).await;
     let victim = rig.source.nodes[2].name().to_owned();
     let control = rig.source.management.get(&["queues", "mesh", "control"]).await.unwrap();
@@ -367,7 +338,6 @@ async fn mesh_leaves_a_rabbitmq_cluster_that_lost_its_classic_queues() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn switched_mesh_runs_and_finishes_without_rabbitmq() {
-    let _exclusive = EXCLUSIVE.lock().await;
     let mut rig = Rig::start(setup(4, 60)).await;
     let expect_working = async |rig: &mut Rig| {
         rig.expect_traffic(Backend::Nats).await;

@@ -6,8 +6,10 @@ mod transfers;
 use std::fs;
 
 use mesh_cutover::FileJournal;
-use mesh_tests::amqp::{assert_contains, wait_until};
+use mesh_tests::amqp::assert_contains;
 use mesh_tests::cutover::{Backend, PREDECESSOR, Record, Rig, Setup, SourceKind, run_module};
+use mesh_tests::schedule::{self, Weight};
+use mesh_tests::wait::{poll_every, wait, wait_until};
 
 use crate::sdks::Sdk;
 
@@ -62,7 +64,7 @@ async fn move_to(rig: &mut Rig, verb: &str, backend: Backend) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn runbook_moves_a_running_mesh_of_three_languages() {
-    let _exclusive = full_tier::EXCLUSIVE.lock().await;
+    schedule::declare(Weight::Heavy);
     // Each SDK has an ordered module and an unordered one. `shop`, `ledger` and `cron` use Rust.
     let programs = [
         ("stock", Sdk::TypeScript),
@@ -120,7 +122,7 @@ async fn runbook_moves_a_running_mesh_of_three_languages() {
     });
     let ids: std::collections::HashSet<_> = ids.collect();
     let words = || fs::read_to_string(&printed).unwrap().split(' ').map(String::from).collect();
-    wait_until(|| ids.is_subset(&words())).await;
+    wait_until(async || ids.is_subset(&words())).await;
 
     // A rotation updates the file that the module reads, and keeps its deduplication store.
     let file = rig.dir.path().join("credentials/n1.shop.json");

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mesh_postgres::{Outbox, Transaction, inbox};
 use mesh_service::{Event, Result, Service};
-use mesh_tests::amqp::wait;
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::PostgresServer;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -17,7 +17,6 @@ use sqlx::PgPool;
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use super::full_tier::EXCLUSIVE;
 use super::*;
 
 const MODULE_VARIABLE: &str = "MESH_TEST_TRANSFER_MODULE";
@@ -117,14 +116,9 @@ async fn wait_for_receipts(pool: &PgPool, count: i64) {
     };
     let mut seen = 0;
     while seen < count {
-        let previous = seen;
-        wait(async {
-            while seen == previous {
-                sleep(POLL_INTERVAL).await;
-                seen = receipts().await;
-            }
-        })
-        .await;
+        sleep(POLL_INTERVAL).await;
+        let progress = async || Some(receipts().await).filter(|now| *now != seen);
+        seen = poll_every(POLL_INTERVAL, progress).await;
     }
 }
 
@@ -151,7 +145,7 @@ enum Fault {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_every_transfer_takes_effect_once() {
-    let _exclusive = EXCLUSIVE.lock().await;
+    schedule::declare(Weight::Heavy);
     let mut database = PostgresServer::launch().await.unwrap();
     let pool = PgPool::connect(&database.url()).await.unwrap();
     sqlx::raw_sql(SCHEMA).execute(&pool).await.unwrap();
@@ -213,12 +207,7 @@ async fn full_tier_every_transfer_takes_effect_once() {
     let elapsed = start.elapsed();
 
     // A repeat could still be on its way.
-    wait(async {
-        while !is_drained(&rig, &pool).await {
-            sleep(POLL_INTERVAL * 10).await;
-        }
-    })
-    .await;
+    poll_every(POLL_INTERVAL * 10, async || is_drained(&rig, &pool).await).await;
     let totals = "SELECT (SELECT count(*) FROM credits), (SELECT count(*) FROM receipts),
         (SELECT count(*) FROM accounts WHERE debited <> credited),
         (SELECT extract(epoch FROM max(gap))::float8

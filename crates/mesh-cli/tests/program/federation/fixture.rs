@@ -2,7 +2,6 @@
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use mesh_core::identity::Principal;
 use mesh_core::mx::{MailboxKind, MxPath, Shard};
@@ -14,6 +13,7 @@ use mesh_core::topology::{AmqpExchange, AmqpQueue};
 use mesh_federation::{Call, ComponentHost, HostOptions, Registration};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, User};
 use mesh_tests::servers::rabbit::{self, DeclarePolicy, Definitions, VirtualHost};
+use mesh_tests::wait::block_until;
 use mesh_transport_nats::{BucketSettings, Endpoint, NatsKv, NatsOptions};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -239,15 +239,10 @@ impl Realms {
 
     /// Repeats an operator command until its first line satisfies `condition`.
     pub(super) fn wait_for(&self, realm: Realm, command: &str, condition: impl Fn(&Value) -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        block_until(|| {
             let (_, output) = self.admin(realm, command);
-            if condition(&output) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{command}: {output}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            if condition(&output) { Ok(()) } else { Err(format!("{command}: {output}")) }
+        });
     }
 
     /// Starts to watch the shop's events from acme, and returns when the lease exists.

@@ -2,10 +2,10 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::{Duration, Instant};
 
 use mesh_tests::servers::nats::{HandshakeFirst, NatsConfig, NatsServer};
 use mesh_tests::servers::{Certificate, Port};
+use mesh_tests::wait::block_until;
 use rustix::process::Signal;
 
 use super::GONE;
@@ -16,18 +16,13 @@ const SERVE: &str = "federation serve acme/gateway.toml";
 
 /// Requests `path` until the response contains `expected`.
 fn wait_for_response(address: SocketAddr, path: &str, expected: &str) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
+    block_until(|| {
         let mut stream = TcpStream::connect(address).unwrap();
         let mut response = String::new();
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
         stream.read_to_string(&mut response).unwrap();
-        if response.contains(expected) {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{path}: {response}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        if response.contains(expected) { Ok(()) } else { Err(format!("{path}: {response}")) }
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -46,7 +46,7 @@ async fn reports_and_fixes_each_stream_setting() {
     let (_server, admin, raw) = start_with_events().await;
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     let before = json!([3, 3]);
-    eventually(async || stored(&raw).await, &before).await;
+    wait_for(async || stored(&raw).await, &before).await;
     let original = raw.stream("EVENTS").await["config"].clone();
     for (changes, expected) in [
         (json!({ "subjects": ["mesh.events.*.>", "other.>"] }), vec!["subjects"]),
@@ -136,7 +136,7 @@ async fn reports_immutable_stream_settings_and_fixes_the_rest() {
             raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
             before = json!([3, 3]);
         }
-        eventually(async || stored(&raw).await, &before).await;
+        wait_for(async || stored(&raw).await, &before).await;
         let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
         let drift = fields(&drift);
         for field in &expected {
@@ -303,7 +303,7 @@ async fn start_with_one_acked() -> (NatsServer, Admin<Recorder>, Raw) {
     raw.append_all("mesh.events.shop.sold", &["1"]).await;
     ack_next(&raw).await;
     raw.append_all("mesh.events.shop.sold", &["2", "3"]).await;
-    eventually(async || position(&raw).await, &json!([1, 2])).await;
+    wait_for(async || position(&raw).await, &json!([1, 2])).await;
     (server, admin, raw)
 }
 
@@ -352,7 +352,7 @@ async fn reports_and_fixes_each_consumer_setting() {
     }
     // Delivery resumes at the same position.
     ack_next(&raw).await;
-    eventually(async || position(&raw).await, &json!([2, 1])).await;
+    wait_for(async || position(&raw).await, &json!([2, 1])).await;
 }
 
 #[tokio::test]
@@ -449,12 +449,12 @@ async fn restored_deliver_group_receives_messages() {
         group.unsubscribe().await.unwrap();
         // The server keeps delivering until the consumer notices that its subscriber has left.
         let state = async || admin.inspect_consumer(&builder).await.unwrap();
-        eventually(state, &Some(ConsumerState { deliveries: Some(1), ..pending(0) })).await;
+        wait_for(state, &Some(ConsumerState { deliveries: Some(1), ..pending(0) })).await;
 
         // A subscriber outside the group receives nothing.
         let mut ungrouped = raw.0.subscribe(subject).await.unwrap();
         raw.append_all("mesh.build.request", &["3"]).await;
-        eventually(state, &Some(ConsumerState { deliveries: Some(1), ..pending(1) })).await;
+        wait_for(state, &Some(ConsumerState { deliveries: Some(1), ..pending(1) })).await;
         ungrouped.unsubscribe().await.unwrap();
         let mut group = raw.0.queue_subscribe(subject, "builder".into()).await.unwrap();
         assert_eq!(receive(&raw, &mut group).await, "3");
@@ -496,7 +496,7 @@ async fn deliver_group_is_kept_while_subscribed() {
     // Without a subscriber, the group can be changed.
     reader.unsubscribe().await.unwrap();
     let is_bound = async || raw.consumer("BUILDS", "builder").await["push_bound"] == true;
-    eventually(is_bound, &false).await;
+    wait_for(is_bound, &false).await;
     let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
     assert_eq!(fields(&drift), [("BUILDS/builder", "shared", true)]);
 }

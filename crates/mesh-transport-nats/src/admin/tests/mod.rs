@@ -16,6 +16,7 @@ use mesh_core::port::{
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec, Topology};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::wait::{poll_every, wait_until};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -200,12 +201,12 @@ impl Raw {
 
 /// Polls until `actual` returns `expected`. The server updates consumer counts asynchronously.
 #[expect(clippy::future_not_send, reason = "awaited on the test's own task")]
-async fn eventually<T: PartialEq + Debug>(mut actual: impl AsyncFnMut() -> T, expected: &T) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while actual().await != *expected && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    assert_eq!(actual().await, *expected);
+async fn wait_for<T: PartialEq + Debug>(mut actual: impl AsyncFnMut() -> T, expected: &T) {
+    wait_until(async || match actual().await {
+        actual if actual == *expected => Ok(()),
+        actual => Err(format!("expected {expected:?}, found {actual:?}")),
+    })
+    .await;
 }
 
 /// Applies `changes` to a configuration. `null` removes a setting.

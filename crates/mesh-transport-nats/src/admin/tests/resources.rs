@@ -60,7 +60,7 @@ async fn preserves_messages_and_reports_stream_state() {
     };
     assert_eq!(events, expected);
     let mail = consumer(StreamName::Events, "n1_mail");
-    eventually(async || admin.inspect_consumer(&mail).await.unwrap(), &Some(pending(3))).await;
+    wait_for(async || admin.inspect_consumer(&mail).await.unwrap(), &Some(pending(3))).await;
     let control = admin.inspect(StreamName::Control).await.unwrap().unwrap();
     assert_eq!(control.messages, 1);
 }
@@ -502,15 +502,11 @@ async fn message_with_an_overlong_subject_is_read_as_malformed() {
 
 /// Reconciles with retries: a busy cluster can temporarily fail to place replicas.
 async fn reconcile(admin: &Admin<Recorder>, topology: &Topology) -> Vec<Drift> {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        match admin.assert(topology, DriftMode::Reconcile).await {
-            Err(error) if error.is_retryable() && Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-            drift => return drift.unwrap(),
-        }
-    }
+    let attempt = async || match admin.assert(topology, DriftMode::Reconcile).await {
+        Err(error) if error.is_retryable() => Err(error),
+        drift => Ok(drift.unwrap()),
+    };
+    poll_every(Duration::from_millis(50), attempt).await
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ async fn ack_floor_waits_for_a_delayed_nak_and_passes_an_exhausted_message() {
     let ack_subject = deliveries.next().await.unwrap().reply.unwrap();
     assert_eq!(sequence().await, 0);
     raw.0.request(ack_subject, "-NAK".into()).await.unwrap();
-    eventually(sequence, &1).await;
+    wait_for(sequence, &1).await;
 }
 
 #[tokio::test]

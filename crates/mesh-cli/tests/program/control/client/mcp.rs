@@ -73,7 +73,7 @@ async fn session_outlasts_outages_and_writes_only_protocol_messages() {
         let reply = session.request("tools/call", &count);
         assert_eq!(reply["result"]["structuredContent"], json!({ "count": 3 }));
         drop(session.child.stdin.take());
-        wait_until(|| session.child.try_wait().unwrap().is_some());
+        block_until(|| session.child.try_wait().unwrap().is_some());
         assert!(session.child.wait().unwrap().success());
         assert_eq!(session.lines.iter().collect::<String>(), "");
     }

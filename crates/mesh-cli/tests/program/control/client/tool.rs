@@ -58,7 +58,7 @@ fn selected_credential_lists_exactly_its_tools() {
     project.edit("modules/stock.toml", "description = '", &long);
     assert_contains!(project.fails(&["operator issue eve --plain"]), "`mesh apply`");
     project.ok(&["apply"]);
-    wait_until(|| project.ok(&["tool list --credential bob.json"]).len() > 25_000);
+    block_until(|| project.ok(&["tool list --credential bob.json"]).len() > 25_000);
     assert_contains!(project.fails(&["context add ada --credential ada.age"]), "--identity");
     project.ok(&["context add ada --credential ada.age --identity ada.key"]);
     assert_contains!(project.ok(&["context add bob --credential bob.json"]), "*  ada");

@@ -85,7 +85,7 @@ async fn full_tier_request_of_a_killed_builder_is_redelivered(mut plane: Plane) 
     let digest = install_build_command(&plane, "slow");
     plane.start();
     plane.spawn("submit", plane.project.command(&["build submit web slow"]));
-    wait_until(|| plane.machines.path().join("attempted").exists());
+    block_until(|| plane.machines.path().join("attempted").exists());
     let first = plane.lines("builds", "build").remove(0);
     plane.stop(first.split_once(' ').unwrap().0, Signal::KILL);
 
@@ -140,7 +140,7 @@ async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut pl
 
     // Modules die with their host, which restarts them from its disk, also after a crash.
     plane.stop("n2", Signal::KILL);
-    wait_until(|| !is_running(plane.pid("n2.web")));
+    block_until(|| !is_running(plane.pid("n2.web")));
     plane.restart_host("n2");
     plane.expect_starts("n2.web", &["1", "1"]);
     signal(plane.pid("n2.web"), Signal::KILL);
@@ -150,7 +150,7 @@ async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut pl
         Some((_, proxy)) => proxy.refuse(false).await.unwrap(),
         None => plane.up(),
     }
-    wait_until(|| {
+    block_until(|| {
         let node = plane.node("n2");
         node.state == NodeState::Complete && node.modules[0].restarts == 1
     });

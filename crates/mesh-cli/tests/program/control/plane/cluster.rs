@@ -96,7 +96,7 @@ async fn members_trim_and_store_dead_letters_without_the_controller() {
             delivery.ack().await.unwrap();
         }
     }
-    wait_until(|| plane.output("dlq list").contains("web.gone"));
+    block_until(|| plane.output("dlq list").contains("web.gone"));
     assert_eq!(plane.output("dlq list").matches("web.gone").count(), 1);
 }
 
@@ -119,13 +119,13 @@ async fn full_tier_restored_controller_supersedes_the_old_one() {
     assert_contains!(plane.log("up"), "this controller has been superseded");
 
     plane.start_member("c");
-    wait_until(|| plane.output("status").matches("is unreachable").count() == 0);
+    block_until(|| plane.output("status").matches("is unreachable").count() == 0);
     for command in ["up", "controller run", "apply", "credential rotate n1.web"] {
         assert_contains!(plane.project.fails(&[command]), "superseded", "restored from a backup");
     }
     plane.spawn_up("new", "new");
     plane.expect("new", "ready: ");
-    wait_until(|| plane.output("status --mesh new").matches(" loaded").count() == 3);
+    block_until(|| plane.output("status --mesh new").matches(" loaded").count() == 3);
     plane.project.assert_denied(WEB_FILE).await;
 }
 
@@ -133,7 +133,7 @@ async fn full_tier_restored_controller_supersedes_the_old_one() {
 /// attempt can be refused because a tick is in flight. Such an attempt is repeated.
 fn apply_between_ticks(plane: &Plane, options: &str) -> String {
     let mut output = String::new();
-    wait_until(|| {
+    block_until(|| {
         let attempt = plane.project.command(&[APPLY, options]).output().unwrap();
         output = text(&attempt.stdout) + &text(&attempt.stderr);
         !output.contains("events for EVENTS/n1_web")
@@ -150,7 +150,7 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
     let rejects = "emits = ['poison']\nconsumes = ['bad.poison']\ndelivery.max_attempts = 1";
     plane.assign("bad", "1", &["n2"], rejects);
     plane.start();
-    wait_until(|| plane.output("dlq list").contains("bad.poison"));
+    block_until(|| plane.output("dlq list").contains("bad.poison"));
 
     let tables = MEMBERS.map(|name| member(name, &mut ports));
     plane.list_members(&tables.concat());
@@ -165,7 +165,7 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
     assert_contains!(refusal, "not drained", "1 events for EVENTS/n2_bad");
     // The module rejects its backlog, and the event that it publishes at each start.
     plane.restart_host("n2");
-    wait_until(|| plane.output("dlq list").matches("bad.poison").count() == 2);
+    block_until(|| plane.output("dlq list").matches("bad.poison").count() == 2);
     plane.project.ok(&["dlq drop --all"]);
 
     assert_contains!(apply_between_ticks(&plane, "--prune"), "members/c", "three members");
@@ -177,16 +177,16 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
 
     plane.project.edit("mesh.toml", &tables[0], &member("a", &mut ports));
     assert_contains!(plane.project.fails(&[APPLY]), "member a is still running");
-    wait_until(|| plane.output("status").contains("all replicas are current"));
+    block_until(|| plane.output("status").contains("all replicas are current"));
     plane.stop("a", Signal::TERM);
     fs::remove_dir_all(plane.project.path("a")).unwrap();
-    wait_until(|| plane.output(APPLY).contains("members/a"));
+    block_until(|| plane.output(APPLY).contains("members/a"));
     plane.start_member("a");
-    wait_until(|| plane.output("status").contains("all replicas are current"));
+    block_until(|| plane.output("status").contains("all replicas are current"));
     // From here, nothing works without the new member.
     plane.stop("b", Signal::TERM);
     let confirmed = plane.lines("n1.web", "published").len() + 10;
-    wait_until(|| plane.lines("n1.web", "published").len() > confirmed);
+    block_until(|| plane.lines("n1.web", "published").len() > confirmed);
     for number in plane.lines("n1.web", "published") {
         plane.expect("n1.web", &format!("handled n1 {number}\n"));
     }
@@ -209,5 +209,5 @@ fn certificate_is_not_switched_until_an_offline_node_has_received_it() {
     plane.stop("n1", Signal::TERM);
     plane.project.ok(&["bus certificate finish"]);
     plane.restart_host("n1");
-    wait_until(|| plane.node("n1").is_current);
+    block_until(|| plane.node("n1").is_current);
 }

@@ -1,6 +1,5 @@
 //! Moving a mesh with hosts from RabbitMQ to NATS.
 
-use mesh_tests::amqp::wait;
 use mesh_tests::cutover::Predecessor;
 use mesh_tests::servers::rabbit::RabbitConfig;
 
@@ -55,7 +54,7 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
         plane.expect_next(&module, "published");
         let published = plane.lines(&module, "published");
         let prefix = format!("handled {node}");
-        wait_until(|| plane.lines(&receiver, &prefix).contains(published.last().unwrap()));
+        block_until(|| plane.lines(&receiver, &prefix).contains(published.last().unwrap()));
         assert_eq!(plane.lines(&receiver, &prefix)[..published.len()], published);
         assert_eq!(plane.starts(&module), ["1"]);
         assert_eq!(plane.node(node).broker.as_deref(), Some("nats"));
@@ -145,7 +144,7 @@ async fn full_tier_rollback_reaches_the_hosts_and_finish_waits_for_a_dead_node()
     for verb in ["arm", "switch", "rollback"] {
         plane.project.ok(&["cutover", verb]);
     }
-    wait_until(|| !plane.machines.path().join("n1/modules/web/credential.json.move").exists());
+    block_until(|| !plane.machines.path().join("n1/modules/web/credential.json.move").exists());
     plane.expect_next("n1.web", "handled n1");
 
     plane.stop("n2", Signal::TERM);

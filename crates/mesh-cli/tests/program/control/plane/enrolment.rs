@@ -33,11 +33,11 @@ async fn node_enrols_over_tls_once_and_its_token_cannot_read_a_declaration() {
     plane.spawn("thief", plane.join_command("thief", &text));
     assert_eq!(plane.wait("thief"), Some(2));
     assert_contains!(plane.log("thief"), "used");
-    wait_until(|| plane.node("n2").state == NodeState::Complete);
+    block_until(|| plane.node("n2").state == NodeState::Complete);
     assert_eq!(plane.node("n1").state, NodeState::NotEnrolled);
 
     // The first report ends the token's account.
-    wait_until(|| !plane.project.read(".mesh/bus/nats-server.conf").contains(token.id().as_str()));
+    block_until(|| !plane.project.read(".mesh/bus/nats-server.conf").contains(token.id().as_str()));
     for name in ["up", "n2", "thief"] {
         assert!(!plane.log(name).contains(token.secret().expose()), "{name}");
     }
@@ -66,7 +66,7 @@ async fn enrolment_held_by_naks_is_answered_at_the_inbox_in_its_payload() {
     let reply: EnrolmentReply = serde_json::from_slice(reply.payload()).unwrap();
     assert!(matches!(reply.decision, EnrolmentDecision::Accepted(_)), "{reply:?}");
     plane.signal("n2", Signal::CONT);
-    wait_until(|| plane.node("n2").state == NodeState::Complete);
+    block_until(|| plane.node("n2").state == NodeState::Complete);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -175,7 +175,7 @@ impl Plane {
     fn spawn_until_ready(&mut self, name: &str, command: Command) {
         let earlier = self.lines(name, "ready").len();
         self.spawn(name, command);
-        wait_until(|| {
+        block_until(|| {
             let exit = self.processes.get_mut(name).unwrap().try_wait().unwrap();
             assert_eq!(exit, None, "{name} has exited:\n{}", self.log(name));
             self.lines(name, "ready").len() > earlier
@@ -189,7 +189,7 @@ impl Plane {
     /// Waits until a background command has exited, and returns its exit code.
     #[track_caller]
     pub(super) fn wait(&mut self, name: &str) -> Option<i32> {
-        wait_until(|| self.processes.get_mut(name).unwrap().try_wait().unwrap().is_some());
+        block_until(|| self.processes.get_mut(name).unwrap().try_wait().unwrap().is_some());
         self.processes.remove(name).unwrap().wait().unwrap().code()
     }
 
@@ -216,14 +216,14 @@ impl Plane {
     /// Waits until a log contains `text`.
     #[track_caller]
     pub(super) fn expect(&self, name: &str, text: &str) {
-        wait_until(|| self.log(name).contains(text));
+        block_until(|| self.log(name).contains(text));
     }
 
     /// Waits until a log has one more line that starts with `prefix`.
     #[track_caller]
     pub(super) fn expect_next(&self, name: &str, prefix: &str) {
         let earlier = self.lines(name, prefix).len();
-        wait_until(|| self.lines(name, prefix).len() > earlier);
+        block_until(|| self.lines(name, prefix).len() > earlier);
     }
 
     /// Returns the version of each start of a module, such as `n1.web`.

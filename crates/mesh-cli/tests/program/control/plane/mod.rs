@@ -39,7 +39,7 @@ impl Plane {
     /// Waits until a module has started exactly these versions, in this order.
     #[track_caller]
     fn expect_starts(&self, module: &str, versions: &[&str]) {
-        wait_until(|| self.starts(module).len() >= versions.len());
+        block_until(|| self.starts(module).len() >= versions.len());
         assert_eq!(self.starts(module), versions, "{module}");
     }
 
@@ -61,7 +61,7 @@ impl Plane {
         let pid = || self.project.read(".mesh/controller/lock").trim().parse::<u32>().ok();
         let killed = pid().unwrap();
         signal(killed, Signal::KILL);
-        wait_until(|| pid().is_some_and(|pid| pid != killed));
+        block_until(|| pid().is_some_and(|pid| pid != killed));
     }
 
     async fn connect_as_controller(&self) -> Connection {
@@ -73,12 +73,8 @@ impl Plane {
         let connection = self.connect_as_controller().await;
         let administration = connection.administration().unwrap();
         let consumer = ConsumerRef::new(StreamName::Control, "controller".parse().unwrap());
-        let poll = async {
-            while !condition(administration.inspect_consumer(&consumer).await.unwrap().unwrap()) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, poll).await.unwrap();
+        let state = async || administration.inspect_consumer(&consumer).await.unwrap().unwrap();
+        poll_every(Duration::from_millis(50), async || condition(state().await)).await;
     }
 
     async fn wait_for_redelivery(&self) {

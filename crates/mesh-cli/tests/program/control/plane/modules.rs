@@ -10,7 +10,7 @@ fn event_whose_consumer_keeps_failing_is_dead_lettered() {
     plane.assign("shop", "1", &["n1"], "emits = ['poison']");
     plane.assign("stock", "1", &["n2"], &format!("consumes = ['shop.poison']\n{delivery}"));
     plane.start();
-    wait_until(|| plane.project.ok(&["dlq list"]).contains("shop.poison"));
+    block_until(|| plane.project.ok(&["dlq list"]).contains("shop.poison"));
     assert_contains!(plane.project.ok(&["dlq list"]), "n2.stock", "always fails");
     assert_eq!(plane.lines("n2.stock", "failed").len(), 3);
 }
@@ -53,7 +53,7 @@ fn backlog_follows_a_module_that_is_renamed_moved_and_shared() {
     plane.join("n1");
     plane.assign("store", "1", NODES, CONSUMES);
     apply_with_consumer(&plane);
-    wait_until(|| plane.lines("n1.store", "handled").len() >= 10);
+    block_until(|| plane.lines("n1.store", "handled").len() >= 10);
     let on_n2 = plane.lines("n2.store", "handled");
     assert!(plane.lines("n1.store", "handled").iter().all(|event| !on_n2.contains(event)));
 }

@@ -46,7 +46,7 @@ async fn push_is_held_while_the_store_is_stopped_and_then_applies_once() {
     plane.wait_for_control_queue(|queue| queue.backlog() == 0).await;
     plane.expect_starts("n1.web", &["1", "1", "2"]);
     plane.expect_starts("n2.idle", &["1"]);
-    wait_until(|| !is_running(plane.pid("n2.web")));
+    block_until(|| !is_running(plane.pid("n2.web")));
 }
 
 /// Returns the sequence number and the message of the declaration that is stored for `n2`.
@@ -78,7 +78,7 @@ async fn returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_
 
     plane.restart_host("n2");
     plane.expect("n2.web", "started 3");
-    wait_until(|| plane.node("n2").state == NodeState::Complete);
+    block_until(|| plane.node("n2").state == NodeState::Complete);
     let starts = plane.starts("n2.web");
     let applied = plane.node("n2").applied;
     // The host may first have started version 1 from its disk.
@@ -137,7 +137,7 @@ fn removals_wait_for_a_release_that_stays_up_and_a_failed_one_remains_unapplied(
 
     plane.assign("web", "2", NODES, "emits = ['tock']");
     plane.project.ok(&["apply --yes --prune"]);
-    wait_until(|| plane.lines("n2.db", "withdrawn").len() == 2);
+    block_until(|| plane.lines("n2.db", "withdrawn").len() == 2);
     plane.project.ok(&["status"]);
 }
 
@@ -173,7 +173,7 @@ fn superseded_apply_does_not_report_success() {
     let mut plane = web_on_both_nodes();
     plane.assign("web", "stuck", NODES, WEB);
     plane.spawn_apply();
-    wait_until(|| (plane.log("n1.web") + &plane.log("n2.web")).contains("started stuck"));
+    block_until(|| (plane.log("n1.web") + &plane.log("n2.web")).contains("started stuck"));
     plane.assign("web", "3", NODES, WEB);
     plane.apply();
     assert_eq!(plane.wait("apply"), Some(2), "{}", plane.log("apply"));
@@ -232,7 +232,7 @@ fn artefact_is_downloaded_through_the_proxy_of_the_host() {
     plane.spawn("n1", host);
 
     proxy.set_nonblocking(true).unwrap();
-    wait_until(|| proxy.accept().is_ok());
+    block_until(|| proxy.accept().is_ok());
 }
 
 #[test]

@@ -1,0 +1,37 @@
+//! The parts of the plans, statuses and results that a [`Project`](crate::Project) returns.
+
+/// Streams, consumers and servers.
+pub mod bus {
+    pub use mesh_bus::cluster::{MemberState, MemberStatus};
+    pub use mesh_bus::dir::{Outcome as ReloadOutcome, ReloadReport};
+    pub use mesh_bus::genesis::{
+        Alarm, Approval, ConsumerStatus, DeadLetterGroup, DeadLetters, DriftReport, DriftStatus,
+        Replication, Report, ResourceKind, Status, StreamStatus, Unmanaged,
+    };
+    pub use mesh_bus::monitor::Varz;
+    pub use mesh_bus::supervisor::{ExitStatus, Shutdown};
+}
+
+/// Nodes, modules, releases and builds.
+pub mod controller {
+    pub use mesh_control::controller::{
+        Build, Logs, ModuleStatus, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus, Status,
+    };
+    pub use mesh_control::messages::{BuildOutcome, ModuleState};
+}
+
+/// The progress of a [`Cutover`](crate::Cutover).
+pub mod cutover {
+    pub use mesh_cutover::{
+        Command, ConsumerPhase, ConsumerStatus, Finding, Load, Phase, Plan, Progress, Retirement,
+        Status, UserState, UserStatus, Waiting, WaitingKind,
+    };
+}
+
+/// Changes to permissions.
+pub mod permissions {
+    pub use mesh_policy::compose::{Grant, GrantSource};
+    pub use mesh_policy::perm::{
+        ChangeKind, Diff, Gain, GrantDiff, QueueGroupScope, SettingDiff, UserDiff,
+    };
+}
