@@ -2,7 +2,6 @@
 
 use mesh_postgres::{Outbox, Transaction, inbox};
 use mesh_service::{Event, Failure, Result, Service};
-use mesh_tests::wait::wait_until;
 use serde::{Deserialize, Serialize};
 use sqlx::PgPool;
 
@@ -111,6 +110,6 @@ async fn order_is_reserved_on_a_stock_broker() -> Result {
     assert!(process("postgres::shop_process").status().await?.success());
     let sql = "SELECT count = 2 AND NOT EXISTS (SELECT FROM _mesh.outbox) FROM shelf";
     let is_done = async || sqlx::query_scalar::<_, bool>(sql).fetch_one(&pool).await.unwrap();
-    wait_until(is_done).await;
+    mesh_tests::wait::wait_until(is_done).await;
     Ok(())
 }

@@ -57,7 +57,13 @@ impl Fixture {
         let text = fs::read_to_string(format!("{DIRECTORY}/topologies/{topology}.json")).unwrap();
         let text = text.replace(topology, &name).replace("\"app\"", &format!("\"{name}\""));
         let management = server.management();
-        management.post(&["definitions"], &serde_json::from_str(&text).unwrap()).await.unwrap();
+        // RabbitMQ imports shovels before queues, and a shovel declares a missing queue as classic.
+        let definitions: Value = serde_json::from_str(&text).unwrap();
+        let mut without_shovels = definitions.clone();
+        without_shovels["parameters"] = json!([]);
+        for step in [without_shovels, definitions] {
+            management.post(&["definitions"], &step).await.unwrap();
+        }
         let login = json!({ "password": PASSWORD, "tags": "" });
         management.put(&["users", &name], &login).await.unwrap();
 
