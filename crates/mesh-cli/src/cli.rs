@@ -62,7 +62,7 @@ const EXAMPLES: &[&str] = &[
     "context add work --credential person.ada.json.age --identity ada.key",
     "perm can-i shop publish shop.order.placed",
     "perm who stock.count",
-    "graph",
+    "graph --out mesh.svg",
     "explain topic mesh.events.shop.order.placed",
     "operator issue ada --plain",
     "bus export definitions.json",

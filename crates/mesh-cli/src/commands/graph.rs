@@ -5,6 +5,7 @@ use std::io::{self, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use mesh_deploy::MeshFiles;
 use mesh_policy::graph::{Graph, to_asyncapi};
@@ -31,16 +32,15 @@ const IMAGE_TYPES: [&str; 7] = ["svg", "png", "pdf", "jpg", "jpeg", "gif", "webp
 pub(crate) struct GraphArgs {
     #[command(flatten)]
     mesh: MeshArgs,
-    /// The text format. Default: mermaid.
+    /// The text format. Default: dot for a .dot or .gv file, and otherwise mermaid.
     #[arg(long, value_name = "FORMAT", value_enum)]
     format: Option<Format>,
-    /// The output file. An existing file is replaced. Default: stdout.
-    ///
-    /// A name that ends in .svg, .png, .pdf, .jpg, .gif or .webp gives an image, which needs Graphviz.
+    /// The file to write or replace. Graphviz draws .svg, .png, .pdf, .jpg, .gif and .webp files.
+    /// Default: stdout.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The title of the graph. Default: the name of the mesh file.
-    #[arg(long, value_name = "TEXT")]
+    /// The title, which Mermaid gives only to screen readers. Default: the name of the mesh file.
+    #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     title: Option<String>,
 }
 
@@ -59,7 +59,10 @@ pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> 
     let loaded = MeshFiles::read(&path)?;
     let title = args.title.clone().unwrap_or_else(|| input::display_name(&path));
     let graph = Graph::new(loaded.composition()).with_title(&title);
-    let bytes = match (args.out.as_deref().and_then(image_type), args.format) {
+    let extension = args.out.as_deref().and_then(Path::extension).unwrap_or_default();
+    let has_extension = |name: &&str| extension.eq_ignore_ascii_case(name);
+    let format = args.format.or(["dot", "gv"].iter().any(has_extension).then_some(Format::Dot));
+    let bytes = match (IMAGE_TYPES.into_iter().find(has_extension), format) {
         (None, None | Some(Format::Mermaid)) => graph.to_mermaid().into_bytes(),
         (None, Some(Format::Dot)) => graph.to_dot().into_bytes(),
         (None, Some(Format::Asyncapi)) => to_asyncapi(loaded.composition(), &title).into_bytes(),
@@ -85,11 +88,6 @@ pub(crate) fn run(args: &GraphArgs, shell: &mut Shell) -> Result<Exit, Failure> 
         ));
     }
     Ok(if errors.is_empty() { Exit::Success } else { Exit::Failed })
-}
-
-fn image_type(file: &Path) -> Option<&'static str> {
-    let extension = file.extension()?;
-    IMAGE_TYPES.into_iter().find(|name| extension.eq_ignore_ascii_case(name))
 }
 
 /// Returns the image. Graphviz does not write the output file, because a failure would damage it.

@@ -55,6 +55,8 @@ fn out_writes_deterministic_file() {
     let first = write_graph();
     assert_eq!(first, run_graph(&dir, &[]).1);
     assert_eq!(first, write_graph());
+    run_graph(&dir, &["--out", "mesh.dot"]);
+    assert!(fs::read_to_string(dir.0.join("mesh.dot")).unwrap().starts_with("digraph"));
     let (code, _, stderr) = run_graph(&dir, &["--out", "absent/mesh.mmd"]);
     assert_eq!(code, Some(2));
     assert!(stderr.contains("absent/mesh.mmd") && stderr.contains("hint: "), "{stderr}");
