@@ -69,8 +69,10 @@ pub(crate) fn full(filters: &[&str]) -> Result {
 /// Runs the named stages of the full tier.
 pub(crate) fn stages(names: &[&str]) -> Result {
     let known = stage_names();
-    if names.is_empty() || !names.iter().all(|name| known.contains(name)) {
-        return Err(format!("--stage takes one or more of: {}", known.join(", ")).into());
+    if names.is_empty() {
+        eprintln!("stages: {}", known.join(", "));
+    } else if let Some(unknown) = names.iter().find(|name| !known.contains(name)) {
+        return Err(format!("unknown stage {unknown}; stages: {}", known.join(", ")).into());
     }
     // A run can take hours, so a stage that fails does not keep the others from running.
     let mut failed = Vec::new();

@@ -47,13 +47,15 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     let sbin = rabbitmq.root.join("sbin");
     let node = RabbitServer::launch_from(rabbitmq, RabbitConfig::new()).await?;
     let state = tempfile::tempdir()?;
+    let threads =
+        env::var("RUST_TEST_THREADS").unwrap_or_else(|_| schedule::capacity().to_string());
     let status = Command::new(&program)
         .args(arguments)
         .env(install::NATS_VARIABLE, nats)
         .env(install::RABBITMQ_VARIABLE, sbin)
         .env(install::PYTHON_VARIABLE, python)
         .env(SHARED_NODE_VARIABLE, node.share()?)
-        .env("RUST_TEST_THREADS", schedule::capacity().to_string())
+        .env("RUST_TEST_THREADS", threads)
         .env("MESH_STATE", state.path())
         .status()
         .map_err(|error| format!("cannot run {}: {error}", program.display()))?;

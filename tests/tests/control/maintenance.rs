@@ -19,6 +19,7 @@ use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{
     consumer, consumer_spec, controller, filter, message, module_name, node, with_stream,
 };
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::wait::wait_until;
 use mesh_transport_mem::InMemoryDurableBroker;
 use tokio::task::JoinSet;
@@ -481,6 +482,7 @@ async fn interrupted_maintenance_loses_no_event_or_dead_letter() {
 
 #[tokio::test]
 async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
+    schedule::declare(Weight::Normal);
     let (mebibytes, count, grace) = mesh_tests::by_tier((8, 30, 100), (64, 300, 2000));
     let bus = TestBus::empty().await;
     let topology = topology(|events| events.max_bytes = mebibytes << 20);

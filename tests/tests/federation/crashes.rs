@@ -113,7 +113,8 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
     tokio::join!(home.wait_healthy(), sink.wait_healthy());
     watch.stop().await;
     // After `TIMEOUT`, the lease would expire anyway.
-    tokio::time::timeout(TIMEOUT, wait_until(async || facade.status().leases == 0)).await.unwrap();
+    let released = wait_until(async || facade.status().leases == 0);
+    tokio::time::timeout(TIMEOUT / 2, released).await.unwrap();
     facade.close(TIMEOUT).await;
     for realm in [home, sink] {
         wait_until(async || {

@@ -175,6 +175,7 @@ async fn slow_subscribers_account_for_every_message() {
 
 #[tokio::test]
 async fn client_buffer_overflow_is_reported_as_an_interruption() {
+    schedule::declare(Weight::Normal);
     let fixture = Fixture::start().await;
     let options = NatsOptions { subscription_capacity: 16.try_into().unwrap(), ..options() };
     let client = Client::new(endpoint(fixture.address(), "mail"), options).await;

@@ -4,6 +4,7 @@
 use std::process::Command;
 use std::{fs, thread};
 
+use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::install::find_python;
 use mesh_tests::servers::nats::find_program;
 use mesh_tests::servers::rabbit;
@@ -142,6 +143,7 @@ fn assert_caught(faults: &[Fault], options: &[&str], threads: usize) {
 #[test]
 #[ignore = "full tier"]
 fn full_tier_each_immediate_fault_fails_its_case() {
+    schedule::declare(Weight::Normal);
     let (immediate, _) = faults("nats");
     assert_caught(&immediate, &[], 2);
 }
@@ -149,6 +151,7 @@ fn full_tier_each_immediate_fault_fails_its_case() {
 #[test]
 #[ignore = "full tier"]
 fn full_tier_each_slow_fault_fails_its_case() {
+    schedule::declare(Weight::Normal);
     let (_, slow) = faults("nats");
     // These runs mostly wait, so more of them can overlap.
     assert_caught(&slow, &[], 6);

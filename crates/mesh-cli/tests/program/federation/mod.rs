@@ -106,7 +106,11 @@ async fn call_works_on_rabbitmq() {
 async fn watch_holds_a_lease_until_it_ends() {
     let (realms, _server) = Realms::on_nats("federation-watch").await;
     let [(mut acme, _), _shop] = [ACME, SHOP].map(|realm| realms.serve(realm));
-    let wait_for_no_leases = || realms.wait_for(SHOP, "leases", |line| line["total"] == 0);
+    let wait_for_no_leases = || {
+        let started = std::time::Instant::now();
+        realms.wait_for(SHOP, "leases", |line| line["total"] == 0);
+        assert!(started.elapsed().as_secs() < 30, "the lease expired instead of being released");
+    };
     let stock = realms.stock().await;
 
     let mut watch = realms.watch("--count 2");
