@@ -36,8 +36,8 @@ pub struct AmqpOptions {
     /// message immediately. Default: 30 min, as on the broker.
     pub consumer_timeout: Duration,
     /// Whether to set the client property `mesh_cutover`, which shows `mesh cutover` that this
-    /// process can move to NATS without a restart. Set it only for the source of a
-    /// `mesh_sdk::CutoverConnection`. Default: `false`.
+    /// process can move to NATS without a restart. Only `mesh_sdk::connect` should set it.
+    /// Default: `false`.
     pub cutover: bool,
     /// Whether [`connect`](crate::connect) succeeds although the broker is unreachable or refuses the
     /// login, and keeps trying in the background. Default: `false`.

@@ -69,7 +69,7 @@ pub use files::{SetupError, in_memory_user};
 pub use history::{EventTrace, History};
 pub use mesh_core::dead_letter::DeadLetterReason;
 pub use mesh_cutover::{CutoverError, Phase, Status as CutoverStatus};
-pub use mesh_policy::compose::{Composition, Source};
+pub use mesh_policy::compose::Source;
 pub use property::run_case;
 pub use test_mesh::TestMesh;
 

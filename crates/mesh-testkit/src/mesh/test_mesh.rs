@@ -212,6 +212,7 @@ impl TestMesh {
 
     /// Returns the composition of the mesh file and manifests.
     #[must_use]
+    #[doc(hidden)]
     pub fn composition(&self) -> &Composition {
         &self.composition
     }
