@@ -116,6 +116,8 @@ async fn redirect_to_api(setup: Setup, call: &str) -> FixtureResult<(MeshFixture
     let mut client = fixture.raw("evil.n1").await?;
     let target = format!("$JS.API.{call}");
     redirect_puback(&fixture, &mut client, "evil.n1", "mesh.events.evil.x", &target).await?;
+    // The server sends advisories and API responses from one queue, which a `PING` would overtake.
+    Inspector::connect(&fixture).await?.stream_info("NODES").await?;
     fixture.sync_routes().await?;
     let records = tap.flush().await?.messages;
     let records: Result<Vec<Value>, _> =
