@@ -14,17 +14,18 @@ const CARGO_TEST: &str = "test --workspace --locked --no-fail-fast";
 
 /// A part of the full tier. Each should take less than 30 minutes on two cores, after compiling.
 enum Stage {
-    /// Runs the tests of both tiers whose names contain this, and that no earlier stage runs.
-    Tests(&'static str),
+    /// Runs the tests of both tiers whose names contain one of these, unless an earlier stage does.
+    Tests(&'static [&'static str]),
     Task(fn() -> Result),
 }
 
 const STAGES: &[(&str, Stage)] = &[
-    ("load", Stage::Tests("cutover::full_tier::twenty_modules")),
-    ("cutover", Stage::Tests("cutover::")),
-    ("deployment", Stage::Tests("control::")),
-    ("attacks", Stage::Tests("attacks::")),
-    ("general", Stage::Tests("")),
+    ("load", Stage::Tests(&["cutover::full_tier::twenty_modules"])),
+    ("cutover", Stage::Tests(&["cutover::"])),
+    ("deployment", Stage::Tests(&["control::"])),
+    ("attacks", Stage::Tests(&["attacks::"])),
+    ("delivery", Stage::Tests(&["delivery::", "cluster::"])),
+    ("general", Stage::Tests(&[])),
     ("oldest-rabbitmq", Stage::Task(oldest_rabbitmq)),
     ("oldest-nats", Stage::Task(oldest_nats)),
     ("features", Stage::Task(lint::each_feature)),
@@ -79,7 +80,7 @@ pub(crate) fn stages(names: &[&str]) -> Result {
     for (index, (name, stage)) in STAGES.iter().enumerate() {
         let result = match stage {
             _ if !names.contains(name) => continue,
-            Stage::Tests(filter) => both_tiers(&[filter], &filters_of(&STAGES[..index])),
+            Stage::Tests(filters) => both_tiers(filters, &filters_of(&STAGES[..index])),
             Stage::Task(task) => task(),
         };
         match result {
@@ -103,11 +104,11 @@ fn stage_names() -> Vec<&'static str> {
 }
 
 fn filters_of(stages: &[(&str, Stage)]) -> Vec<&'static str> {
-    let filters = stages.iter().filter_map(|(_, stage)| match stage {
-        Stage::Tests(filter) => Some(*filter),
-        Stage::Task(_) => None,
+    let filters = stages.iter().flat_map(|(_, stage)| match stage {
+        Stage::Tests(filters) => *filters,
+        Stage::Task(_) => &[],
     });
-    filters.collect()
+    filters.copied().collect()
 }
 
 fn both_tiers(filters: &[&str], skipped: &[&str]) -> Result {
