@@ -128,6 +128,8 @@ pub(super) struct FrameFilter<S> {
     stream: S,
     inbound: FrameBuffer,
     outbound: FrameBuffer,
+    /// The length of the write in progress, whose bytes are already in `outbound` or the stream.
+    accepted: usize,
     closed_channels: HashSet<u16>,
     /// Set on connections that do not consume, where all inbound content is a returned message.
     returns: Option<Arc<Returns>>,
@@ -142,6 +144,7 @@ impl<S> FrameFilter<S> {
             stream,
             inbound: FrameBuffer::default(),
             outbound: FrameBuffer::default(),
+            accepted: 0,
             closed_channels: HashSet::new(),
             returns,
             close_reason: CloseReason::default(),
@@ -215,16 +218,20 @@ impl<S: AsyncWrite + Unpin> FrameFilter<S> {
 }
 
 impl<S: AsyncWrite + Unpin> futures_util::AsyncWrite for FrameFilter<S> {
+    /// Completes only once the bytes are flushed, so a pending call must be repeated with the same
+    /// bytes. lapin can ignore a wake-up while its own buffer is empty, which would leave them here
+    /// or in the TLS session until its next frame.
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_send(cx))?;
-        self.filter_outbound(buffer)?;
-        // If the stream is full it wakes the caller, whose next write or flush sends the rest.
-        let _ = self.poll_send(cx)?;
-        Poll::Ready(Ok(buffer.len()))
+        if self.accepted == 0 {
+            self.filter_outbound(buffer)?;
+            self.accepted = buffer.len();
+        }
+        ready!(self.as_mut().poll_flush(cx))?;
+        Poll::Ready(Ok(std::mem::take(&mut self.accepted)))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -540,6 +547,21 @@ mod tests {
         }
         assert!(returns.take("returned") && !returns.take("routed"));
         assert!(returns.0.lock().is_empty());
+    }
+
+    #[test]
+    fn write_is_pending_until_the_socket_has_every_byte() {
+        use tokio::io::AsyncReadExt as _;
+
+        let (socket, mut broker) = tokio::io::duplex(4);
+        // Like a TLS session, this stream has a buffer of its own.
+        let mut filter = FrameFilter::new(tokio::io::BufWriter::new(socket), None);
+        for (written, expected) in [(None, b"AMQP"), (Some(8), b"0091")] {
+            assert_eq!(filter.write(b"AMQP0091").now_or_never().map(Result::unwrap), written);
+            let mut received = [0; 4];
+            broker.read_exact(&mut received).now_or_never().unwrap().unwrap();
+            assert_eq!(&received, expected);
+        }
     }
 
     proptest! {
