@@ -233,6 +233,7 @@ export interface Health {
   tools: Record<string, string | null>;
   draining: boolean;
   blocked: boolean;
+  outage: boolean;
   handlersCannotPublish: boolean;
   refusingAllEvents: boolean;
   eventsAwaitingStore: number;

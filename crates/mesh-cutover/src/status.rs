@@ -245,7 +245,7 @@ impl Cutover {
             let message = format!(
                 "modules that do not read the target yet: {unread}. Their events start to expire at \
                  {expiry}. EVENTS has {} MiB left, and refuses all publishers when it is full; \
-                 `[bus.events]` may be raised during a cutover",
+                 its size in `[bus.events]` may be raised during a cutover",
                 free >> 20
             );
             status.warnings.push(Finding::new("unread-backlog", message));

@@ -68,7 +68,7 @@ pub enum Change {
         /// The number of events that are discarded with it.
         backlog: u64,
     },
-    /// A grant or an enrolment ends, or stored events are left behind.
+    /// A grant or an enrolment ends, or stored events are left behind or lose their order.
     Withdraw {
         /// What is lost.
         description: String,

@@ -13,10 +13,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_bus::secrets::read_credential;
-use mesh_core::manifest::{AssignedModule, Bus, ClusterMember, Isolation, Mesh};
+use mesh_core::manifest::{AssignedModule, Bus, ClusterMember, DeliverySettings, Isolation, Mesh};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Connection, Resource};
-use mesh_core::topology::StreamName;
+use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_policy::perm::Diff;
 
 use crate::accounts::Stores;
@@ -116,6 +116,7 @@ impl Plan {
         let mut changes = Vec::new();
         if let Some(old) = &old {
             notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
+            notes.extend(delivery_warnings(old, &new));
             let mut losses = rollout::losses(old.files.mesh(), new.files.mesh());
             losses.extend(left_behind(old, &new, facts));
             changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
@@ -141,6 +142,33 @@ impl Plan {
             }
         }
         self.changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
+    }
+
+    /// Requires approval for new `[delivery]` settings that could reorder a backlog on `broker`.
+    async fn check_order(
+        &mut self,
+        broker: BrokerKind,
+        controller: Option<&Connection>,
+    ) -> Result<()> {
+        let Some(old) = &self.old else { return Ok(()) };
+        for name in reordered_consumers(old, &self.new, broker) {
+            let consumer = ConsumerRef::new(StreamName::Events, name.clone());
+            let backlog = match (broker, controller) {
+                (BrokerKind::Nats, Some(controller)) => {
+                    let failed = |error| Error::unavailable(error, "see `mesh status`");
+                    let admin = controller.administration().map_err(failed)?;
+                    let state = admin.inspect_consumer(&consumer).await.map_err(failed)?;
+                    state.map_or(0, |state| state.backlog())
+                }
+                _ => queues::backlog(&Amqp::new(&self.new)?, &consumer, controller).await?,
+            };
+            if backlog > 1 {
+                let description =
+                    format!("the {backlog} events of the consumer {name} may lose their order");
+                self.changes.push(Change::Withdraw { description });
+            }
+        }
+        Ok(())
     }
 
     /// Refuses a new address of an adopted server, unless the mesh's events were found there.
@@ -186,11 +214,12 @@ impl Plan {
         }
         let changes =
             queues::changes(self.old.as_ref(), &self.new, &export, controller.as_ref()).await;
+        let checked = self.check_order(BrokerKind::Amqp, controller.as_ref()).await;
         if let Some(controller) = controller {
             close(controller).await;
         }
         self.changes.extend(changes?);
-        Ok(())
+        checked
     }
 
     async fn compare_with_nats(&mut self) -> Result<()> {
@@ -205,10 +234,12 @@ impl Plan {
             connect(&self.new, BrokerKind::Nats).await?
         };
         let report = self.new.genesis().run(&controller, Mode::DryRun).await;
+        let checked = match report.error {
+            Some(error) => Err(error.into()),
+            None => self.check_order(BrokerKind::Nats, Some(&controller)).await,
+        };
         close(controller).await;
-        if let Some(error) = report.error {
-            return Err(error.into());
-        }
+        checked?;
         let has_found_events = !report.missing.contains(&Resource::Stream(StreamName::Events));
         self.check_address(has_found_events)?;
 
@@ -227,6 +258,62 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// Returns the modules that both deployments have, in their old and their new form.
+fn kept_modules<'a>(
+    old: &'a Deployment,
+    new: &'a Deployment,
+) -> impl Iterator<Item = (&'a AssignedModule, &'a AssignedModule)> {
+    let modules = old.files.mesh().modules();
+    modules.filter_map(|before| Some((before, new.files.mesh().module(&before.manifest.name)?)))
+}
+
+/// Returns the consumers whose unsettled events could be handled out of order after the change.
+fn reordered_consumers(
+    old: &Deployment,
+    new: &Deployment,
+    broker: BrokerKind,
+) -> Vec<ConsumerName> {
+    let window =
+        |it: DeliverySettings| it.max_in_flight.unwrap_or(DeliverySettings::ORDERED_PREFETCH);
+    let may_reorder = |before: DeliverySettings, after: DeliverySettings| {
+        match (before.ordered, after.ordered) {
+            (was_ordered, false) => was_ordered,
+            // RabbitMQ keeps order only if a process returns all its events, and one takes them all.
+            (false, true) => broker == BrokerKind::Amqp,
+            (true, true) => broker == BrokerKind::Amqp && window(after) < window(before),
+        }
+    };
+    kept_modules(old, new)
+        .filter(|(before, after)| may_reorder(before.manifest.delivery, after.manifest.delivery))
+        .flat_map(|(_, after)| after.consumers())
+        .collect()
+}
+
+/// Describes the changes to what modules consume that have a surprising effect, or none.
+fn delivery_warnings(old: &Deployment, new: &Deployment) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (before, after) in kept_modules(old, new) {
+        if !after.consumers().iter().any(|name| before.consumers().contains(name)) {
+            continue;
+        }
+        let name = &after.manifest.name;
+        if after.start_from.is_some() && after.start_from != before.start_from {
+            warnings.push(format!(
+                "`start_from` has no effect on the existing consumer of {name}; to replay events, \
+                 also give its assignment a new `consumer`"
+            ));
+        }
+        let is_added = |pattern| !before.manifest.consumes.contains(pattern);
+        if new.is_on_amqp() && after.manifest.consumes.iter().any(is_added) {
+            warnings.push(format!(
+                "while the old code of {name} runs, a burst of events for its new pattern is \
+                 dead-lettered within seconds; start the new code first, or publish them only afterwards"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Describes what is lost by leaving the consumer `name` behind. Returns `None` if its module has
@@ -497,8 +584,6 @@ pub(crate) async fn close(connection: Connection) {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::topology::ConsumerRef;
-
     use super::*;
     use crate::files::Sources;
 
@@ -590,6 +675,48 @@ mod tests {
         assert!(loss(replaced, BrokerKind::Amqp, 1).unwrap().contains("handle them first"));
         assert_eq!(loss(replaced, BrokerKind::Amqp, 0), None);
         assert_eq!(loss("nodes = []", BrokerKind::Nats, 1), None);
+    }
+
+    #[test]
+    fn ineffective_start_and_early_pattern_get_a_warning() {
+        for (bus, keys, pattern, expected) in [
+            ("", ", start_from = 'oldest'", "b.>", Some("has no effect")),
+            ("", ", start_from = 'oldest', consumer = 'c'", "b.>", None),
+            ("", "", "c.>", None),
+            (AMQP, "", "c.>", Some("start the new code first")),
+        ] {
+            let new = assigned(
+                &format!("nodes = ['n1']{keys}"),
+                bus,
+                &format!("consumes = ['{pattern}']"),
+            );
+            let found = delivery_warnings(&mesh(bus, "consumes = ['b.>']"), &new).concat();
+            assert!(expected.map_or(found.is_empty(), |part| found.contains(part)), "{found}");
+        }
+    }
+
+    #[test]
+    fn more_settings_can_reorder_a_backlog_on_amqp() {
+        let ordered = "ordered = true";
+        for (old, new, expected) in [
+            (ordered, "", [1, 1]),
+            ("", ordered, [0, 1]),
+            (ordered, "ordered = true, max_in_flight = 255", [0, 1]),
+            (ordered, "ordered = true, max_in_flight = 256", [0, 0]),
+            ("", "max_in_flight = 1", [0, 0]),
+        ] {
+            let with = |keys| mesh("", &format!("consumes = ['b.>']\ndelivery = {{ {keys} }}"));
+            let count = |broker| reordered_consumers(&with(old), &with(new), broker).len();
+            assert_eq!([BrokerKind::Nats, BrokerKind::Amqp].map(count), expected, "{old} to {new}");
+        }
+    }
+
+    #[test]
+    fn disk_that_is_smaller_than_the_stream_gets_a_warning() {
+        let warning =
+            |bytes: u64| own::check_disk(&mesh(&format!("events.max_bytes = {bytes}"), ""));
+        assert_eq!(warning(64 << 20), None);
+        assert!(warning(1 << 50).unwrap().contains("lower `max_bytes`"));
     }
 
     #[test]

@@ -178,6 +178,9 @@ impl Up {
             let (deployment, stores) = self.prepare().await?;
             let mut supervisor = None;
             if runs_server(&deployment) {
+                if let Some(warning) = own::check_disk(&deployment) {
+                    self.project.note(warning);
+                }
                 let mut settings =
                     server::settings(self.project.bus_dir(), self.options.nats_server.as_deref())?;
                 settings.log = LogSink::new(server::log_line);

@@ -10,10 +10,13 @@ CREATE TABLE _mesh.runs (
     owner bigint,
     started_at timestamptz,
     retry_at bigint,
+    delay_ms integer NOT NULL DEFAULT 0,
     failures integer NOT NULL DEFAULT 0,
     interruptions integer NOT NULL DEFAULT 0,
     processed boolean NOT NULL DEFAULT false,
     cancelled boolean NOT NULL DEFAULT false,
+    -- Whether the owner has begun to shut down.
+    stopping boolean NOT NULL DEFAULT false,
     error bytea
 );
 CREATE INDEX ON _mesh.runs (expires_at);
@@ -48,7 +51,7 @@ CREATE FUNCTION _mesh.update_run(
     caller bigint, expiry timestamptz, outage timestamptz,
     action text, event_key bytea, run_key bytea, is_started boolean,
     INOUT _failures integer, INOUT _interruptions integer, INOUT _cancelled boolean,
-    INOUT _error bytea, INOUT _retry_at bigint, OUT status text
+    INOUT _error bytea, INOUT _retry_at bigint, INOUT _delay_ms integer, OUT status text
 ) LANGUAGE plpgsql AS $$
 DECLARE
     run _mesh.runs;
@@ -84,11 +87,16 @@ BEGIN
     IF action = 'cancel' THEN
         UPDATE _mesh.runs SET owner = NULL, cancelled = true WHERE key = run_key AND owner = caller;
         RETURN;
+    ELSIF action = 'stop' THEN
+        UPDATE _mesh.runs SET stopping = true WHERE key = run_key AND owner = caller;
+        RETURN;
     END IF;
 
     IF run.owner <> caller THEN
         IF run.started_at < outage OR NOT pg_try_advisory_xact_lock(run.owner) THEN
             status := 'running';
+        ELSIF run.stopping THEN
+            run.cancelled := true;
         ELSE
             -- The new count is only stored together with a new owner, so a death counts once.
             run.interruptions := run.interruptions + 1;
@@ -105,18 +113,20 @@ BEGIN
         UPDATE _mesh.runs
         SET owner = CASE WHEN status = 'running' THEN owner END, failures = failures + 1,
             interruptions = 0, cancelled = false, error = _error, retry_at = _retry_at,
-            expires_at = expiry
+            delay_ms = _delay_ms, expires_at = expiry
         WHERE key = run_key;
     ELSIF status = 'running' THEN
         RETURN;
     ELSIF (run.failures, run.interruptions, run.cancelled, run.error, run.retry_at)
         IS DISTINCT FROM (_failures, _interruptions, _cancelled, _error, _retry_at)
     THEN
-        SELECT 'changed', run.failures, run.interruptions, run.cancelled, run.error, run.retry_at
-        INTO status, _failures, _interruptions, _cancelled, _error, _retry_at;
+        SELECT 'changed', run.failures, run.interruptions, run.cancelled, run.error, run.retry_at,
+            run.delay_ms
+        INTO status, _failures, _interruptions, _cancelled, _error, _retry_at, _delay_ms;
     ELSE
         UPDATE _mesh.runs
-        SET owner = caller, started_at = now(), interruptions = run.interruptions, expires_at = expiry
+        SET owner = caller, started_at = now(), interruptions = run.interruptions,
+            cancelled = run.cancelled, stopping = false, expires_at = expiry
         WHERE key = run_key;
     END IF;
 END $$;

@@ -145,7 +145,7 @@ where
             client.extension().ok_or("an inbox handler needs `mesh_postgres::attach`")?;
         let received = context.request().event().ok_or("an inbox handler serves only events")?;
         let key = digest(&DedupKey {
-            consumer: client.broker().consumer(),
+            consumer: received.consumer.clone(),
             handler: self.name.clone().ok_or("the event's name is invalid")?,
             module: received.module.clone(),
             event: received.event.id().clone(),

@@ -87,6 +87,7 @@ enum Action {
     Succeed,
     Fail,
     Cancel,
+    Stop,
 }
 
 impl Action {
@@ -96,6 +97,7 @@ impl Action {
             Self::Succeed => "succeed",
             Self::Fail => "fail",
             Self::Cancel => "cancel",
+            Self::Stop => "stop",
         }
     }
 }
@@ -175,6 +177,10 @@ impl DedupStore for PostgresStore {
             RunOutcome::Cancelled => (Action::Cancel, None),
         };
         self.call(action, run, RunHistory { last_failure, ..RunHistory::default() }).await.map(drop)
+    }
+
+    async fn mark_stopping(&self, run: &RunKey) -> Result<(), StoreError> {
+        self.call(Action::Stop, run, RunHistory::default()).await.map(drop)
     }
 
     fn window(&self) -> Duration {
@@ -268,13 +274,14 @@ impl Session {
         let failures = column(&batch, |call| call.history.last_failure.as_ref());
 
         // Only outcomes wait for the disk. If the server loses a start, it forgets one interruption.
-        let sql = "SELECT status, _failures, _interruptions, _cancelled, _error, _retry_at
-            FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13)
-                WITH ORDINALITY AS call (action, event, run, is_started, a, b, c, d, e, index),
+        let sql =
+            "SELECT status, _failures, _interruptions, _cancelled, _error, _retry_at, _delay_ms
+            FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13, $14)
+                WITH ORDINALITY AS call (action, event, run, is_started, a, b, c, d, e, f, index),
             _mesh.update_run(
                 $1, now() + make_interval(secs => $2),
                 CASE WHEN $3 THEN CASE WHEN $4 THEN now() ELSE pg_postmaster_start_time() END END,
-                action, event, run, is_started, a, b, c, d, e)
+                action, event, run, is_started, a, b, c, d, e, f)
             WHERE (SELECT CASE WHEN 'begin' = ALL ($5)
                 THEN set_config('synchronous_commit', 'off', true) = 'off' ELSE true END)
             ORDER BY index";
@@ -291,16 +298,21 @@ impl Session {
             .bind(column(&batch, |call| call.history.interruptions.cast_signed()))
             .bind(column(&batch, |call| call.history.cancelled))
             .bind(column(&failures, |failure| failure.map(|it| it.error.as_bytes())))
-            .bind(column(&failures, |failure| (*failure)?.retry_at.map(Timestamp::as_millis)));
+            .bind(column(&failures, |failure| (*failure)?.retry_at.map(Timestamp::as_millis)))
+            .bind(column(&failures, |failure| failure.map_or(0, |it| it.delay_ms.cast_signed())));
         let replies = with_timeout(query.fetch_all(&mut self.connection)).await?;
 
         let mut started = self.shared.started.lock();
         for (call, reply) in batch.into_iter().zip(replies) {
             let status = to_status(reply);
-            if call.action != Action::Begin {
-                started.remove(&call.event);
-            } else if status == DedupStatus::Started {
-                started.insert(call.event, Started { run: call.run, is_recorded: false });
+            match call.action {
+                Action::Begin if status == DedupStatus::Started => {
+                    started.insert(call.event, Started { run: call.run, is_recorded: false });
+                }
+                Action::Begin | Action::Stop => {}
+                Action::Succeed | Action::Fail | Action::Cancel => {
+                    started.remove(&call.event);
+                }
             }
             // The caller may have timed out.
             let _ = call.reply.send(status);
@@ -329,9 +341,10 @@ impl Session {
 }
 
 /// The result of `_mesh.update_run`.
-type Reply = (String, i32, i32, bool, Option<Vec<u8>>, Option<i64>);
+type Reply = (String, i32, i32, bool, Option<Vec<u8>>, Option<i64>, i32);
 
-fn to_status((status, failures, interruptions, cancelled, error, retry_at): Reply) -> DedupStatus {
+fn to_status(reply: Reply) -> DedupStatus {
+    let (status, failures, interruptions, cancelled, error, retry_at, delay_ms) = reply;
     match status.as_str() {
         "processed" => DedupStatus::Processed,
         "running" => DedupStatus::Running,
@@ -342,6 +355,7 @@ fn to_status((status, failures, interruptions, cancelled, error, retry_at): Repl
             last_failure: error.map(|error| RunFailure {
                 error: String::from_utf8_lossy(&error).into_owned(),
                 retry_at: retry_at.map(Timestamp::from_millis),
+                delay_ms: delay_ms.cast_unsigned(),
             }),
         }),
         _ => DedupStatus::Started,

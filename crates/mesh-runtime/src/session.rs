@@ -209,11 +209,10 @@ impl Module {
             let mut all = Handlers::new();
             for (handler, pattern, options) in subscriptions.iter().cloned() {
                 let handlers = Arc::clone(&self.handlers);
-                let consumer = self.broker.consumer();
                 all = all.on(options, move |event| {
                     let handlers = Arc::clone(&handlers);
                     let pattern = Arc::clone(&pattern);
-                    let ids = EventIds::new(consumer.clone(), &pattern, &event);
+                    let ids = EventIds::new(&pattern, &event);
                     async move { handlers.event(handler, &pattern, event, ids).await }
                 });
             }
@@ -252,6 +251,7 @@ impl Module {
             "tools": errors_by_name(&health.tools),
             "draining": health.draining,
             "blocked": health.blocked,
+            "outage": health.outage,
             "handlersCannotPublish": health.handlers_cannot_publish,
             "refusingAllEvents": health.refusing_all_events,
             "eventsAwaitingStore": health.events_awaiting_store,

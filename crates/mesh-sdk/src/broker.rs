@@ -274,11 +274,26 @@ impl Inner {
         }
     }
 
+    /// Waits for the running handlers. The process may be killed meanwhile, which is not their fault.
+    async fn stop_workers(&self, workers: Vec<Worker>, deadline: Duration) -> Vec<ShutdownReport> {
+        let mark_runs = async {
+            if let Some(RunningConsumer { dispatcher, .. }) = self.consumer.get() {
+                dispatcher.runner.mark_stopping().await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            reports = join_all(workers.into_iter().map(|worker| worker.stop(deadline))) => reports,
+            never = mark_runs => never,
+        }
+    }
+
     /// Stops the workers before it closes the connection, which their handlers still need.
     async fn close(self: Arc<Self>, workers: Vec<Worker>, deadline: Duration) -> ShutdownReport {
         self.drain_calls(deadline).await;
         let mut shutdown = ShutdownReport::default();
-        for report in join_all(workers.into_iter().map(|worker| worker.stop(deadline))).await {
+        for report in self.stop_workers(workers, deadline).await {
             shutdown.finished += report.finished;
             shutdown.released += report.released;
         }
@@ -477,6 +492,7 @@ impl BrokerBuilder {
 /// all of its attempts.
 fn check_retry_policy(policy: RetryPolicy, window: Duration) -> Result<(), BuildError> {
     let RetryPolicy { max_attempts, max_delay, .. } = policy;
+    let max_attempts = max_attempts.unwrap_or(RetryPolicy::MAX_ATTEMPTS);
     if max_delay > RetryPolicy::MAX_DELAY {
         let max = RetryPolicy::MAX_DELAY;
         return Err(BuildError::RetryDelayTooLong { requested: max_delay, max });

@@ -45,6 +45,7 @@ use parking_lot::Mutex;
 
 use crate::broker::Inner;
 use crate::event::ReceivedEvent;
+use crate::health::WINDOW_FULL;
 use crate::keyed::Ticket;
 use crate::observe::{self, Gauge, HandlerContext, Labels};
 use crate::pool::{HandlerPool, Permit};
@@ -56,6 +57,7 @@ use crate::worker::{Outcome, Release, Slot};
 /// How long after the first subscription events wait for further handlers (protocol §3).
 const STARTUP: Duration = Duration::from_secs(30);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEUE: AckKind = AckKind::Nak { delay: None };
 
 /// The metric labels of one consumed pattern.
@@ -65,8 +67,7 @@ struct DestinationLabels {
 }
 
 pub(crate) struct Dispatcher {
-    consumer: ConsumerName,
-    /// The consumer that is being read. Unlike `consumer`, it follows a change of the credential.
+    /// The consumer that is being read, which follows a change of the credential.
     pub(crate) current: Mutex<ConsumerRef>,
     clock: Arc<dyn Clock>,
     pub(crate) pool: Arc<HandlerPool>,
@@ -81,6 +82,8 @@ pub(crate) struct Dispatcher {
     streams: Arc<dyn Streams>,
     /// The number of unsettled events at which the broker stops delivering.
     window: usize,
+    /// The monotonic time before which a full window is not logged again.
+    next_warning: Mutex<Duration>,
 
     pub(crate) labels: Labels,
     destinations: Vec<(Filter, DestinationLabels)>,
@@ -107,10 +110,9 @@ impl Dispatcher {
         };
         let consumes = EventPattern::minimal_filters(&broker.settings.consumes);
         Ok(Self {
-            current: Mutex::new(ConsumerRef::new(StreamName::Events, consumer.clone())),
+            current: Mutex::new(ConsumerRef::new(StreamName::Events, consumer)),
             pool: Arc::new(HandlerPool::new(broker.settings.concurrency, Arc::clone(clock))),
-            runner: Runner::new(consumer.clone(), broker, &labels),
-            consumer,
+            runner: Runner::new(broker, &labels),
             clock: Arc::clone(clock),
             has_delayed_nak: capabilities.has(Capability::DelayedNak),
             registry: Arc::new(Registry::new(&broker.settings.consumes)),
@@ -118,6 +120,7 @@ impl Dispatcher {
             missing_handler: Arc::new(Handler::missing(&labels)?),
             streams,
             window,
+            next_warning: Mutex::default(),
             destinations: consumes
                 .iter()
                 .map(|filter| (filter.clone(), destination(filter.as_str())))
@@ -138,7 +141,8 @@ impl Dispatcher {
         delivery: Delivery,
         slot: Slot,
     ) -> impl Future<Output = Outcome> + Send + use<> {
-        let queued = decode(&delivery).map(|decoded| self.registry.enqueue(decoded));
+        let queued =
+            decode(&delivery, self.consumer()).map(|decoded| self.registry.enqueue(decoded));
         match &queued {
             Ok(_) => self.runner.observer.record_valid_event(),
             Err(reason) => {
@@ -222,12 +226,12 @@ impl Dispatcher {
                 let message = task.delivery.message();
                 let id = Printable(message.headers().value(EVENT_ID).unwrap_or_default());
                 let reason = reason.kind();
-                tracing::warn!(consumer = %self.consumer, subject = %message.subject(), event = %id, %reason,
+                tracing::warn!(consumer = %self.consumer(), subject = %message.subject(), event = %id, %reason,
                     "dead-lettering an event");
                 labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
             AckKind::Nak { delay } => {
-                labels.increment(observe::RETRIES);
+                self.report_retry(labels);
                 if !self.has_delayed_nak {
                     // The redelivered event waits here for the delay that the store has recorded.
                     return Ok(REQUEUE);
@@ -253,7 +257,7 @@ impl Dispatcher {
                 Err(error) => error,
             };
             waiting.get_or_insert_with(|| {
-                tracing::warn!(consumer = %self.consumer, %error,
+                tracing::warn!(consumer = %self.consumer(), %error,
                     "holding a failed event until it can be dead-lettered; see `mesh status`");
                 self.awaiting_dead_letter.enter()
             });
@@ -302,7 +306,7 @@ impl Dispatcher {
             for matched in matches.iter_mut() {
                 matched.ticket.take_if(|ticket| ticket.is_ok());
             }
-            labels.increment(observe::RETRIES);
+            self.report_retry(labels);
             self.runner.wait_for_retry(delay, task).await?;
         }
     }
@@ -375,11 +379,34 @@ impl Dispatcher {
         if !Arc::ptr_eq(handler, &self.missing_handler) {
             return Backoff::Wait;
         }
-        let is_half_full = self.runner.waiting_retries() >= self.window / 2;
+        let is_half_full = self.waiting_retries() >= self.window / 2;
         // On NATS, the retries of other replicas are in the same window.
+        if is_half_full || self.is_window_full() { Backoff::Skip } else { Backoff::Wait }
+    }
+
+    fn consumer(&self) -> ConsumerName {
+        self.current.lock().consumer.clone()
+    }
+
+    fn is_window_full(&self) -> bool {
         let consumer = self.current.lock().clone();
-        let is_full = self.streams.subscriber_state(&consumer).is_some_and(|state| state.full);
-        if is_half_full || is_full { Backoff::Skip } else { Backoff::Wait }
+        self.streams.subscriber_state(&consumer).is_some_and(|state| state.full)
+    }
+
+    /// Returns the number of retries that are not due yet, or wait for a place.
+    pub(crate) fn waiting_retries(&self) -> usize {
+        self.runner.waiting_retries() + self.pool.queued_retries()
+    }
+
+    /// Counts a retry, and warns if the window leaves handlers idle.
+    fn report_retry(&self, labels: &Labels) {
+        labels.increment(observe::RETRIES);
+        let now = self.clock.monotonic();
+        let is_due = now >= *self.next_warning.lock();
+        if is_due && self.pool.has_free_handler() && self.is_window_full() {
+            *self.next_warning.lock() = now + WARNING_INTERVAL;
+            tracing::warn!(consumer = %self.consumer(), "{WINDOW_FULL}");
+        }
     }
 
     /// Runs `handler` once all earlier events with the same key are done. Retries happen locally,
@@ -399,14 +426,14 @@ impl Dispatcher {
         loop {
             let state = self.runner.run(handler, decoded, Backoff::Wait, task).await?;
             let HandlerState::Retry { delay, .. } = state else { return Ok(state) };
-            labels.increment(observe::RETRIES);
+            self.report_retry(labels);
             self.runner.wait_for_retry(delay, task).await?;
         }
     }
 }
 
 /// Decodes the event in a delivery. The emitter is the module in the subject.
-fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
+fn decode(delivery: &Delivery, consumer: ConsumerName) -> Result<DecodedEvent, Reason> {
     let message = delivery.message();
     let undecodable = |error: &dyn std::fmt::Display| Reason::undecodable(error.to_string());
     let (module, name, replayed) = match MeshSubject::parse(message.subject()) {
@@ -426,6 +453,7 @@ fn decode(delivery: &Delivery) -> Result<DecodedEvent, Reason> {
             sender_verified: delivery.is_sender_verified(),
             name,
             event,
+            consumer,
             attempt: 1,
             replayed,
             interrupted: false,

@@ -71,7 +71,7 @@ pub enum BuildError {
     DedupWindowTooShort {
         /// The store's retention time.
         window: Duration,
-        /// The minimum: the retry policy's `max_attempts` times its `max_delay`.
+        /// The minimum: the retry policy's `max_attempts`, or else 50, times its `max_delay`.
         required: Duration,
     },
 }

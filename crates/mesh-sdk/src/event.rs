@@ -2,7 +2,7 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_core::event::Event;
-use mesh_core::name::{EventName, ModuleName};
+use mesh_core::name::{ConsumerName, EventName, ModuleName};
 use mesh_core::port::Reason;
 use mesh_core::text::error_chain;
 use serde::de::DeserializeOwned;
@@ -23,14 +23,16 @@ pub struct ReceivedEvent {
     pub name: EventName,
     /// The event's ID, timestamp, causation and data.
     pub event: Event,
+    /// The consumer that delivered the event.
+    pub consumer: ConsumerName,
     /// The attempt number: one more than the number of times that this handler has failed for this
     /// event. A replay starts at 1 again.
     pub attempt: u32,
     /// Whether the event is a replayed dead letter.
     pub replayed: bool,
     /// Whether an earlier run of this handler for this event started but did not finish, because
-    /// the process was killed or the [`Broker`](crate::Broker) was closed. That run may have had
-    /// side effects.
+    /// the process was killed or the [`Broker`](crate::Broker) was closed, or because the store or
+    /// a full stream held it up. That run may have had side effects.
     ///
     /// This requires a [deduplication store](crate::BrokerBuilder::dedup_store) that outlives the
     /// process, such as the one that `connect` opens.
@@ -80,6 +82,9 @@ impl HandlerError {
 
     /// Retries the event after `delay`, which is capped at
     /// [`RetryPolicy::MAX_DELAY`](crate::RetryPolicy::MAX_DELAY).
+    ///
+    /// Use this when another service limits the rate of calls. Unless `max_attempts` is set, the
+    /// event has 50 attempts.
     #[must_use]
     pub fn retry_after(message: impl Into<String>, delay: Duration) -> Self {
         Self { message: message.into(), action: Action::Retry { delay: Some(delay) } }

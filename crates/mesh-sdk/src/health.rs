@@ -16,10 +16,14 @@ use crate::runner::Handler;
 use crate::scope::Scope;
 use crate::subscribe::RunningConsumer;
 
+pub(crate) const WINDOW_FULL: &str = "failing events have filled `max_in_flight`, so no new event \
+    is delivered; fix their handler, or raise the limit under `[delivery]`";
+
 /// Whether a subscription or a served tool is receiving messages.
 ///
 /// If it is not, the error's [kind](TransportError::kind) gives the reason: `NotFound` for a
-/// deleted consumer, `Denied` for a revoked permission, `Disconnected`, or `Closed`.
+/// deleted consumer, `Denied` for a revoked permission, `Full` if failing events have filled
+/// `max_in_flight`, `Disconnected`, or `Closed`.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum SubscriptionState {
@@ -79,11 +83,14 @@ pub struct Health {
     /// The number of events waiting for a handler to be registered, in the first 30 s after the first
     /// subscription. Later, an event without a handler fails and is retried.
     pub events_awaiting_handler: usize,
-    /// The number of retries that this process has scheduled and that are not due yet.
+    /// The number of retries that this process has scheduled and that have not started yet.
     pub events_awaiting_retry: usize,
     /// Whether failing events keep new ones from being delivered: retries are waiting, and the
     /// unsettled events have reached `max_in_flight`, or 64 MiB in this process.
     pub blocked: bool,
+    /// Whether retries are waiting because every event fails: no handler has succeeded for six
+    /// minutes or since the start, and at least eight events have failed.
+    pub outage: bool,
     /// Whether the broker did not store the latest event that a handler published, for example
     /// because the stream is full or RabbitMQ has a resource alarm. The flag is cleared by the next
     /// success, or after two minutes.
@@ -116,8 +123,8 @@ impl Health {
 
     /// Returns whether the broker is connected and not draining, every subscription and tool is
     /// active, no event is held for the store or the dead letters, handlers
-    /// [can publish](Self::handlers_cannot_publish), and the broker is neither
-    /// [blocked](Self::blocked) nor [refusing all events](Self::refusing_all_events).
+    /// [can publish](Self::handlers_cannot_publish), and the broker is not [blocked](Self::blocked),
+    /// in an [outage](Self::outage) or [refusing all events](Self::refusing_all_events).
     ///
     /// Being [`stalled`](Self::stalled) does not count, because it is normal for slow handlers.
     #[must_use]
@@ -128,6 +135,7 @@ impl Health {
             && !self.draining
             && held == 0
             && !self.blocked
+            && !self.outage
             && !self.handlers_cannot_publish
             && !self.refusing_all_events
             && states.all(SubscriptionState::is_active)
@@ -161,6 +169,7 @@ impl<S: Scope> Broker<S> {
             events_awaiting_handler: 0,
             events_awaiting_retry: 0,
             blocked: false,
+            outage: false,
             handlers_cannot_publish: inner.observer.handlers_cannot_publish(),
             standby: false,
             ordering_blocked_events: 0,
@@ -171,7 +180,16 @@ impl<S: Scope> Broker<S> {
             events_awaiting_dead_letter: 0,
         };
         if let Some(RunningConsumer { dispatcher, status }) = inner.consumer.get() {
-            let consumer = inner.subscriber_state(dispatcher);
+            let mut consumer = inner.subscriber_state(dispatcher);
+            health.events_awaiting_retry = dispatcher.waiting_retries();
+            let has_retries = health.events_awaiting_retry > 0;
+            let is_full = consumer.full || dispatcher.pool.is_out_of_memory();
+            health.blocked = has_retries && is_full && dispatcher.pool.has_free_handler();
+            health.outage = has_retries && dispatcher.runner.is_outage();
+            if health.blocked && consumer.full {
+                let error = TransportError::new(ErrorKind::Full, Operation::Consume);
+                consumer.error.get_or_insert(error.with_detail(WINDOW_FULL));
+            }
             for handler in dispatcher.registry.handlers() {
                 let state = match (status.state(), delivery_error(&handler, &consumer)) {
                     (SubscriptionState::Active, Some(error)) => SubscriptionState::Lost(error),
@@ -179,10 +197,6 @@ impl<S: Scope> Broker<S> {
                 };
                 health.subscriptions.insert(handler.name.clone(), state);
             }
-            let is_full = consumer.full || dispatcher.pool.is_out_of_memory();
-            health.events_awaiting_retry = dispatcher.runner.waiting_retries();
-            health.blocked =
-                is_full && health.events_awaiting_retry > 0 && dispatcher.pool.has_free_handler();
             health.standby = consumer.standby;
             health.events_awaiting_handler = dispatcher.awaiting_handler.get();
             health.ordering_blocked_events = dispatcher.ordering_blocked.get();

@@ -4,6 +4,10 @@
 //! being runnable while it waits for anything else, such as its key or a retry. The worker takes
 //! another event only while there are fewer runnable events than permits, so waiting events do not
 //! keep others out, and a busy process leaves the backlog to its replicas.
+//!
+//! The broker delivers retries before new events. A retry is therefore never runnable, so that the
+//! worker reads past it, and needs a *retry place* as well as a permit. There are places for three
+//! quarters of the handlers, which leaves the others to new events.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +20,13 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// The total size of the unsettled events at which the process takes no more.
 const MAX_HELD_BYTES: usize = 64 << 20;
+/// How long a place stays taken after another service has refused its retry.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The permits for running event handlers. Permits are granted in request order.
 pub(crate) struct HandlerPool {
     permits: Arc<Semaphore>,
+    retry_places: Arc<Semaphore>,
     size: u32,
     clock: Arc<dyn Clock>,
     load: Mutex<Load>,
@@ -33,6 +40,8 @@ struct Load {
     is_open: bool,
     /// The number of events that hold a permit, or need nothing else to run.
     runnable: u32,
+    /// The number of due retries that wait for a place.
+    queued_retries: usize,
     held_bytes: usize,
     /// When a permit was last acquired or released.
     last_progress: Duration,
@@ -42,6 +51,7 @@ struct Load {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sharing {
     Concurrent,
+    Retry,
     Alone,
 }
 
@@ -50,6 +60,7 @@ impl HandlerPool {
         let size = u16::try_from(size).unwrap_or(u16::MAX);
         Self {
             permits: Arc::new(Semaphore::new(size.into())),
+            retry_places: Arc::new(Semaphore::new((usize::from(size) * 3 / 4).max(1))),
             size: size.into(),
             clock,
             load: Mutex::default(),
@@ -75,6 +86,10 @@ impl HandlerPool {
         load.is_open && load.runnable < self.size
     }
 
+    pub(crate) fn queued_retries(&self) -> usize {
+        self.load.lock().queued_retries
+    }
+
     pub(crate) fn is_out_of_memory(&self) -> bool {
         self.load.lock().held_bytes >= MAX_HELD_BYTES
     }
@@ -90,7 +105,14 @@ impl HandlerPool {
         let mut load = self.load.lock();
         load.runnable += 1;
         load.held_bytes += bytes;
-        Permit { pool: Arc::clone(self), bytes, is_runnable: true, held: None }
+        Permit {
+            pool: Arc::clone(self),
+            bytes,
+            is_runnable: true,
+            is_queued: false,
+            held: None,
+            place: None,
+        }
     }
 
     fn record_progress(&self) {
@@ -103,29 +125,59 @@ pub(crate) struct Permit {
     pool: Arc<HandlerPool>,
     bytes: usize,
     is_runnable: bool,
+    /// Whether the event waits for a retry place.
+    is_queued: bool,
     held: Option<OwnedSemaphorePermit>,
+    place: Option<OwnedSemaphorePermit>,
 }
 
 impl Permit {
     /// Acquires one permit, or all of them to run alone.
     pub(crate) async fn acquire(&mut self, sharing: Sharing) {
+        if sharing == Sharing::Retry && self.place.is_none() {
+            self.release();
+            self.set_queued(true);
+            self.place = Arc::clone(&self.pool.retry_places).acquire_owned().await.ok();
+            self.set_queued(false);
+        }
         let count = if sharing == Sharing::Alone { self.pool.size } else { 1 };
         if self.held.as_ref().is_some_and(|held| held.num_permits() == count as usize) {
             return;
         }
         // An event that kept its permit while it waited for all of them would wait for itself.
         self.held = None;
-        if !self.is_runnable {
+        if !self.is_runnable && sharing != Sharing::Retry {
             self.is_runnable = true;
             self.pool.load.lock().runnable += 1;
         }
-        // The semaphore is never closed.
+        // The semaphores are never closed.
         self.held = Arc::clone(&self.pool.permits).acquire_many_owned(count).await.ok();
         self.pool.record_progress();
     }
 
+    /// Keeps the retry place, if there is one, for [`REFUSAL_PAUSE`]. Refusals are quick, so retries
+    /// would otherwise use up their attempts against a rate limit.
+    pub(crate) fn pause_retry_place(&mut self) {
+        let Some(place) = self.place.take() else { return };
+        let clock = Arc::clone(&self.pool.clock);
+        tokio::spawn(async move {
+            clock.sleep(REFUSAL_PAUSE).await;
+            drop(place);
+        });
+    }
+
+    fn set_queued(&mut self, is_queued: bool) {
+        match (std::mem::replace(&mut self.is_queued, is_queued), is_queued) {
+            (false, true) => self.pool.load.lock().queued_retries += 1,
+            (true, false) => self.pool.load.lock().queued_retries -= 1,
+            _ => {}
+        }
+    }
+
     /// Lets other events run while this one waits for something else.
     pub(crate) fn release(&mut self) {
+        self.set_queued(false);
+        self.place = None;
         if self.held.take().is_some() {
             self.pool.record_progress();
         }

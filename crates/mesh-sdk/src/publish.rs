@@ -175,7 +175,7 @@ impl<S: Has<Events>> Broker<S> {
         let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data)
             .with_extra(outgoing.extra);
         let context = outgoing.context.unwrap_or_else(HandlerContext::current);
-        if let Some(cause) = outgoing.causation.or(context.cause) {
+        if let Some(cause) = outgoing.causation.or_else(|| context.cause.clone()) {
             event = event.with_causation(cause);
         }
         if let Some(schema) = outgoing.schema {
@@ -198,7 +198,8 @@ impl<S: Has<Events>> Broker<S> {
         let trace = observer.outgoing_trace(outgoing.trace, context.trace, &span);
         let message = with_trace_headers(message, &trace)?;
 
-        let appended = self.append(message, &event, &random_id).instrument(span).await;
+        let handled = context.cause.as_ref();
+        let appended = self.append(message, &event, &random_id, handled).instrument(span).await;
         // Health reports whether the events that handlers publish are stored.
         if event.causation().is_some() {
             observer.record_handler_publish(appended.as_ref().err());
@@ -223,12 +224,14 @@ impl<S: Has<Events>> Broker<S> {
         HandlerContext { cause, trace }
     }
 
-    /// Appends with retries, which the broker deduplicates by `random_id`.
+    /// Appends with retries, which the broker deduplicates by `random_id`. `handled` is the event
+    /// whose handler is publishing.
     async fn append(
         &self,
         message: Message,
         event: &Event,
         random_id: &EventId,
+        handled: Option<&EventId>,
     ) -> Result<AppendAck, PublishError> {
         let streams = &self.scope::<Events>().streams;
         let mut id = event.publish_id(random_id)?;
@@ -249,10 +252,18 @@ impl<S: Has<Events>> Broker<S> {
                 Ok(appended) if appended.duplicate && attempt == 0 => {
                     return Err(PublishError::DuplicateId { id: id.to_string() });
                 }
-                Ok(appended) => return Ok(appended),
+                Ok(appended) => {
+                    if attempt > 0 {
+                        self.set_refused(handled, false);
+                    }
+                    return Ok(appended);
+                }
                 Err(error) => error,
             };
 
+            if error.kind() == ErrorKind::Full {
+                self.set_refused(handled, true);
+            }
             let delay = PUBLISH_BACKOFF.max_delay(attempt);
             let is_out_of_time = clock.monotonic().saturating_add(delay) >= deadline;
             if !self.is_retryable(&error) || is_out_of_time {
@@ -267,6 +278,12 @@ impl<S: Has<Events>> Broker<S> {
             }
             clock.sleep(delay).await;
             attempt += 1;
+        }
+    }
+
+    fn set_refused(&self, handled: Option<&EventId>, is_refused: bool) {
+        if let Some((handled, consumer)) = handled.zip(self.0.consumer.get()) {
+            consumer.dispatcher.runner.set_refused(handled, is_refused);
         }
     }
 

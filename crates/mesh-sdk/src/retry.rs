@@ -1,11 +1,11 @@
 //! Retry delays and timeouts.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
-use mesh_core::manifest::RetryPolicy;
+use mesh_core::event::EventId;
 use mesh_core::port::{self, Clock, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::time::Backoff;
 
@@ -53,36 +53,60 @@ pub(crate) async fn with_timeout<T>(
 }
 
 /// The retries of events that are not due yet, whether they wait in the broker or in this process.
-///
-/// The broker delivers retries before new events, so many of them would keep every handler busy.
-/// They are therefore spread out, to the rate that 256 failing events would have (protocol §3).
+#[derive(Default)]
 pub(crate) struct WaitingRetries {
     /// Monotonic times.
     due: BinaryHeap<Reverse<Duration>>,
-    spacing: Duration,
 }
 
 impl WaitingRetries {
-    pub(crate) fn new(policy: RetryPolicy) -> Self {
-        let retries = policy.max_attempts.saturating_sub(1);
-        let total: Duration = (1..=retries).map(|attempt| policy.delay_after(attempt)).sum();
-        Self { due: BinaryHeap::new(), spacing: total / retries.max(1) / 256 }
-    }
-
     pub(crate) fn count(&mut self, now: Duration) -> usize {
-        while self.due.peek().is_some_and(|Reverse(due)| *due <= now) {
-            self.due.pop();
-        }
+        self.forget_due(now);
         self.due.len()
     }
 
-    /// Returns the shortest delay of one more retry.
-    pub(crate) fn min_delay(&mut self, now: Duration) -> Duration {
-        let waiting = u32::try_from(self.count(now)).unwrap_or(u32::MAX);
-        self.spacing.saturating_mul(waiting)
+    pub(crate) fn add(&mut self, now: Duration, delay: Duration) {
+        self.forget_due(now);
+        self.due.push(Reverse(now.saturating_add(delay)));
     }
 
-    pub(crate) fn add(&mut self, now: Duration, delay: Duration) {
-        self.due.push(Reverse(now.saturating_add(delay)));
+    fn forget_due(&mut self, now: Duration) {
+        while self.due.peek().is_some_and(|Reverse(due)| *due <= now) {
+            self.due.pop();
+        }
+    }
+}
+
+/// Tells an *outage*, in which every event fails, from a few bad events (protocol §3).
+#[derive(Default)]
+pub(crate) struct OutageDetector {
+    /// In monotonic time.
+    last_success: Option<Duration>,
+    /// The first events that have failed since then.
+    failed: HashSet<EventId>,
+}
+
+impl OutageDetector {
+    /// The default attempts take 363 s, so an outage shows just before its first dead letter.
+    const MIN_DURATION: Duration = Duration::from_secs(6 * 60);
+    const MIN_EVENTS: usize = 8;
+
+    pub(crate) fn record_success(&mut self, now: Duration) {
+        self.last_success = Some(now);
+        self.failed.clear();
+    }
+
+    pub(crate) fn record_failure(&mut self, event: &EventId) {
+        if self.failed.len() < Self::MIN_EVENTS {
+            self.failed.insert(event.clone());
+        }
+    }
+
+    pub(crate) fn has_recent_success(&self, now: Duration) -> bool {
+        self.last_success.is_some_and(|time| now.saturating_sub(time) < Self::MIN_DURATION)
+    }
+
+    pub(crate) fn is_outage(&self, now: Duration) -> bool {
+        !self.has_recent_success(now) && self.failed.len() >= Self::MIN_EVENTS
     }
 }

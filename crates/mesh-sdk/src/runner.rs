@@ -10,16 +10,21 @@
 //! | `Processed` | The handler has already succeeded | Skip it |
 //! | `Running` | Another process is running it | Wait, and ask again |
 //! | `Changed` | Earlier runs failed or were interrupted | Give up, or ask again once the retry is due |
+//!
+//! A failure uses an attempt, unless the mesh is its cause: the store is unavailable, or a full
+//! stream has refused an event of an unordered handler. Such a run is *postponed*. Its event stays in
+//! the process, because each return to the broker would use one of its deliveries.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use mesh_core::event::EventId;
 use mesh_core::manifest::{EventPattern, PatternError, RetryPolicy};
-use mesh_core::name::ConsumerName;
 use mesh_core::port::{Clock, Delivery, Reason, Transport, timeout};
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
@@ -37,7 +42,7 @@ use crate::keyed::KeyedQueue;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span};
 use crate::pool::{Permit, Sharing};
 use crate::registry::DecodedEvent;
-use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, WaitingRetries};
+use crate::retry::{DEFAULT_TIMEOUT, OutageDetector, RECOVERY_BACKOFF, WaitingRetries};
 use crate::subscribe_options::{Callback, KeyFn, SubscribeOptions};
 use crate::worker::{Release, Slot};
 
@@ -152,31 +157,38 @@ async fn unless_released<T>(
     }
 }
 
+/// A run without a recorded outcome.
+#[derive(Default)]
+struct Unfinished {
+    /// Whether a full stream has refused the latest event that the handler tried to publish.
+    is_refused: bool,
+}
+
 pub(crate) struct Runner {
-    consumer: ConsumerName,
     clock: Arc<dyn Clock>,
     transport: Arc<dyn Transport>,
     store: Arc<dyn DedupStore>,
     retry: RetryPolicy,
     retries: Mutex<WaitingRetries>,
+    outage: Mutex<OutageDetector>,
     handler_timeout: Duration,
     /// Makes a redelivered copy of an event wait for the result of the running one.
     running: KeyedQueue<DedupKey>,
     /// The runs that the store may have recorded as started.
-    unfinished: Mutex<HashSet<RunKey>>,
+    unfinished: Mutex<HashMap<RunKey, Unfinished>>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) awaiting_store: Gauge,
 }
 
 impl Runner {
-    pub(crate) fn new(consumer: ConsumerName, broker: &Inner, labels: &Labels) -> Self {
+    pub(crate) fn new(broker: &Inner, labels: &Labels) -> Self {
         Self {
-            consumer,
             clock: Arc::clone(broker.connection.clock()),
             transport: Arc::clone(broker.connection.transport()),
             store: Arc::clone(&broker.dedup_store),
             retry: broker.settings.delivery.retry,
-            retries: Mutex::new(WaitingRetries::new(broker.settings.delivery.retry)),
+            retries: Mutex::default(),
+            outage: Mutex::default(),
             handler_timeout: broker.settings.delivery.handler_timeout,
             running: KeyedQueue::new(),
             unfinished: Mutex::default(),
@@ -195,7 +207,7 @@ impl Runner {
     ) -> Result<HandlerState, Release> {
         let event = &decoded.event;
         let key = DedupKey {
-            consumer: self.consumer.clone(),
+            consumer: event.consumer.clone(),
             handler: handler.name.clone(),
             module: event.module.clone(),
             event: event.event.id().clone(),
@@ -208,29 +220,35 @@ impl Runner {
 
         let run = RunKey { key, replay: decoded.replay };
         let mut history = RunHistory::default();
-        let error = loop {
-            if let Start::Refused(state) = self.start(handler, &run, &mut history, task).await? {
+        let mut postponements = 0;
+        loop {
+            let start = self.start(handler, &run, &mut history, postponements > 0, task).await?;
+            if let Start::Refused(state) = start {
                 return Ok(state);
             }
             let attempt = history.failures.saturating_add(1);
             let interrupted = history.interruptions > 0 || history.cancelled;
+            // A run that fails slowly can outlast the outage that caused its failure.
+            let began_in_outage = self.outage_allows_retry(attempt, task);
             let event = ReceivedEvent { attempt, interrupted, ..event.clone() };
-            match self.call_handler(handler, event).await {
-                Ok(()) => {
-                    self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
-                    return Ok(HandlerState::Processed);
-                }
-                Err(error) if error.is_store_unavailable() => {
-                    self.postpone(&run, &error, task).await?;
-                }
-                Err(error) => break error,
+            let Err(error) = self.call_handler(handler, event).await else {
+                self.outage.lock().record_success(self.clock.monotonic());
+                self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
+                return Ok(HandlerState::Processed);
+            };
+            if error.is_cancelled() && task.slot.is_stopping() {
+                // The run stays unfinished, like one that is aborted at the deadline of `close`.
+                return Err(Release);
             }
-        };
-        if error.is_cancelled() && task.slot.is_stopping() {
-            // The run stays unfinished, like one that is aborted at the deadline of `close`.
-            return Err(Release);
+            if self.may_postpone(&run, &error, task) {
+                postponements += 1;
+                self.postpone(&run, &error, postponements, task).await?;
+                continue;
+            }
+            let is_outage = began_in_outage || self.outage_allows_retry(attempt, task);
+            let delay = self.retry_delay(&error, attempt, backoff, is_outage);
+            return Ok(self.fail(&run, attempt, &error, delay, task).await);
         }
-        Ok(self.fail(&run, history, &error, backoff, task.slot).await)
     }
 
     /// Waits until the handler may run, and records the start. Updates `history` from the store.
@@ -239,12 +257,18 @@ impl Runner {
         handler: &Handler,
         run: &RunKey,
         history: &mut RunHistory,
+        is_postponed: bool,
         task: &mut Task<'_>,
     ) -> Result<Start, Release> {
         loop {
             // The permit comes first: a crash must not count against an event that is only waiting.
-            self.acquire_permit(history, task).await?;
+            self.acquire_permit(history, is_postponed, task).await?;
             match self.begin(run, history, task.slot).await? {
+                // Another process may have taken over while this one waited for the store.
+                DedupStatus::Started if task.delivery.revoked().now_or_never().is_some() => {
+                    self.finish(run, &RunOutcome::Cancelled, task.slot).await;
+                    return Err(Release);
+                }
                 DedupStatus::Started => return Ok(Start::Recorded),
                 DedupStatus::Processed => {
                     handler.labels.increment(observe::DUPLICATES);
@@ -253,7 +277,7 @@ impl Runner {
                 DedupStatus::Running => task.wait(self.clock.sleep(POLL_INTERVAL)).await?,
                 DedupStatus::Changed(current) => {
                     *history = current;
-                    if let Some(reason) = self.final_failure(history) {
+                    if let Some(reason) = final_failure(history) {
                         return Ok(Start::Refused(HandlerState::Failed(reason)));
                     }
                     // A restart or a lost connection redelivers the event before its retry is due.
@@ -266,39 +290,52 @@ impl Runner {
         }
     }
 
-    /// Records the failure of the run that followed `history`, and decides whether to retry.
+    /// Records a failure, which is final if there is no `delay`.
     async fn fail(
         &self,
         run: &RunKey,
-        history: RunHistory,
+        attempt: u32,
         error: &HandlerError,
-        backoff: Backoff,
-        slot: &Slot,
+        delay: Option<Duration>,
+        task: &mut Task<'_>,
     ) -> HandlerState {
-        let attempt = history.failures.saturating_add(1);
-        let delay = match backoff {
-            Backoff::Wait => self.retry_delay(error, attempt),
-            Backoff::Skip => Duration::ZERO,
-        };
+        let message = error.to_string();
         tracing::warn!(
-            consumer = %self.consumer,
+            consumer = %run.key.consumer,
             handler = %run.key.handler,
             event = %Printable(run.key.event.as_str()),
             attempt,
-            error = %Printable(&error.to_string()),
+            error = %Printable(&message),
             "handler failed"
         );
-
-        // The due time is stored, so that another process also waits for it. A rejection has none.
-        let retry_at = error.is_retry().then(|| self.clock.now().saturating_add(delay));
-        let error = Reason::new(error.to_string()).to_string();
-        let outcome = RunOutcome::Failed(RunFailure { error: error.clone(), retry_at });
-        self.finish(run, &outcome, slot).await;
-
-        match history.after(outcome).and_then(|history| self.final_failure(&history)) {
-            Some(reason) => HandlerState::Failed(reason),
-            None => HandlerState::Retry { delay, error },
+        if error.is_retry() {
+            self.outage.lock().record_failure(&run.key.event);
         }
+        if error.delay().is_some() {
+            task.permit.pause_retry_place();
+        }
+
+        // The decision is stored, so that another process also follows it.
+        let is_exhausted = error.is_retry() && delay.is_none();
+        let reason =
+            if is_exhausted { Reason::max_attempts(message) } else { Reason::new(message) };
+        let failure = RunFailure {
+            error: reason.to_string(),
+            retry_at: delay.map(|delay| self.clock.now().saturating_add(delay)),
+            delay_ms: delay.unwrap_or_default().as_millis().try_into().unwrap_or(u32::MAX),
+        };
+        self.finish(run, &RunOutcome::Failed(failure), task.slot).await;
+        match delay {
+            Some(delay) => HandlerState::Retry { delay, error: reason.to_string() },
+            None => HandlerState::Failed(reason.with_attempts(attempt)),
+        }
+    }
+
+    fn may_postpone(&self, run: &RunKey, error: &HandlerError, task: &Task<'_>) -> bool {
+        let is_refused = self.unfinished.lock().get(run).is_some_and(|run| run.is_refused);
+        // Maintenance never evicts an ordered event, which could keep the stream full for ever.
+        let awaits_room = is_refused && error.is_retry() && !task.delivery.info().ordered;
+        awaits_room || error.is_store_unavailable()
     }
 
     /// Ends a run without using an attempt, and holds the event before the next one.
@@ -306,13 +343,31 @@ impl Runner {
         &self,
         run: &RunKey,
         error: &HandlerError,
+        postponements: u32,
         task: &mut Task<'_>,
     ) -> Result<(), Release> {
-        tracing::warn!(consumer = %self.consumer, error = %Printable(&error.to_string()),
-            "holding an event until its handler's database recovers");
+        tracing::warn!(consumer = %run.key.consumer, error = %Printable(&error.to_string()),
+            "holding an event without using an attempt");
         self.finish(run, &RunOutcome::Cancelled, task.slot).await;
-        let _awaiting_store = self.awaiting_store.enter();
-        task.wait(self.clock.sleep(POSTPONEMENT)).await
+        if error.is_store_unavailable() {
+            let _awaiting_store = self.awaiting_store.enter();
+            return task.wait(self.clock.sleep(POSTPONEMENT)).await;
+        }
+        self.wait_for_retry(self.retry.delay_after(postponements), task).await
+    }
+
+    /// Records whether a full stream refuses what the handler of `cause` publishes. The handler's
+    /// error cannot show this, because it may be wrapped or come from another language.
+    pub(crate) fn set_refused(&self, cause: &EventId, is_refused: bool) {
+        for (run, unfinished) in self.unfinished.lock().iter_mut() {
+            if run.key.event == *cause {
+                unfinished.is_refused = is_refused;
+            }
+        }
+    }
+
+    pub(crate) fn is_outage(&self) -> bool {
+        self.outage.lock().is_outage(self.clock.monotonic())
     }
 
     /// Counts a retry that waits in the broker.
@@ -339,10 +394,17 @@ impl Runner {
     async fn acquire_permit(
         &self,
         history: &RunHistory,
+        is_postponed: bool,
         task: &mut Task<'_>,
     ) -> Result<(), Release> {
         let is_suspect = history.interruptions >= MAX_INTERRUPTIONS - 1;
-        let sharing = if is_suspect { Sharing::Alone } else { Sharing::Concurrent };
+        let sharing = if is_suspect {
+            Sharing::Alone
+        } else if is_postponed || history.failures > 0 {
+            Sharing::Retry
+        } else {
+            Sharing::Concurrent
+        };
         unless_released(task.delivery, task.slot, task.permit.acquire(sharing)).await?;
         if is_suspect {
             // A crash is likely, so the acknowledgements of other events go out first. If that
@@ -355,38 +417,55 @@ impl Runner {
         Ok(())
     }
 
-    /// Returns the reason why the handler must not run again, if there is one.
-    fn final_failure(&self, history: &RunHistory) -> Option<Reason> {
-        let reason = match &history.last_failure {
-            _ if history.interruptions >= MAX_INTERRUPTIONS => {
-                Reason::crashed("the process died three times while the handler was running")
-            }
-            // The handler has rejected the event.
-            Some(RunFailure { error, retry_at: None }) => Reason::new(error),
-            Some(RunFailure { error, .. }) if history.failures >= self.retry.max_attempts => {
-                Reason::max_attempts(error)
-            }
-            _ => return None,
-        };
-        Some(reason.with_attempts(history.failures.saturating_add(history.interruptions)))
-    }
-
     /// Returns the time until the recorded retry is due.
     fn remaining_delay(&self, history: &RunHistory) -> Duration {
-        let retry_at = history.last_failure.as_ref().and_then(|failure| failure.retry_at);
-        let delay = retry_at.map_or(Duration::ZERO, |due| due.saturating_since(self.clock.now()));
-        // The wall clock may have been set back.
-        delay.min(RetryPolicy::MAX_DELAY)
+        let Some(RunFailure { retry_at: Some(due), delay_ms, .. }) = history.last_failure else {
+            return Duration::ZERO;
+        };
+        let remaining = due.saturating_since(self.clock.now());
+        // The event has usually waited in the broker, so it is due if the clock cannot tell.
+        let is_clock_set_back = remaining.as_millis() > delay_ms.into();
+        if is_clock_set_back { Duration::ZERO } else { remaining }
     }
 
-    /// Returns the handler's or the policy's delay, or a longer one if many retries are waiting.
-    fn retry_delay(&self, error: &HandlerError, attempt: u32) -> Duration {
-        let delay = error.delay().unwrap_or_else(|| self.retry.delay_after(attempt));
-        if delay > RetryPolicy::MAX_DELAY {
-            tracing::warn!(consumer = %self.consumer, ?delay, "retry delay capped at the maximum");
+    /// Returns the delay after a failed attempt, or `None` if that was the last one.
+    fn retry_delay(
+        &self,
+        error: &HandlerError,
+        attempt: u32,
+        backoff: Backoff,
+        is_outage: bool,
+    ) -> Option<Duration> {
+        let default_limit = if is_outage || error.delay().is_some() {
+            RetryPolicy::MAX_ATTEMPTS
+        } else {
+            RetryPolicy::DEFAULT_ATTEMPTS
+        };
+        if !error.is_retry() || attempt >= self.retry.max_attempts.unwrap_or(default_limit) {
+            return None;
         }
-        let min_delay = self.retries.lock().min_delay(self.clock.monotonic());
-        delay.max(min_delay).min(RetryPolicy::MAX_DELAY)
+        let delay = match backoff {
+            Backoff::Wait => error.delay().unwrap_or_else(|| self.retry.delay_after(attempt)),
+            Backoff::Skip => Duration::ZERO,
+        };
+        if delay > RetryPolicy::MAX_DELAY {
+            tracing::warn!(?delay, "retry delay capped at the maximum");
+        }
+        Some(delay.min(RetryPolicy::MAX_DELAY))
+    }
+
+    /// Returns whether an outage gives the event another attempt beyond the usual ones.
+    fn outage_allows_retry(&self, attempt: u32, task: &Task<'_>) -> bool {
+        // RabbitMQ has no ack wait. Bad events could fill its small window, and stop the module for
+        // all the extra attempts.
+        if attempt < RetryPolicy::DEFAULT_ATTEMPTS || task.delivery.info().ack_wait.is_none() {
+            return false;
+        }
+        if attempt == RetryPolicy::DEFAULT_ATTEMPTS {
+            return self.is_outage();
+        }
+        // A process that has restarted during the outage may not have seen other failures yet.
+        !self.outage.lock().has_recent_success(self.clock.monotonic())
     }
 
     /// Calls the handler in its span, with the handler timeout.
@@ -399,7 +478,7 @@ impl Runner {
         if received.interrupted {
             self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
-                consumer = %self.consumer,
+                consumer = %received.consumer,
                 handler = %handler.name,
                 event = %Printable(cause.as_str()),
                 "rerunning an interrupted handler"
@@ -422,7 +501,7 @@ impl Runner {
     }
 
     fn process_span(&self, handler: &Handler, received: &ReceivedEvent) -> tracing::Span {
-        let ReceivedEvent { module, name, event, attempt, .. } = received;
+        let ReceivedEvent { module, name, event, consumer, attempt, .. } = received;
         operation_span!(
             "process",
             parent: None,
@@ -432,7 +511,7 @@ impl Runner {
             messaging.operation.type = "process",
             messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
             messaging.destination.template = %Topology::events(&handler.name),
-            messaging.consumer.group.name = %self.consumer,
+            messaging.consumer.group.name = %consumer,
             messaging.message.id = %Printable(event.id().as_str()),
             messaging.message.body.size = event.data().as_bytes().len(),
             mesh.attempt = *attempt,
@@ -448,7 +527,7 @@ impl Runner {
         slot: &Slot,
     ) -> Result<DedupStatus, Release> {
         // The store may record the start even if this call is cancelled.
-        self.unfinished.lock().insert(run.clone());
+        self.unfinished.lock().insert(run.clone(), Unfinished::default());
         let status = self.call_store(slot, || self.store.begin(run, expected)).await?;
         if status != DedupStatus::Started {
             self.unfinished.lock().remove(run);
@@ -464,13 +543,22 @@ impl Runner {
         }
     }
 
+    /// Records that a shutdown has begun, so that a kill does not count against the running events.
+    pub(crate) async fn mark_stopping(&self) {
+        let runs = Vec::from_iter(self.unfinished.lock().keys().cloned());
+        let marks = join_all(runs.iter().map(|run| self.store.mark_stopping(run))).await;
+        if let Some(error) = marks.into_iter().find_map(Result::err) {
+            tracing::warn!(%error, "failed to record the shutdown");
+        }
+    }
+
     /// Records that the remaining runs were stopped by a shutdown, so that the next process does
     /// not mistake them for a crash.
     pub(crate) async fn cancel_unfinished(&self) {
         let runs = std::mem::take(&mut *self.unfinished.lock());
-        let cancellations = runs.iter().map(|run| self.store.finish(run, RunOutcome::Cancelled));
+        let cancellations = runs.keys().map(|run| self.store.finish(run, RunOutcome::Cancelled));
         if let Some(error) = join_all(cancellations).await.into_iter().find_map(Result::err) {
-            tracing::warn!(consumer = %self.consumer, %error, "failed to record cancelled handlers");
+            tracing::warn!(%error, "failed to record cancelled handlers");
         }
     }
 
@@ -492,11 +580,23 @@ impl Runner {
                 None => StoreError::new(StoreErrorKind::Unavailable, "timed out"),
             };
             waiting.get_or_insert_with(|| {
-                tracing::warn!(consumer = %self.consumer, %error, "holding an event until the deduplication store recovers");
+                tracing::warn!(%error, "holding an event until the deduplication store recovers");
                 self.awaiting_store.enter()
             });
             slot.unless_stopped(self.clock.sleep(RECOVERY_BACKOFF.max_delay(failures))).await?;
             failures = failures.saturating_add(1);
         }
     }
+}
+
+/// Returns the reason why the handler must not run again, if there is one.
+fn final_failure(history: &RunHistory) -> Option<Reason> {
+    let reason = match &history.last_failure {
+        _ if history.interruptions >= MAX_INTERRUPTIONS => {
+            Reason::crashed("the process died three times while the handler was running")
+        }
+        Some(RunFailure { error, retry_at: None, .. }) => Reason::new(error),
+        _ => return None,
+    };
+    Some(reason.with_attempts(history.failures.saturating_add(history.interruptions)))
 }

@@ -31,9 +31,6 @@ use crate::worker::{Source, Status, Worker};
 /// On a broker that limits unsettled events per subscriber, the number of events to prefetch beyond
 /// the handler concurrency. It keeps events that wait for a retry from blocking the others.
 const RETRY_ALLOWANCE: usize = 64;
-/// The prefetch of an ordered consumer on such a broker. It is fixed, because a process with a
-/// smaller one takes only some of its predecessor's events, and returns those behind the others.
-const ORDERED_PREFETCH: usize = 256;
 
 /// The module's consumer, while a worker reads it.
 pub(crate) struct RunningConsumer {
@@ -225,7 +222,7 @@ impl<S: Has<Events>> Broker<S> {
             // The consumer has its own limit, which can change while the module runs.
             DeliverySettings::MAX_IN_FLIGHT.into()
         } else if delivery.ordered {
-            delivery.max_in_flight.unwrap_or(ORDERED_PREFETCH)
+            delivery.max_in_flight.unwrap_or(DeliverySettings::ORDERED_PREFETCH)
         } else {
             delivery.max_in_flight.unwrap_or(concurrency.saturating_add(RETRY_ALLOWANCE))
         };

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_core::name::ConsumerName;
 use mesh_sdk::{HandlerContext, Published, ReceivedEvent, ToolCall};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,7 +23,7 @@ pub struct Request {
 
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
-    Event(Box<ReceivedEvent>, ConsumerName),
+    Event(Box<ReceivedEvent>),
     Call(ToolCall),
 }
 
@@ -32,7 +31,7 @@ impl Request {
     /// Returns the event with its ID, emitter and attempt number, or `None` for a tool call.
     #[must_use]
     pub fn event(&self) -> Option<&ReceivedEvent> {
-        if let Message::Event(event, _) = &self.message { Some(event) } else { None }
+        if let Message::Event(event) = &self.message { Some(event) } else { None }
     }
 
     /// Returns the tool call with its caller and remaining time, or `None` for an event.
@@ -59,9 +58,7 @@ enum Identity<'a> {
 impl Run {
     pub(crate) fn new(client: Client, request: Request) -> Arc<Self> {
         let ids = match &request.message {
-            Message::Event(cause, consumer) => {
-                Some(EventIds::new(consumer.clone(), request.name, cause))
-            }
+            Message::Event(cause) => Some(EventIds::new(request.name, cause)),
             Message::Call(_) => None,
         };
         Arc::new(Self { client, request, ids })
@@ -70,7 +67,7 @@ impl Run {
     /// Returns the cause and the trace, which a [`Context`] keeps when it moves to another task.
     fn handler_context(&self) -> HandlerContext {
         match &self.request.message {
-            Message::Event(event, _) => event.context.clone(),
+            Message::Event(event) => event.context.clone(),
             Message::Call(call) => call.context.clone(),
         }
     }

@@ -26,9 +26,9 @@ pub struct EventIds {
 impl EventIds {
     /// Starts a run of the handler for `pattern`.
     #[must_use]
-    pub fn new(consumer: ConsumerName, pattern: &str, cause: &ReceivedEvent) -> Self {
+    pub fn new(pattern: &str, cause: &ReceivedEvent) -> Self {
         Self {
-            consumer,
+            consumer: cause.consumer.clone(),
             pattern: pattern.to_owned(),
             emitter: cause.module.clone(),
             cause: cause.event.id().clone(),

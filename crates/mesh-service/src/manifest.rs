@@ -102,7 +102,7 @@ fn delivery_section(delivery: DeliverySettings) -> Section {
     let default = DeliverySettings::default();
     let mut section = Section::new();
     if delivery.retry != default.retry {
-        section.push(("max_attempts", delivery.retry.max_attempts.into()));
+        section.extend(delivery.retry.max_attempts.map(|limit| ("max_attempts", limit.into())));
         section.push(("initial_delay", duration(delivery.retry.initial_delay)));
         section.push(("max_delay", duration(delivery.retry.max_delay)));
     }

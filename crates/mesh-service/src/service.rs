@@ -274,11 +274,11 @@ impl<S: Send + Sync + 'static> Service<S> {
         self
     }
 
-    /// Sets the attempts of an event and the backoff. Default: 10 attempts in about six minutes.
+    /// Sets the attempts of an event and the backoff. Default: 12 attempts in about six minutes.
     ///
     /// ```
     /// # use mesh_service::{RetryPolicy, Service};
-    /// let policy = RetryPolicy { max_attempts: 3, ..RetryPolicy::default() };
+    /// let policy = RetryPolicy { max_attempts: Some(3), ..RetryPolicy::default() };
     /// let stock: Service = Service::new("stock").retry(policy);
     /// ```
     pub fn retry(mut self, policy: RetryPolicy) -> Self {
@@ -506,9 +506,7 @@ impl<S: Send + Sync + 'static> Service<S> {
 
 fn decode<I: DeserializeOwned>(request: &Request) -> Result<I, Failure> {
     match &request.message {
-        Message::Event(event, _) => {
-            event.decode().map_err(|error| Failure::reject(error.to_string()))
-        }
+        Message::Event(event) => event.decode().map_err(|error| Failure::reject(error.to_string())),
         Message::Call(call) => Ok(call.decode()?),
     }
 }

@@ -202,9 +202,8 @@ impl Service {
                 options = options.ordered_by(move |event| key(event));
             }
             let route = self.route(entry, client);
-            let consumer = client.broker().consumer();
             handlers = handlers.on(options, move |event| {
-                let message = Message::Event(Box::new(event), consumer.clone());
+                let message = Message::Event(Box::new(event));
                 let result = route.clone().oneshot(Request { name, message });
                 async move { result.await.map(drop).map_err(|error| to_handler_error(&error)) }
             });

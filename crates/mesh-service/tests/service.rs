@@ -76,7 +76,7 @@ async fn handler_errors_become_dead_letters_with_their_causes() -> Result {
         (json!({"id": "x"}), DeadLetterReason::Undecodable, 1, "data.id: invalid type"),
         (json!({}), DeadLetterReason::Undecodable, 1, "data: missing field `id`"),
     ] {
-        let retry = RetryPolicy { max_attempts: 3, ..RetryPolicy::default() };
+        let retry = RetryPolicy { max_attempts: Some(3), ..RetryPolicy::default() };
         let mesh = TestMesh::run([Service::new("stock").on(fail).retry(retry)]).await?;
         mesh.publish_named(Placed::NAME, &payload).await?;
         let history = mesh.settle().await;

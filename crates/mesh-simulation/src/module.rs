@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::json::{JsonText, SerializeError};
-use mesh_core::manifest::{DeliverySettings, EventPattern, ModuleManifest, ToolRef};
+use mesh_core::manifest::{DeliverySettings, EventPattern, ModuleManifest, RetryPolicy, ToolRef};
 use mesh_core::port::{Clock as _, ErrorKind, TransportError};
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError, StoreErrorKind,
@@ -67,7 +67,8 @@ pub(crate) struct Module {
 pub(crate) fn retry_window(manifest: &ModuleManifest) -> Duration {
     let DeliverySettings { retry, handler_timeout, .. } = manifest.delivery;
     let attempt = retry.max_delay.saturating_add(handler_timeout);
-    attempt.saturating_mul(retry.max_attempts).max(MIN_RETRY_WINDOW)
+    let attempts = retry.max_attempts.unwrap_or(RetryPolicy::MAX_ATTEMPTS);
+    attempt.saturating_mul(attempts).max(MIN_RETRY_WINDOW)
 }
 
 impl Module {

@@ -12,7 +12,7 @@ use crate::{dedup, kv};
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
 /// The schema version. Files of any other version are rejected.
-const SCHEMA_VERSION: i64 = 4;
+const SCHEMA_VERSION: i64 = 5;
 /// The size of the largest file whose integrity is checked on every open. The check reads the whole
 /// file, and a store is opened whenever a process starts.
 const MAX_CHECKED_BYTES: i64 = 16 << 20;

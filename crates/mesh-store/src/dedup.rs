@@ -28,7 +28,9 @@ CREATE TABLE runs (
     interruptions INTEGER NOT NULL,
     cancelled INTEGER NOT NULL,
     error TEXT,
-    retry_at INTEGER
+    retry_at INTEGER,
+    delay_ms INTEGER NOT NULL,
+    stopping INTEGER NOT NULL DEFAULT 0
 );
 CREATE TABLE totals (
     processed INTEGER NOT NULL,
@@ -64,6 +66,8 @@ struct Table {
 #[derive(Default)]
 struct Run {
     owner: Option<OwnerId>,
+    /// Whether the owner has begun to shut down.
+    is_stopping: bool,
     history: RunHistory,
 }
 
@@ -121,13 +125,17 @@ impl<'a> DedupTables<'a> {
         if self.db.prepare_cached(sql)?.exists((&key.success, self.expiry_cutoff()))? {
             return Ok(DedupStatus::Processed);
         }
-        let Run { owner, mut history } = self.read_run(&key.run)?;
+        let Run { owner, is_stopping, mut history } = self.read_run(&key.run)?;
         if let Some(other) = owner.filter(|owner| *owner != locks.owner()) {
             if locks.is_alive(other) {
                 return Ok(DedupStatus::Running);
             }
-            // The new count is only stored together with a new owner, so a death counts once.
-            history.interruptions = history.interruptions.saturating_add(1);
+            if is_stopping {
+                history.cancelled = true;
+            } else {
+                // The new count is only stored together with a new owner, so a death counts once.
+                history.interruptions = history.interruptions.saturating_add(1);
+            }
         }
         if history != *expected {
             return Ok(DedupStatus::Changed(history));
@@ -142,7 +150,7 @@ impl<'a> DedupTables<'a> {
         key: &RunDigest,
         outcome: RunOutcome,
     ) -> Result<()> {
-        let Run { owner, history } = self.read_run(&key.run)?;
+        let Run { owner, history, .. } = self.read_run(&key.run)?;
         let is_own = owner == Some(locks.owner());
         if outcome == RunOutcome::Cancelled && !is_own {
             return Ok(());
@@ -157,6 +165,11 @@ impl<'a> DedupTables<'a> {
         self.db.prepare_cached(sql)?.execute((&key.success, self.now))?;
         self.processed.rows += 1;
         Ok(())
+    }
+
+    pub(crate) fn mark_stopping(&self, locks: &Locks, key: &RunDigest) -> Result<()> {
+        let sql = "UPDATE runs SET stopping = 1 WHERE key = ?1 AND owner = ?2";
+        self.db.execute(sql, (&key.run, locks.owner())).map(drop)
     }
 
     /// Ends all runs of `owner` as cancelled.
@@ -180,18 +193,19 @@ impl<'a> DedupTables<'a> {
 
     /// Returns the default value if the row is missing or has expired.
     fn read_run(&self, key: &Digest) -> Result<Run> {
-        let sql = "SELECT owner, failures, interruptions, cancelled, error, retry_at
-            FROM runs WHERE key = ?1 AND written_at > ?2";
+        let sql = "SELECT owner, failures, interruptions, cancelled, error, retry_at, delay_ms,
+            stopping FROM runs WHERE key = ?1 AND written_at > ?2";
         let run = self.db.prepare_cached(sql)?.query_row((key, self.expiry_cutoff()), |row| {
             let error: Option<String> = row.get(4)?;
             let retry_at = row.get::<_, Option<i64>>(5)?.map(Timestamp::from_millis);
+            let delay_ms = row.get(6)?;
             let history = RunHistory {
                 failures: row.get(1)?,
                 interruptions: row.get(2)?,
                 cancelled: row.get(3)?,
-                last_failure: error.map(|error| RunFailure { error, retry_at }),
+                last_failure: error.map(|error| RunFailure { error, retry_at, delay_ms }),
             };
-            Ok(Run { owner: row.get(0)?, history })
+            Ok(Run { owner: row.get(0)?, is_stopping: row.get(7)?, history })
         });
         Ok(run.optional()?.unwrap_or_default())
     }
@@ -205,8 +219,8 @@ impl<'a> DedupTables<'a> {
         self.runs.delete(self.db, key)?;
         let failure = history.last_failure.as_ref();
         let sql = "INSERT INTO runs
-            (key, written_at, owner, failures, interruptions, cancelled, error, retry_at)
-            VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8)";
+            (key, written_at, owner, failures, interruptions, cancelled, error, retry_at, delay_ms)
+            VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
         self.db.prepare_cached(sql)?.execute((
             key,
             self.now,
@@ -216,6 +230,7 @@ impl<'a> DedupTables<'a> {
             history.cancelled,
             failure.map(|failure| &failure.error),
             failure.and_then(|failure| failure.retry_at).map(Timestamp::as_millis),
+            failure.map_or(0, |failure| failure.delay_ms),
         ))?;
         self.runs.rows += 1;
         Ok(())

@@ -153,6 +153,14 @@ impl DedupStore for Store {
         finish.await
     }
 
+    async fn mark_stopping(&self, run: &RunKey) -> Result<(), StoreError> {
+        let key = RunDigest::new(run);
+        let mark = self.writer.execute(Durability::ProcessCrash, key.event, move |tables| {
+            tables.dedup.mark_stopping(tables.locks, &key)
+        });
+        mark.await
+    }
+
     fn window(&self) -> Duration {
         self.window
     }

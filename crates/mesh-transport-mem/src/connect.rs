@@ -498,7 +498,7 @@ impl Administration for Ports {
     async fn purge(
         &self,
         stream: StreamName,
-        subject: &Subject,
+        subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64, TransportError> {
         self.with_stream(stream, Operation::Purge, |state, effects| {
@@ -510,13 +510,32 @@ impl Administration for Ports {
         self.with_stream(stream, Operation::Inspect, |state, _| state.log.subjects())
     }
 
+    async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64, TransportError> {
+        let floor = self.with_stream(consumer.stream, Operation::Settle, |state, effects| {
+            let consumer = state.consumers.get_mut(&consumer.consumer)?;
+            consumer.remove(sequence, effects);
+            state.log.settle(sequence);
+            Some(consumer.ack_floor())
+        });
+        floor?.ok_or_else(|| {
+            TransportError::new(ErrorKind::NotFound, Operation::Settle)
+                .with_subject(consumer.to_string())
+        })
+    }
+
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
         self.with_stream(stream, Operation::Inspect, |state, _| {
-            let floors = state.consumers.values().map(|consumer| AckFloor {
-                consumer: Resource::Consumer(consumer.spec.reference.clone()),
-                filters: consumer.spec.filters.clone(),
-                sequence: consumer.ack_floor(),
-                last_ack: None,
+            let floors = state.consumers.values().map(|consumer| {
+                let counts = consumer.state(&state.log);
+                AckFloor {
+                    consumer: Resource::Consumer(consumer.spec.reference.clone()),
+                    filters: consumer.spec.filters.clone(),
+                    sequence: consumer.ack_floor(),
+                    last_ack: None,
+                    backlog: counts.backlog(),
+                    in_flight: counts.in_flight.unwrap_or(0),
+                    ordered: consumer.spec.config.ordered,
+                }
             });
             floors.filter(|floor| floor.consumer != Resource::Consumer(marker())).collect()
         })

@@ -109,6 +109,7 @@ class Health:
     tools: dict[str, str | None]
     draining: bool
     blocked: bool
+    outage: bool
     handlers_cannot_publish: bool
     refusing_all_events: bool
     events_awaiting_store: int

@@ -96,6 +96,10 @@ impl TestBroker for VhostBackend {
                     }
                 };
                 host.account(&account).await.map_err(|error| invalid(error.to_string()))?;
+                // `mesh apply` creates this queue for an ordered module.
+                if matches!(principal, Principal::Module { .. }) {
+                    host.queue(&format!("lock.{user}"), serde_json::json!({})).await;
+                }
                 users.insert(user.clone(), permissions);
             }
         }

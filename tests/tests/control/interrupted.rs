@@ -154,7 +154,7 @@ impl Administration for Faulty {
     async fn purge(
         &self,
         stream: StreamName,
-        subject: &Subject,
+        subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64, TransportError> {
         self.run(self.inner.purge(stream, subject, through)).await
@@ -162,6 +162,10 @@ impl Administration for Faulty {
 
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
         self.run(self.inner.subjects(stream)).await
+    }
+
+    async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64, TransportError> {
+        self.run(self.inner.evict(consumer, sequence)).await
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {

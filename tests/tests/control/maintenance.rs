@@ -123,6 +123,22 @@ impl Bus {
         sequences
     }
 
+    /// Receives the consumer's next events, and acknowledges all but those in `failing`.
+    async fn handle(&self, name: &str, count: usize, failing: &[u64]) {
+        let streams = self.controller.streams().unwrap();
+        let options = ConsumeOptions::default();
+        let mut deliveries = streams.consume(consumer(Events, name), options).await.unwrap();
+        let mut held = Vec::new();
+        for _ in 0..count {
+            let delivery = deliveries.next().await.unwrap().unwrap();
+            if failing.contains(&delivery.info().sequence.unwrap()) {
+                held.push(delivery);
+            } else {
+                delivery.ack().await.unwrap();
+            }
+        }
+    }
+
     async fn fail(&self, name: &str, sequence: u64) {
         let consumer = name.parse().unwrap();
         let reason = Some(Reason::max_attempts("failed"));
@@ -325,6 +341,11 @@ async fn subject_is_trimmed_at_half_of_its_limit() {
 async fn subjects_are_purged_in_stream_order() {
     for paused_call in 0..100 {
         let mut bus = Bus::new().await;
+        // This event stays, so that the start of the stream cannot be dropped.
+        let stopped = consumer_spec(consumer(Events, "n1_old"), &[UNREAD], TIMEOUT);
+        bus.topology = bus.topology.with_consumer(stopped);
+        bus.apply().await;
+        bus.publish(UNREAD, 1).await;
         bus.publish(SOLD, 3).await;
         bus.publish(CLOSED, 9).await;
         bus.ack("n1_mail", 2).await;
@@ -332,8 +353,8 @@ async fn subjects_are_purged_in_stream_order() {
         bus.start_on(Faulty::wrap(&bus.controller, None, Fault::Pause, paused_call).1);
         bus.wait(3).await;
         let remaining = bus.sequences(Events).await;
-        if remaining.len() < 12 {
-            return assert_eq!(remaining, Vec::from_iter(3..=12));
+        if remaining.len() < 13 {
+            return assert_eq!(remaining[1..], Vec::from_iter(4..=13));
         }
     }
     panic!("nothing was purged");
@@ -419,16 +440,17 @@ async fn unread_events_are_reported_before_and_after_they_age_out() {
     for stops in [false, true] {
         let max_age = Some(Duration::from_secs(200));
         let mut bus = Bus::with(topology(|events| events.max_age = max_age)).await;
-        bus.publish(SOLD, 1).await;
+        bus.publish(SOLD, 50).await;
         bus.publish(CLOSED, 1).await;
         bus.start();
         bus.wait(10).await;
-        bus.publish(SOLD, 1).await;
+        bus.publish(SOLD, 3).await;
+        bus.wait(5).await;
         if stops {
             bus.tasks.shutdown().await;
         }
         bus.ack("n1_log", 1).await;
-        bus.wait(149).await;
+        bus.wait(144).await;
         assert_eq!(bus.alarm("age out").await, None);
         bus.wait(1).await;
         assert!(bus.alarm("n1_mail start to age out in 40 s").await.is_some());
@@ -437,9 +459,87 @@ async fn unread_events_are_reported_before_and_after_they_age_out() {
             bus.start();
         }
         bus.wait(1).await;
-        assert_eq!(bus.letters().await, ["n1_mail 1 aged-out reference"]);
+        let counts = bus.read(EventsDead).await.into_iter().map(|stored| {
+            let error = DeadLetter::parse(&stored.message).unwrap().error.unwrap();
+            error.as_str().split(' ').nth(1).unwrap().parse::<u64>().unwrap()
+        });
+        assert_eq!(Vec::from_iter(counts), if stops { vec![53] } else { vec![50, 3] });
         assert!(bus.alarm("aged out before consumer EVENTS/n1_mail").await.is_some());
     }
+}
+
+/// Returns a bus with room for 100 events, in the stream or on a subject.
+async fn bus_for_100(per_subject: bool) -> Bus {
+    Bus::with(topology(|events| {
+        if per_subject {
+            events.max_messages_per_subject = Some(100);
+        } else {
+            events.max_bytes = 100_000;
+        }
+    }))
+    .await
+}
+
+#[tokio::test]
+async fn old_failing_events_are_evicted_at_80_percent_and_get_one_dead_letter() {
+    for per_subject in [false, true] {
+        let mut bus = bus_for_100(per_subject).await;
+        bus.publish(CLOSED, 1).await;
+        bus.publish(SOLD, 78).await;
+        bus.handle("n1_mail", 78, &[2, 30, 60]).await;
+        bus.start();
+        bus.wait(10).await;
+        assert!(bus.letters().await.is_empty());
+        bus.publish(SOLD, 2).await;
+        bus.wait(10).await;
+        let expected = ["n1_mail 2 evicted copy", "n1_mail 30 evicted copy"];
+        assert_eq!(bus.letters().await, expected);
+        assert_eq!(bus.sequences(Events).await[..2], [1, 57]);
+
+        // The handler gives up after the broker has forgotten the dead letter's ID.
+        bus.tasks.shutdown().await;
+        bus.wait(300).await;
+        bus.fail("n1_mail", 2).await;
+        bus.start();
+        bus.wait(1).await;
+        assert_eq!(bus.letters().await, expected);
+        assert!(bus.sequences(Advisories).await.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn nothing_is_evicted_that_would_be_lost_reordered_or_kept_anyway() {
+    for case in ["real backlog", "ordered", "stopped reader", "no room for dead letters"] {
+        let mut topology = topology(|events| events.max_bytes = 100_000);
+        let mut mail = topology.consumer(&mail_consumer()).unwrap().clone();
+        let mut delivered = 90;
+        match case {
+            "real backlog" => delivered = 80,
+            "ordered" => mail.config.ordered = true,
+            "stopped reader" => mail.reference = consumer(Events, "n2_mail"),
+            _ => topology = with_stream(topology, EventsDead, |dead| dead.max_bytes = 100),
+        }
+        let mut bus = Bus::with(topology.with_consumer(mail)).await;
+        bus.publish(SOLD, 90).await;
+        bus.handle("n1_mail", delivered, &[1]).await;
+        bus.start();
+        bus.wait(20).await;
+        let counts = (bus.letters().await.len(), bus.sequences(Events).await.len());
+        assert_eq!(counts, (0, 90), "{case}");
+    }
+}
+
+#[tokio::test]
+async fn idle_consumer_does_not_cause_a_purge_of_each_subject() {
+    let mut bus = bus_for_100(false).await;
+    for number in 0..100 {
+        bus.publish(&format!("{UNREAD}{number}"), 1).await;
+    }
+    let (counter, connection) = Faulty::wrap(&bus.controller, None, Fault::Pause, usize::MAX);
+    bus.start_on(connection);
+    bus.wait(3).await;
+    assert_eq!(bus.sequences(Events).await, Vec::from_iter(76..=100));
+    assert!(counter.calls() < 50, "{} calls", counter.calls());
 }
 
 /// At each call in turn, the task fails, is killed, or stalls while a second task does its work.

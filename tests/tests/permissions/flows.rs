@@ -133,6 +133,8 @@ fn add_controller_flows(composition: &Composition, account: Account, flows: &mut
         let report = subject(&MeshSubject::Report { node: node.clone() });
         flows.push(Flow::Consume(consumer(StreamName::Control, name), report));
         flows.push(Flow::Administer);
+        // An eviction.
+        flows.push(Flow::Publish(parse_subject("$JS.ACK.EVENTS.n1_gone.1.7.0.0.0")));
     }
     if account != Account::Bus {
         for reserved in [GRANT_TOOL, WITHDRAW_TOOL] {

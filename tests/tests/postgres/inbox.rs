@@ -17,7 +17,7 @@ const EFFECTS: &str = "SELECT count(*) FROM effects";
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 /// Any run that counts as a failure leaves a dead letter.
 const ONE_ATTEMPT: RetryPolicy =
-    RetryPolicy { max_attempts: 1, initial_delay: DELAY, max_delay: DELAY };
+    RetryPolicy { max_attempts: Some(1), initial_delay: DELAY, max_delay: DELAY };
 const DELAY: Duration = Duration::from_millis(10);
 
 /// Counts the runs of [`reserve_and_wait`], and holds them until it is opened.
@@ -103,7 +103,7 @@ async fn writes_events_and_record_commit_together() {
         }
     }
     let fixture = Fixture::start().await;
-    let retry = RetryPolicy { max_attempts: 3, ..ONE_ATTEMPT };
+    let retry = RetryPolicy { max_attempts: Some(3), ..ONE_ATTEMPT };
     let _stock = fixture.run(stock().on(inbox(fail_late)).retry(retry)).await;
     for number in [1, 2, 2] {
         fixture.place(number).await;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
+use mesh_core::manifest::EventLimits;
 use mesh_core::port::{AckFloor, Administration, Connection, Position, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
@@ -83,8 +84,8 @@ pub(super) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
     if let Some(percent) = status.bytes_percent.filter(|percent| *percent >= ALARM_PERCENT) {
         let hint = match stream {
             StreamName::Events => {
-                "check that `mesh up` is running, or raise `max_bytes` \
-                 in `[bus.events]`"
+                "check that `mesh up` is running; if a backlog cannot drain, stop its publisher, \
+                 then raise `max_bytes` in `[bus.events]`"
             }
             StreamName::EventsDead => "run `mesh dlq list`, then replay or drop dead letters",
             StreamName::Advisories => "check that `mesh up` is running",
@@ -206,12 +207,13 @@ pub(super) fn expiry(status: &ConsumerStatus, max_age: Option<Duration>) -> Opti
     (percent(age, limit) >= ALARM_PERCENT).then(|| {
         let consumer = &status.consumer;
         let left = limit.saturating_sub(age);
+        let mut hint = format!("let {} catch up", subscriber(consumer));
+        if limit < EventLimits::MAX_AGE.as_secs() {
+            hint += ", or raise `max_age` in `[bus.events]` and run `mesh apply`";
+        }
         Alarm::new(
             format!("unacknowledged events of consumer {consumer} start to age out in {left} s"),
-            format!(
-                "let {} catch up, or raise `max_age` in `[bus.events]` and run `mesh apply`",
-                subscriber(consumer)
-            ),
+            hint,
         )
     })
 }
@@ -246,8 +248,8 @@ pub(super) async fn trimming(
         if percent >= ALARM_PERCENT {
             alarms.push(Alarm::new(
                 format!("{subject} is at {percent}% of its message limit"),
-                "check that `mesh up` is running, or raise the per-subject \
-                 limit in `[bus.events]`",
+                "check that `mesh up` is running; if a backlog cannot drain, stop its publisher, \
+                 then raise `max_messages_per_subject` in `[bus.events]`",
             ));
         }
         is_stream_full || percent >= ALARM_PERCENT
@@ -352,7 +354,7 @@ pub(super) fn dead_letters(letters: &DeadLetters) -> Vec<Alarm> {
         if group.reason == DeadLetterReason::AgedOut.as_str() && group.new > 0 {
             alarms.push(Alarm::new(
                 format!("events aged out before consumer EVENTS/{} handled them", group.consumer),
-                "the events are lost; `mesh dlq list --reason aged-out` shows when",
+                "the events are lost; `mesh dlq list --reason aged-out` shows how many",
             ));
         }
     }

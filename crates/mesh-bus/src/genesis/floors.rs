@@ -153,6 +153,12 @@ pub(crate) struct Floor {
     /// The oldest unsettled event, which maintenance records to detect that it has aged out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) oldest: Option<Unsettled>,
+    /// The number of unsettled events when maintenance last listed the consumer.
+    #[serde(default)]
+    pub(crate) backlog: u64,
+    /// The number of events that have aged out, and are not in a dead letter's count yet.
+    #[serde(default)]
+    pub(crate) aged_out: u64,
 }
 
 /// The position of an event that a consumer has not settled.
@@ -200,7 +206,15 @@ impl Floors {
         }
         listed.extend(missing.into_iter().map(|(name, Floor { sequence, filters, .. })| {
             let consumer = Resource::Consumer(ConsumerRef::new(StreamName::Events, name));
-            AckFloor { consumer, filters, sequence, last_ack: None }
+            AckFloor {
+                consumer,
+                filters,
+                sequence,
+                last_ack: None,
+                backlog: 0,
+                in_flight: 0,
+                ordered: false,
+            }
         }));
         listed
     }

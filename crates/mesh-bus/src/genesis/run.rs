@@ -342,7 +342,7 @@ impl<'a> Genesis<'a> {
                 }
                 _ => events.last,
             };
-            let start = Floor { sequence, filters: spec.filters.clone(), oldest: None };
+            let start = Floor { sequence, filters: spec.filters.clone(), ..Floor::default() };
             let record = floors.consumers.entry(name.clone()).or_insert(start);
             // A stream that was restored from a backup can end before the recorded floor.
             record.sequence = record.sequence.min(events.last);

@@ -12,6 +12,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
 use metrics::{counter, gauge};
 
+use super::evict::Evictions;
 use super::{DEAD_LETTERS, FORGED, Maintenance, QUEUED};
 use crate::genesis::floors::{Log, consumer_name};
 
@@ -29,6 +30,7 @@ pub(super) struct Forwarder {
     scanned: Option<(Timestamp, u64)>,
     queues: BTreeMap<ConsumerName, Queue>,
     shares: Shares,
+    pub(super) evictions: Evictions,
     /// The number of discarded records since the last log line, and the latest one's description.
     discarded: (u64, String),
 }
@@ -194,6 +196,14 @@ impl Forwarder {
                 record.sequence, record.consumer
             );
             return self.discard(task, entry.position, description).await.map(|()| true);
+        }
+
+        // A handler can still fail after its event has been evicted, possibly by another task.
+        if event.is_none() {
+            self.evictions.scan(task, &events).await?;
+        }
+        if !is_stale && self.evictions.contains(&record.consumer, record.sequence, &events) {
+            return admin.delete(StreamName::Advisories, entry.position).await.map(|_| true);
         }
 
         let mut letter = record.to_dead_letter(entry.time);

@@ -3,6 +3,7 @@
 //! All durable state is on the broker or in the [`FloorFile`]. The task can therefore be killed at
 //! any point, and several may run at once, without losing an event or a dead letter.
 
+mod evict;
 mod forward;
 mod survey;
 mod sweep;
@@ -20,6 +21,7 @@ use mesh_core::topology::{StreamName, Topology};
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
+use self::evict::Evictor;
 use self::forward::Forwarder;
 use self::survey::Survey;
 use self::sweep::Sweeper;
@@ -40,7 +42,8 @@ const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Turns the failure records in ADVISORIES into dead letters, and removes settled events from
-/// EVENTS once the stream or a subject has reached half of its limit. On a cluster, it also deletes
+/// EVENTS once the stream or a subject has reached half of its limit. At 80%, it dead-letters the
+/// few unsettled events that keep many settled ones stored. On a cluster, it also deletes
 /// malformed messages from CONTROL and unsigned messages from NODES.
 ///
 /// ```no_run
@@ -138,6 +141,7 @@ impl Maintenance {
         let mut forwarder = Forwarder::default();
         let mut survey = Survey::default();
         let mut trimmer = Trimmer::default();
+        let mut evictor = Evictor::default();
         let mut sweeper = Sweeper::default();
         let mut next_log = Duration::ZERO;
         tracing::info!("maintenance started");
@@ -147,6 +151,7 @@ impl Maintenance {
                 ("forwarding dead letters", forwarder.run(self).await),
                 ("recording ack floors", survey.run(self, &mut forwarder).await.map(|()| false)),
                 ("trimming EVENTS", trimmer.run(self, &mut forwarder).await),
+                ("evicting events", evictor.run(self, &mut forwarder).await),
                 ("deleting invalid messages", sweeper.run(self).await),
             ];
             let mut is_busy = false;
@@ -185,6 +190,16 @@ impl Maintenance {
         let usage = log.bytes as f64 / log.max_bytes.max(1) as f64;
         gauge!(USAGE, "mesh.stream" => stream.as_str()).set(usage);
         Ok(log)
+    }
+
+    /// Fails if EVENTS has been recreated, because its sequence numbers then belong to other events.
+    async fn check_same_stream(&self, events: &Log) -> Result<(), TransportError> {
+        let current = self.inspect(StreamName::Events).await?;
+        if current.created != events.created || current.last < events.last {
+            let error = TransportError::new(ErrorKind::Conflict, Operation::Inspect);
+            return Err(error.with_detail("the stream has been recreated"));
+        }
+        Ok(())
     }
 
     /// Returns the `listed` consumers and those that genesis may yet create.

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{Reason, Resource, TransportError};
+use mesh_core::port::{AckFloor, Reason, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
 
 use super::Maintenance;
 use super::forward::Forwarder;
-use crate::genesis::floors::{Floors, Log, oldest_unsettled};
+use crate::genesis::floors::{Floors, Log, consumer_name, oldest_unsettled};
 
 /// The time between surveys, to which each consumer adds [`CONSUMER_COST`].
 const INTERVAL: Duration = Duration::from_secs(2);
 const CONSUMER_COST: Duration = Duration::from_millis(20);
 /// The time between surveys while no event is published, settled or removed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// The minimum time between two reports about one consumer's aged-out events.
+/// The time between two reports while a consumer's backlog keeps ageing out.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);
 
 #[derive(Default)]
@@ -60,17 +60,15 @@ impl Survey {
         };
         let listed = task.admin.ack_floors(StreamName::Events).await?;
         floors.record(&listed);
-        let result = self.report_aged_out(task, forwarder, &mut floors, &events).await;
-        for floor in listed.iter().filter(|floor| floor.sequence < events.last) {
-            if let Resource::Consumer(consumer) = &floor.consumer
-                && let Some(record) = floors.consumers.get_mut(&consumer.consumer)
+        self.count_aged_out(task, &mut floors, &listed, &events);
+        for floor in listed.iter().filter(|floor| floor.backlog > 0) {
+            if let Some(record) = consumer_name(floor).and_then(|it| floors.consumers.get_mut(it))
                 && record.oldest.is_none()
-                && let Some(state) = task.admin.inspect_consumer(consumer).await?
-                && state.backlog() > 0
             {
                 record.oldest = oldest_unsettled(&*task.admin, floor).await?;
             }
         }
+        let result = self.report_aged_out(task, forwarder, &mut floors, &events).await;
         if let Some(lock) = lock {
             lock.write(&floors)?;
         }
@@ -95,7 +93,39 @@ impl Survey {
         Ok((events.created, events.last) != (previous.events.created, previous.events.last))
     }
 
-    /// Clears each consumer's oldest unsettled event if it is now settled, or gone and reported.
+    /// Clears each consumer's oldest unsettled event if it is settled or gone. The broker does not
+    /// count the events that age out, so their number is taken from the fall of the backlog.
+    fn count_aged_out(
+        &self,
+        task: &Maintenance,
+        floors: &mut Floors,
+        listed: &[AckFloor],
+        events: &Log,
+    ) {
+        let max_age = task.topology().stream(StreamName::Events).and_then(|spec| spec.max_age);
+        let time = task.clock().now();
+        let backlogs: BTreeMap<_, _> =
+            listed.iter().filter_map(|it| Some((consumer_name(it)?, it.backlog))).collect();
+        for (name, floor) in &mut floors.consumers {
+            let backlog = backlogs.get(name).copied().unwrap_or(0);
+            let fall = std::mem::replace(&mut floor.backlog, backlog).saturating_sub(backlog);
+            let Some(oldest) = floor.oldest else { continue };
+            let is_passed = floor.sequence >= oldest.sequence;
+            let is_gone = oldest.sequence < events.first;
+            let is_expired = max_age.is_some_and(|age| time.saturating_since(oldest.time) >= age);
+            // A floor also passes an event that has aged out. That is the likely cause only if the
+            // event was still unsettled a moment ago, and not before a restart of maintenance.
+            if is_gone && (!is_passed || (is_expired && self.previous.is_some())) {
+                floor.aged_out += fall.clamp(1, events.first - oldest.sequence);
+            }
+            if is_passed || is_gone {
+                floor.oldest = None;
+            }
+        }
+    }
+
+    /// Stores a dead letter with the count when a backlog starts to age out, once an hour after
+    /// that, and when none of it is left.
     async fn report_aged_out(
         &mut self,
         task: &Maintenance,
@@ -103,40 +133,29 @@ impl Survey {
         floors: &mut Floors,
         events: &Log,
     ) -> Result<(), TransportError> {
-        let max_age = task.topology().stream(StreamName::Events).and_then(|spec| spec.max_age);
-        let time = task.clock().now();
         let now = task.clock().monotonic();
         self.reported.retain(|_, reported| now < *reported + REPORT_INTERVAL);
         for (name, floor) in &mut floors.consumers {
-            let Some(oldest) = floor.oldest else { continue };
-            let is_passed = floor.sequence >= oldest.sequence;
-            let is_gone = oldest.sequence < events.first;
-            let is_expired = max_age.is_some_and(|age| time.saturating_since(oldest.time) >= age);
-            // A floor also passes an event that has aged out. That is the likely cause only if the
-            // event was still unsettled a moment ago, and not before a restart of maintenance.
-            let is_lost = is_gone && (!is_passed || (is_expired && self.previous.is_some()));
-            if is_lost && !self.reported.contains_key(name) {
-                let error = format!(
-                    "the event from {} was removed before it was acknowledged; further such \
-                     events are reported at most once an hour",
-                    oldest.time
-                );
-                let letter = DeadLetter {
-                    subject: None,
-                    consumer: ConsumerRef::new(StreamName::Events, name.clone()),
-                    sequence: Some(oldest.sequence),
-                    deliveries: None,
-                    reason: DeadLetterReason::AgedOut,
-                    error: Some(Reason::new(error)),
-                    time,
-                };
-                if !forwarder.store(task, &letter, None, events.created).await? {
-                    continue;
-                }
-                self.reported.insert(name.clone(), now);
+            let is_due = floor.backlog == 0 || !self.reported.contains_key(name);
+            if floor.aged_out == 0 || !is_due {
+                continue;
             }
-            if is_passed || is_gone {
-                floor.oldest = None;
+            let error = format!(
+                "about {} events reached `max_age` before they were acknowledged, and {} remain",
+                floor.aged_out, floor.backlog
+            );
+            let letter = DeadLetter {
+                subject: None,
+                consumer: ConsumerRef::new(StreamName::Events, name.clone()),
+                sequence: Some(events.first.saturating_sub(1)),
+                deliveries: None,
+                reason: DeadLetterReason::AgedOut,
+                error: Some(Reason::new(error)),
+                time: task.clock().now(),
+            };
+            if forwarder.store(task, &letter, None, events.created).await? {
+                floor.aged_out = 0;
+                self.reported.insert(name.clone(), now);
             }
         }
         Ok(())

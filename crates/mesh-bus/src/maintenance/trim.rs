@@ -1,10 +1,14 @@
 //! Removes the events that no consumer and no failure record needs.
+//!
+//! The server drops the start of a stream without reading it, but loads every storage block to purge
+//! one subject. Subjects are therefore purged only behind an event that is still needed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use mesh_core::index::FilterIndex;
-use mesh_core::port::{AckFloor, ErrorKind, Operation, TransportError};
+use mesh_core::port::{AckFloor, ErrorKind, Operation, Position, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
@@ -18,6 +22,7 @@ use crate::genesis::floors::Log;
 const LISTING_COST: Duration = Duration::from_millis(2);
 /// The approximate number of events that one request purges. Publishers wait while it runs.
 const PURGE_SIZE: u64 = 10_000;
+const CONCURRENT_READS: usize = 16;
 
 #[derive(Default)]
 pub(super) struct Trimmer {
@@ -69,27 +74,51 @@ impl Trimmer {
         // Consumers and filters may have been added in the meantime.
         let listed = task.admin.ack_floors(StreamName::Events).await?;
         let after = task.with_missing(listed, &events).await?;
-        self.restrict(&mut limits, &events, floors_by_filter(&after))?;
-        self.restrict(&mut limits, &events, forwarder.holds(&before))?;
-        self.restrict(&mut limits, &events, forwarder.holds(&after))?;
+        let mut floors = Vec::new();
+        for consumers in [&before, &after] {
+            floors.extend(floors_by_filter(consumers).chain(forwarder.holds(consumers)));
+        }
+        self.restrict(&mut limits, &events, floors.iter().cloned())?;
 
-        // The history is estimated from the average size. It is given up if the stream stays full.
-        let mut history = 0;
-        if is_half_full(events.bytes, events.max_bytes) {
-            let average = events.bytes.div_ceil(events.messages.max(1)).max(1);
-            history = (events.max_bytes / average).min(events.max_per_subject) / 4;
-        }
-        let mut removed = self.purge(task, &limits, &events, history).await?;
-        if history > 0 {
-            let current = task.inspect(StreamName::Events).await?;
-            if is_half_full(current.bytes, current.max_bytes) {
-                removed += self.purge(task, &limits, &events, 0).await?;
-            }
-        }
+        let removed = self.make_room(task, &limits, floors, &events).await?;
         if removed > 0 {
             tracing::info!(events = removed, subjects = limits.len(), "trimmed EVENTS");
         }
         drained.map(|has_more| has_more || removed > 0)
+    }
+
+    /// Tries ever more expensive purges until the stream is less than half full.
+    async fn make_room(
+        &mut self,
+        task: &Maintenance,
+        limits: &BTreeMap<Subject, u64>,
+        floors: Vec<(Filter, u64)>,
+        events: &Log,
+    ) -> Result<u64, TransportError> {
+        // If only a subject is full, the others keep their history.
+        if !is_half_full(events.bytes, events.max_bytes) {
+            return self.purge_subjects(task, limits, events, 0).await;
+        }
+        // The history is estimated from the average size. It is given up if the stream stays full.
+        let average = events.bytes.div_ceil(events.messages.max(1)).max(1);
+        let history = (events.max_bytes / average).min(events.max_per_subject) / 4;
+        let unneeded = last_unneeded(task, floors, events).await?;
+        let mut removed = 0;
+        for history in [history, 0] {
+            let last = events.last.saturating_sub(history);
+            if last.min(unneeded) >= events.first {
+                removed += purge(task, None, last.min(unneeded), events).await?;
+            }
+            let mut remaining = still_full(task, events).await?;
+            if let Some(current) = remaining.filter(|_| unneeded < last) {
+                removed += self.purge_subjects(task, limits, &current, history).await?;
+                remaining = still_full(task, events).await?;
+            }
+            if remaining.is_none() {
+                break;
+            }
+        }
+        Ok(removed)
     }
 
     /// Returns the subjects to trim, each with the highest sequence number to purge.
@@ -139,7 +168,7 @@ impl Trimmer {
     }
 
     /// Purges each subject through its limit, except for the stream's last `history` events.
-    async fn purge(
+    async fn purge_subjects(
         &mut self,
         task: &Maintenance,
         limits: &BTreeMap<Subject, u64>,
@@ -159,18 +188,57 @@ impl Trimmer {
             if !self.has_unpurged(subject, through, events) {
                 continue;
             }
-            // In a recreated stream, the same sequence numbers belong to other events.
-            let current = task.inspect(StreamName::Events).await?;
-            if current.created != events.created || current.last < events.last {
-                break;
-            }
-            let count = task.admin.purge(StreamName::Events, subject, through).await?;
-            counter!(TRIMMED).increment(count);
+            removed += purge(task, Some(subject), through, events).await?;
             self.purged.insert(subject.clone(), through);
-            removed += count;
         }
         Ok(removed)
     }
+}
+
+/// Returns the sequence number before the oldest event that a filter matches above its floor. The
+/// lowest floor would not do, because that of a consumer without traffic never moves.
+async fn last_unneeded(
+    task: &Maintenance,
+    mut floors: Vec<(Filter, u64)>,
+    events: &Log,
+) -> Result<u64, TransportError> {
+    floors.sort_unstable();
+    floors.dedup_by(|(later, _), (lowest, _)| later == lowest);
+    floors.sort_by_key(|(_, floor)| *floor);
+    let mut last = events.last;
+    for batch in floors.chunks(CONCURRENT_READS) {
+        let mut reads = Vec::new();
+        for (filter, floor) in batch.iter().filter(|(_, floor)| *floor < last) {
+            let next = Position::Next { from: floor + 1, filter: Some(filter.clone()) };
+            reads.push(task.admin.read(StreamName::Events, next));
+        }
+        for needed in try_join_all(reads).await?.into_iter().flatten() {
+            last = last.min(needed.sequence - 1);
+        }
+    }
+    Ok(last)
+}
+
+/// Returns `events` with its new start, if what remains of it takes half of the stream. Newer events
+/// do not count, because the next round may be able to remove them more cheaply.
+async fn still_full(task: &Maintenance, events: &Log) -> Result<Option<Log>, TransportError> {
+    let current = task.inspect(StreamName::Events).await?;
+    let average = current.bytes / current.messages.max(1);
+    let newer = current.last.saturating_sub(events.last).saturating_mul(average);
+    let is_full = is_half_full(current.bytes.saturating_sub(newer), current.max_bytes);
+    Ok(is_full.then_some(Log { first: current.first, ..*events }))
+}
+
+async fn purge(
+    task: &Maintenance,
+    subject: Option<&Subject>,
+    through: u64,
+    events: &Log,
+) -> Result<u64, TransportError> {
+    task.check_same_stream(events).await?;
+    let count = task.admin.purge(StreamName::Events, subject, through).await?;
+    counter!(TRIMMED).increment(count);
+    Ok(count)
 }
 
 /// Divides the sequence numbers from `first` to `last` evenly among the requests that purge up to

@@ -42,6 +42,7 @@ pub(crate) struct Apply {
     dry_run: bool,
     /// Delete what the mesh files no longer define: consumers and queues with their backlogs, grants
     /// and nodes. On NATS, also discard the backlog of patterns that were removed from `consumes`.
+    /// Also accept that new `[delivery]` settings may reorder a backlog.
     #[arg(long)]
     prune: bool,
     /// Update this setting despite the risk that the plan describes, for example EVENTS.max_age.

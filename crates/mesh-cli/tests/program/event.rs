@@ -73,7 +73,10 @@ async fn tail_on_nats_creates_nothing_and_reports_a_gap_after_a_restart() {
     let pid = Pid::from_raw(tail.id().unwrap().cast_signed()).unwrap();
     kill_process(pid, Signal::STOP).unwrap();
     publish(&project, &["paid 1", "paid 2", "placed 3"]);
-    admin.purge(StreamName::Events, &"mesh.events.shop.paid".parse().unwrap(), 99).await.unwrap();
+    admin
+        .purge(StreamName::Events, Some(&"mesh.events.shop.paid".parse().unwrap()), 99)
+        .await
+        .unwrap();
     server.server().restart().await.unwrap();
     kill_process(pid, Signal::CONT).unwrap();
     let printed = output(&project.dir.0, tail).await;

@@ -105,13 +105,14 @@ async fn history(store: &dyn DedupStore, event: u32) -> RunHistory {
 
 fn failure() -> RunOutcome {
     let retry_at = Some(Timestamp::from_millis(7));
-    RunOutcome::Failed(RunFailure { error: "no such\0account".into(), retry_at })
+    RunOutcome::Failed(RunFailure { error: "no such\0account".into(), retry_at, delay_ms: 5 })
 }
 
 /// Each outcome is kept, until a success replaces the history.
 pub async fn history_survives_reopen_until_success<H: DedupHarness>() {
     let harness = H::create().await;
-    let rejected = RunOutcome::Failed(RunFailure { error: String::new(), retry_at: None });
+    let rejected =
+        RunOutcome::Failed(RunFailure { error: String::new(), retry_at: None, delay_ms: 0 });
     let mut history = RunHistory::default();
     for outcome in [RunOutcome::Cancelled, failure(), RunOutcome::Cancelled, rejected] {
         let store = open(&harness).await;
@@ -211,22 +212,25 @@ pub async fn concurrent_owners_start_each_event_once<H: DedupHarness>() {
     }
 }
 
-/// The process that [`killed_owner_counts_as_one_interruption`] kills. It starts event 1, fails
-/// event 2 and waits. In a normal test run, it does nothing.
+/// The process that [`killed_owner_counts_as_one_interruption`] kills. It starts events 1 and 3,
+/// fails event 2, marks event 3 as stopping and waits. In a normal test run, it does nothing.
 #[expect(clippy::print_stderr, reason = "tells the parent to continue")]
 pub async fn owner_child<H: DedupHarness>() {
     let Ok(location) = std::env::var(LOCATION) else { return };
     let store = H::open(location).await;
-    let history = history(&*store, 1).await;
-    assert_eq!(store.begin(&key(1), &history).await.unwrap(), DedupStatus::Started);
+    for event in [1, 3] {
+        let history = history(&*store, event).await;
+        assert_eq!(store.begin(&key(event), &history).await.unwrap(), DedupStatus::Started);
+    }
+    store.mark_stopping(&key(3)).await.unwrap();
     store.finish(&key(2), failure()).await.unwrap();
     eprintln!("started");
     let input = tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new()));
     input.await.unwrap().unwrap();
 }
 
-/// A death counts once, however often it is seen. `child` is the path of the test that calls
-/// [`owner_child`], starting with its crate.
+/// A death counts once, however often it is seen, and not at all during a shutdown. `child` is the
+/// path of the test that calls [`owner_child`], starting with its crate.
 pub async fn killed_owner_counts_as_one_interruption<H: DedupHarness>(child: &str) {
     let harness = H::create().await;
     let stores = [open(&harness).await, open(&harness).await];
@@ -239,13 +243,17 @@ pub async fn killed_owner_counts_as_one_interruption<H: DedupHarness>(child: &st
         let mut child = command.spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
         assert_eq!(lines.next_line().await.unwrap().unwrap(), "started");
-        assert_eq!(begin(&stores[0], &key(1)).await, DedupStatus::Running);
+        for event in [1, 3] {
+            assert_eq!(begin(&stores[0], &key(event)).await, DedupStatus::Running);
+        }
+        stores[0].mark_stopping(&key(1)).await.unwrap();
         child.kill().await.unwrap();
         for store in stores.iter().cycle().take(4) {
             assert_eq!(history(&**store, 1).await, interrupted(kills));
         }
     }
     assert_eq!(history(&*stores[0], 2).await.failures, 2);
+    assert_eq!(history(&*stores[0], 3).await, RunHistory { cancelled: true, ..interrupted(0) });
     assert_eq!(stores[0].begin(&key(1), &interrupted(2)).await.unwrap(), DedupStatus::Started);
     assert_eq!(status(&*stores[1], 1).await, DedupStatus::Running);
 }

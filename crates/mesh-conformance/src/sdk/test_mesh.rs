@@ -12,11 +12,13 @@ pub(crate) const SAMPLE_MANIFEST: &str = include_str!("../../fixtures/mesh/sampl
 
 /// Returns the name and text of each file of the test mesh, starting with `mesh.toml`.
 #[must_use]
-pub fn files(node: &NodeName) -> [(&'static str, String); 3] {
+pub fn files(node: &NodeName, broker: BrokerKind) -> [(&'static str, String); 3] {
     let mesh = include_str!("../../fixtures/mesh/mesh.toml");
+    // On RabbitMQ, this only adds the lock queue that the ordered cases need.
+    let ordered = if broker == BrokerKind::Amqp { "ordered = true\n" } else { "" };
     [
         ("mesh.toml", mesh.replace("\"n1\"", &format!("\"{node}\""))),
-        ("sample.toml", SAMPLE_MANIFEST.to_owned()),
+        ("sample.toml", SAMPLE_MANIFEST.to_owned() + ordered),
         ("peer.toml", include_str!("../../fixtures/mesh/peer.toml").to_owned()),
     ]
 }

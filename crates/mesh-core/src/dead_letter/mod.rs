@@ -93,11 +93,13 @@ pub enum DeadLetterReason {
     Unverifiable,
     /// The stream removed the message before it could be read.
     AgedOut,
+    /// The unsettled event kept a nearly full stream from being trimmed.
+    Evicted,
 }
 
 impl DeadLetterReason {
     /// All reasons.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::MaxDeliver,
         Self::MaxAttempts,
         Self::Crashed,
@@ -105,6 +107,7 @@ impl DeadLetterReason {
         Self::Undecodable,
         Self::Unverifiable,
         Self::AgedOut,
+        Self::Evicted,
     ];
 
     /// Returns the value of the `x-dead-reason` header.
@@ -118,6 +121,7 @@ impl DeadLetterReason {
             Self::Undecodable => "undecodable",
             Self::Unverifiable => "unverifiable",
             Self::AgedOut => "aged-out",
+            Self::Evicted => "evicted",
         }
     }
 }

@@ -122,7 +122,7 @@ pub struct EventLimits {
     /// stream rejects new events. [`ServerLimits::file_store`] must cover all streams together.
     pub max_bytes: u64,
     /// The age at which an event is deleted, even if a consumer has not received it. From 1 s to
-    /// [`MAX_AGE`](Self::MAX_AGE). Default: 7 days.
+    /// [`MAX_AGE`](Self::MAX_AGE). Default: the maximum, because `max_bytes` limits the disk.
     pub max_age: Duration,
     /// The number of stored events per subject, above which new events on that subject are
     /// rejected. Default: 250,000. It has no effect on RabbitMQ.
@@ -230,7 +230,7 @@ impl Default for EventLimits {
     fn default() -> Self {
         Self {
             max_bytes: 1024 * 1024 * 1024,
-            max_age: Duration::from_secs(7 * 24 * 60 * 60),
+            max_age: Self::MAX_AGE,
             max_messages_per_subject: 250_000,
         }
     }

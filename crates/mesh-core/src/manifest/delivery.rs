@@ -30,6 +30,11 @@ impl DeliverySettings {
     /// The upper limit of `max_in_flight`.
     pub const MAX_IN_FLIGHT: u16 = 10_000;
 
+    /// The default `max_in_flight` of an ordered module on AMQP. It is fixed, because a process with
+    /// a smaller one takes only some of its predecessor's events, and returns those behind the others.
+    #[doc(hidden)]
+    pub const ORDERED_PREFETCH: usize = 256;
+
     /// Returns the settings of the module's consumer.
     #[must_use]
     pub fn consumer_config(&self) -> ConsumerConfig {
@@ -61,25 +66,31 @@ impl Default for DeliverySettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetryPolicy {
     /// The number of failed runs after which an event is dead-lettered, from 1 to
-    /// [`MAX_ATTEMPTS`](Self::MAX_ATTEMPTS). Default: 10.
-    pub max_attempts: u32,
+    /// [`MAX_ATTEMPTS`](Self::MAX_ATTEMPTS).
+    ///
+    /// The default, `None`, allows [`DEFAULT_ATTEMPTS`](Self::DEFAULT_ATTEMPTS). It allows the
+    /// maximum while the handler chooses the delay, or on NATS while every event fails (protocol §3).
+    pub max_attempts: Option<u32>,
     /// The delay after the first attempt. Default: 1 s.
     pub initial_delay: Duration,
-    /// The maximum delay, at most [`MAX_DELAY`](Self::MAX_DELAY). Default: 2 minutes.
+    /// The maximum delay, at most [`MAX_DELAY`](Self::MAX_DELAY). Default: 1 minute.
     pub max_delay: Duration,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
-            max_attempts: 10,
+            max_attempts: None,
             initial_delay: Duration::from_secs(1),
-            max_delay: Duration::from_secs(120),
+            max_delay: Duration::from_secs(60),
         }
     }
 }
 
 impl RetryPolicy {
+    /// The usual number of attempts if `max_attempts` is not set.
+    pub const DEFAULT_ATTEMPTS: u32 = 12;
+
     /// The upper limit of `max_attempts`. Each retry is a delivery, so this is half of the broker's
     /// delivery limit.
     pub const MAX_ATTEMPTS: u32 = 50;
@@ -97,7 +108,7 @@ impl RetryPolicy {
     /// let policy = RetryPolicy::default();
     /// assert_eq!(policy.delay_after(1), Duration::from_secs(1));
     /// assert_eq!(policy.delay_after(4), Duration::from_secs(8));
-    /// assert_eq!(policy.delay_after(99), Duration::from_secs(120));
+    /// assert_eq!(policy.delay_after(99), Duration::from_secs(60));
     /// ```
     #[must_use]
     pub fn delay_after(&self, attempt: u32) -> Duration {
@@ -135,7 +146,7 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
         .unwrap_or(default.retry.max_delay.max(shortest));
     DeliverySettings {
         retry: RetryPolicy {
-            max_attempts: max_attempts.unwrap_or(default.retry.max_attempts),
+            max_attempts,
             initial_delay: initial_delay.unwrap_or(default.retry.initial_delay.min(max_delay)),
             max_delay,
         },

@@ -208,6 +208,7 @@ const SEND_DECLARATIONS: Origin = Origin::Rule("the controller publishes node de
 const SEND_BUILD_REQUESTS: Origin = Origin::Rule("the controller publishes build requests");
 const DEAD_LETTERS: Origin = Origin::Rule("the controller publishes dead letters");
 const REPLAYS: Origin = Origin::Rule("the controller replays dead letters");
+const EVICTIONS: Origin = Origin::Rule("the controller evicts events that keep the stream full");
 const SERVER_API: Origin = Origin::Rule("only the controller may use the JetStream API");
 const READ_HEARTBEATS: Origin = Origin::Rule("the controller receives node heartbeats");
 const CONTROL_QUEUE: Origin =
@@ -365,8 +366,8 @@ impl AnnotatedPermissions {
     }
 
     /// Returns the permissions of the user `controller` in BUS, the NATS account that holds the
-    /// streams. They cover declarations, build requests, dead letters, replays and the JetStream
-    /// API.
+    /// streams. They cover declarations, build requests, dead letters, replays, evictions and the
+    /// JetStream API.
     #[must_use]
     pub fn for_controller_bus() -> Self {
         let mut annotated = Self::controller_base();
@@ -374,6 +375,7 @@ impl AnnotatedPermissions {
         annotated.allow_publish(filter_from("mesh.build.request"), SEND_BUILD_REQUESTS);
         annotated.allow_publish(filter_from("mesh.events.dead"), DEAD_LETTERS);
         annotated.allow_publish(filter_from("mesh.replay.>"), REPLAYS);
+        annotated.allow_publish(filter_from("$JS.ACK.EVENTS.*.1.*.0.0.0"), EVICTIONS);
         annotated.allow_publish(api_filter(), SERVER_API);
         annotated.allow_subscribe(filter_from("mesh.control.*.alive"), READ_HEARTBEATS);
         let name = ConsumerName::from_checked("controller");

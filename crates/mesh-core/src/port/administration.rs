@@ -127,15 +127,15 @@ pub trait Administration: Send + Sync + fmt::Debug {
         Err(TransportError::new(ErrorKind::Unsupported, Operation::Delete))
     }
 
-    /// Deletes the messages on `subject` whose sequence number is at most `through`, and returns
-    /// their number.
+    /// Deletes the messages on `subject`, or on all subjects, whose sequence number is at most
+    /// `through`. Returns their number.
     ///
     /// - `purge_removes_messages_through_sequence`: later messages and other subjects are kept, and
     ///   purging through 0 deletes nothing. \[`Sequences`, else `Unsupported`]
     async fn purge(
         &self,
         _stream: StreamName,
-        _subject: &Subject,
+        _subject: Option<&Subject>,
         _through: u64,
     ) -> Result<u64, TransportError> {
         Err(TransportError::new(ErrorKind::Unsupported, Operation::Purge))
@@ -159,6 +159,15 @@ pub trait Administration: Send + Sync + fmt::Debug {
     ///   start. \[`Sequences`, else `Unsupported`]
     async fn ack_floors(&self, _stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
         Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
+    }
+
+    /// Acknowledges a delivered message on behalf of a consumer's subscriber, and returns the new
+    /// [ack floor](AckFloor::sequence). Fails with `NotFound` if the consumer does not exist.
+    ///
+    /// - `evict_settles_message_for_one_consumer`: the message stays in the stream, and the
+    ///   subscriber's own acknowledgement has no further effect. \[`Sequences`]
+    async fn evict(&self, _consumer: &ConsumerRef, _sequence: u64) -> Result<u64, TransportError> {
+        Err(TransportError::new(ErrorKind::Unsupported, Operation::Settle))
     }
 
     /// Returns the replica groups of a stream and of its consumers. The list is empty if the stream
@@ -197,6 +206,12 @@ pub struct AckFloor {
     pub sequence: u64,
     /// The time of the consumer's latest acknowledgement, if the broker reports it.
     pub last_ack: Option<Timestamp>,
+    /// The number of unsettled messages, whether or not they have been delivered.
+    pub backlog: u64,
+    /// The number of those that have been delivered.
+    pub in_flight: u64,
+    /// Whether the consumer is [ordered](crate::topology::ConsumerConfig::ordered).
+    pub ordered: bool,
 }
 
 /// How [`Administration::assert`] handles drift.

@@ -69,8 +69,11 @@ pub struct RunHistory {
 pub struct RunFailure {
     /// The handler's error message, at most 512 bytes.
     pub error: String,
-    /// The earliest time of the next run, or `None` if the handler rejected the event.
+    /// The earliest time of the next run, or `None` if there must be none.
     pub retry_at: Option<Timestamp>,
+    /// The time from the failure to `retry_at`, in milliseconds. It limits the wait if the clock is
+    /// set back.
+    pub delay_ms: u32,
 }
 
 /// How a handler run ended.
@@ -140,6 +143,17 @@ pub trait DedupStore: Send + Sync + fmt::Debug {
     /// # Errors
     /// Returns [`StoreError`] if the outcome was not recorded.
     async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError>;
+
+    /// Records that this process is shutting down during one of its runs. The run continues, but
+    /// counts as cancelled instead of interrupted if the process dies. Other runs are unaffected.
+    ///
+    /// The default does nothing, which suits a store that does not record starts.
+    ///
+    /// # Errors
+    /// Returns [`StoreError`] if this was not recorded.
+    async fn mark_stopping(&self, _run: &RunKey) -> Result<(), StoreError> {
+        Ok(())
+    }
 
     /// Returns how long a record is kept, unless the store reaches its capacity.
     fn window(&self) -> Duration;

@@ -53,7 +53,7 @@ fn failure_clears_interruptions_and_cancellation_uses_no_attempt() {
     let interrupted = RunHistory { failures: 2, interruptions: 1, ..RunHistory::default() };
     let cancelled = interrupted.clone().after(RunOutcome::Cancelled).unwrap();
     assert_eq!(cancelled, RunHistory { cancelled: true, ..interrupted });
-    let failure = RunFailure { error: "no such account".to_owned(), retry_at: None };
+    let failure = RunFailure { error: "no such account".to_owned(), retry_at: None, delay_ms: 0 };
     let failed = cancelled.after(RunOutcome::Failed(failure.clone())).unwrap();
     assert_eq!(
         failed,

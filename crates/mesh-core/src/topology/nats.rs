@@ -118,7 +118,13 @@ impl AckPrefix {
     /// the server ignores it.
     #[must_use]
     pub fn probe_address(&self) -> Subject {
-        Subject::from_checked(format!("{ACK}{}1.{}.0.0.0", self.0, i64::MAX))
+        self.address(i64::MAX.cast_unsigned())
+    }
+
+    /// Returns an address that settles the message with this stream sequence, without its delivery.
+    #[must_use]
+    pub fn address(&self, sequence: u64) -> Subject {
+        Subject::from_checked(format!("{ACK}{}1.{sequence}.0.0.0", self.0))
     }
 
     /// Parses `address` in either form if it belongs to this consumer.

@@ -14,6 +14,10 @@ use crate::time::Timestamp;
 const MIB: u64 = 1024 * 1024;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const DEDUPLICATION_WINDOW: Duration = Duration::from_secs(120);
+/// How long the events of a killed process wait. On a cluster, this must outlast an election, during
+/// which progress reports are lost.
+const EVENT_ACK_WAIT: Duration = Duration::from_secs(10);
+const CLUSTER_ACK_WAIT: Duration = Duration::from_secs(20);
 /// The part of `max_payload` reserved for headers and broker metadata.
 const HEADER_RESERVE: usize = 64 * 1024;
 
@@ -169,6 +173,19 @@ impl Topology {
     pub fn with_replicas(mut self, replicas: u8) -> Self {
         for stream in &mut self.streams {
             stream.replicas = replicas;
+        }
+        self
+    }
+
+    /// Lengthens the default ack wait of event consumers, as a cluster needs. The adapter does this,
+    /// because only a connection shows whether the server is a cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_cluster(mut self) -> Self {
+        for ConsumerSpec { reference, config, .. } in &mut self.consumers {
+            if reference.stream == StreamName::Events && config.ack_wait == EVENT_ACK_WAIT {
+                config.ack_wait = CLUSTER_ACK_WAIT;
+            }
         }
         self
     }
@@ -504,7 +521,12 @@ impl ConsumerConfig {
             ordered: false,
         };
         match stream {
-            StreamName::Events => Self { max_deliver: Some(100), max_ack_pending: 4096, ..work },
+            StreamName::Events => Self {
+                ack_wait: EVENT_ACK_WAIT,
+                max_deliver: Some(100),
+                max_ack_pending: 4096,
+                ..work
+            },
             StreamName::Nodes => Self { shared: false, ..work },
             // A controller that crashes with a report unsettled delays all nodes for this long.
             StreamName::Control => Self { ack_wait: Duration::from_secs(5), ..work },

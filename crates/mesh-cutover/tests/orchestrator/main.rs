@@ -447,7 +447,7 @@ fn plan_names_blockers_and_arm_refuses_them() {
         let cutover = Cutover::new(mesh("legacy = true"), context.rehearsal.ports());
         let plan = cutover.plan().await.unwrap();
         assert_eq!(codes(&plan.blockers), ["legacy-module", "no-account", "target-backlog"]);
-        let retention = "n1.audit, n1.mail: the maximum age changes from none to 168 h";
+        let retention = "n1.audit, n1.mail: the maximum age changes from none to 2160 h";
         assert!(plan.changes.iter().any(|change| change.message == retention), "{plan:#?}");
         assert_fails(cutover.arm().await, "n1.audit, n1.mail, n1.shop: speaks only AMQP");
         assert_eq!(cutover.status().await.unwrap().phase, Phase::Idle);

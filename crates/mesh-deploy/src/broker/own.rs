@@ -139,3 +139,31 @@ pub(crate) fn check_stopped(dir: &BusDir) -> Result<()> {
     }
     Ok(())
 }
+
+/// Returns a warning if the disk has no room for a full EVENTS. The server does not check this.
+pub(crate) fn check_disk(deployment: &Deployment) -> Option<String> {
+    let store = deployment.project.bus_dir().path().join(deployment.bus().store_dir.as_str());
+    let store = std::path::absolute(store).ok()?;
+    // The directory is missing before the first start.
+    let disk = store.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
+    let room = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(stored_bytes(&store));
+    let limit = deployment.bus().events.max_bytes;
+    (room < limit).then(|| {
+        format!(
+            "the disk of {} has room for {} MiB of events, but the limit is {} MiB; free some \
+             space, or lower `max_bytes` in `[bus.events]`",
+            store.display(),
+            room >> 20,
+            limit >> 20
+        )
+    })
+}
+
+fn stored_bytes(dir: &std::path::Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let sizes = entries.filter_map(|entry| {
+        let metadata = entry.metadata().ok()?;
+        Some(if metadata.is_dir() { stored_bytes(&entry.path()) } else { metadata.len() })
+    });
+    sizes.sum()
+}

@@ -38,14 +38,17 @@ async fn hung_replica_holds_only_its_running_events() {
 }
 
 #[tokio::test]
-async fn many_retries_are_spread_out() {
+async fn retries_leave_a_quarter_of_the_handlers_to_new_events() {
     let (fixture, audit) = Fixture::with_audit().await;
-    let runs = listen(&audit, "mail.sent", attempt, failing(1, retry())).await;
-    publish_many(&fixture, 300).await;
-    fixture.advance(16 * SECOND).await;
-    // One retry is due every 0.16 s.
-    assert_eq!((runs.count("#2"), audit.health().events_awaiting_retry), (101, 199));
-    assert!(audit.health().is_healthy());
+    let hangs_on_retry = async |event: ReceivedEvent| {
+        if event.attempt == 1 { Err(retry()) } else { pending().await }
+    };
+    let runs = listen(&audit, "mail.sent", attempt, hangs_on_retry).await;
+    publish_many(&fixture, 40).await;
+    fixture.advance(SECOND).await;
+    assert_eq!((runs.count("#2"), audit.health().events_awaiting_retry), (12, 28));
+    fixture.publish(()).await;
+    runs.wait(40 + 12 + 1).await;
 }
 
 #[tokio::test]
@@ -56,6 +59,8 @@ async fn retries_that_fill_the_window_show_in_health() {
     publish_many(&fixture, 4).await;
     assert_eq!(fixture.backlog().await, (3, 1));
     assert!(audit.health().blocked && !audit.health().is_healthy());
+    let state = &audit.health().subscriptions[&filter("mail.sent")];
+    assert!(state.error().unwrap().to_string().contains("`max_in_flight`"));
     fixture.advance(SECOND).await;
     assert!(audit.health().is_healthy());
 }

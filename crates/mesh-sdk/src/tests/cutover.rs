@@ -162,7 +162,7 @@ async fn slow_handler_on_the_target_runs_once_while_the_source_denies() {
     target.publish(()).await;
     source.advance(100 * SECOND).await;
     assert_eq!((runs.read().len(), audit.health().is_healthy()), (1, true));
-    assert_eq!(fake.calls.count("progress"), 10);
+    assert_eq!(fake.calls.count("progress"), 30);
     cutover.expect_target(false);
     tokio::spawn(async move { cutover.disarm().await });
     source.run_until_idle().await;

@@ -3,7 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError, StoreErrorKind,
+    DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
+    StoreErrorKind,
 };
 
 use super::*;
@@ -30,11 +31,11 @@ async fn successful_handler_does_not_run_again_while_another_is_retried() {
     let (fixture, audit) = Fixture::with_audit().await;
     let error = HandlerError::retry_after("not yet", RetryPolicy::MAX_DELAY);
     let runs = listen(&audit, "mail.sent", named("a"), ok).await;
-    runs.listen(&audit, "mail.*", named("b"), failing(10, error)).await;
+    runs.listen(&audit, "mail.*", named("b"), failing(50, error)).await;
     fixture.publish(()).await;
-    fixture.advance(9 * RetryPolicy::MAX_DELAY).await;
-    assert_eq!((runs.count("a #1"), runs.read().len()), (1, 11));
-    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, "not yet").await;
+    fixture.advance(49 * RetryPolicy::MAX_DELAY).await;
+    assert_eq!((runs.count("a #1"), runs.read().len()), (1, 51));
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 50, "not yet").await;
 }
 
 #[tokio::test]
@@ -43,7 +44,7 @@ async fn store_with_short_window_is_rejected() {
     let store = |window| MemoryDedupStore::with_limits(Arc::new(fixture.clock.clone()), 10, window);
     let build = |window| fixture.audit().dedup_store(Arc::new(store(window))).build();
     let window = 600 * SECOND;
-    let required = 1200 * SECOND;
+    let required = 3000 * SECOND;
     assert!(build(required).is_ok());
     assert_eq!(build(window).unwrap_err(), BuildError::DedupWindowTooShort { window, required });
 }
@@ -91,6 +92,7 @@ struct Contents {
     /// `None` for a processed event.
     histories: HashMap<RunKey, Option<RunHistory>>,
     running_elsewhere: HashSet<RunKey>,
+    stopping: HashSet<RunKey>,
     full: bool,
     hangs: bool,
 }
@@ -117,6 +119,11 @@ impl DedupStore for TestStore {
         }
         let history = contents.histories.remove(run).flatten().unwrap_or_default();
         contents.histories.insert(run.clone(), history.after(outcome));
+        Ok(())
+    }
+
+    async fn mark_stopping(&self, run: &RunKey) -> Result<(), StoreError> {
+        self.0.lock().stopping.insert(run.clone());
         Ok(())
     }
 
@@ -192,6 +199,8 @@ async fn run_aborted_by_close_is_flagged_but_uses_no_attempt() {
         runs.wait(restarts + 1).await;
         assert_eq!(audit.health().interrupted_events, u64::from(restarts > 0));
         let close = spawn_close(&audit, SECOND);
+        fixture.run_until_idle().await;
+        assert_eq!(store.0.lock().stopping.drain().count(), 1, "a kill would now be no crash");
         fixture.advance(SECOND).await;
         assert_shutdown(close.await.unwrap(), 0, 1);
     }
@@ -213,4 +222,47 @@ async fn store_outage_holds_the_event_without_using_attempts() {
         assert_eq!((fixture.backlog().await, fixture.dead_letters().await), ((0, 0), 0));
         assert_eq!((runs.read(), audit.health().is_healthy()), (vec!["#1".into()], true));
     }
+}
+
+#[tokio::test]
+async fn event_revoked_while_the_store_is_slow_does_not_start() {
+    let (fixture, audit, store, fake) =
+        with_store(Contents { hangs: true, ..Contents::default() }).await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
+    fixture.publish(()).await;
+    fixture.run_until_idle().await;
+    fake.faults.lock().revoked = true;
+    fixture.retire_consumer().await;
+    store.0.lock().hangs = false;
+    fixture.advance(20 * SECOND).await;
+    assert_eq!((runs.read().len(), fake.calls.count("nak")), (0, 1));
+}
+
+#[tokio::test]
+async fn retry_is_not_delayed_by_a_clock_that_was_set_back() {
+    let (fixture, audit, store, _) = with_store(Contents::default()).await;
+    let retry_at = Some(fixture.clock.now().saturating_add(60 * SECOND));
+    let failure = RunFailure { error: "not yet".into(), retry_at, delay_ms: 4000 };
+    store.finish(&run_key("e-1"), RunOutcome::Failed(failure)).await.unwrap();
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
+    fixture.append(fixture.event("mail", "e-1")).await;
+    fixture.advance(4 * SECOND).await;
+    assert_eq!(runs.read(), ["#2"]);
+}
+
+#[tokio::test]
+async fn new_consumer_of_a_running_module_handles_events_again() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+    let runs = listen(&audit, "mail.sent", |event| event.consumer.to_string(), ok).await;
+    fixture.publish(()).await;
+    runs.wait(1).await;
+    let replay = |spec: &mut ConsumerSpec| {
+        spec.reference = consumer(StreamName::Events, "again");
+        spec.deliver_from = mesh_core::topology::DeliverFrom::All;
+    };
+    fixture.configure(replay).await;
+    fake.faults.lock().consumer = "again".parse().ok();
+    fixture.retire_consumer().await;
+    fixture.advance(SECOND).await;
+    assert_eq!(runs.read(), ["n1_audit", "again"]);
 }

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use mesh_core::message::Headers;
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     self, AckKind, Acker, AppendAck, Call, Calls, Capabilities, CloseReport, ConnectionStates,
     ConsumeOptions, Deliveries, Delivery, Incoming, PublishOptions, ReceiveError, RefusalReason,
@@ -29,6 +30,8 @@ pub(super) struct Faults {
     /// This operation never returns.
     pub(super) hang: Option<Operation>,
     pub(super) panic_on_delivery: bool,
+    /// The consumer that the credential names.
+    pub(super) consumer: Option<ConsumerName>,
     pub(super) revoked: bool,
     pub(super) is_clustered: bool,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
@@ -168,6 +171,10 @@ impl Streams for FakeTransport {
             return Err(TransportError::new(ErrorKind::TimedOut, Operation::Inspect));
         }
         self.inner.streams()?.backlog(consumer, timeout).await
+    }
+
+    fn event_consumer(&self) -> Option<ConsumerName> {
+        self.faults.lock().consumer.clone()
     }
 
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<port::SubscriberState> {

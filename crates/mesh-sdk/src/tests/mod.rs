@@ -9,6 +9,7 @@ mod health;
 mod log;
 mod order;
 mod publish;
+mod recovery;
 mod retry;
 mod scopes;
 mod subscribe;
@@ -164,15 +165,8 @@ impl Fixture {
         self.configure(|spec| spec.config.ordered = true).await;
     }
 
-    /// Gives the consumer of `audit` its default settings, changed by `change`.
     async fn configure(&self, change: impl FnOnce(&mut ConsumerSpec)) {
-        let consumes = [filter("mail.>")];
-        let topology =
-            Topology::new().with_module(&node("n1"), &module_name("audit"), &consumes).unwrap();
-        let mut spec = topology.consumers().last().unwrap().clone();
-        change(&mut spec);
-        let admin = self.controller.administration().unwrap();
-        admin.assert(&topology.with_consumer(spec), DriftMode::Reconcile).await.unwrap();
+        configure(&self.controller, change).await;
     }
 
     async fn retire_consumer(&self) {
@@ -231,6 +225,17 @@ impl Fixture {
         let audit = self.audit().build().unwrap();
         assert_eq!(listen(&audit, "mail.sent", attempt, ok).await.wait(1).await, ["#1"]);
     }
+}
+
+/// Gives the consumer of `audit` its default settings, changed by `change`.
+async fn configure(controller: &Connection, change: impl FnOnce(&mut ConsumerSpec)) {
+    let consumes = [filter("mail.>")];
+    let topology =
+        Topology::new().with_module(&node("n1"), &module_name("audit"), &consumes).unwrap();
+    let mut spec = topology.consumers().last().unwrap().clone();
+    change(&mut spec);
+    let admin = controller.administration().unwrap();
+    admin.assert(&topology.with_consumer(spec), DriftMode::Reconcile).await.unwrap();
 }
 
 fn builder(broker: &InMemoryDurableBroker, name: &str, grants: &ModuleGrants) -> BrokerBuilder {

@@ -47,7 +47,7 @@ async fn retry_blocks_only_later_events_with_same_key() {
         fixture.advance(3 * SECOND).await;
         assert_eq!(runs.read()[2..], ["a1 #2", "a1 #3", "a2 #1", "a3 #1"]);
         fixture.advance(SECOND).await;
-        assert_eq!(fake.calls.read(), ["consume", "ack", "ack", "ack", "ack"]);
+        assert_eq!(["ack", "nak", "delayed nak"].map(|call| fake.calls.count(call)), [4, 0, 0]);
         assert_eq!(audit.health().ordering_blocked_events, 0);
     }
 }
@@ -64,7 +64,7 @@ async fn dead_lettered_event_unblocks_its_key() {
     fixture.publish(('a', 1, 99)).await;
     fixture.publish(('a', 2, 0)).await;
     fixture.advance(367 * SECOND).await;
-    assert_eq!(runs.read()[8..], ["a1 #9", "a1 #10", "a2 #1"]);
+    assert_eq!(runs.read()[10..], ["a1 #11", "a1 #12", "a2 #1"]);
     fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 1, "not yet").await;
 }
 
@@ -173,7 +173,7 @@ async fn order_holds_under_random_keys_failures_and_timing() {
         let concurrency = rng.random_range(1..9);
         let fixture = Fixture::new().await;
         fixture.make_ordered().await;
-        let policy = RetryPolicy { max_attempts: 5, ..RetryPolicy::default() };
+        let policy = RetryPolicy { max_attempts: Some(5), ..RetryPolicy::default() };
         let builder = fixture.fake("audit").without(without).builder();
         let audit = builder.concurrency(concurrency).retry(policy).build().unwrap();
         if rng.random() {

@@ -89,21 +89,27 @@ async fn full_stream_is_retried_until_the_timeout() {
 }
 
 #[tokio::test]
-async fn module_is_unhealthy_while_its_handlers_cannot_publish() {
-    let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
-    let client = audit.clone();
-    let forward = move |_| {
-        let client = client.clone();
-        async move { Ok(client.publish("seen", &()).await.map(drop)?) }
-    };
-    audit.subscribe("mail.sent", forward).await.unwrap();
-    fake.faults.lock().append_errors = vec![ErrorKind::Full; 1000].into();
-    fixture.publish(()).await;
-    fixture.advance(15 * SECOND).await;
-    assert!(!audit.health().is_healthy());
-    fake.faults.lock().append_errors.clear();
-    fixture.advance(15 * SECOND).await;
-    assert!(audit.health().is_healthy());
+async fn full_stream_uses_attempts_only_in_an_ordered_module() {
+    for ordered in [false, true] {
+        let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
+        fixture.configure(|spec| spec.config.ordered = ordered).await;
+        let client = audit.clone();
+        let forward = move |_| {
+            let client = client.clone();
+            async move { client.publish("seen", &()).await.map(drop).map_err(|_| retry()) }
+        };
+        audit.subscribe("mail.sent", forward).await.unwrap();
+        fake.faults.lock().append_errors = vec![ErrorKind::Full; 10_000].into();
+        fixture.publish(()).await;
+        fixture.advance(15 * SECOND).await;
+        assert!(audit.health().handlers_cannot_publish && !audit.health().is_healthy());
+        // This outlasts the broker's 100 deliveries. An ordered event has given up, and frees the stream.
+        fixture.advance(3 * 3600 * SECOND).await;
+        assert_eq!(fixture.dead_letters().await, u64::from(ordered));
+        fake.faults.lock().append_errors.clear();
+        fixture.advance(60 * SECOND).await;
+        assert_eq!((fixture.backlog().await, audit.health().is_healthy()), ((0, 0), true));
+    }
 }
 
 #[tokio::test]

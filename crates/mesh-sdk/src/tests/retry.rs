@@ -31,9 +31,9 @@ async fn panic_is_retried_and_dead_lettered_after_the_last_attempt() {
     fixture.advance(5 * 60 * SECOND).await;
     assert_eq!(fixture.dead_letters().await, 0, "the default retries span five minutes");
     fixture.advance(67 * SECOND).await;
-    let error = "the handler panicked: attempt 10";
-    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, error).await;
-    assert_eq!(recorder.read().len(), 10);
+    let error = "the handler panicked: attempt 12";
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 12, error).await;
+    assert_eq!(recorder.read().len(), 12);
 }
 
 #[tokio::test]
@@ -84,7 +84,8 @@ async fn event_is_held_until_its_failure_record_is_accepted() {
 async fn retry_policy_out_of_range_is_rejected() {
     let fixture = Fixture::new().await;
     let build = |max_attempts, max_delay| {
-        let policy = RetryPolicy { max_attempts, max_delay, ..RetryPolicy::default() };
+        let policy =
+            RetryPolicy { max_attempts: Some(max_attempts), max_delay, ..RetryPolicy::default() };
         fixture.audit().retry(policy).build()
     };
     let max = RetryPolicy::MAX_DELAY;
@@ -113,7 +114,7 @@ async fn early_redelivery_waits_for_its_delay_without_blocking_a_handler() {
     fixture.publish(()).await;
     fixture.advance(85 * SECOND - MILLISECOND).await;
     assert_eq!(runs.read(), ["#1", "#1"]);
-    assert_eq!((fake.calls.count("nak"), fake.calls.count("progress")), (2, 16));
+    assert_eq!((fake.calls.count("nak"), fake.calls.count("progress")), (2, 50));
     fixture.advance(MILLISECOND).await;
     assert_eq!((runs.count("#2"), fixture.backlog().await), (2, (0, 0)));
 }

@@ -115,7 +115,7 @@ async fn unhandled_events_do_not_block_others() {
 async fn unhandled_event_is_retried_after_startup() {
     Log::start_capture();
     let fixture = Fixture::new().await;
-    let policy = RetryPolicy { max_attempts: 4, ..RetryPolicy::default() };
+    let policy = RetryPolicy { max_attempts: Some(4), ..RetryPolicy::default() };
     let audit = fixture.audit().retry(policy).build().unwrap();
     audit.subscribe("mail.sent", ok).await.unwrap();
     publish_unhandled(&fixture, 1).await;
@@ -170,7 +170,7 @@ async fn event_of_a_newer_manifest_waits_like_a_retry() {
     fixture.advance(30 * SECOND).await;
     fixture.publish(()).await;
     fixture.advance(367 * SECOND).await;
-    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 10, "no handler for mail.sent").await;
+    fixture.expect_dead_letter(DeadLetterReason::MaxAttempts, 12, "no handler for mail.sent").await;
 }
 
 #[tokio::test]

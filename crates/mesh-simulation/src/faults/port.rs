@@ -368,14 +368,25 @@ impl Administration for Port {
         self.forward(Operation::Delete, stream.as_str(), future).await
     }
 
-    async fn purge(&self, stream: StreamName, subject: &Subject, through: u64) -> Result<u64> {
+    async fn purge(
+        &self,
+        stream: StreamName,
+        subject: Option<&Subject>,
+        through: u64,
+    ) -> Result<u64> {
         let future = self.inner.administration()?.purge(stream, subject, through);
-        self.forward(Operation::Purge, subject.as_str(), future).await
+        self.forward(Operation::Purge, subject.map_or(stream.as_str(), Subject::as_str), future)
+            .await
     }
 
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>> {
         let future = self.inner.administration()?.subjects(stream);
         self.forward(Operation::Inspect, stream.as_str(), future).await
+    }
+
+    async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64> {
+        let future = self.inner.administration()?.evict(consumer, sequence);
+        self.forward(Operation::Settle, &consumer.to_string(), future).await
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>> {

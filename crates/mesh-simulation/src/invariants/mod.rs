@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::identity::{Instance, Principal};
+use mesh_core::manifest::RetryPolicy;
 use mesh_core::manifest::{Mesh, ToolRef};
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{AckKind, ErrorKind};
@@ -288,8 +289,12 @@ impl Invariant for NoHealthyDeadLetter {
                     self.runs.get(&id()).copied().unwrap_or_default();
                 let is_justified = match letter.reason {
                     DeadLetterReason::Terminated => failures > 0,
-                    DeadLetterReason::MaxAttempts => (mesh.mesh().module(module))
-                        .is_some_and(|own| failures >= own.manifest.delivery.retry.max_attempts),
+                    DeadLetterReason::MaxAttempts => {
+                        (mesh.mesh().module(module)).is_some_and(|own| {
+                            let limit = own.manifest.delivery.retry.max_attempts;
+                            failures >= limit.unwrap_or(RetryPolicy::DEFAULT_ATTEMPTS)
+                        })
+                    }
                     DeadLetterReason::Crashed => interruptions >= 2 && interrupted_alone,
                     DeadLetterReason::MaxDeliver => false,
                     _ => true,

@@ -96,7 +96,7 @@ fn cancelled() -> DedupStatus {
 
 fn failure() -> RunOutcome {
     let retry_at = Some(Timestamp::from_millis(7));
-    RunOutcome::Failed(RunFailure { error: "no such account".into(), retry_at })
+    RunOutcome::Failed(RunFailure { error: "no such account".into(), retry_at, delay_ms: 0 })
 }
 
 fn failed_once() -> RunHistory {

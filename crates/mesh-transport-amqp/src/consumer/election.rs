@@ -16,7 +16,7 @@ use mesh_core::topology::AmqpQueue;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{CONSUME, Consumer, ConsumerChannel, Start};
-use crate::session::Session;
+use crate::session::{Session, declare_passive};
 
 const REPLY_SUCCESS: u16 = 200;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,17 +34,28 @@ impl Consumer {
         queues: &[String],
         deadline: Instant,
     ) -> Result<(), TransportError> {
+        let started = Instant::now();
         if subscribers(&session, queues, deadline).await? > 0 {
+            self.state.lock().lock_error = None;
             return Ok(());
         }
-        // The queue is missing until `mesh apply`. While its node is down, the broker may not answer.
+        // A slow broker was just as slow to answer that lookup.
+        let patience = started.elapsed() * 2 + LOCK_TIMEOUT;
         let lock = match session.endpoint.standalone {
             true => crate::registry::LOCK.to_owned(),
             false => AmqpQueue::for_lock(session.user.as_str()).name,
         };
-        let lookup = session.queue_info(CONSUME, deadline, &lock);
-        if timeout(LOCK_TIMEOUT, lookup).await.unwrap_or(Ok(None))?.is_none() {
-            return self.attach(session, queues, deadline).await;
+        let availability = look_up(&session, &lock, patience, deadline).await?;
+        self.set_lock_missing(availability == Lock::Missing, &lock);
+        match availability {
+            Lock::Available => {}
+            Lock::Missing => return Ok(()),
+            // Waiting would stop the module for as long as one node of a cluster is down.
+            Lock::NodeDown => {
+                tracing::warn!(consumer = %self.reference, lock,
+                    "the lock queue's node is down; order is at risk if two replicas attach at once");
+                return self.attach(session, queues, deadline).await;
+            }
         }
         let channel = session.consuming.channel(CONSUME, deadline).await?;
         let options = BasicConsumeOptions { no_ack: true, exclusive: true, ..Default::default() };
@@ -57,6 +68,19 @@ impl Consumer {
         let result = self.attach(Arc::clone(&session), queues, deadline).await;
         close(&session, &channel, deadline).await;
         result
+    }
+
+    /// Reports a missing lock queue in the subscriber's state, and once in the log.
+    fn set_lock_missing(&self, is_missing: bool, lock: &str) {
+        let error = is_missing.then(|| {
+            TransportError::new(ErrorKind::NotFound, CONSUME).with_subject(lock).with_detail(
+                "an ordered module waits for this queue; run `mesh apply` with the module's manifest",
+            )
+        });
+        let previous = std::mem::replace(&mut self.state.lock().lock_error, error.clone());
+        if let (None, Some(error)) = (previous, error) {
+            tracing::warn!(%error, "not consuming");
+        }
     }
 
     /// Subscribes if the queue has no consumer, and stays only if nobody else did the same.
@@ -104,6 +128,36 @@ impl Consumer {
             close(&current.session, &current.channel, deadline).await;
         }
         held as u64
+    }
+}
+
+#[derive(PartialEq, Eq)]
+enum Lock {
+    Available,
+    Missing,
+    NodeDown,
+}
+
+/// Checks the lock queue. While its node is down, the broker either says so or does not answer.
+async fn look_up(
+    session: &Session,
+    lock: &str,
+    patience: Duration,
+    deadline: Instant,
+) -> Result<Lock, TransportError> {
+    let declare = |channel| async move { declare_passive(&channel, lock).await };
+    let Ok(result) = timeout(patience, session.isolated(CONSUME, deadline, declare)).await else {
+        return Ok(Lock::NodeDown);
+    };
+    match result {
+        Ok(_) => Ok(Lock::Available),
+        Err(error) if error.kind() == ErrorKind::Denied => Ok(Lock::Missing),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        // RabbitMQ describes an unreachable queue in several ways. LavinMQ has only one node.
+        Err(error) if error.to_string().contains("no queue") || session.consuming.is_lavinmq() => {
+            Ok(Lock::Missing)
+        }
+        Err(_) => Ok(Lock::NodeDown),
     }
 }
 

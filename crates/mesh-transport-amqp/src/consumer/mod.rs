@@ -107,7 +107,8 @@ impl Consumers {
             ordered: consumer.config.ordered,
             standby: consumer.config.ordered && state.channel.is_none(),
             full: state.in_flight.len() + delayed >= consumer.max_in_flight,
-            ..SubscriberState::default()
+            filters: None,
+            error: state.lock_error.clone(),
         })
     }
 }
@@ -142,6 +143,8 @@ struct State {
     replaced: Arc<Notify>,
     /// Whether the active subscriber of an ordered consumer is about to close its channel.
     resigning: bool,
+    /// Set while an ordered subscriber waits for its lock queue to be created.
+    lock_error: Option<TransportError>,
     /// Deliveries that the application holds, including those from lost channels.
     in_flight: HashSet<DeliveryId>,
     ack_counter: AckCounter,
@@ -293,7 +296,8 @@ impl Consumer {
             Err(error @ ReceiveError::Refused { reason: RefusalReason::MissingUserId, .. })
                 if state.owns_queue =>
             {
-                let due = received_at + self.config.ack_wait;
+                // By default, the event's deliveries then last for 50 minutes.
+                let due = received_at + self.config.ack_wait * 3;
                 self.send(state, id, Action::RequeueAt { due, outlives_stream: false });
                 return Err(error);
             }

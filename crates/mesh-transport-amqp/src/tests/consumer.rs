@@ -335,3 +335,22 @@ async fn simultaneous_contenders_for_an_ordered_queue_return_no_message() {
     let (first, ..) = select_all(contenders.iter_mut().map(|it| Box::pin(next(it, "1")))).await;
     assert_eq!(first.info().delivery_count, 1);
 }
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn ordered_subscriber_waits_for_its_lock_queue() {
+    let (fixture, _controller) = set_up("mail.sold").await;
+    let connection = fixture.connect("n1.mail").await;
+    append(&connection, SOLD, "1").await;
+    let config = ConsumerConfig { ordered: true, ..ConsumerConfig::for_stream(StreamName::Events) };
+    let options =
+        ConsumeOptions { config: Some(config), timeout: TIMEOUT, ..ConsumeOptions::default() };
+    let streams = connection.streams().unwrap();
+    let mut deliveries = streams.consume(events_of("n1_mail"), options).await.unwrap();
+    let state = || streams.subscriber_state(&events_of("n1_mail")).unwrap();
+    assert!(state().standby);
+    assert_contains(&state().error.unwrap(), "mesh apply");
+    fixture.queue("lock.n1.mail", json!({})).await;
+    next(&mut deliveries, "1").await;
+    assert!(state().error.is_none());
+}

@@ -537,7 +537,7 @@ impl Consumer {
         }
     }
 
-    fn remove(&mut self, sequence: u64, effects: &mut Effects) {
+    pub(crate) fn remove(&mut self, sequence: u64, effects: &mut Effects) {
         if self.spec.config.ordered || self.unacked.len() >= self.spec.config.max_ack_pending {
             self.wake(effects);
         }

@@ -49,7 +49,7 @@ impl Log {
     }
 
     /// Records that a consumer has acknowledged or terminated a message.
-    pub(super) fn settle(&mut self, sequence: u64) {
+    pub(crate) fn settle(&mut self, sequence: u64) {
         if self.is_work_queue {
             self.remove(sequence);
         }

@@ -139,7 +139,7 @@ impl Stream {
         }
 
         if replaces {
-            state.purge(subject, u64::MAX, effects);
+            state.purge(Some(subject), u64::MAX, effects);
         }
         let State { log, consumers, ids, id_times, .. } = state;
         for consumer in consumers.values_mut().filter(|consumer| consumer.matches(subject)) {
@@ -193,9 +193,19 @@ impl State {
         existed
     }
 
-    /// Removes the messages on `subject` up to and including `through`, and returns their number.
-    pub(crate) fn purge(&mut self, subject: &Subject, through: u64, effects: &mut Effects) -> u64 {
-        let sequences: Vec<u64> = self.log.sequences(subject).range(..=through).copied().collect();
+    /// Removes the messages on `subject`, or on all, through `through`, and returns their number.
+    pub(crate) fn purge(
+        &mut self,
+        subject: Option<&Subject>,
+        through: u64,
+        effects: &mut Effects,
+    ) -> u64 {
+        let sequences: Vec<u64> = match subject {
+            Some(subject) => self.log.sequences(subject).range(..=through).copied().collect(),
+            None => (self.log.iter_from(0).map(|(sequence, _)| sequence))
+                .take_while(|sequence| *sequence <= through)
+                .collect(),
+        };
         for sequence in &sequences {
             self.delete(*sequence, effects);
         }
@@ -207,7 +217,7 @@ impl State {
         for subject in self.log.subjects().keys() {
             let consumers = self.consumers.values().filter(|consumer| consumer.matches(subject));
             let floor = consumers.map(Consumer::ack_floor).min();
-            self.purge(subject, floor.unwrap_or(u64::MAX), effects);
+            self.purge(Some(subject), floor.unwrap_or(u64::MAX), effects);
         }
     }
 }

@@ -39,7 +39,7 @@ async fn deliveries_share_one_timer() {
 async fn messages_expire_after_max_age() {
     let fixture = Fixture::new().await;
     fixture.emit("a").await;
-    fixture.clock.advance(Duration::from_secs(7 * 24 * 60 * 60));
+    fixture.clock.advance(Duration::from_secs(90 * 24 * 60 * 60));
     fixture.emit("b").await;
     let admin = fixture.controller.administration().unwrap();
     let state = admin.inspect(StreamName::Events).await.unwrap().unwrap();

@@ -21,7 +21,7 @@ use crate::client::Handle;
 use crate::jetstream::{self, error_code};
 
 /// The timeout of a request.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a failed request is repeated while a cluster elects a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -24,7 +24,7 @@ use mesh_core::port::{
 };
 use mesh_core::subject::{Filter, Subject, SubjectError};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+use mesh_core::topology::{AckPrefix, ConsumerRef, StreamName, Topology};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -215,7 +215,7 @@ impl<R: Requester> Administration for Admin<R> {
     async fn purge(
         &self,
         stream: StreamName,
-        subject: &Subject,
+        subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64, TransportError> {
         #[derive(Deserialize)]
@@ -228,13 +228,15 @@ impl<R: Requester> Administration for Admin<R> {
         if through == 0 {
             return Ok(0);
         }
-        if let Some(info) = self.api.stream_info(Operation::Purge, stream).await?
+        if let Some(subject) = subject
+            && let Some(info) = self.api.stream_info(Operation::Purge, stream).await?
             && workarounds::are_needed(&info.config)
         {
             return self.delete_each(stream, subject, through.min(info.state.last_seq)).await;
         }
         let endpoint = ResourceRef::Stream(stream).endpoint("PURGE");
-        let body = Some(json!({ "filter": subject.as_str(), "seq": through.saturating_add(1) }));
+        let filter = subject.map_or("", Subject::as_str);
+        let body = Some(json!({ "filter": filter, "seq": through.saturating_add(1) }));
         let response: Response =
             self.api.command(Operation::Purge, stream.as_str(), &endpoint, body).await?;
         Ok(response.purged)
@@ -254,6 +256,18 @@ impl<R: Requester> Administration for Admin<R> {
         consumers
             .retain(|info| consumer_resource(stream, &info.name) != Resource::Consumer(marker()));
         consumers.iter().map(|info| ack_floor(stream, info)).collect()
+    }
+
+    async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64, TransportError> {
+        let operation = Operation::Settle;
+        // An empty body is an acknowledgement.
+        let address = AckPrefix::new(consumer).address(sequence);
+        let sent =
+            self.api.requester.request(operation, address.as_str(), None, api::TIMEOUT).await;
+        let info = self.api.consumer_info(operation, consumer).await?.ok_or_else(|| {
+            TransportError::new(ErrorKind::NotFound, operation).with_subject(consumer.to_string())
+        })?;
+        sent.and(ack_floor(consumer.stream, &info)).map(|floor| floor.sequence)
     }
 
     async fn replica_groups(
@@ -333,6 +347,9 @@ fn ack_floor(stream: StreamName, info: &ConsumerInfo) -> Result<AckFloor, Transp
         _ if info.num_ack_pending == 0 => info.delivered.stream_seq.max(info.ack_floor.stream_seq),
         _ => info.ack_floor.stream_seq,
     };
+    // On a cluster, a new consumer reports a floor of 0 until it has settled its first message.
+    let start = info.config.get("opt_start_seq").and_then(Value::as_u64).unwrap_or(0);
+    let sequence = sequence.max(start.saturating_sub(1).min(info.delivered.stream_seq));
     // A filter that is not valid in a mesh is assumed to match every subject.
     let filters = info.config.get("filter_subjects").map(Vec::<String>::deserialize);
     let filters: Option<Vec<_>> = filters
@@ -345,6 +362,9 @@ fn ack_floor(stream: StreamName, info: &ConsumerInfo) -> Result<AckFloor, Transp
         filters: filters.filter(|filters| !filters.is_empty()).unwrap_or_else(|| vec![everything]),
         sequence,
         last_ack: info.ack_floor.last_active.as_deref().and_then(|time| time.parse().ok()),
+        backlog: info.num_pending.saturating_add(info.num_ack_pending),
+        in_flight: info.num_ack_pending,
+        ordered: info.config.get("priority_groups").is_some_and(|groups| groups.get(0).is_some()),
     })
 }
 

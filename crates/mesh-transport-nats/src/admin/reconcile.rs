@@ -54,8 +54,11 @@ pub(super) async fn reconcile<R: Requester>(
 ) -> Result<Vec<Drift>, TransportError> {
     // Validate everything before the first request.
     settings::validate(topology)?;
-    let is_replicable = api.requester.is_clustered() || topology.replicas() == 1;
-    let topology = if is_replicable { topology } else { &topology.clone().with_replicas(1) };
+    let topology = &if api.requester.is_clustered() {
+        topology.clone().for_cluster()
+    } else {
+        topology.clone().with_replicas(1)
+    };
     let streams = topology.streams().iter().map(|spec| Ok((spec, settings::stream(spec)?)));
     let streams = streams.collect::<Result<Vec<_>, TransportError>>()?;
     let consumers = topology.consumers().iter().map(|c| Ok((c, settings::consumer(c)?)));

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
+use mesh_core::dead_letter::DeadLetterReason;
 use mesh_sdk::Broker;
+use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
+use mesh_tests::wait::wait;
 
 use super::fixture::{Fixture, Setup};
 use super::module::{KEYS, Options, Work};
@@ -24,6 +27,52 @@ async fn waiting_retries_do_not_delay_healthy_events(kind: Kind) {
     let mut fixture = with_slow_retries(kind, "").await;
     fixture.publish(320, 0, |number| if number < 300 { Work::Fail } else { Work::Take(0) }).await;
     fixture.run_until(|journal| journal.finished.len() == 20).await;
+}
+
+on_servers!(retries_of_a_whole_backlog_are_not_spaced_out);
+async fn retries_of_a_whole_backlog_are_not_spaced_out(kind: Kind) {
+    let setup = Setup { delivery: "initial_delay = '100ms'", ..Setup::default() };
+    let mut fixture = Fixture::start(kind, setup).await;
+    fixture.publish(1000, 0, |_| Work::FailOnce).await;
+    fixture.spawn(Options::default());
+    wait(fixture.finish(1000, &[])).await;
+    assert_eq!(fixture.journal.runs(), 2000);
+}
+
+async fn failing_event_does_not_stop_publishers(kind: Kind) {
+    let delivery = "initial_delay = '10m'";
+    let setup = Setup { delivery, stream_bytes: Some(4 << 20), ..Setup::default() };
+    let mut fixture = Fixture::start(kind, setup).await;
+    fixture.spawn(Options::default());
+    fixture
+        .publish(600, 10_000, |number| if number == 0 { Work::Fail } else { Work::Take(0) })
+        .await;
+    assert_eq!(fixture.finish(600, &[0]).await[0].reason, DeadLetterReason::Evicted);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_event_does_not_stop_publishers_on_one_server() {
+    failing_event_does_not_stop_publishers(Kind::Nats).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_failing_event_does_not_stop_publishers_on_a_cluster() {
+    failing_event_does_not_stop_publishers(Kind::Cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_order_survives_a_retry_that_outlasts_rabbitmqs_consumer_timeout() {
+    let config = RabbitConfig::new().with("consumer_timeout = 2000\nchannel_tick_interval = 500");
+    let rabbit = RabbitServer::launch(config).await.unwrap();
+    let delivery = "ordered = true\ninitial_delay = '10s'";
+    let setup = Setup { delivery, rabbit: Some(&rabbit), ..Setup::default() };
+    let mut fixture = Fixture::start(Kind::Amqp, setup).await;
+    fixture
+        .publish(600, 0, |number| if number < 15 { Work::FailOnce } else { Work::Take(0) })
+        .await;
+    fixture.spawn(Options::default());
+    fixture.finish(600, &[]).await;
+    assert_eq!(fixture.journal.out_of_order(&[]), [0_u64; 0]);
 }
 
 on_servers!(failing_key_blocks_only_itself);

@@ -24,7 +24,7 @@ use crate::{child_process, manifest};
 const CONFIG: &str = "MESH_TEST_MODULE";
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// NATS redelivers a killed process's events after this time instead of 30 s.
+/// NATS redelivers a killed process's events after this time instead of 10 s.
 pub(super) const ACK_WAIT: Duration = Duration::from_secs(3);
 
 /// The number of ordering keys. An event's key is its number modulo this.

@@ -176,8 +176,8 @@ impl TestMesh {
     }
 
     /// Writes and loads the mesh's files, with `bus` appended to the mesh file.
-    fn write(&self, bus: &str) -> Result<(), Failure> {
-        for (name, text) in test_mesh::files(&self.node) {
+    fn write(&self, broker: BrokerKind, bus: &str) -> Result<(), Failure> {
+        for (name, text) in test_mesh::files(&self.node, broker) {
             let path = self.dir.path().join(name);
             let text = if name == MESH_FILE { text + bus } else { text };
             fs::write(&path, text).map_err(|error| StoreError::Io(path, error))?;

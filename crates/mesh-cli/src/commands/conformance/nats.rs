@@ -28,7 +28,7 @@ pub(super) async fn with_server<T>(
     };
     let (listen, _listen_socket) = reserve_port().map_err(no_port)?;
     let (monitor, _monitor_socket) = reserve_port().map_err(no_port)?;
-    mesh.write(&format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n"))?;
+    mesh.write(BrokerKind::Nats, &format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'\n"))?;
     // The first `apply` writes the server's configuration, and the second creates the streams.
     mesh.apply().await?;
 

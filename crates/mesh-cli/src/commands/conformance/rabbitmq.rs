@@ -63,7 +63,7 @@ pub(super) async fn with_virtual_host<T>(
 ) -> Result<(T, bool), Failure> {
     let mut signals = Signals::new()?;
     let vhost = mesh.node.as_str();
-    mesh.write(&args.bus_table(vhost)?)?;
+    mesh.write(BrokerKind::Amqp, &args.bus_table(vhost)?)?;
     let api = ManagementApi::from_file(&args.management, vhost).map_err(|e| api_failure(&e))?;
     mesh.project.create_state_dir()?;
     let login = mesh.project.management_file();

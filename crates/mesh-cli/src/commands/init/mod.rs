@@ -15,6 +15,11 @@ use crate::shell::style::{GOOD, HINT, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const MESH_TEMPLATE: &str = include_str!("mesh.toml");
+/// On RabbitMQ, the size would apply to each queue, so these are written only for NATS.
+const EVENT_LIMITS: &str = "[bus.events]
+max_bytes = 4294967296             # 4 GiB of disk for stored events
+max_messages_per_subject = 262144  # max_bytes / 16 KiB, so that one backlog leaves room for others
+";
 const MANIFESTS: [(&str, &str); 2] = [
     ("modules/shop.toml", include_str!("modules/shop.toml")),
     ("modules/stock.toml", include_str!("modules/stock.toml")),
@@ -55,7 +60,7 @@ impl Init {
     /// Returns the text of the mesh file, adapted to the broker.
     fn mesh_file(&self) -> Result<String, Failure> {
         let Some((url, pin)) = self.amqp.as_ref().zip(self.fingerprint) else {
-            return Ok(MESH_TEMPLATE.to_owned());
+            return Ok(MESH_TEMPLATE.replace("[bus]\n", &format!("{EVENT_LIMITS}\n[bus]\n")));
         };
         let url = parse_amqp(url)?;
         let without_nats = MESH_TEMPLATE

@@ -144,7 +144,7 @@ fn cutover_freezes_the_mesh() {
     for command in others.into_iter().chain(["apply", "credential restore shop"]) {
         assert_contains!(project.fails(&[command]), "during a cutover");
     }
-    project.write("mesh.toml", original + "[bus.events]\nmax_age = '8d'\n");
+    project.write("mesh.toml", original.replace("[bus.events]", "[bus.events]\nmax_age = '8d'"));
     assert_contains!(project.ok(&["apply"]), "max_age", "applied");
     project.write(".mesh/cutover/journal.json", journal.replace("armed", "switched"));
     project.ok(&["dlq replay --all"]);
@@ -268,7 +268,7 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
     let audit = "{ module = 'audit', manifest = 'audit.toml', nodes = ['n1'] },";
     project.edit("mesh.toml", STOCK_ASSIGNMENT, &format!("{STOCK_ASSIGNMENT}{audit}"));
     // The stream's new size exceeds the account's old limit.
-    project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_bytes = 3221225472");
+    project.edit("mesh.toml", "4294967296", "5368709120");
     assert_contains!(project.ok(&["apply --yes"]), "create EVENTS/n1_audit", "issued n1.audit");
     project.connect(".mesh/credentials/n1.audit.json").await.unwrap();
     project.place_order().await;

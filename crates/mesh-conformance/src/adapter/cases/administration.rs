@@ -42,6 +42,7 @@ pub(super) const CASES: &[Case] = &[
     case!(purge_removes_messages_through_sequence, Sequences, else purge_is_unsupported),
     case!(subjects_counts_stored_messages, Sequences, else subjects_is_unsupported),
     case!(ack_floor_stays_below_unsettled_messages, Sequences, else ack_floors_is_unsupported),
+    case!(evict_settles_message_for_one_consumer, Sequences),
 ];
 
 async fn assert_creates_missing_resources(context: &Context<'_>) -> CaseResult {
@@ -388,7 +389,8 @@ impl Fixture {
 
     async fn purge_sold(&self, through: u64) -> TimedResult<u64> {
         let subject = event("shop", "sold");
-        self.with_timeout("purge", self.admin().purge(StreamName::Events, &subject, through)).await
+        self.with_timeout("purge", self.admin().purge(StreamName::Events, Some(&subject), through))
+            .await
     }
 
     async fn delete_event(&self, sequence: u64) -> TimedResult<bool> {
@@ -527,6 +529,9 @@ async fn purge_removes_messages_through_sequence(context: &Context<'_>) -> CaseR
         );
     }
     ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [2, 4], "remaining");
+    let purge = fixture.admin().purge(StreamName::Events, None, 3);
+    ensure_eq!(fixture.with_timeout("purge", purge).await??, 1, "purged on all subjects");
+    ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [4], "remaining");
     Ok(())
 }
 
@@ -570,6 +575,26 @@ async fn ack_floor_stays_below_unsettled_messages(context: &Context<'_>) -> Case
         ensure_eq!(fixture.ack_floor("log").await?, floor, format!("ack floor from {start:?}"));
         fixture.retire("log").await?;
     }
+    Ok(())
+}
+
+async fn evict_settles_message_for_one_consumer(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_admin().await?;
+    fixture.append_all(&["1", "2", "3"]).await?;
+    let (mail, mut deliveries) = fixture.reader("mail").await?;
+    let first = fixture.expect(&mut deliveries, "1").await?;
+    let second = fixture.expect(&mut deliveries, "2").await?;
+    let _third = fixture.expect(&mut deliveries, "3").await?;
+    fixture.ack(second).await?;
+    fixture.flush(&mail).await?;
+    let consumer = event_consumer("mail");
+    let floor = fixture.with_timeout("evict", fixture.admin().evict(&consumer, 1)).await??;
+    ensure_eq!(floor, 2, "ack floor after the eviction");
+    fixture.ack(first).await?;
+    fixture.flush(&mail).await?;
+    ensure_eq!(fixture.ack_floor("mail").await?, 2, "ack floor after a late ack");
+    ensure_eq!(fixture.ack_floor("crm").await?, 0, "ack floor of the other consumer");
+    ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [1, 2, 3], "remaining");
     Ok(())
 }
 

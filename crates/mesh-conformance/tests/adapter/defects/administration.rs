@@ -33,6 +33,7 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("delete_removes_one_message", "also deletes earlier messages"),
     ("purge_removes_messages_through_sequence", "purges everything through sequence zero"),
     ("purge_removes_messages_through_sequence", "purges every subject"),
+    ("evict_settles_message_for_one_consumer", "deletes an evicted message"),
     ("subjects_counts_stored_messages", "counts one message per subject"),
     ("ack_floor_stays_below_unsettled_messages", "reports the last delivery as the ack floor"),
 ];

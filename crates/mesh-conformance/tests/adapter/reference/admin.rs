@@ -248,7 +248,7 @@ impl Administration for Client {
     async fn purge(
         &self,
         stream: StreamName,
-        subject: &Subject,
+        subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64, TransportError> {
         self.broker.require(Capability::Sequences, Operation::Purge)?;
@@ -258,7 +258,7 @@ impl Administration for Client {
         let messages = &mut state.streams.get_mut(&stream).unwrap().messages;
         let purged = messages.extract_if(.., |sequence, stored| {
             (unlimited || *sequence <= through)
-                && (any_subject || stored.message.subject() == subject)
+                && (any_subject || subject.is_none_or(|it| it == stored.message.subject()))
         });
         Ok(purged.count() as u64)
     }
@@ -275,6 +275,16 @@ impl Administration for Client {
         Ok(counts)
     }
 
+    async fn evict(&self, name: &ConsumerRef, sequence: u64) -> Result<u64, TransportError> {
+        let mut state = self.broker.lock();
+        if state.has_defect("deletes an evicted message") {
+            state.streams.get_mut(&name.stream).unwrap().messages.remove(&sequence);
+        }
+        let consumer = state.consumers.get_mut(name).unwrap();
+        consumer.unacked.remove(&sequence);
+        Ok(consumer.unacked.keys().next().map_or(consumer.cursor, |oldest| oldest - 1))
+    }
+
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
         self.broker.require(Capability::Sequences, Operation::Inspect)?;
         let state = self.broker.lock();
@@ -282,11 +292,16 @@ impl Administration for Client {
         let consumers = state.consumers.iter().filter(|(name, _)| name.stream == stream);
         let floors = consumers.map(|(name, consumer)| {
             let oldest = consumer.unacked.keys().next().filter(|_| !ignores_unacked);
+            let undelivered = state.streams[&stream].messages.range(consumer.cursor + 1..);
+            let pending = undelivered.filter(|(_, it)| consumer.selects(it.message.subject()));
             AckFloor {
                 consumer: Resource::Consumer(name.clone()),
                 filters: consumer.spec.filters.clone(),
                 sequence: oldest.map_or(consumer.cursor, |sequence| sequence - 1),
                 last_ack: None,
+                backlog: (pending.count() + consumer.unacked.len()) as u64,
+                in_flight: consumer.unacked.len() as u64,
+                ordered: consumer.spec.config.ordered,
             }
         });
         Ok(floors.collect())

@@ -10,7 +10,7 @@ fn manifest(lines: &str) -> String {
 fn settings_parse_and_max_in_flight_limits_the_consumer() {
     assert_eq!(module(&manifest("")).delivery, DeliverySettings::default());
     let audit = module(&manifest("max_attempts = 3\nmax_in_flight = 7\nhandler_timeout = '1d'"));
-    assert_eq!(audit.delivery.retry.max_attempts, 3);
+    assert_eq!(audit.delivery.retry.max_attempts, Some(3));
     assert_eq!(audit.delivery.handler_timeout, Duration::from_secs(24 * 60 * 60));
     let topology = Mesh::on_one_node(&"n1".parse().unwrap(), [audit]).unwrap().topology().unwrap();
     let consumer = topology.consumers().last().unwrap();
@@ -21,7 +21,7 @@ fn settings_parse_and_max_in_flight_limits_the_consumer() {
 #[test]
 fn default_delay_adapts_to_the_configured_one() {
     for (lines, millis) in [
-        ("initial_delay = '5s'", (5_000, 120_000)),
+        ("initial_delay = '5s'", (5_000, 60_000)),
         ("initial_delay = '5m'", (300_000, 300_000)),
         ("max_delay = '5s'", (1_000, 5_000)),
         ("max_delay = '50ms'", (50, 50)),

@@ -210,7 +210,7 @@ fn setting_changes_are_reported_and_public_listener_widens() {
         ("account_prefix = 'M_'", "account_prefix: from \"\" to \"M_\""),
         ("store_dir = '/srv'", "store_dir: from jetstream to /srv"),
         ("sync_interval = '2m'", "sync_interval: from always to 120s"),
-        ("events = { max_age = '1d' }", "events.max_age: from 604800s to 86400s"),
+        ("events = { max_age = '1d' }", "events.max_age: from 7776000s to 86400s"),
         (
             "events = { max_messages_per_subject = 9 }",
             "events.max_messages_per_subject: from 250000 to 9",

@@ -183,7 +183,7 @@ async fn streams_match_the_protocol() {
             stream(
                 json!(["mesh.events.*.>", "mesh.replay.*.>"]),
                 json!({
-                    "max_age": 7 * day, "max_bytes": 1_073_741_824, "max_msgs_per_subject": 250_000,
+                    "max_age": 90 * day, "max_bytes": 1_073_741_824, "max_msgs_per_subject": 250_000,
                     "discard_new_per_subject": true, "max_consumers": 100_000, "deny_purge": false,
                 }),
             ),
@@ -263,7 +263,11 @@ async fn consumers_match_the_protocol() {
         assert_eq!(select(&config, &common), common, "{stream}/{name}");
         assert_eq!(select(&config, &expected), expected, "{stream}/{name}");
         assert_eq!(config["durable_name"], name);
-        let ack_wait_secs: u64 = if stream == "CONTROL" { 5 } else { 30 };
+        let ack_wait_secs: u64 = match stream {
+            "CONTROL" => 5,
+            "EVENTS" => 10,
+            _ => 30,
+        };
         assert_eq!(config["ack_wait"], ack_wait_secs * 1_000_000_000);
         let pushes_to = (stream != "EVENTS").then(|| format!("mesh.deliver.{stream}.{name}"));
         assert_eq!(config["deliver_subject"], json!(pushes_to));

@@ -69,7 +69,7 @@ async fn purge_keeps_the_backlog_of_other_subjects() {
     raw.append_all("mesh.events.shop.closed", &["2"]).await;
     raw.append_all(SOLD, &["3", "4"]).await;
     for (through, purged) in [(0, 0), (1, 1), (u64::MAX, 2)] {
-        assert_eq!(admin.purge(EVENTS, &subject(SOLD), through).await.unwrap(), purged);
+        assert_eq!(admin.purge(EVENTS, Some(&subject(SOLD)), through).await.unwrap(), purged);
     }
     let mut deliveries = raw.pull("n1_crm", 10).await;
     raw.append_all(SOLD, &["5"]).await;
