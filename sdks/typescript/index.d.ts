@@ -26,7 +26,7 @@ export interface ConnectOptions {
   wait?: boolean;
   /** The number of concurrent event handlers, and of handlers for each tool. Default: 16. */
   concurrency?: number;
-  /** How long `publish` keeps retrying. Default: 10 s, or 20 s on a NATS cluster. */
+  /** How long `publish` keeps retrying. Default: 20 s. */
   publishTimeoutMs?: number;
   /** How long a cancelled handler may keep running before this process is ended. Default: 10 s. */
   graceMs?: number;

@@ -24,7 +24,7 @@ const STAGES: &[(&str, Stage)] = &[
     ("cutover", Stage::Tests(&["cutover::"])),
     ("deployment", Stage::Tests(&["control::"])),
     ("attacks", Stage::Tests(&["attacks::"])),
-    ("delivery", Stage::Tests(&["delivery::", "cluster::"])),
+    ("delivery", Stage::Tests(&["delivery::", "cluster::", "slow::", "recovery::"])),
     ("general", Stage::Tests(&[])),
     ("oldest-rabbitmq", Stage::Task(oldest_rabbitmq)),
     ("oldest-nats", Stage::Task(oldest_nats)),

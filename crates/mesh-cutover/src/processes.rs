@@ -35,7 +35,7 @@ impl Answers {
 }
 
 impl Cutover {
-    /// Sends a request to the processes of `user`, and waits up to 2 s for the first answer, and for
+    /// Sends a request to the processes of `user`, and waits briefly for the first answer, and for
     /// those of the `expected` processes on the source.
     pub(crate) async fn ask(
         &self,
@@ -62,6 +62,7 @@ impl Cutover {
     ) -> Result<Answers, TransportError> {
         let transport = self.ports.requests.as_ref().map_err(Clone::clone)?.transport();
         let subject = Answer::subject(&user.principal);
+        let started = self.ports.clock.monotonic();
         let mut messages = transport.subscribe(subject.clone().into(), Default::default()).await?;
         // Serializing a number and a name cannot fail.
         let payload = serde_json::to_vec(&request).unwrap_or_default();
@@ -83,7 +84,9 @@ impl Cutover {
                 answers.list.extend(answer.filter(|answer| answer.id == request.id));
             }
         };
-        timeout(&*self.ports.clock, ANSWER_TIMEOUT, receive).await;
+        // Sending took two round trips, and so do a process's check of the marker and its answer.
+        let latency = self.ports.clock.monotonic().saturating_sub(started);
+        timeout(&*self.ports.clock, ANSWER_TIMEOUT + latency, receive).await;
         Ok(answers)
     }
 }

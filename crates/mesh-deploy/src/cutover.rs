@@ -32,7 +32,6 @@ use crate::{broker, issued, plan};
 /// How often the controller looks for an interrupted rollback, and how long it waits after a failure.
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 const RESUME_BACKOFF: Duration = Duration::from_secs(5);
-const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a command waits for the journal while the controller may be using it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -182,7 +181,7 @@ impl Cutover {
             sleep(RESUME_INTERVAL).await;
             // A running command holds the lock, and reports an unreadable journal.
             if FileJournal::has_pending_rollback(&dir).unwrap_or(false)
-                && target.transport().flush(PING_TIMEOUT).await.is_ok()
+                && target.transport().flush(port::DEFAULT_TIMEOUT).await.is_ok()
                 && let Ok(journal) = FileJournal::lock(&dir)
                 && let Err(error) = self.resume_rollback(journal).await
             {

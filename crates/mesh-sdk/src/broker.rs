@@ -57,7 +57,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`health`](Self::health) reports the state of the connection and the subscriptions.
 ///
 /// Every operation returns within its timeout plus 500 ms, even if the transport hangs. The timeout
-/// of `subscribe` and `handle` is 5 s.
+/// of `subscribe` and `handle` is 20 s, or 60 s for an ordered subscription on RabbitMQ.
 ///
 /// When the last clone is dropped, handlers receive no further messages, and running handlers
 /// continue to completion. A handler that holds a clone keeps the broker alive until `close` is
@@ -106,7 +106,7 @@ pub(crate) struct Settings {
     pub(crate) requires: Vec<ProvisionName>,
     pub(crate) delivery: DeliverySettings,
     pub(crate) concurrency: usize,
-    pub(crate) publish_timeout: Option<Duration>,
+    pub(crate) publish_timeout: Duration,
 }
 
 /// A builder for [`Broker`], created by [`Broker::builder`].
@@ -132,7 +132,7 @@ impl Broker {
     /// Returns a builder for a broker that uses `connection`.
     ///
     /// By default the broker consumes no events, runs 16 handlers concurrently, uses the default
-    /// [`RetryPolicy`], and has a publish timeout of 10 s, or 20 s on a cluster.
+    /// [`RetryPolicy`], and has a publish timeout of 20 s.
     ///
     /// ```
     /// # use mesh_sdk::{Broker, BuildError, core::{manifest::ModuleManifest, port::Connection}};
@@ -150,7 +150,7 @@ impl Broker {
                 requires: Vec::new(),
                 delivery: DeliverySettings::default(),
                 concurrency: Self::DEFAULT_CONCURRENCY,
-                publish_timeout: None,
+                publish_timeout: port::DEFAULT_TIMEOUT,
             },
             consumes: Ok(Vec::new()),
             retry: None,
@@ -376,10 +376,10 @@ impl BrokerBuilder {
     }
 
     /// Sets how long `publish` keeps retrying. It returns at most 250 ms after this timeout, even
-    /// if the transport hangs. Default: 10 s, or 20 s on a NATS cluster.
+    /// if the transport hangs. Default: 20 s.
     #[must_use]
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.publish_timeout = Some(timeout);
+        self.settings.publish_timeout = timeout;
         self
     }
 

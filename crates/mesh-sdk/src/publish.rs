@@ -1,7 +1,5 @@
 //! Publishing events.
 
-use std::time::Duration;
-
 use mesh_core::event::{Event, EventId, ExtraHeaders, TraceContext};
 use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
@@ -16,12 +14,8 @@ use tracing::Instrument as _;
 use crate::broker::Broker;
 use crate::error::PublishError;
 use crate::observe::{HandlerContext, operation_span};
-use crate::retry::{PUBLISH_BACKOFF, PUBLISH_TIMEOUT, default_timeout, with_timeout};
+use crate::retry::{PUBLISH_BACKOFF, with_timeout};
 use crate::scope::{Events, Has};
-
-/// The timeout of one publish attempt. It is short, to leave time for a retry if the broker's
-/// confirmation is lost.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The name and optional metadata of an event to publish.
 ///
@@ -236,14 +230,13 @@ impl<S: Has<Events>> Broker<S> {
         let streams = &self.scope::<Events>().streams;
         let mut id = event.publish_id(random_id)?;
         let clock = self.0.connection.clock();
-        let default = || default_timeout(&self.0.connection, PUBLISH_TIMEOUT);
-        let limit = self.0.settings.publish_timeout.unwrap_or_else(default);
-        let deadline = clock.monotonic().saturating_add(limit);
+        let deadline = clock.monotonic().saturating_add(self.0.settings.publish_timeout);
         let mut attempt = 0;
         // The error of an earlier attempt that may have stored the event.
         let mut unknown_outcome: Option<TransportError> = None;
         loop {
-            let timeout = deadline.saturating_sub(clock.monotonic()).min(ATTEMPT_TIMEOUT);
+            // An attempt has all the remaining time, because a slow broker may still confirm it.
+            let timeout = deadline.saturating_sub(clock.monotonic());
             let options =
                 AppendOptions { id: Some(id.clone()), timeout, ..AppendOptions::default() };
             let append = streams.append(message.clone(), options);

@@ -6,15 +6,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use mesh_core::event::EventId;
-use mesh_core::port::{self, Clock, Connection, ErrorKind, Operation, TransportError};
+pub(crate) use mesh_core::port::DEFAULT_TIMEOUT;
+use mesh_core::port::{self, Clock, ErrorKind, Operation, TransportError};
 use mesh_core::time::Backoff;
 
-/// The timeout of transport calls for which the caller gives none.
-pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The default timeout for publishing to a single server.
-pub(crate) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-/// The default timeout for publishing and subscribing on a cluster. It outlasts a leader election.
-pub(crate) const CLUSTER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How far a transport may overrun a timeout before the SDK abandons the call.
 pub(crate) const TIMEOUT_MARGIN: Duration = Duration::from_millis(250);
 
@@ -24,11 +19,6 @@ pub(crate) const PUBLISH_BACKOFF: Backoff =
 /// Delays between retries after a lost subscription, a store error or a refused failure record.
 pub(crate) const RECOVERY_BACKOFF: Backoff =
     Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
-
-/// Returns [`CLUSTER_TIMEOUT`] or `single_server`. A cutover can change the result.
-pub(crate) fn default_timeout(connection: &Connection, single_server: Duration) -> Duration {
-    if connection.transport().is_clustered() { CLUSTER_TIMEOUT } else { single_server }
-}
 
 /// Returns between half of `delay` and `delay`, so that modules do not all retry at once. The
 /// result is a function of the arguments, which keeps simulations reproducible.

@@ -7,6 +7,7 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mesh_core::manifest::{DeliverySettings, EventPattern};
@@ -22,7 +23,7 @@ use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::health::delivery_error;
 use crate::observe::{operation_span, record_error};
-use crate::retry::{DEFAULT_TIMEOUT, default_timeout, with_timeout};
+use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
 use crate::runner::Handler;
 use crate::scope::{Events, Has};
 use crate::subscribe_options::{Handlers, SubscribeOptions};
@@ -166,7 +167,7 @@ impl<S: Has<Events>> Broker<S> {
         };
         // This timeout also covers waiting for a concurrent call that is starting the consumer.
         let clock = self.0.connection.clock();
-        let timeout = default_timeout(&self.0.connection, DEFAULT_TIMEOUT);
+        let timeout = self.subscribe_timeout();
         with_timeout(&**clock, timeout, Operation::Subscribe, start.map(Ok)).await?
     }
 
@@ -178,7 +179,7 @@ impl<S: Has<Events>> Broker<S> {
             patterns: Topology::event_filters(&name, consumes)?,
             prefetch: self.prefetch(),
             config: Some(self.0.settings.delivery.consumer_config()),
-            timeout: default_timeout(connection, DEFAULT_TIMEOUT),
+            timeout: self.subscribe_timeout(),
             ..ConsumeOptions::default()
         };
         let consumer_limit = self.0.settings.delivery.consumer_config().max_ack_pending;
@@ -213,6 +214,13 @@ impl<S: Has<Events>> Broker<S> {
             Worker::start(source, DeliverySettings::MAX_IN_FLIGHT.into(), dispatch).await?;
         let status = self.0.add_worker(worker, Operation::Subscribe)?;
         Ok(RunningConsumer { dispatcher, status })
+    }
+
+    fn subscribe_timeout(&self) -> Duration {
+        // RabbitMQ has no ack wait. Its ordered subscribers hold an election of about 15 round trips.
+        let has_ack_wait = self.0.connection.transport().capabilities().has(Capability::AckWait);
+        let has_election = self.0.settings.delivery.ordered && !has_ack_wait;
+        if has_election { 3 * DEFAULT_TIMEOUT } else { DEFAULT_TIMEOUT }
     }
 
     /// Returns how many unsettled events the transport may pass to this process.

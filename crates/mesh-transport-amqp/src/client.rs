@@ -82,9 +82,10 @@ impl Client {
         Backoff { min: self.options.reconnect_min, max: self.options.reconnect_max }
     }
 
-    /// Returns the deadline for a broker call that has no timeout of its own.
+    /// Returns the deadline for restoring a subscription, which takes up to four times as many round
+    /// trips as connecting. Heartbeats end it sooner if the broker is silent.
     pub(crate) fn default_deadline(&self) -> Instant {
-        deadline(self.options.connect_timeout)
+        deadline(self.options.connect_timeout * 4)
     }
 }
 

@@ -20,7 +20,7 @@ const MAX_WINDOW: usize = 1 << 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct AmqpOptions {
-    /// Timeout for connecting to each server, from DNS lookup to authentication. Default: 10 s.
+    /// Timeout for connecting to each server, from DNS lookup to authentication. Default: 15 s.
     pub connect_timeout: Duration,
     /// Heartbeat interval, in whole seconds from 1 to 65,535. The broker may negotiate a shorter
     /// one. The connection is dropped after two intervals of silence. Default: 10 s.
@@ -47,7 +47,7 @@ pub struct AmqpOptions {
 impl Default for AmqpOptions {
     fn default() -> Self {
         Self {
-            connect_timeout: Duration::from_secs(10),
+            connect_timeout: Duration::from_secs(15),
             heartbeat: Duration::from_secs(10),
             reconnect_min: Duration::from_millis(100),
             reconnect_max: Duration::from_secs(10),

@@ -32,8 +32,8 @@ use crate::server_error::ServerError;
 
 /// The maximum number of cluster members that are remembered.
 const MAX_MEMBERS: usize = 32;
-/// The time that one of several servers has to accept a TCP connection.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time that one of several servers has to accept a TCP connection, and then to send its `INFO`.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The members of the cluster, as most recently announced by a server.
 #[derive(Debug, Clone, Default)]
@@ -97,7 +97,6 @@ impl Dialer<'_> {
             .ignore_discovered_servers()
             // The timeout below expires first.
             .connection_timeout(options.connect_timeout * 2)
-            .ping_interval(options.ping_interval)
             .client_capacity(options.client_capacity.get())
             .subscription_capacity(options.subscription_capacity.get())
             .event_callback(move |event| {
@@ -137,7 +136,7 @@ impl Dialer<'_> {
             let info = read_info(&mut socket).await?;
             return Ok((Box::new(socket), info));
         }
-        let mut info = read_info(&mut socket).await?;
+        let mut info = timeout(limit, read_info(&mut socket)).await.map_err(unreachable)??;
         let required = info["tls_required"] == true;
         let available = info["tls_available"] == true;
         let tls = match &self.endpoint.tls {
@@ -181,6 +180,10 @@ impl Dialer<'_> {
         if is_pinned && info["auth_required"] != true {
             tracing::warn!(server = %self.endpoint, "the server does not require authentication");
         }
+        // Leaving a silent server early helps only if there is another.
+        let divisor = if info["cluster"].is_string() { 4 } else { 1 };
+        let options = options
+            .ping_interval((self.options.ping_interval / divisor).max(Duration::from_millis(1)));
         // The relay terminates TLS.
         info["tls_required"] = false.into();
         let info = info.to_string();

@@ -4,7 +4,6 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use async_nats::Subject;
-use mesh_core::credential::ServerAddress;
 use mesh_core::port::Operation;
 use tokio::time::Instant;
 
@@ -21,8 +20,6 @@ const IDLE: Duration = Duration::from_millis(500);
 pub(crate) struct Outages {
     /// The session and start of each operation's outage, and the number of members that it has left.
     current: HashMap<Operation, (u64, Instant, u8)>,
-    /// The member that the next connection attempt skips.
-    pub(crate) isolated: Option<ServerAddress>,
 }
 
 impl Outages {

@@ -137,11 +137,14 @@ mod api {
     use async_nats::message::OutboundMessage;
     use base64::prelude::{BASE64_STANDARD, Engine as _};
     use bytes::Bytes;
-    use mesh_core::topology::Inbox;
     use serde_json::Value;
 
     use super::*;
     use crate::client::Shared;
+    use crate::session::RESEND_INTERVAL;
+
+    /// A change can take the server a while, and only a cluster loses one.
+    const COMMAND_RESEND_INTERVAL: Duration = Duration::from_secs(5);
 
     /// Sends an API request in one session and returns the raw response.
     pub(crate) async fn request(
@@ -154,7 +157,15 @@ mod api {
         let payload = body.map(Value::to_string).unwrap_or_default().into();
         let message =
             OutboundMessage { subject: subject.into(), reply: None, payload, headers: None };
-        let response = session.request(operation, message, Inbox::confirmation, deadline).await;
+        let is_query =
+            [".INFO.", ".NAMES", ".LIST.", ".GET."].iter().any(|verb| subject.contains(verb));
+        let interval = match session.info.cluster {
+            _ if is_query => RESEND_INTERVAL,
+            Some(_) => COMMAND_RESEND_INTERVAL,
+            None => Duration::MAX,
+        };
+        let response =
+            session.request_with_resends(operation, || message.clone(), interval, deadline).await;
         if session.info.cluster.is_some() {
             let outcome = response.clone().and_then(|response| {
                 require_leader(operation, subject, &response.payload)?;

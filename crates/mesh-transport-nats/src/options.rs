@@ -24,11 +24,13 @@ pub struct NatsOptions {
     /// Performs the TLS handshake before the server's `INFO`. Must match the server's
     /// `handshake_first` setting. Default: `false`.
     pub tls_first: bool,
-    /// Timeout for connecting to one server, from DNS lookup to authentication. Default: 10 s,
+    /// Timeout for connecting to one server, from DNS lookup to authentication. Default: 15 s,
     /// because a restarted server verifies the passwords of all its clients sequentially.
     pub connect_timeout: Duration,
     /// Idle time before the client sends a `PING`. The connection is dropped after two unanswered
     /// pings, or when a flush gets no response for two intervals. Default: 10 s.
+    ///
+    /// A member of a cluster is pinged four times as often, and so is left after 7.5 s of silence.
     pub ping_interval: Duration,
     /// Initial reconnect delay. Doubles with each attempt, with jitter. Default: 100 ms.
     pub reconnect_min: Duration,
@@ -50,7 +52,7 @@ impl Default for NatsOptions {
         let capacity = |value| NonZeroUsize::new(value).unwrap_or(NonZeroUsize::MIN);
         Self {
             tls_first: false,
-            connect_timeout: Duration::from_secs(10),
+            connect_timeout: Duration::from_secs(15),
             ping_interval: Duration::from_secs(10),
             reconnect_min: Duration::from_millis(100),
             reconnect_max: Duration::from_secs(10),

@@ -24,7 +24,7 @@ use crate::error::sanitize;
 use crate::options::NatsOptions;
 
 /// How long the connected server may take to answer.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for a further member's answer. A client cannot know how many there are.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 /// How often a message between accounts or members is sent. A new subscription takes a moment to

@@ -12,7 +12,7 @@ use mesh_core::message::Message;
 use mesh_core::port::{
     AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
 };
-use mesh_core::topology::{Inbox, MeshSubject, StreamName, Topology};
+use mesh_core::topology::{MeshSubject, StreamName, Topology};
 use mesh_transport_util::{NatsFeature, closed_error, deadline};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -21,17 +21,14 @@ use crate::client::Shared;
 use crate::convert;
 use crate::error::{error, invalid_response};
 use crate::jetstream::{self, NotFoundTimer};
-use crate::session::Session;
+use crate::session::{RESEND_INTERVAL, Session};
 
 const APPEND: Operation = Operation::Append;
 /// Delay before retrying a stream that is unavailable, for example during a leader election.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Timeout of one attempt. If the stream's leader fails, an acknowledgement can be lost even though
-/// the connection stays up.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a write error, the server ignores a stream's publishers instead of refusing them.
-const UNCONFIRMED: &str = "the server did not confirm the message; if `mesh status` reports a \
-    full disk, free some space and restart nats-server";
+const UNCONFIRMED: &str = "the server did not confirm the message, but may have stored it; \
+    `mesh status` shows whether it is unreachable or its disk is full";
 
 /// Publishes a core NATS message.
 ///
@@ -195,7 +192,7 @@ impl StreamPublish {
         &mut self,
         shared: &Shared,
         subject: &str,
-        build: impl Fn() -> OutboundMessage + Send,
+        build: impl Fn() -> OutboundMessage + Send + Sync,
         mut no_responders: impl FnMut(&Session) -> TransportError + Send,
     ) -> Result<PublishAck, TransportError> {
         let in_flight = shared.slot.in_flight().begin();
@@ -207,10 +204,11 @@ impl StreamPublish {
                 let session =
                     shared.slot.session_for_subject(APPEND, subject, self.deadline).await?;
                 let started = Instant::now();
-                let attempt_deadline = self.deadline.min(started + ATTEMPT_TIMEOUT);
                 let response =
-                    session.request(APPEND, build(), Inbox::confirmation, attempt_deadline);
+                    session.request_with_resends(APPEND, &build, RESEND_INTERVAL, self.deadline);
                 let result = response.await.and_then(|r| jetstream::parse_ack(subject, &r.payload));
+                // The response may be to a later copy.
+                self.maybe_stored |= started.elapsed() >= RESEND_INTERVAL;
                 session.record_outcome(APPEND, &result);
                 let error = match result {
                     Ok(ack) => return Ok(ack),
@@ -266,7 +264,7 @@ fn explain_timeout(
     match error.kind() {
         ErrorKind::TimedOut if !shared.is_clustered => error.with_detail(UNCONFIRMED),
         // A leader that has lost its followers is silent until it steps down.
-        ErrorKind::TimedOut if waited >= ATTEMPT_TIMEOUT / 2 => {
+        ErrorKind::TimedOut if waited >= RESEND_INTERVAL / 2 => {
             no_quorum(subject, "no leader confirmed the message")
         }
         _ => error,

@@ -20,7 +20,7 @@ use crate::{close, jetstream};
 
 /// The server's limit on a stream description, in bytes.
 const MAX_HOLDER_LEN: usize = 4096;
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Records the holder of each seat of the mesh. Requires the controller's credential.
 ///

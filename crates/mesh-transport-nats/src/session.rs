@@ -51,6 +51,8 @@ use crate::server_error::{Denial, ServerError};
 /// Maximum number of operations that wait for a barrier. Each may cause a denial, and the event
 /// channel of async-nats drops events beyond 128 (protocol §4).
 const MAX_AWAITING_BARRIER: usize = 100;
+/// How long a publish or a query goes without a response before it is sent again.
+pub(crate) const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Counters and timers that span all sessions of a connection.
 #[derive(Debug, Default)]
@@ -62,6 +64,8 @@ pub(crate) struct Counters {
     /// Publishes and replies that no barrier has covered, including those of lost sessions.
     pub(crate) unconfirmed: AtomicU64,
     outages: Mutex<Outages>,
+    /// The server of the latest session.
+    last_server: Mutex<Option<ServerAddress>>,
 }
 
 /// A subscription that the server has accepted.
@@ -96,11 +100,13 @@ impl Session {
     ) -> Result<Arc<Self>, TransportError> {
         let open = |server| Self::open_at(server, id, dialer, Arc::clone(counters));
         let mut endpoint = dialer.members.add_to(dialer.endpoint);
-        let isolated = counters.outages.lock().isolated.take();
-        if let Some(isolated) = isolated.filter(|_| endpoint.servers.len() > 1) {
-            endpoint.servers.retain(|server| *server != isolated);
-        }
-        endpoint.connect_any(id, open).await
+        // The server that has just failed comes last, because a frozen one still accepts connections.
+        let last = counters.last_server.lock().clone();
+        let position = endpoint.servers.iter().position(|server| Some(server) == last.as_ref());
+        endpoint.servers.rotate_left(position.map_or(0, |position| position + 1));
+        let session = endpoint.connect_any(1, open).await?;
+        *counters.last_server.lock() = Some(session.server.clone());
+        Ok(session)
     }
 
     /// Connects and subscribes to the inbox.
@@ -240,6 +246,38 @@ impl Session {
         response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
     }
 
+    /// Sends an idempotent JetStream request, and again after each `interval` without a response,
+    /// because an election loses requests. The copies share a reply subject, so any response counts.
+    pub(crate) async fn request_with_resends(
+        &self,
+        operation: Operation,
+        build: impl Fn() -> OutboundMessage + Send + Sync,
+        interval: Duration,
+        deadline: Instant,
+    ) -> Result<Message, TransportError> {
+        let key = rand::random();
+        let copy = || OutboundMessage {
+            reply: Some(self.inbox.confirmation(key).as_str().into()),
+            ..build()
+        };
+        let first = copy();
+        self.check_inbox(operation, &first.subject)?;
+        let resend = async {
+            loop {
+                tokio::time::sleep(interval).await;
+                self.record_availability(operation, true);
+                // The first copy reports a lost connection or the deadline.
+                let _ = Box::pin(self.send(operation, copy(), deadline)).await;
+            }
+        };
+        let response = tokio::select! {
+            biased;
+            response = self.publish(operation, key, first, Until::Response, deadline) => response?,
+            never = resend => never,
+        };
+        response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
+    }
+
     async fn publish(
         &self,
         operation: Operation,
@@ -340,9 +378,6 @@ impl Session {
         operation: Operation,
         result: &Result<T, TransportError>,
     ) {
-        if self.info.cluster.is_none() || self.pending.has_ended() {
-            return;
-        }
         // An isolated leader reports that a repeated message is still in process.
         let failed = result.as_ref().is_err_and(|error| match error.kind() {
             ErrorKind::Broker => error.is_retryable(),
@@ -350,10 +385,16 @@ impl Session {
                 matches!(kind, ErrorKind::NoQuorum | ErrorKind::NoResponders | ErrorKind::TimedOut)
             }
         });
+        self.record_availability(operation, failed);
+    }
+
+    fn record_availability(&self, operation: Operation, failed: bool) {
+        if self.info.cluster.is_none() || self.pending.has_ended() {
+            return;
+        }
         let mut outages = self.events.counters.outages.lock();
         if outages.record(self.id, operation, failed) {
             tracing::warn!(server = %self.server, "JetStream is unavailable; trying another member");
-            outages.isolated = Some(self.server.clone());
             drop(outages);
             self.disconnect("JetStream is unavailable through this member");
         }

@@ -98,7 +98,10 @@ impl TestBroker for VhostBackend {
                 host.account(&account).await.map_err(|error| invalid(error.to_string()))?;
                 // `mesh apply` creates this queue for an ordered module.
                 if matches!(principal, Principal::Module { .. }) {
-                    host.queue(&format!("lock.{user}"), serde_json::json!({})).await;
+                    let path = ["queues", host.name(), &format!("lock.{user}")];
+                    let created =
+                        host.management().put(&path, &serde_json::json!({ "durable": true })).await;
+                    created.map_err(|error| invalid(error.to_string()))?;
                 }
                 users.insert(user.clone(), permissions);
             }

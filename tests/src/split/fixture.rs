@@ -171,8 +171,8 @@ fn base_config(setup: &Setup) -> FixtureResult<NatsConfig> {
     let edit = move |_: &_, file: String| file.replace("strict: true", &strict);
     let config = match setup.member {
         // Raw clients answer pings only while they read. With the composed ping interval, the
-        // server would close an idle probe after 42 seconds.
-        Some(_) => ClusterFiles::compose()?.into_config(edit).with("ping_max: 100"),
+        // server would close an idle probe within seconds.
+        Some(_) => ClusterFiles::compose()?.into_config(edit).with("ping_max: 1000"),
         None => NatsConfig::new().tls(Certificate::local()?).jetstream(),
     };
     let config = config

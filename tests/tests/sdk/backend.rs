@@ -176,3 +176,15 @@ pub(crate) fn write_credential(dir: &TempDir, name: &str, credential: &Credentia
     std::fs::rename(temporary, &path).unwrap();
     path
 }
+
+/// Starts a proxy for each server of a credential, and returns the credential that uses them.
+pub(crate) async fn through_proxies(credential: &Credential) -> (Credential, Vec<Proxy>) {
+    let mut document = credential.to_document().unwrap().expose().to_owned();
+    let mut proxies = Vec::new();
+    for server in mesh_sdk::Endpoint::from_credential(credential).unwrap().servers {
+        let proxy = Proxy::start(server.to_string().parse().unwrap()).await.unwrap();
+        document = document.replace(&server.to_string(), &proxy.address().to_string());
+        proxies.push(proxy);
+    }
+    (Credential::parse(document).unwrap(), proxies)
+}

@@ -8,11 +8,16 @@ use futures_util::{StreamExt as _, stream};
 use mesh_bus::dead_letters::{self, Selection};
 use mesh_bus::genesis::FloorFile;
 use mesh_bus::maintenance::Maintenance;
+use mesh_core::credential::Credential;
 use mesh_core::manifest::Mesh;
 use mesh_core::port::{Administration, Connection, DriftMode, ErrorKind, ReplicaGroup};
+use mesh_core::tool::ToolFailure;
 use mesh_core::topology::{StreamName, Topology};
-use mesh_sdk::{Broker, HandlerError, PublishError, ReceivedEvent};
-use mesh_testkit::fixtures::{module_name, node};
+use mesh_sdk::{
+    Broker, HandlerError, MemoryDedupStore, PublishError, ReceivedEvent, SubscribeOptions,
+    ToolRequest,
+};
+use mesh_testkit::fixtures::{module_name, node, tool_name};
 use mesh_tests::amqp::{TIMEOUT, events_of};
 use mesh_tests::servers::nats::{Layout, MeshCluster, NatsServer, ServerPaths};
 use mesh_tests::servers::{Direction, Proxy};
@@ -22,7 +27,7 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
-use crate::backend::write_credential;
+use crate::backend::{through_proxies, write_credential};
 use crate::{AUDIT, MAIL, manifest};
 
 const EVENTS: usize = 100_000;
@@ -55,8 +60,12 @@ struct Fixture {
 
 impl Fixture {
     async fn start() -> Self {
+        Self::with_audit(AUDIT).await
+    }
+
+    async fn with_audit(audit: &str) -> Self {
         let ledger = AUDIT.replace("audit", "ledger").replace("mail.sent", "mail.answered");
-        let mesh = Mesh::on_one_node(&node("n1"), [MAIL, AUDIT, &ledger].map(manifest)).unwrap();
+        let mesh = Mesh::on_one_node(&node("n1"), [MAIL, audit, &ledger].map(manifest)).unwrap();
         let mut routes = BTreeMap::new();
         for pair in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
             let proxy = NETWORK.spawn(Proxy::start(([127, 0, 0, 1], 1).into()));
@@ -102,6 +111,25 @@ impl Fixture {
         let connection = self.connect(&format!("{module}.n1"), member).await;
         let manifest = &self.mesh.module(&module_name(module)).unwrap().manifest;
         Broker::builder(connection).manifest(manifest).build().unwrap()
+    }
+
+    /// Starts a replica with a store of its own, which reaches `member` first, through a proxy.
+    async fn replica(&self, module: &str, member: usize) -> (Broker, Proxy) {
+        let user = format!("{module}.n1");
+        let direct = self.cluster.layout.user(&user).unwrap().credential(self.member(member));
+        let (first, mut proxies) = through_proxies(&direct.unwrap()).await;
+        let proxy = proxies.remove(0);
+        let name = format!("{user}{member}");
+        let connection =
+            mesh_sdk::connect(write_credential(&self.dir, &name, &first)).await.unwrap();
+        let all = self.cluster.credential(&user).unwrap().to_document().unwrap();
+        let all = all
+            .expose()
+            .replace(&self.member(member).address().to_string(), &proxy.address().to_string());
+        write_credential(&self.dir, &name, &Credential::parse(all).unwrap());
+        let store = Arc::new(MemoryDedupStore::new(Arc::clone(connection.clock())));
+        let manifest = &self.mesh.module(&module_name(module)).unwrap().manifest;
+        (Broker::builder(connection).manifest(manifest).dedup_store(store).build().unwrap(), proxy)
     }
 
     /// Waits until all replicas of EVENTS and its consumers are current, and returns the leaders.
@@ -287,4 +315,101 @@ async fn full_tier_lost_quorum_fails_publishes_and_keeps_subscriptions() {
     fixture.leaders().await;
     mail.publish("sent", &3).await.unwrap();
     wait_until(async || [1, 3].iter().all(|number| audit.runs.lock().contains_key(number))).await;
+}
+
+/// Runs a replica of each module on each member, while the stream's leader is frozen or loses all its
+/// traffic. Each replica of `mail` publishes the events of one ordering key.
+#[expect(clippy::print_stdout, reason = "the pauses are measured, not asserted")]
+async fn silent_leader_loses_and_reorders_nothing(is_frozen: bool) {
+    const COUNT: usize = 1000;
+    let fixture = Fixture::with_audit(&format!("{AUDIT}delivery.ordered = true")).await;
+    let leaders = fixture.leaders().await;
+    let first_runs = Arc::new(Mutex::new([const { Vec::new() }; 3]));
+    let mut mail = Vec::new();
+    let mut audit = Vec::new();
+    for member in leaders[0]..leaders[0] + 3 {
+        let server = fixture.replica("mail", member).await;
+        server.0.handle("send", async |_| Ok::<_, ToolFailure>(())).await.unwrap();
+        let key = mail.len();
+        server.0.publish("sent", &(key, 0)).await.unwrap();
+        mail.push(server);
+
+        let subscriber = fixture.replica("audit", member).await;
+        let decode = |event: &ReceivedEvent| event.decode::<(usize, usize)>().unwrap();
+        let options = SubscribeOptions::try_from("mail.sent")
+            .unwrap()
+            .ordered_by(move |event| decode(event).0);
+        let log = Arc::clone(&first_runs);
+        let handler = move |event| {
+            let (key, number) = decode(&event);
+            let runs = &mut log.lock()[key];
+            runs.extend((!runs.contains(&number)).then_some(number));
+            std::future::ready(Ok(()))
+        };
+        subscriber.0.subscribe(options, handler).await.unwrap();
+        audit.push(subscriber);
+        // This makes the replica on the leader the active one.
+        wait_until(async || !first_runs.lock()[key].is_empty()).await;
+    }
+
+    let publish = async |key: usize| {
+        let mut longest = Duration::ZERO;
+        for number in 1..COUNT {
+            let start = Instant::now();
+            mail[key].0.publish("sent", &(key, number)).await.unwrap();
+            longest = longest.max(start.elapsed());
+            sleep(POLL_INTERVAL).await;
+        }
+        longest
+    };
+    let handled = || first_runs.lock().iter().map(Vec::len).sum::<usize>();
+    let disturb = async {
+        wait_until(async || handled() >= COUNT / 2).await;
+        if is_frozen {
+            fixture.member(leaders[0]).pause().unwrap();
+        } else {
+            fixture.inject(Fault::Partition, &leaders).await;
+            for (_, proxy) in [&mail[0], &audit[0]] {
+                proxy.stall(Direction::ToServer);
+                proxy.stall(Direction::ToClient);
+            }
+        }
+        let start = Instant::now();
+        let mut last_failure = Duration::ZERO;
+        while handled() < 2 * COUNT {
+            assert!(start.elapsed() < TIMEOUT, "only {} events were handled", handled());
+            let tool = ToolRequest::new(module_name("mail"), tool_name("send"))
+                .timeout(50 * POLL_INTERVAL);
+            let reply: Result<(), _> = audit[1].0.request(tool, &()).await;
+            if reply.is_err() {
+                last_failure = start.elapsed();
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        // The former leader returns with what it has received in the meantime.
+        fixture.member(leaders[0]).resume().unwrap();
+        fixture.repair().await;
+        mail[0].1.resume();
+        audit[0].1.resume();
+        last_failure
+    };
+    let (own, second, third, calls) = tokio::join!(publish(0), publish(1), publish(2), disturb);
+    let others = second.max(third);
+    println!(
+        "calls failed for {calls:.1?}; publishing paused for {own:.1?} on the member, and {others:.1?} elsewhere"
+    );
+    wait_until(async || handled() == 3 * COUNT).await;
+    for runs in first_runs.lock().iter() {
+        assert!(runs.iter().copied().eq(0..COUNT), "{runs:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_frozen_leader_loses_and_reorders_nothing() {
+    silent_leader_loses_and_reorders_nothing(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_unreachable_leader_loses_and_reorders_nothing() {
+    silent_leader_loses_and_reorders_nothing(false).await;
 }

@@ -26,6 +26,7 @@ mod delivery;
 mod opentelemetry;
 mod order;
 mod provision;
+mod slow;
 mod wire;
 
 use std::process::Command;

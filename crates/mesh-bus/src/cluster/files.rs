@@ -124,6 +124,8 @@ cluster {{
   listen: "{route}"
   routes: [{routes}]
   no_advertise: true
+  ping_interval: "2s"
+  ping_max: 2
   permissions {{ import {{ deny: {ROUTE_DENY:?} }} }}
   tls {{ cert_file: "{MEMBER}", key_file: "{MEMBER_KEY}", ca_file: "{ROOT}", verify: true, timeout: 5 }}
 }}

@@ -15,7 +15,8 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 use serde::{Deserialize, Serialize};
 
-const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// The holder makes several requests to the broker, which may be slow.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCK_RETRY: Duration = Duration::from_millis(10);
 
 /// A JSON file with the ack floor and filters of each event consumer (protocol §2).

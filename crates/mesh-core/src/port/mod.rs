@@ -32,7 +32,8 @@ pub use delivery::{AckKind, Acker, Delivery, DeliveryInfo, Reason};
 pub use error::{ErrorKind, Operation, TransportError};
 pub use incoming::{Incoming, ReceiveError, RefusalReason};
 pub use options::{
-    AppendOptions, ConsumeOptions, PublishOptions, QueueGroup, ServeOptions, SubscribeOptions,
+    AppendOptions, ConsumeOptions, DEFAULT_TIMEOUT, PublishOptions, QueueGroup, ServeOptions,
+    SubscribeOptions,
 };
 pub use requests::{Call, Calls, Replier, Requests};
 pub use state::{CloseReport, ConnectionState, ConnectionStates, CutoverState};

@@ -8,6 +8,10 @@ use crate::name::{ConsumerName, NameError, NameErrorKind};
 use crate::subject::Filter;
 use crate::topology::ConsumerConfig;
 
+/// The timeout of an operation for which the caller gives none: 20 s. It outlasts a cluster's
+/// election, and six round trips to a broker that takes 3 s for each.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Options for [`Transport::publish`](super::Transport::publish).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
@@ -18,13 +22,13 @@ pub struct PublishOptions {
     /// Whether to wait until the broker has accepted the message, so that a lost connection or a revoked
     /// permission fails this call. Costs a round trip on NATS. Default: `false`.
     pub confirm: bool,
-    /// How long to wait for the broker. Default: 5 s.
+    /// How long to wait for the broker. Default: 20 s.
     pub timeout: Duration,
 }
 
 impl Default for PublishOptions {
     fn default() -> Self {
-        Self { require_receiver: false, confirm: false, timeout: Duration::from_secs(5) }
+        Self { require_receiver: false, confirm: false, timeout: DEFAULT_TIMEOUT }
     }
 }
 
@@ -58,13 +62,13 @@ pub struct SubscribeOptions {
     pub group: Option<QueueGroup>,
     /// The maximum number of buffered messages. Default: 1024.
     pub buffer: NonZeroUsize,
-    /// How long to wait for the broker. Default: 5 s.
+    /// How long to wait for the broker. Default: 20 s.
     pub timeout: Duration,
 }
 
 impl Default for SubscribeOptions {
     fn default() -> Self {
-        Self { group: None, buffer: nonzero(1024), timeout: Duration::from_secs(5) }
+        Self { group: None, buffer: nonzero(1024), timeout: DEFAULT_TIMEOUT }
     }
 }
 
@@ -76,13 +80,13 @@ pub struct ServeOptions {
     pub group: QueueGroup,
     /// The maximum number of buffered calls. Default: 1024.
     pub buffer: NonZeroUsize,
-    /// How long to wait for the broker. Default: 5 s.
+    /// How long to wait for the broker. Default: 20 s.
     pub timeout: Duration,
 }
 
 impl Default for ServeOptions {
     fn default() -> Self {
-        Self { group: QueueGroup::serve(), buffer: nonzero(1024), timeout: Duration::from_secs(5) }
+        Self { group: QueueGroup::serve(), buffer: nonzero(1024), timeout: DEFAULT_TIMEOUT }
     }
 }
 
@@ -102,7 +106,7 @@ pub struct AppendOptions {
     /// Whether to wait if no stream receives the message, as happens during a restart or a leader
     /// election on NATS. Otherwise the append fails at once with `NotFound`. Default: `true`.
     pub wait_for_stream: bool,
-    /// How long to wait for the broker to confirm the append. Default: 5 s.
+    /// How long to wait for the broker to confirm the append. Default: 20 s.
     pub timeout: Duration,
 }
 
@@ -113,7 +117,7 @@ impl Default for AppendOptions {
             require_deduplication: false,
             expected_last: None,
             wait_for_stream: true,
-            timeout: Duration::from_secs(5),
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }
@@ -137,7 +141,7 @@ pub struct ConsumeOptions {
     /// The configuration that the consumer was created with, for a subscriber that cannot query
     /// the broker. Default: [`ConsumerConfig::for_stream`].
     pub config: Option<ConsumerConfig>,
-    /// How long to wait for the broker. Default: 5 s.
+    /// How long to wait for the broker. Default: 20 s.
     pub timeout: Duration,
 }
 
@@ -148,7 +152,7 @@ impl Default for ConsumeOptions {
             prefetch: nonzero(50),
             isolate_redeliveries: false,
             config: None,
-            timeout: Duration::from_secs(5),
+            timeout: DEFAULT_TIMEOUT,
         }
     }
 }

@@ -167,14 +167,17 @@ fn render_server_settings(
     }
     _ = writeln!(
         text,
-        "tls {{ cert_file: {}, key_file: {}, min_version: \"1.2\", timeout: 5 }}",
+        "tls {{ cert_file: {}, key_file: {}, min_version: \"1.2\", timeout: 15 }}",
         resolve_path("bus.tls.cert", tls.0, bus.tls.cert.as_str())?,
         resolve_path("bus.tls.key", tls.1, bus.tls.key.as_str())?,
     );
     _ = writeln!(text, "max_connections: {}", limits.connections);
     _ = writeln!(text, "max_subscriptions: {}", limits.subscriptions);
     _ = writeln!(text, "max_payload: {}", limits.max_payload);
-    text.push_str("ping_interval: \"20s\"\nwrite_deadline: \"10s\"\n");
+    // A silent client gets its share of the calls until it has missed two pings. A cluster is meant
+    // to survive the loss of a machine, together with the modules on it.
+    let ping_seconds = if bus.servers.is_empty() { 20 } else { 3 };
+    _ = writeln!(text, "ping_interval: \"{ping_seconds}s\"\nwrite_deadline: \"10s\"");
     _ = writeln!(text, "authorization {{ timeout: {} }}", bus.authorization_timeout.as_secs_f64());
     let sync_interval = match bus.sync_interval {
         SyncInterval::Always => "always".to_owned(),

@@ -17,6 +17,7 @@ use super::{NO_TARGET, Route, Shared, Side};
 /// How long a single server, and a cluster, may be unavailable. An election takes up to 9 s.
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 const MAX_CLUSTER_OUTAGE: Duration = Duration::from_secs(12);
+const RECONNECT_GRACE: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 type Result<T> = std::result::Result<T, TransportError>;
@@ -162,7 +163,20 @@ impl Append<'_> {
     async fn send(&self, side: &Side, options: AppendOptions) -> Result<AppendAck> {
         let _running = side.operations.begin();
         let options = AppendOptions { timeout: self.remaining(), ..options };
-        side.connection.streams()?.append(self.message.clone(), options).await
+        // The adapter would wait for a lost broker until the deadline, although the other may be up.
+        let lost = async {
+            loop {
+                self.shared.clock().sleep(RECONNECT_GRACE).await;
+                if side.is_disconnected() && self.shared.target().is_some() {
+                    return self.retry_later("the connection was lost");
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            result = side.connection.streams()?.append(self.message.clone(), options) => result,
+            error = lost => Err(error),
+        }
     }
 
     fn remaining(&self) -> Duration {

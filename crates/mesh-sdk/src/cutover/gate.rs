@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::marker::Marker;
+use super::marker::{CHECK_TIMEOUT, Marker};
 use super::{Shared, Side};
 
 /// How long a broker may be unreachable before it is skipped.
@@ -214,7 +214,7 @@ impl Gate {
             let backlog = match self.shared.check_marker(&target).await {
                 // The source has the older events, so it need not wait.
                 Some(true) => break,
-                Some(false) => target.backlog(&self.consumer, TICK).await.ok(),
+                Some(false) => target.backlog(&self.consumer, CHECK_TIMEOUT).await.ok(),
                 None => None,
             };
             // The outage may have begun before this call.
@@ -257,7 +257,7 @@ impl Gate {
             if !target.has_marker() && self.shared.check_marker(target).await == Some(false) {
                 break;
             }
-            let backlog = self.shared.source.backlog(&self.consumer, MAX_OUTAGE).await;
+            let backlog = self.shared.source.backlog(&self.consumer, CHECK_TIMEOUT).await;
             {
                 let mut state = self.state.lock();
                 state.error = backlog.as_ref().err().cloned();

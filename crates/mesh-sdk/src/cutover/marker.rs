@@ -12,7 +12,10 @@ use super::{Shared, Side};
 
 /// How often the marker is checked, in case a request of the orchestrator was lost.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a check of the marker or a backlog. It allows two round trips to a slow broker.
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long an answer waits for the source. A process that answers too late counts as idle.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a process knows about the marker.
 #[derive(Debug, Clone, Copy, Default)]
@@ -79,7 +82,7 @@ impl Shared {
         // `None` if the source does not say, which counts as busy.
         let unsettled = match consumer.filter(|_| on_source) {
             Some(consumer) => {
-                let backlog = self.source.backlog(&consumer, CHECK_TIMEOUT).await;
+                let backlog = self.source.backlog(&consumer, SOURCE_TIMEOUT).await;
                 backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
             }
             None => Some(0),

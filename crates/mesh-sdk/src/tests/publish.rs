@@ -79,7 +79,7 @@ async fn full_stream_is_retried_until_the_timeout() {
         let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
         fake.faults.lock().append_errors = vec![ErrorKind::Full; refusals].into();
         let publish = tokio::spawn(async move { audit.publish("seen", &()).await });
-        fixture.advance(10 * SECOND).await;
+        fixture.advance(20 * SECOND).await;
         let kind = publish.await.unwrap().err().map(|error| error.kind());
         assert_eq!(
             (kind, fixture.stored_events().await),
@@ -101,7 +101,7 @@ async fn full_stream_uses_attempts_only_in_an_ordered_module() {
         audit.subscribe("mail.sent", forward).await.unwrap();
         fake.faults.lock().append_errors = vec![ErrorKind::Full; 10_000].into();
         fixture.publish(()).await;
-        fixture.advance(15 * SECOND).await;
+        fixture.advance(25 * SECOND).await;
         assert!(audit.health().handlers_cannot_publish && !audit.health().is_healthy());
         // This outlasts the broker's 100 deliveries. An ordered event has given up, and frees the stream.
         fixture.advance(3 * 3600 * SECOND).await;
@@ -134,7 +134,7 @@ async fn failed_append_is_retried_with_the_same_id() {
         let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;
         fake.faults.lock().append_errors = errors.into();
         let publish = tokio::spawn(async move { audit.publish("seen", &()).await });
-        fixture.advance(10 * SECOND).await;
+        fixture.advance(20 * SECOND).await;
         assert!(publish.is_finished());
         let kind = publish.await.unwrap().err().map(|error| error.kind());
         assert_eq!(kind, expected.map(|kind| kind.as_str()));

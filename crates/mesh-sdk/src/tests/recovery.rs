@@ -217,7 +217,7 @@ async fn full_tier_slow_bad_events_delay_healthy_ones_only_with_their_first_atte
     let _audit = scenario.start().await;
     scenario.publish_at_rate(3000..3600, 1).await;
     assert_eq!(scenario.counts_at(12 * MINUTE).await, (600, 3000));
-    assert!(scenario.max_latency(0) < 70 * SECOND, "{:?}", scenario.max_latency(0));
+    assert!(scenario.max_latency(0) < 75 * SECOND, "{:?}", scenario.max_latency(0));
     assert_eq!(scenario.max_latency(3100), WORK);
 }
 

@@ -176,6 +176,11 @@ impl Session {
         let is_request = operation == Operation::Request;
         let shared = if is_request { &publisher.requests } else { &publisher.shared };
         let open = || async {
+            // This saves two round trips.
+            let idle = publisher.idle_trial_channels.lock().pop();
+            if let Some(channel) = idle.filter(|channel| channel.is_open()) {
+                return Ok(Channel::clone(&channel));
+            }
             let channel = self.publishing.channel(operation, deadline).await?;
             self.enable_confirms(channel, operation, deadline).await
         };

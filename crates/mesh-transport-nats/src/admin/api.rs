@@ -20,10 +20,8 @@ use super::settings::{Config, DELIVER_SUBJECT};
 use crate::client::Handle;
 use crate::jetstream::{self, error_code};
 
-/// The timeout of a request.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a failed request is repeated while a cluster elects a leader.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout of a request, including its repeats while a cluster elects a leader.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(15);
 const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Sends requests to `$JS.API`. Tests replace the connection with scripted responses.
@@ -183,44 +181,19 @@ pub(super) struct Api<R> {
 }
 
 impl<R: Requester> Api<R> {
-    /// Sends a request that modifies a resource. It is repeated only on a cluster.
-    pub(super) async fn command<T: DeserializeOwned>(
+    /// Sends a request. On a cluster, it waits for a leader, which is safe because every request of
+    /// this module is idempotent.
+    pub(super) async fn send<T: DeserializeOwned>(
         &self,
         operation: Operation,
         name: &str,
         endpoint: &str,
         body: Option<Value>,
-    ) -> Result<T, TransportError> {
-        self.send(operation, name, endpoint, body, &[TIMEOUT]).await
-    }
-
-    /// Sends a read-only request, with up to three attempts within the timeout. A cluster does not
-    /// respond for a new resource until it has elected a leader.
-    pub(super) async fn query<T: DeserializeOwned>(
-        &self,
-        operation: Operation,
-        name: &str,
-        endpoint: &str,
-        body: Option<Value>,
-    ) -> Result<T, TransportError> {
-        self.send(operation, name, endpoint, body, &[TIMEOUT / 4, TIMEOUT / 4, TIMEOUT / 2]).await
-    }
-
-    /// Makes one attempt for each of `timeouts` until the server responds. On a cluster, it then
-    /// waits for a leader, which is safe because every request of this module is idempotent.
-    async fn send<T: DeserializeOwned>(
-        &self,
-        operation: Operation,
-        name: &str,
-        endpoint: &str,
-        body: Option<Value>,
-        timeouts: &[Duration],
     ) -> Result<T, TransportError> {
         let subject = format!("$JS.API.{endpoint}");
-        let deadline = deadline(ELECTION_TIMEOUT);
-        let mut timeouts = timeouts.iter().copied();
+        let deadline = deadline(TIMEOUT);
         loop {
-            let timeout = timeouts.next().unwrap_or(TIMEOUT);
+            let timeout = deadline.duration_since(Instant::now());
             let response =
                 self.requester.request(operation, &subject, body.as_ref(), timeout).await;
             let response = response.and_then(|bytes| {
@@ -230,11 +203,11 @@ impl<R: Requester> Api<R> {
                 Ok(bytes)
             });
             let error = match response.and_then(|bytes| jetstream::parse(operation, name, &bytes)) {
-                Err(error) if error.kind() == ErrorKind::TimedOut && timeouts.len() > 0 => continue,
                 Err(error) if self.requester.is_clustered() && error.is_retryable() => error,
                 result => return result,
             };
-            if error.kind() == ErrorKind::Full || Instant::now() >= deadline {
+            if error.kind() == ErrorKind::Full || Instant::now() + ELECTION_RETRY_DELAY >= deadline
+            {
                 return Err(match error.kind() {
                     ErrorKind::TimedOut | ErrorKind::NoResponders => {
                         crate::error::error(ErrorKind::NoQuorum, operation, name).with_source(error)
@@ -252,7 +225,7 @@ impl<R: Requester> Api<R> {
         stream: StreamName,
     ) -> Result<Option<StreamInfo>, TransportError> {
         let endpoint = ResourceRef::Stream(stream).endpoint("INFO");
-        optional(self.query(operation, stream.as_str(), &endpoint, None).await)
+        optional(self.send(operation, stream.as_str(), &endpoint, None).await)
     }
 
     pub(super) async fn consumer_info(
@@ -262,7 +235,7 @@ impl<R: Requester> Api<R> {
     ) -> Result<Option<ConsumerInfo>, TransportError> {
         let endpoint = ResourceRef::Consumer(consumer).endpoint("INFO");
         let name = consumer.to_string();
-        let info = optional(self.query::<ConsumerInfo>(operation, &name, &endpoint, None).await)?;
+        let info = optional(self.send::<ConsumerInfo>(operation, &name, &endpoint, None).await)?;
         Ok(info.map(|info| ConsumerInfo { config: normalize_filters(info.config), ..info }))
     }
 
@@ -285,7 +258,7 @@ impl<R: Requester> Api<R> {
         let mut offset = 0;
         loop {
             let body = Some(json!({ "offset": offset }));
-            let page: Page = self.query(operation, name, &endpoint, body).await?;
+            let page: Page = self.send(operation, name, &endpoint, body).await?;
             let consumers = page.consumers.unwrap_or_default();
             offset += consumers.len();
             let is_last = consumers.is_empty() || offset >= page.total;
@@ -299,7 +272,7 @@ impl<R: Requester> Api<R> {
         let mut consumers: Vec<_> = found.into_values().collect();
         for consumer in omitted {
             let endpoint = format!("CONSUMER.INFO.{stream}.{consumer}");
-            consumers.extend(optional(self.query(operation, name, &endpoint, None).await)?);
+            consumers.extend(optional(self.send(operation, name, &endpoint, None).await)?);
         }
         let normalize =
             |info: ConsumerInfo| ConsumerInfo { config: normalize_filters(info.config), ..info };
@@ -317,7 +290,7 @@ impl<R: Requester> Api<R> {
         let mut offset = 0;
         loop {
             let body = Some(json!({ "subjects_filter": ">", "offset": offset }));
-            let page: StreamInfo = self.query(operation, stream.as_str(), &endpoint, body).await?;
+            let page: StreamInfo = self.send(operation, stream.as_str(), &endpoint, body).await?;
             let counts = page.state.subjects.unwrap_or_default();
             // Subjects that are not UTF-8 can share a key, so a full page may have few entries.
             offset += counts.len().max(page.limit);
@@ -345,7 +318,7 @@ impl<R: Requester> Api<R> {
         let mut names = Vec::new();
         loop {
             let body = Some(json!({ "offset": names.len() }));
-            let page = self.query::<Page>(Operation::Inspect, name, endpoint, body).await;
+            let page = self.send::<Page>(Operation::Inspect, name, endpoint, body).await;
             let Some(Page { total, streams }) = optional(page)? else { return Ok(Vec::new()) };
             let before = names.len();
             names.extend(streams.unwrap_or_default());
@@ -400,7 +373,7 @@ impl<R: Requester> Api<R> {
             ),
         };
         let response: Response =
-            self.command(Operation::Assert, &resource.name(), &endpoint, Some(body)).await?;
+            self.send(Operation::Assert, &resource.name(), &endpoint, Some(body)).await?;
         Ok(normalize_filters(response.config))
     }
 }

@@ -112,7 +112,7 @@ impl<R: Requester> Administration for Admin<R> {
             }
         };
         let endpoint = ResourceRef::Stream(stream).endpoint("MSG.GET");
-        let query = self.api.query::<GetMessageResponse>(operation, name, &endpoint, Some(body));
+        let query = self.api.send::<GetMessageResponse>(operation, name, &endpoint, Some(body));
         match query.await {
             Err(error) if error_code(&error) == Some(ErrorCode::NO_MESSAGE_FOUND) => Ok(None),
             response => stored_message(stream, &position, response?).map(Some),
@@ -163,7 +163,7 @@ impl<R: Requester> Administration for Admin<R> {
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         let name = consumer.to_string();
         let endpoint = ResourceRef::Consumer(consumer).endpoint("DELETE");
-        let deleted = self.api.command::<IgnoredAny>(Operation::Retire, &name, &endpoint, None);
+        let deleted = self.api.send::<IgnoredAny>(Operation::Retire, &name, &endpoint, None);
         Ok(optional(deleted.await)?.is_some())
     }
 
@@ -182,7 +182,7 @@ impl<R: Requester> Administration for Admin<R> {
         let [info, pause] = ["INFO", "PAUSE"].map(|a| ResourceRef::Consumer(consumer).endpoint(a));
         let pause_until = |time: &str| {
             let body = Some(json!({ "pause_until": time }));
-            self.api.command::<Pause>(operation, &name, &pause, body)
+            self.api.send::<Pause>(operation, &name, &pause, body)
         };
         if paused {
             return pause_until(PAUSE_DEADLINE).await.map(drop);
@@ -190,7 +190,7 @@ impl<R: Requester> Administration for Admin<R> {
         // If a pause is cancelled, the server delivers nothing until the next message is stored. It
         // does deliver when a pause expires, so the deadline is moved to the near future.
         for delay in [25, 250, 2_500].map(Duration::from_millis) {
-            let Info { ts } = self.api.query(operation, &name, &info, None).await?;
+            let Info { ts } = self.api.send(operation, &name, &info, None).await?;
             let now: Timestamp = ts.parse().map_err(|e| invalid_response(operation, &name, e))?;
             if pause_until(&now.saturating_add(delay).to_string()).await?.paused {
                 tokio::time::sleep(delay).await;
@@ -204,7 +204,7 @@ impl<R: Requester> Administration for Admin<R> {
         let endpoint = ResourceRef::Stream(stream).endpoint("MSG.DELETE");
         let body = Some(json!({ "seq": sequence, "no_erase": true }));
         let deleted =
-            self.api.command::<IgnoredAny>(Operation::Delete, stream.as_str(), &endpoint, body);
+            self.api.send::<IgnoredAny>(Operation::Delete, stream.as_str(), &endpoint, body);
         match deleted.await {
             Ok(_) => Ok(true),
             Err(error) if is_absent_message(&error) => Ok(false),
@@ -238,7 +238,7 @@ impl<R: Requester> Administration for Admin<R> {
         let filter = subject.map_or("", Subject::as_str);
         let body = Some(json!({ "filter": filter, "seq": through.saturating_add(1) }));
         let response: Response =
-            self.api.command(Operation::Purge, stream.as_str(), &endpoint, body).await?;
+            self.api.send(Operation::Purge, stream.as_str(), &endpoint, body).await?;
         Ok(response.purged)
     }
 

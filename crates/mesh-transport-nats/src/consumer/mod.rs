@@ -56,7 +56,7 @@ use crate::error::error;
 use crate::failover::RecentAcks;
 use crate::jetstream::NotFoundTimer;
 use crate::pending::Registration;
-use crate::session::{Session, Subscription};
+use crate::session::{RESEND_INTERVAL, Session, Subscription};
 
 const CONSUME: Operation = Operation::Consume;
 const ACK: Bytes = Bytes::from_static(b"+ACK");
@@ -340,18 +340,10 @@ impl Consumer {
     ) -> Result<(), TransportError> {
         let mut timer = NotFoundTimer::default();
         loop {
-            // A ping is lost if the consumer's leader fails.
-            let retry_at = Instant::now() + 2 * PING_INTERVAL;
-            let limit = if self.shared.is_clustered { deadline.min(retry_at) } else { deadline };
-            let Err(error) = self.ping(session, operation, limit).await else { return Ok(()) };
-            let is_worth_retrying = match error.kind() {
-                ErrorKind::TimedOut => limit < deadline,
-                ErrorKind::NotFound => {
-                    !timer.expired(session, NotFoundTimer::CALL)
-                        && Instant::now() + PING_RETRY_DELAY < deadline
-                }
-                _ => false,
-            };
+            let Err(error) = self.ping(session, operation, deadline).await else { return Ok(()) };
+            let is_worth_retrying = error.kind() == ErrorKind::NotFound
+                && !timer.expired(session, NotFoundTimer::CALL)
+                && Instant::now() + PING_RETRY_DELAY < deadline;
             if !is_worth_retrying {
                 return Err(error);
             }
@@ -370,11 +362,16 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<(), TransportError> {
         let sent = self.state.lock().acks_sent;
-        let ping = ack_message(self.ack_prefix.probe_address().as_str().into(), IN_PROGRESS);
-        let response = session.request(operation, ping, Inbox::confirmation, deadline).await;
-        session.record_outcome(CONSUME, &response);
-        if let Err(cause) = response {
+        let ping = || ack_message(self.ack_prefix.probe_address().as_str().into(), IN_PROGRESS);
+        let started = Instant::now();
+        let response =
+            session.request_with_resends(operation, ping, RESEND_INTERVAL, deadline).await;
+        session.record_outcome(operation, &response);
+        self.state.lock().puller.pinged(started.elapsed());
+        if response.is_err() || started.elapsed() >= RESEND_INTERVAL {
             self.state.lock().assume_acks_lost();
+        }
+        if let Err(cause) = response {
             let name = self.reference.to_string();
             return Err(match cause.kind() {
                 ErrorKind::NoResponders => error(ErrorKind::NotFound, operation, &name)

@@ -25,6 +25,9 @@
 //! The server reports only how many events are unacknowledged. If a predecessor settles an event
 //! after its redelivery, the copy in the buffer can make up for a missing event. [`Tally`] detects
 //! that possibility, and the subscriber then requeues the buffer and collects again.
+//!
+//! Each lost turn uses a delivery of the events that the subscriber holds. While the server answers
+//! too slowly to keep a pin, a subscriber that is standing by therefore sends only keep-alives.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -39,6 +42,8 @@ pub(super) const EXPIRY: Duration = Duration::from_secs(1);
 pub(crate) const PIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after a refused pull, and between pulls that collect only new events.
 pub(super) const PACE: Duration = Duration::from_millis(250);
+/// An idle pull is answered after [`EXPIRY`] plus a round trip, which must stay within the pin.
+const MAX_ROUND_TRIP: Duration = PIN_TIMEOUT.saturating_sub(EXPIRY).saturating_sub(PROMPT);
 const MAX_BATCH: usize = 256;
 /// Keeps a batch of large events from outlasting its pull.
 const MAX_BATCH_BYTES: usize = 4 << 20;
@@ -110,6 +115,10 @@ pub(super) struct Puller {
     /// The priority group, if the consumer is ordered.
     group: Option<String>,
     pin: Option<String>,
+    /// The number of the first pull that carries `pin`.
+    pinned_from: u64,
+    /// The number of consecutive pings that took longer than [`MAX_ROUND_TRIP`].
+    slow_pings: u8,
     phase: Phase,
     tally: Tally,
     /// Grows while the application keeps up, so that only a fast subscriber reads ahead.
@@ -130,6 +139,8 @@ impl Puller {
         Self {
             group: None,
             pin: None,
+            pinned_from: 0,
+            slow_pings: 0,
             phase: Phase::Active,
             tally: Tally::default(),
             batch: 1,
@@ -170,6 +181,16 @@ impl Puller {
         now.duration_since(self.answered_at)
     }
 
+    /// Records how long a round trip to the consumer took.
+    pub(super) fn pinged(&mut self, time: Duration) {
+        self.slow_pings = if time > MAX_ROUND_TRIP { self.slow_pings.saturating_add(1) } else { 0 };
+    }
+
+    /// Returns whether an ordered subscriber waits for a faster server. One slow ping is only a pause.
+    pub(super) fn is_too_slow(&self) -> bool {
+        !self.is_active() && self.slow_pings >= 2
+    }
+
     /// Follows the consumer's settings.
     pub(super) fn set_group(&mut self, group: Option<String>) -> Option<Action> {
         if self.group == group {
@@ -206,6 +227,11 @@ impl Puller {
             Phase::Active => 0,
             // A copy of a running event would be counted even after its acknowledgement.
             Phase::Collecting { .. } if held.by_application > 0 => 0,
+            Phase::Collecting { .. } if held.buffered == 0 && self.is_too_slow() => {
+                // A replica may have a faster connection.
+                self.pin = None;
+                0
+            }
             Phase::Collecting { .. } if held.buffered == 0 => held.wanted.min(1),
             Phase::Collecting { credit } => {
                 self.phase = Phase::Collecting { credit: 0 };
@@ -264,6 +290,7 @@ impl Puller {
         self.group.as_ref()?;
         if self.pin.is_none() {
             self.pin = pin.map(str::to_owned);
+            self.pinned_from = self.number + 1;
         }
         let expected = previous.and_then(|previous| previous.consumer_sequence.checked_add(1));
         let is_next = expected == Some(metadata.consumer_sequence);
@@ -298,7 +325,10 @@ impl Puller {
         if was_served {
             self.answered_at = now;
         }
-        let is_superseded = number != self.number;
+        // A slow server's answers all arrive after the next pull.
+        let rejects_pin =
+            status == PIN_REJECTED && self.pin.is_some() && number >= self.pinned_from;
+        let is_superseded = number != self.number && !rejects_pin;
         // A filled pull ends with its last delivery. This status can arrive before that, because a
         // cluster holds each delivery back until the consumer's replicas have recorded it.
         let is_filled = description == "Batch Completed";
@@ -436,6 +466,21 @@ mod tests {
         assert_eq!(puller.counted(2, buffered(1)), None);
         puller.delivered(delivery(4, 2), None, now);
         assert_eq!(puller.counted(2, buffered(2)), Some(Action::Start));
+    }
+
+    #[test]
+    fn subscriber_that_loses_its_turn_to_a_slow_server_takes_no_more_events() {
+        let now = Instant::now();
+        let mut puller = collecting(now);
+        let rejected = puller.next_pull(buffered(1), now + EXPIRY).unwrap();
+        puller.next_pull(buffered(1), now + 2 * EXPIRY).unwrap();
+        assert_eq!(puller.ended(rejected.number, 423, "", now), Some(Action::StandBy));
+
+        puller.pinged(PIN_TIMEOUT);
+        puller.pinged(PIN_TIMEOUT);
+        assert_eq!(puller.next_pull(buffered(0), now + 3 * EXPIRY).unwrap().max_bytes, Some(1));
+        puller.pinged(EXPIRY);
+        assert_eq!(puller.next_pull(buffered(0), now + 3 * EXPIRY).unwrap().max_bytes, None);
     }
 
     #[test]

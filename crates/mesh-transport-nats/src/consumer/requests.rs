@@ -7,9 +7,9 @@ use std::time::Duration;
 use async_nats::Message;
 use async_nats::message::OutboundMessage;
 use bytes::Bytes;
-use mesh_core::port::{Backlog, ErrorKind, SubscriberState, TransportError};
+use mesh_core::port::{Backlog, DEFAULT_TIMEOUT, ErrorKind, SubscriberState, TransportError};
 use mesh_core::subject::{Filter, Subject};
-use mesh_core::topology::{ConsumerConfig, ConsumerRef, Inbox, PullSubjects};
+use mesh_core::topology::{ConsumerConfig, ConsumerRef, PullSubjects};
 use mesh_transport_util::deadline;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -19,15 +19,17 @@ use super::{CONSUME, Consumer, Consumers, NAK, State, ack_message};
 use crate::client::Shared;
 use crate::error::{error, sanitize};
 use crate::jetstream;
-use crate::session::Session;
+use crate::session::{RESEND_INTERVAL, Session};
 
 /// How often the consumer's settings and state are read, outside a takeover.
 const INFO_INTERVAL: Duration = Duration::from_secs(5);
-const INFO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long pulls may go unserved before that is reported. An election takes up to 9 s.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How long a takeover may last before that is reported.
 const MAX_TAKEOVER: Duration = Duration::from_secs(30);
+
+const TOO_SLOW: &str = "ordered delivery is paused until the server answers within 2 s, because this \
+    process could not keep its turn";
 
 /// The response to `CONSUMER.INFO`.
 #[derive(Default, Deserialize)]
@@ -94,7 +96,12 @@ impl Info {
         let PullSubjects { info, imported_info, .. } = PullSubjects::new(&consumer.consumer);
         let request = |subject: &Subject| {
             let message = ack_message(subject.as_str().into(), Bytes::new());
-            session.request(CONSUME, message, Inbox::confirmation, deadline)
+            session.request_with_resends(
+                CONSUME,
+                move || message.clone(),
+                RESEND_INTERVAL,
+                deadline,
+            )
         };
         if let Some(is_imported) = shared.imports_info.get() {
             return request(if *is_imported { &imported_info } else { &info }).await;
@@ -147,7 +154,7 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<(), TransportError> {
         loop {
-            match self.refresh(session, deadline.min(Instant::now() + INFO_TIMEOUT)).await {
+            match self.refresh(session, deadline).await {
                 Err(error)
                     if error.is_retryable()
                         && !session.pending.has_ended()
@@ -171,7 +178,7 @@ impl Consumer {
             let _ = timeout(interval, self.info_due.notified()).await;
             let Some(session) = self.state.lock().session.clone() else { continue };
             // The existence check reports a deleted consumer or a revoked permission.
-            if let Err(error) = self.refresh(&session, deadline(INFO_TIMEOUT)).await {
+            if let Err(error) = self.refresh(&session, deadline(DEFAULT_TIMEOUT)).await {
                 tracing::debug!(%error, "failed to read the consumer's state");
             }
         }
@@ -212,6 +219,7 @@ impl Consumer {
 
     /// Sends each pull when it is due, and stands by if the pin may have expired.
     pub(super) async fn send_pulls(self: &Arc<Self>) -> Infallible {
+        let mut was_too_slow = false;
         loop {
             let now = Instant::now();
             let (due, wake_at) = {
@@ -220,6 +228,10 @@ impl Consumer {
                 if lease.is_none() {
                     self.perform(state.puller.stand_by(), state);
                 }
+                if state.puller.is_too_slow() && !was_too_slow {
+                    tracing::warn!(consumer = %self.reference, "{TOO_SLOW}");
+                }
+                was_too_slow = state.puller.is_too_slow();
                 let mut wake_at = now + lease.unwrap_or(PIN_TIMEOUT);
                 let mut due = None;
                 if let Some(session) = state.session.clone() {
@@ -296,6 +308,8 @@ impl Consumer {
         let problem = if is_unserved {
             let answer = refusal.as_deref().unwrap_or("no answer");
             Some(format!("the server does not serve pulls: {answer}; run `mesh status`"))
+        } else if puller.is_too_slow() {
+            Some(TOO_SLOW.to_owned())
         } else {
             is_held_back.then(|| {
                 "the takeover waits for a running handler of the previous process, or for a retry \

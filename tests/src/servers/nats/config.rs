@@ -121,7 +121,7 @@ impl NatsConfig {
         if let Some((certificate, key)) = &paths.certificate {
             _ = writeln!(
                 text,
-                "tls {{ cert_file: {}, key_file: {}, min_version: \"1.2\", timeout: 5{} }}",
+                "tls {{ cert_file: {}, key_file: {}, min_version: \"1.2\", timeout: 15{} }}",
                 quoted_path(certificate),
                 quoted_path(key),
                 match self.handshake_first {

@@ -96,7 +96,10 @@ impl Gate {
     }
 
     pub(super) fn delay(&self) -> Duration {
-        self.state.borrow().delay
+        match self.direction {
+            Direction::ToClient => self.state.borrow().delay,
+            Direction::ToServer => Duration::ZERO,
+        }
     }
 
     /// Waits until the state has changed since the last [`try_io`](Self::try_io). Never completes

@@ -1,15 +1,18 @@
 //! Forwards one direction of a connection, subject to the injected faults.
 
+use std::future::pending;
 use std::io;
 
 use tokio::io::AsyncWriteExt;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
-use tokio::time::sleep;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
 
 use super::control::{Gate, IoAttempt};
 use super::{Direction, Shared};
 
-/// The maximum number of buffered bytes.
+/// The maximum number of reads that wait for their delay.
+const MAX_CHUNKS: usize = 1024;
 const CHUNK_SIZE: usize = 16 * 1024;
 
 /// Forwards bytes until the sender or the test closes this direction. An error resets the
@@ -20,22 +23,42 @@ pub(super) async fn run(
     direction: Direction,
     shared: &Shared,
 ) -> io::Result<()> {
-    let mut gate = shared.control.gate(direction);
-    let mut chunk = vec![0; CHUNK_SIZE];
-    while let Some(count) = read(&reader, &mut chunk, &mut gate).await? {
-        let delay = gate.delay();
-        if !delay.is_zero() {
-            sleep(delay).await;
+    let mut read_gate = shared.control.gate(direction);
+    let mut write_gate = shared.control.gate(direction);
+    let (sender, mut chunks) = mpsc::channel(MAX_CHUNKS);
+    let receive = async move {
+        let mut chunk = vec![0; CHUNK_SIZE];
+        loop {
+            // The end, or an error, follows the bytes before it.
+            let count = read(&reader, &mut chunk, &mut read_gate).await;
+            let bytes = count.map(|count| count.map(|count| chunk[..count].to_vec()));
+            let is_last = !matches!(bytes, Ok(Some(_)));
+            if sender.send((Instant::now() + read_gate.delay(), bytes)).await.is_err() || is_last {
+                return pending().await;
+            }
         }
-        let mut rest = &chunk[..count];
-        while !rest.is_empty() {
-            let Some(written) = write(&writer, rest, &mut gate).await? else {
-                return writer.shutdown().await;
-            };
-            rest = &rest[written..];
+    };
+    let send = async {
+        while let Some((due, bytes)) = chunks.recv().await
+            && let Some(bytes) = bytes?
+        {
+            if due > Instant::now() {
+                sleep_until(due).await;
+            }
+            let mut rest = &bytes[..];
+            while !rest.is_empty() {
+                let Some(written) = write(&writer, rest, &mut write_gate).await? else {
+                    return writer.shutdown().await;
+                };
+                rest = &rest[written..];
+            }
         }
+        writer.shutdown().await
+    };
+    tokio::select! {
+        result = send => result,
+        never = receive => never,
     }
-    writer.shutdown().await
 }
 
 /// Reads a chunk and returns its length, or `None` if this direction is closed.

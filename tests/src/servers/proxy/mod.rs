@@ -128,7 +128,7 @@ impl Proxy {
         self.shared.control.update(|state| state.direction_mut(direction).close_count += 1);
     }
 
-    /// Delays each subsequent chunk of up to 16 KiB by `delay`.
+    /// Delays everything that the server sends from now on by `delay`.
     pub fn delay(&self, delay: Duration) {
         self.shared.control.update(|state| state.delay = delay);
     }

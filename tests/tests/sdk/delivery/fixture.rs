@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use mesh_bus::dead_letters::{self, Selection};
 use mesh_bus::maintenance::Maintenance;
-use mesh_core::credential::Credential;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::port::Connection;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, StreamName};
@@ -23,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::module::{ACK_WAIT, Config, Job, KEYS, Module, Options, Record, Work};
-use crate::backend::{Backend, Kind, Server};
+use crate::backend::{Backend, Kind, Server, through_proxies};
 use crate::{AUDIT, MAIL};
 
 /// How a test differs from the defaults.
@@ -258,18 +257,6 @@ impl Fixture {
         });
         repeats.collect()
     }
-}
-
-/// Starts a proxy for each server of a credential, and returns the credential that uses them.
-async fn through_proxies(credential: &Credential) -> (Credential, Vec<Proxy>) {
-    let mut document = credential.to_document().unwrap().expose().to_owned();
-    let mut proxies = Vec::new();
-    for server in mesh_sdk::Endpoint::from_credential(credential).unwrap().servers {
-        let proxy = Proxy::start(server.to_string().parse().unwrap()).await.unwrap();
-        document = document.replace(&server.to_string(), &proxy.address().to_string());
-        proxies.push(proxy);
-    }
-    (Credential::parse(document).unwrap(), proxies)
 }
 
 pub(super) struct Journal {

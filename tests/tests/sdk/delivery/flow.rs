@@ -62,9 +62,10 @@ async fn full_tier_failing_event_does_not_stop_publishers_on_a_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_tier_order_survives_a_retry_that_outlasts_rabbitmqs_consumer_timeout() {
-    let config = RabbitConfig::new().with("consumer_timeout = 2000\nchannel_tick_interval = 500");
+    // The broker checks this once a minute.
+    let config = RabbitConfig::new().with("consumer_timeout = 2000");
     let rabbit = RabbitServer::launch(config).await.unwrap();
-    let delivery = "ordered = true\ninitial_delay = '10s'";
+    let delivery = "ordered = true\ninitial_delay = '70s'";
     let setup = Setup { delivery, rabbit: Some(&rabbit), ..Setup::default() };
     let mut fixture = Fixture::start(Kind::Amqp, setup).await;
     fixture
@@ -73,6 +74,7 @@ async fn full_tier_order_survives_a_retry_that_outlasts_rabbitmqs_consumer_timeo
     fixture.spawn(Options::default());
     fixture.finish(600, &[]).await;
     assert_eq!(fixture.journal.out_of_order(&[]), [0_u64; 0]);
+    assert!(rabbit.log().contains("timed out"));
 }
 
 on_servers!(failing_key_blocks_only_itself);

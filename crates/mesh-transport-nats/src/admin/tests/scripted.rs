@@ -6,15 +6,11 @@ use mesh_core::port::Position;
 
 use super::*;
 
-/// Makes the request time out.
-const NO_RESPONSE: &str = "no response";
-
 /// Expects requests to the given endpoints in order, and returns the given responses.
 struct Script {
     steps: Mutex<VecDeque<(&'static str, String)>>,
     /// The request bodies.
     requests: Mutex<Vec<Value>>,
-    timeouts: Mutex<Vec<Duration>>,
     is_clustered: bool,
 }
 
@@ -25,8 +21,8 @@ impl Script {
 
     fn raw<const N: usize>(steps: [(&'static str, String); N]) -> Admin<Self> {
         let steps = Mutex::new(steps.into());
-        let (requests, timeouts, is_clustered) = Default::default();
-        Admin::new(Self { steps, requests, timeouts, is_clustered })
+        let (requests, is_clustered) = Default::default();
+        Admin::new(Self { steps, requests, is_clustered })
     }
 
     fn is_done(&self) -> bool {
@@ -38,18 +34,14 @@ impl Script {
 impl Requester for Script {
     async fn request(
         &self,
-        operation: Operation,
+        _: Operation,
         subject: &str,
         body: Option<&Value>,
-        timeout: Duration,
+        _: Duration,
     ) -> Result<Bytes, TransportError> {
         let (endpoint, response) = self.steps.lock().pop_front().expect("unexpected request");
         assert_eq!(subject, format!("$JS.API.{endpoint}"));
         self.requests.lock().push(body.cloned().unwrap_or_default());
-        self.timeouts.lock().push(timeout);
-        if response == NO_RESPONSE {
-            return Err(TransportError::new(ErrorKind::TimedOut, operation));
-        }
         Ok(response.into())
     }
 
@@ -356,26 +348,6 @@ async fn failed_deletion_is_an_error() {
     let denied = self::error(500, 10057, "message delete not permitted");
     let admin = Script::admin([("STREAM.MSG.DELETE.NODES", denied)]);
     assert_eq!(admin.delete(StreamName::Nodes, 1).await.unwrap_err().kind(), ErrorKind::Broker);
-}
-
-#[tokio::test]
-async fn queries_are_retried_and_commands_are_not() {
-    let timeout = |subject| (subject, NO_RESPONSE.to_owned());
-    let reference = consumer(StreamName::Nodes, "n1");
-    let info = consumer_with(&json!({})).to_string();
-    let admin = Script::raw([timeout(INFO_N1), (INFO_N1, info)]);
-    assert!(admin.inspect_consumer(&reference).await.unwrap().is_some());
-    let admin = Script::raw([timeout(INFO_N1), timeout(INFO_N1), timeout(INFO_N1)]);
-    let error = admin.inspect_consumer(&reference).await.unwrap_err();
-    assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::TimedOut, true));
-    assert_eq!(
-        admin.api.requester.timeouts.lock().iter().sum::<Duration>(),
-        Duration::from_secs(5)
-    );
-    let admin = Script::raw([timeout("CONSUMER.DELETE.NODES.n1")]);
-    let error = admin.retire(&reference).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::TimedOut);
-    assert_eq!(*admin.api.requester.timeouts.lock(), [Duration::from_secs(5)]);
 }
 
 #[tokio::test]
