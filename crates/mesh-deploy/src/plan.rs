@@ -302,7 +302,7 @@ fn delivery_warnings(old: &Deployment, new: &Deployment) -> Vec<String> {
         if after.start_from.is_some() && after.start_from != before.start_from {
             warnings.push(format!(
                 "`start_from` has no effect on the existing consumer of {name}; to replay events, \
-                 also give its assignment a new `consumer`"
+                 also give its assignment a new `consumer`, and pass `--prune`"
             ));
         }
         let is_added = |pattern| !before.manifest.consumes.contains(pattern);

@@ -68,7 +68,7 @@ async def connect(
     Args:
         wait: Whether `connect`, `subscribe` and `handle` wait for an unreachable broker.
         concurrency: The number of concurrent event handlers, and of handlers for each tool. Default: 16.
-        publish_timeout: For how many seconds `publish` keeps retrying. Default: 10, or 20 on a NATS cluster.
+        publish_timeout: For how many seconds `publish` keeps retrying. Default: 20.
         grace: For how many seconds a cancelled handler may keep running before this process is ended.
         env: Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`.
 

@@ -530,6 +530,17 @@ async fn nothing_is_evicted_that_would_be_lost_reordered_or_kept_anyway() {
 }
 
 #[tokio::test]
+async fn failing_event_is_spared_when_another_backlog_fills_the_stream() {
+    let mut bus = Bus::with(topology(|events| events.max_bytes = 200_000)).await;
+    bus.publish(SOLD, 12).await;
+    bus.publish(CLOSED, 170).await;
+    bus.handle("n1_mail", 12, &[1]).await;
+    bus.start();
+    bus.wait(20).await;
+    assert_eq!(bus.letters().await, [""; 0]);
+}
+
+#[tokio::test]
 async fn idle_consumer_does_not_cause_a_purge_of_each_subject() {
     let mut bus = bus_for_100(false).await;
     for number in 0..100 {

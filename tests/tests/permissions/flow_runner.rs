@@ -45,8 +45,9 @@ pub async fn run_flow(flow: &Flow, connection: &Connection, backend: &dyn Backen
             Flow::Publish(subject) => {
                 let peer = backend.connect_peer(Account::Edge, peer_principal()).await;
                 let bus = backend.connect_peer(Account::Bus, peer_principal()).await;
-                let subscriber =
-                    if subject.as_str().starts_with("mesh.control.") { bus } else { peer };
+                let is_on_bus =
+                    ["mesh.control.", "$JS.ACK."].iter().any(|it| subject.as_str().starts_with(it));
+                let subscriber = if is_on_bus { bus } else { peer };
                 publish_and_receive(
                     connection,
                     subject,

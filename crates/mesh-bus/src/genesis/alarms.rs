@@ -144,7 +144,9 @@ impl Progress<'_> {
         if status.has_subscriber == Some(false) && consumer.stream != StreamName::Nodes {
             return Some(Alarm::new(
                 format!("consumer {consumer} has {pending} pending messages and no subscriber"),
-                format!("check that {subscriber} is running and connected"),
+                format!(
+                    "check that {subscriber} is running and connected, and not paused by a slow broker"
+                ),
             ));
         }
         let seconds = status.oldest_unsettled_seconds?;

@@ -10,6 +10,7 @@
 //! | The consumer is unordered | After a kill, an ordered one would go on without untried events |
 //! | Its backlog is under a tenth of the events that it keeps stored | A slow or stopped module loses nothing |
 //! | No other consumer needs those events | The eviction would free nothing |
+//! | All such consumers together keep a tenth of the limit stored | Otherwise, something else fills the stream |
 //! | The event is delivered, and in the older half of those events | Trimming then reaches 50% |
 
 use std::collections::{BTreeMap, VecDeque};
@@ -45,7 +46,7 @@ struct Span {
     first: u64,
     last: u64,
     count: u64,
-    /// Estimated from the first and the last event.
+    /// Estimated from the median size of three events.
     bytes: u64,
 }
 
@@ -90,6 +91,9 @@ impl Evictor {
         }
         let mut stuck: Vec<_> =
             candidates.iter().filter_map(|it| Stuck::find(it, &others, &spans, &events)).collect();
+        if stuck.iter().map(|it| it.percent).sum::<u64>() < 10 {
+            return Ok(false);
+        }
         // The largest go first, which usually spares the others.
         let largest = stuck.iter().map(|it| it.percent).max().unwrap_or(0);
         stuck.retain(|it| it.percent > largest / 2);
@@ -148,18 +152,21 @@ impl Span {
         count: u64,
     ) -> Result<Option<Self>, TransportError> {
         let read = |position| task.admin.read(StreamName::Events, position);
-        let first = read(Position::Next { from: 1, filter: Some(subject.clone().into()) }).await?;
+        let next = |from| read(Position::Next { from, filter: Some(subject.clone().into()) });
+        let first = next(1).await?;
         let last = read(Position::LastBySubject(subject.clone())).await?;
+        let Some((first, last)) = first.zip(last) else { return Ok(None) };
+        let Some(middle) = next(first.sequence.midpoint(last.sequence)).await? else {
+            return Ok(None);
+        };
         let size = |StoredMessage { message, .. }: &StoredMessage| {
             (subject.as_str().len() + message.headers().wire_bytes() + message.payload().len())
                 as u64
         };
-        Ok(first.zip(last).map(|(first, last)| Self {
-            first: first.sequence,
-            last: last.sequence,
-            count,
-            bytes: size(&first).max(size(&last)).saturating_mul(count),
-        }))
+        let mut sizes = [&first, &middle, &last].map(size);
+        sizes.sort_unstable();
+        let bytes = sizes[1].saturating_mul(count);
+        Ok(Some(Self { first: first.sequence, last: last.sequence, count, bytes }))
     }
 }
 
@@ -251,7 +258,8 @@ async fn store_dead_letter(
         deliveries: None,
         reason: DeadLetterReason::Evicted,
         error: Some(Reason::new(
-            "still failing or running when later events had filled the stream",
+            "still failing or running when later events had filled the stream; \
+             the module's log has the handler's error",
         )),
         time: task.clock().now(),
     };
@@ -276,7 +284,7 @@ impl Evictions {
         self.events.contains(&(sequence, consumer.clone(), events.created))
     }
 
-    /// Adds the evictions of other tasks, from the latest dead letters.
+    /// Adds the evictions of other tasks, from the latest dead letters, for up to one time slice.
     pub(super) async fn scan(
         &mut self,
         task: &Maintenance,
@@ -284,7 +292,8 @@ impl Evictions {
     ) -> Result<(), TransportError> {
         let last = task.inspect(StreamName::EventsDead).await?.last;
         self.scanned = self.scanned.clamp(last.saturating_sub(MAX_REMEMBERED as u64), last);
-        while self.scanned < last {
+        let deadline = task.clock().monotonic() + TIME_SLICE;
+        while self.scanned < last && task.clock().monotonic() < deadline {
             let next = Position::Next { from: self.scanned + 1, filter: None };
             let Some(stored) = task.admin.read(StreamName::EventsDead, next).await? else { break };
             if let Ok(letter) = DeadLetter::parse(&stored.message)

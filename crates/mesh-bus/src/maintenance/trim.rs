@@ -205,7 +205,8 @@ async fn last_unneeded(
     floors.sort_unstable();
     floors.dedup_by(|(later, _), (lowest, _)| later == lowest);
     floors.sort_by_key(|(_, floor)| *floor);
-    let mut last = events.last;
+    // Older servers can lose a concurrent publish to a purge that empties the stream.
+    let mut last = events.last.saturating_sub(1);
     for batch in floors.chunks(CONCURRENT_READS) {
         let mut reads = Vec::new();
         for (filter, floor) in batch.iter().filter(|(_, floor)| *floor < last) {

@@ -110,8 +110,9 @@ impl Lint {
         if !node.value.as_map().is_some_and(is_private_cluster) {
             self.error(
                 node,
-                "cluster must set exactly name, listen, routes, `no_advertise: true`, permissions \
-                 and tls, and tls exactly cert_file, key_file, ca_file, `verify: true` and timeout",
+                "cluster must set exactly name, listen, routes, `no_advertise: true`, ping_interval, \
+                 ping_max, permissions and tls, and tls exactly cert_file, key_file, ca_file, \
+                 `verify: true` and timeout",
             );
         }
         if let Some(node) = node.value.as_map().and_then(|cluster| cluster.get("permissions"))
@@ -250,7 +251,17 @@ fn is_private_cluster(cluster: &Map) -> bool {
             && is_true(tls, "verify")
             && root.is_some_and(|path| !path.is_empty())
     };
-    has_exactly(cluster, &["name", "listen", "routes", "no_advertise", "permissions", "tls"])
+    let keys = [
+        "name",
+        "listen",
+        "routes",
+        "no_advertise",
+        "ping_interval",
+        "ping_max",
+        "permissions",
+        "tls",
+    ];
+    has_exactly(cluster, &keys)
         && is_true(cluster, "no_advertise")
         && block(cluster, "tls").is_some_and(is_mutual)
 }
@@ -415,7 +426,7 @@ accounts {
     #[test]
     fn cluster_block_must_require_mutual_tls_and_protect_the_jetstream_api() {
         let cluster = "cluster { name: m, listen: a, routes: [b], no_advertise: true, \
-                       permissions { import { deny: DENY } }, \
+                       ping_interval: '2s', ping_max: 2, permissions { import { deny: DENY } }, \
                        tls { cert_file: c, key_file: k, ca_file: r, verify: true, timeout: 5 } }";
         let cluster = &cluster.replace("DENY", &format!("{ROUTE_DENY:?}").replace('"', "'"));
         let errors = |cluster| Lint::check(edited("", &format!("{cluster}\n")).root()).errors;

@@ -21,8 +21,9 @@ use crate::project::Project;
 
 /// The pause between inspections.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// An inspection that takes longer counts as an outage, which bounds the age of the figures.
-const TIMEOUT: Duration = Duration::from_secs(20);
+/// An inspection that takes longer counts as an outage, which bounds the age of the figures. It needs
+/// two minutes if each reply takes 3 s. A silent broker fails its first request much sooner.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 impl Project {
     /// Runs [`export_status`] with the [live status](Self::live_status) and the cutover's phase.

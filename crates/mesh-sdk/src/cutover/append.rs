@@ -18,6 +18,8 @@ use super::{NO_TARGET, Route, Shared, Side};
 const MAX_OUTAGE: Duration = Duration::from_secs(3);
 const MAX_CLUSTER_OUTAGE: Duration = Duration::from_secs(12);
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
+/// How long a publish waits for the marker. The periodic check receives a slower answer.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 type Result<T> = std::result::Result<T, TransportError>;
@@ -59,7 +61,7 @@ impl Append<'_> {
     async fn on_either(&self, target: &Side) -> Result<AppendAck> {
         // An earlier process of this module may have published on the target.
         if target.marker.lock().exists.is_none() {
-            self.shared.check_marker(target).await;
+            self.shared.check_marker(target, MARKER_TIMEOUT).await;
         }
         let stored = if target.has_marker() {
             self.on_target_first(target).await?
@@ -77,7 +79,7 @@ impl Append<'_> {
             return Ok(Some(ack));
         }
         // The source may be fenced because of a marker that this process has not seen yet.
-        self.shared.check_marker(target).await;
+        self.shared.check_marker(target, MARKER_TIMEOUT).await;
         self.on_target(target).await
     }
 
@@ -90,7 +92,8 @@ impl Append<'_> {
             if self.may_return(target) {
                 return self.on_source().await;
             }
-            let is_rolled_back = self.shared.check_marker(target).await == Some(false);
+            let is_rolled_back =
+                self.shared.check_marker(target, MARKER_TIMEOUT).await == Some(false);
             if is_rolled_back {
                 return self.on_source().await;
             }

@@ -211,7 +211,7 @@ impl Gate {
         while self.is_ordered
             && let Some(target) = self.shared.target()
         {
-            let backlog = match self.shared.check_marker(&target).await {
+            let backlog = match self.shared.check_marker(&target, CHECK_TIMEOUT).await {
                 // The source has the older events, so it need not wait.
                 Some(true) => break,
                 Some(false) => target.backlog(&self.consumer, CHECK_TIMEOUT).await.ok(),
@@ -254,7 +254,9 @@ impl Gate {
                 break;
             }
             // Without the marker, the target has the older events. A fresh check confirms that.
-            if !target.has_marker() && self.shared.check_marker(target).await == Some(false) {
+            if !target.has_marker()
+                && self.shared.check_marker(target, CHECK_TIMEOUT).await == Some(false)
+            {
                 break;
             }
             let backlog = self.shared.source.backlog(&self.consumer, CHECK_TIMEOUT).await;

@@ -39,14 +39,14 @@ impl Side {
 
 impl Shared {
     /// Returns whether the marker exists, or `None` if the target does not say.
-    pub(super) async fn check_marker(&self, target: &Side) -> Option<bool> {
+    pub(super) async fn check_marker(&self, target: &Side, timeout: Duration) -> Option<bool> {
         let number = {
             let mut marker = target.marker.lock();
             marker.started += 1;
             marker.started
         };
         // The marker is a consumer, so asking for its backlog shows whether it exists.
-        let exists = match target.backlog(&marker(), CHECK_TIMEOUT).await {
+        let exists = match target.backlog(&marker(), timeout).await {
             Ok(_) => Some(true),
             Err(error) if error.kind() == ErrorKind::NotFound => Some(false),
             Err(_) => None,
@@ -73,7 +73,7 @@ impl Shared {
     /// Applies a request of the orchestrator, and reports what this process still does on the source.
     async fn answer(&self, target: &Side, request: Request) -> Result<(), TransportError> {
         // An ordered consumer must know the direction before it returns to its queue.
-        self.check_marker(target).await;
+        self.check_marker(target, CHECK_TIMEOUT).await;
         if let Some(access) = request.queue {
             self.set_queue_access(access);
         }
@@ -127,7 +127,7 @@ pub(super) async fn follow(shared: Weak<Shared>, target: Arc<Side>) {
             // The orchestrator repeats its request.
             let _ = shared.answer(&target, request).await;
         } else {
-            shared.check_marker(&target).await;
+            shared.check_marker(&target, CHECK_TIMEOUT).await;
         }
         // This task must not keep the connection alive while it waits.
         drop(shared);

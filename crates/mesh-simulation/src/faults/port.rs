@@ -26,6 +26,9 @@ use super::injector::{Faults, Link, Outage};
 use super::plan::InjectionPoint;
 use crate::trace::{self, EventLog, Observer, RequestOutcome, TraceKind};
 
+/// The time after which a lost append fails, so that it is sent again as it would be on NATS.
+const APPEND_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
+
 type Result<T> = std::result::Result<T, TransportError>;
 
 impl Faults {
@@ -236,7 +239,8 @@ impl Streams for Port {
         let streams = self.inner.streams()?;
         let send = || streams.append(message.clone(), options.clone());
         let point = (InjectionPoint::Append, Operation::Append);
-        let result = self.send(point, &message, options.timeout, None, send).await;
+        let timeout = options.timeout.min(APPEND_LOSS_TIMEOUT);
+        let result = self.send(point, &message, timeout, None, send).await;
         let kind = result.clone().map_or_else(TraceKind::Failed, TraceKind::Appended);
         self.context.record(Some(&message), kind);
         result

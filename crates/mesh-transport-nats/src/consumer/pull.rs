@@ -117,8 +117,7 @@ pub(super) struct Puller {
     pin: Option<String>,
     /// The number of the first pull that carries `pin`.
     pinned_from: u64,
-    /// The number of consecutive pings that took longer than [`MAX_ROUND_TRIP`].
-    slow_pings: u8,
+    latency: Latency,
     phase: Phase,
     tally: Tally,
     /// Grows while the application keeps up, so that only a fast subscriber reads ahead.
@@ -134,13 +133,49 @@ pub(super) struct Puller {
     answered_at: Instant,
 }
 
+/// Decides from pings whether the server is too slow for a pin. Each relapse makes it wait for more
+/// fast pings, so that a latency that comes and goes does not use up deliveries.
+#[derive(Debug, Default)]
+struct Latency {
+    is_slow: bool,
+    was_last_ping_slow: bool,
+    /// The number of consecutive fast pings, and how many end the slow state.
+    fast: u32,
+    required: u32,
+}
+
+impl Latency {
+    const MAX_REQUIRED: u32 = 30;
+    /// The number of consecutive fast pings after which the server is stable.
+    const STABLE: u32 = 120;
+
+    fn record(&mut self, round_trip: Duration) {
+        let is_fast = round_trip <= MAX_ROUND_TRIP;
+        let follows_slow_ping = std::mem::replace(&mut self.was_last_ping_slow, !is_fast);
+        if is_fast {
+            self.fast += 1;
+            self.is_slow &= self.fast < self.required;
+            if self.fast == Self::STABLE {
+                *self = Self::default();
+            }
+            return;
+        }
+        self.fast = 0;
+        // One slow ping is only a pause.
+        if follows_slow_ping && !self.is_slow {
+            self.is_slow = true;
+            self.required = (self.required * 4).clamp(1, Self::MAX_REQUIRED);
+        }
+    }
+}
+
 impl Puller {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             group: None,
             pin: None,
             pinned_from: 0,
-            slow_pings: 0,
+            latency: Latency::default(),
             phase: Phase::Active,
             tally: Tally::default(),
             batch: 1,
@@ -183,12 +218,12 @@ impl Puller {
 
     /// Records how long a round trip to the consumer took.
     pub(super) fn pinged(&mut self, time: Duration) {
-        self.slow_pings = if time > MAX_ROUND_TRIP { self.slow_pings.saturating_add(1) } else { 0 };
+        self.latency.record(time);
     }
 
-    /// Returns whether an ordered subscriber waits for a faster server. One slow ping is only a pause.
+    /// Returns whether an ordered subscriber waits for a faster server.
     pub(super) fn is_too_slow(&self) -> bool {
-        !self.is_active() && self.slow_pings >= 2
+        !self.is_active() && self.latency.is_slow
     }
 
     /// Follows the consumer's settings.
@@ -481,6 +516,20 @@ mod tests {
         assert_eq!(puller.next_pull(buffered(0), now + 3 * EXPIRY).unwrap().max_bytes, Some(1));
         puller.pinged(EXPIRY);
         assert_eq!(puller.next_pull(buffered(0), now + 3 * EXPIRY).unwrap().max_bytes, None);
+    }
+
+    #[test]
+    fn each_relapse_requires_more_fast_pings_until_the_server_is_stable() {
+        let mut latency = Latency::default();
+        for (calm, required) in [(0, 1), (0, 4), (0, 16), (0, 30), (Latency::STABLE, 1)] {
+            (0..calm).for_each(|_| latency.record(PROMPT));
+            (0..2).for_each(|_| latency.record(PIN_TIMEOUT));
+            for _ in 0..required {
+                assert!(latency.is_slow);
+                latency.record(PROMPT);
+            }
+            assert!(!latency.is_slow);
+        }
     }
 
     #[test]
