@@ -217,10 +217,9 @@ impl<S: Has<Events>> Broker<S> {
     }
 
     fn subscribe_timeout(&self) -> Duration {
-        // RabbitMQ has no ack wait. Its ordered subscribers hold an election of about 15 round trips.
+        // RabbitMQ, which has no ack wait, needs 12 round trips, or about 25 with an election.
         let has_ack_wait = self.0.connection.transport().capabilities().has(Capability::AckWait);
-        let has_election = self.0.settings.delivery.ordered && !has_ack_wait;
-        if has_election { 3 * DEFAULT_TIMEOUT } else { DEFAULT_TIMEOUT }
+        if has_ack_wait { DEFAULT_TIMEOUT } else { 5 * DEFAULT_TIMEOUT }
     }
 
     /// Returns how many unsettled events the transport may pass to this process.

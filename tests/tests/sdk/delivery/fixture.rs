@@ -209,6 +209,16 @@ impl Fixture {
     pub(super) async fn finish(&mut self, count: u64, bad: &[u64]) -> Vec<DeadLetter> {
         let healthy = usize::try_from(count).unwrap() - bad.len();
         self.run_until(|journal| journal.finished.len() >= healthy).await;
+        let letters = self.drain(bad.len()).await;
+        assert_eq!(Vec::from_iter(letters.keys().copied()), bad);
+        let expected = (0..count).filter(|number| !bad.contains(number));
+        assert!(self.journal.finished.iter().copied().eq(expected));
+        letters.into_values().collect()
+    }
+
+    /// Runs until there is no backlog and at least `dead` dead letters, and stops the processes.
+    /// Returns the dead letter of each event that has one.
+    pub(super) async fn drain(&mut self, dead: usize) -> BTreeMap<u64, DeadLetter> {
         let admin = std::sync::Arc::clone(self.controller.administration().unwrap());
         let stored = async |stream| match admin.inspect(stream).await {
             Ok(Some(state)) => state.messages,
@@ -223,7 +233,7 @@ impl Fixture {
         wait(async {
             while has_backlog().await
                 || stored(StreamName::Advisories).await > 0
-                || stored(StreamName::EventsDead).await < bad.len() as u64
+                || stored(StreamName::EventsDead).await < dead as u64
             {
                 self.supervise().await;
             }
@@ -239,10 +249,7 @@ impl Fixture {
         })
         .await
         .unwrap();
-        assert_eq!(Vec::from_iter(letters.keys().copied()), bad);
-        let expected = (0..count).filter(|number| !bad.contains(number));
-        assert!(self.journal.finished.iter().copied().eq(expected));
-        letters.into_values().collect()
+        letters
     }
 
     /// Returns the events whose handler ran again without having failed, unless the earlier run was

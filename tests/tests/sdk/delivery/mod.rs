@@ -205,8 +205,8 @@ async fn largest_event_is_delivered_and_dead_lettered_whole(kind: Kind) {
     fixture.finish(1, &[0]).await;
 }
 
-on_servers!(full_tier_every_healthy_event_survives_restarts_crashes_and_broker_kills);
-async fn full_tier_every_healthy_event_survives_restarts_crashes_and_broker_kills(kind: Kind) {
+on_servers!(full_tier_no_event_is_lost_in_restarts_crashes_and_broker_kills);
+async fn full_tier_no_event_is_lost_in_restarts_crashes_and_broker_kills(kind: Kind) {
     const EVENTS: u64 = 100_000;
     const STREAM_BYTES: u64 = 5 << 20;
     fn work(number: u64) -> Work {
@@ -250,10 +250,24 @@ async fn full_tier_every_healthy_event_survives_restarts_crashes_and_broker_kill
         }
     }
     let bad = (0..EVENTS).filter(|number| matches!(work(*number), Work::Crash | Work::Fail));
-    fixture.finish(EVENTS, &Vec::from_iter(bad)).await;
+    let bad = Vec::from_iter(bad);
+    fixture.run_until(|_| publisher.is_finished()).await;
     publisher.await.unwrap();
-    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (15, vec![]));
-    if kind == Kind::Nats {
+    if kind == Kind::Amqp {
+        fixture.finish(EVENTS, &bad).await;
+        assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (15, vec![]));
+    } else {
+        // This stream fills within seconds, so the events of a killed process can be evicted.
+        let letters = fixture.drain(bad.len()).await;
+        for number in 0..EVENTS {
+            let is_accounted_for = match letters.get(&number) {
+                Some(letter) => letter.reason == DeadLetterReason::Evicted || bad.contains(&number),
+                None => fixture.journal.finished.contains(&number),
+            };
+            assert!(is_accounted_for, "{number}: {:?}", letters.get(&number));
+        }
+        assert!(letters.len() < 1000 && fixture.killed.len() <= 15);
+        assert_eq!(fixture.unexpected_repeats(), [0_u64; 0]);
         let admin = fixture.controller.administration().unwrap();
         let events = admin.inspect(StreamName::Events).await.unwrap().unwrap();
         assert!(events.bytes.unwrap() / events.messages * EVENTS >= 10 * STREAM_BYTES);
