@@ -34,6 +34,17 @@ pub(crate) fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     sync_parent(path)
 }
 
+/// Like [`write()`], for an existing file. It has the same owner and mode at every moment.
+///
+/// # Errors
+/// Fails like [`write()`] and [`copy_access`], and if `path` does not exist.
+pub fn rewrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let file = write_temp(path, bytes, 0o600)?;
+    copy_access(&fs::metadata(path)?, file.path())?;
+    file.persist(path)?;
+    sync_parent(path)
+}
+
 /// Gives a file the owner and mode of the one that it replaces, which another user may need to read.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! What the orchestrator of a cutover and the armed processes exchange on NATS (protocol §9).
+//! What the orchestrator of a cutover and the armed processes exchange (protocol §9).
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +26,25 @@ pub fn takes_part(user: &Principal) -> bool {
     matches!(user, Principal::Module { .. } | Principal::Host { .. } | Principal::Builder { .. })
 }
 
+/// How far a cutover has moved one user. It is the `phase` of the user's `.move` file, and tells a
+/// process whether a broker that it cannot reach may hold older events.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[expect(clippy::exhaustive_enums, reason = "a process must handle every phase")]
+pub enum UserPhase {
+    /// The target has no events.
+    #[default]
+    Armed,
+    /// New events go to the target, and the source may hold older ones.
+    Switching,
+    /// The user has nothing left on the source.
+    Switched,
+    /// New events go to the source, and the target may hold older ones.
+    RollingBack,
+    /// Like `RollingBack`, but the operator has given up the order of events.
+    Unordered,
+}
+
 /// Asks every process of a user to check the marker and to send an [`Answer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::exhaustive_structs, reason = "the orchestrator builds it")]
@@ -34,6 +53,9 @@ pub struct Request {
     pub id: u64,
     /// The permission that the orchestrator has just set, if any.
     pub queue: Option<QueueAccess>,
+    /// How much longer than usual a process may wait for a slow source, in milliseconds. Default: 0.
+    #[serde(default)]
+    pub extra_ms: u16,
 }
 
 impl Request {

@@ -268,12 +268,15 @@ fn next_step(
     if !is_idle {
         return None;
     }
-    if reads_queue && publishers_have_moved && is_queue_empty {
+    // A silent process may hold events, which the queue counts only after it has been closed. If the
+    // queue were denied by then, an ordered module would not wait for them.
+    let may_hide_events = seen.user.is_ordered && is_unresponsive && !seen.is_closed(record);
+    if reads_queue && publishers_have_moved && is_queue_empty && !may_hide_events {
         return Some(Step::DenyReadingAndClose);
     }
     // A running reader is closed only once, unless the other consumers would wait for it.
     let is_due = if reads_queue {
-        seen.user.appends && (is_unresponsive || !seen.on_source())
+        may_hide_events || (seen.user.appends && (is_unresponsive || !seen.on_source()))
     } else {
         seen.user.appends || has_queue
     };

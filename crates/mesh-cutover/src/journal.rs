@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use async_trait::async_trait;
+use mesh_core::cutover::UserPhase;
 use serde::{Deserialize, Serialize};
 
 use crate::{Command, StorageError};
@@ -117,6 +118,18 @@ pub(crate) struct Record {
 impl Record {
     pub(crate) fn has_pending_rollback(&self) -> bool {
         self.phase == Phase::RollingBack && self.is_returning
+    }
+
+    /// Returns what the processes of `user` may assume, or `None` if that stays as it is.
+    pub(crate) fn phase_of(&self, user: &str) -> Option<UserPhase> {
+        match self.phase {
+            Phase::Switching if !self.drained.contains(user) => Some(UserPhase::Switching),
+            Phase::Switching | Phase::Switched => Some(UserPhase::Switched),
+            Phase::RollingBack if self.unordered => Some(UserPhase::Unordered),
+            // The publishers must stay on the target until it is closed.
+            Phase::RollingBack if !self.is_returning => Some(UserPhase::RollingBack),
+            _ => None,
+        }
     }
 
     pub(crate) async fn load(journal: &dyn Journal) -> Result<Self, StorageError> {

@@ -33,6 +33,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 pub use hosts::Hosts;
 use journal::Record;
 pub use journal::{Journal, JournalError, MemoryJournal, Phase};
+use mesh_core::cutover::{UserPhase, takes_part};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::port::{
@@ -65,6 +66,9 @@ pub trait Credentials: Send + Sync + fmt::Debug {
     async fn check(&self, user: &Principal) -> Option<String>;
     /// Gives the user its target credential in addition to the source credential.
     async fn stage(&self, user: &Principal) -> Result<(), StorageError>;
+    /// Records the phase with the user's staged credential, if it has one. The phase must reach the
+    /// user's processes while either broker is down, also those that start later.
+    async fn set_phase(&self, user: &Principal, phase: UserPhase) -> Result<(), StorageError>;
     /// Makes the target credential the user's only credential.
     async fn promote(&self, user: &Principal) -> Result<(), StorageError>;
     /// Makes the source credential the user's only credential, also after `promote`.
@@ -115,6 +119,8 @@ pub struct Cutover {
     users: Vec<User>,
     restart_only: BTreeSet<String>,
     reported: parking_lot::Mutex<Reported>,
+    /// How long the latest survey took to read a queue on the source.
+    source_latency: parking_lot::Mutex<Duration>,
     timeout: Duration,
     observer: Box<dyn Fn(&Progress) + Send + Sync>,
 }
@@ -178,6 +184,7 @@ impl Cutover {
             hosts: None,
             restart_only: BTreeSet::new(),
             reported: Default::default(),
+            source_latency: Default::default(),
             timeout: Duration::from_secs(60),
             observer: Box::new(|_| {}),
         }
@@ -229,8 +236,15 @@ impl Cutover {
         Record::load(&*self.ports.journal).await.map_err(storage("reading the journal"))
     }
 
+    /// Writes the journal, and then gives each user the phase that follows from it.
     async fn save(&self, record: &Record) -> Result<()> {
-        record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))
+        record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))?;
+        for user in self.users_in(&record.staged).filter(|user| takes_part(&user.principal)) {
+            let Some(phase) = record.phase_of(&user.name) else { continue };
+            let result = self.ports.credentials.set_phase(&user.principal, phase).await;
+            result.map_err(storage(format!("updating the phase of {}", user.name)))?;
+        }
+        Ok(())
     }
 
     /// Changes the record, and saves it if it differs.

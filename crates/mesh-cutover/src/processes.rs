@@ -48,7 +48,10 @@ impl Cutover {
         }
         // The ID separates this request from earlier ones, and from those of a concurrent `status`.
         let id = self.ports.clock.monotonic().subsec_nanos().into();
-        match self.collect(user, Request { id, queue }, expected).await {
+        // A process needs two round trips to count its events on the source, and gets one more.
+        let extra = *self.source_latency.lock() * 3;
+        let extra_ms = extra.as_millis().try_into().unwrap_or(u16::MAX);
+        match self.collect(user, Request { id, queue, extra_ms }, expected).await {
             Err(error) if error.kind() == ErrorKind::NoResponders => Ok(Answers::default()),
             result => result.map_err(broker(TARGET)),
         }
@@ -86,7 +89,8 @@ impl Cutover {
         };
         // Sending took two round trips, and so do a process's check of the marker and its answer.
         let latency = self.ports.clock.monotonic().saturating_sub(started);
-        timeout(&*self.ports.clock, ANSWER_TIMEOUT + latency, receive).await;
+        let extra = Duration::from_millis(request.extra_ms.into());
+        timeout(&*self.ports.clock, ANSWER_TIMEOUT + latency + extra, receive).await;
         Ok(answers)
     }
 }

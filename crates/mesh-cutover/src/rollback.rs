@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use mesh_bus::genesis::oldest_unsettled;
 use mesh_core::cutover::QueueAccess;
-use mesh_core::port::{Resource, Restrictions};
+use mesh_core::port::{ErrorKind, Operation, Resource, Restrictions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
 
 use crate::observation::{Observation, STOP};
@@ -24,8 +24,10 @@ use crate::{
     storage,
 };
 
-/// How long ordered modules wait for the target to count its last events, and how often that is
-/// checked.
+pub(crate) const UNORDERED: &str =
+    "order is given up: new events can overtake those that are still on the target";
+
+/// How long one round waits for the target to count its last events, and how often it checks.
 const MAX_COUNT_DELAY: Duration = Duration::from_secs(5);
 const COUNT_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -64,8 +66,8 @@ impl Cutover {
         self.roll_back(Order::Keep).await
     }
 
-    /// Like [`rollback`](Self::rollback), but also works in the middle of `switch`, and starts while
-    /// the target is down. Events on the source can overtake those on the target.
+    /// Like [`rollback`](Self::rollback), but also works in the middle of `switch` or `rollback`,
+    /// and while the target is down. Events on the source can overtake those on the target.
     ///
     /// # Errors
     /// Fails once `finish` has started to replace credentials, and after `switch` if the source is
@@ -91,6 +93,9 @@ impl Cutover {
             _ => {
                 record.unordered |= unordered;
                 self.start_rollback(&mut record).await?;
+                if record.unordered {
+                    self.report("unordered", None, UNORDERED);
+                }
                 self.hand_back(&mut record).await?;
             }
         }
@@ -103,7 +108,7 @@ impl Cutover {
     }
 
     /// Moves the traffic for a rollback that was interrupted, or that could not reach the target.
-    /// Otherwise it does nothing. It changes no credential, so it can run unattended.
+    /// Otherwise it does nothing. It replaces no credential, so it can run unattended.
     ///
     /// # Errors
     /// Fails if a broker is unreachable.
@@ -254,7 +259,7 @@ impl Cutover {
             Events::Closed => self.close_events().await?,
         }
         self.delete_marker().await?;
-        if events == Events::Closed {
+        if events == Events::Closed && !record.unordered {
             self.wait_until_counted(survey).await?;
         }
         let returns = all(survey.users.iter().map(|seen| async move {
@@ -302,12 +307,10 @@ impl Cutover {
             }
             self.ports.clock.sleep(COUNT_INTERVAL).await;
         }
-        let message = format!(
-            "the target has not counted its last events within {MAX_COUNT_DELAY:?}; later events \
-             may overtake them"
+        let error = TransportError::new(ErrorKind::TimedOut, Operation::Inspect).with_detail(
+            "ordered modules wait until it has counted its last events, or for `--unordered`",
         );
-        self.report("waiting", None, &message);
-        Ok(())
+        Err(broker(TARGET)(error))
     }
 
     /// Returns whether EVENTS has an event for a consumer that reports no backlog. On a cluster, a

@@ -11,6 +11,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 
 use crate::observation::Observation;
+use crate::rollback::UNORDERED;
 use crate::{
     ACCOUNTS, Command, ConsumerStatus, Cutover, CutoverError, Finding, Load, Phase, Record, Result,
     SOURCE, Status, TARGET, User, UserState, UserStatus, Waiting, WaitingKind, all, blocked,
@@ -18,7 +19,7 @@ use crate::{
 };
 
 /// RabbitMQ takes more than 30 s to report that a queue's node is down.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The observations of all users, and the status that follows from them.
 pub(crate) struct Survey<'a> {
@@ -137,7 +138,7 @@ impl Cutover {
             if source_error.is_none() && target_error.is_none() && stopped_nodes.is_empty() {
                 status.warnings.extend(self.dead_letters_on_idle_broker(phase).await);
             }
-            add_outages(&mut status, source_error.as_ref(), target_error.as_ref());
+            add_outages(&mut status, record, source_error.as_ref(), target_error.as_ref());
             status.complete = status.waiting_for.is_empty();
             Survey { users, status, source_error, target_error }
         })
@@ -276,9 +277,11 @@ impl Cutover {
             let error = TransportError::new(ErrorKind::NotFound, Operation::Inspect);
             broker(SOURCE)(error.with_subject(consumer.to_string()).with_detail(detail))
         };
+        let started = self.ports.clock.monotonic();
         let state =
             timeout(&*self.ports.clock, QUEUE_TIMEOUT, admin.inspect_consumer(consumer)).await;
         if let Some(state) = state.ok_or_else(unavailable)?.map_err(broker(SOURCE))? {
+            *self.source_latency.lock() = self.ports.clock.monotonic().saturating_sub(started);
             return Ok(state);
         }
         // AMQP also reports a queue as missing while its node is down.
@@ -305,16 +308,26 @@ impl Cutover {
 
 /// Returns the way forward if one of the brokers does not return.
 fn outage_advice(
-    phase: Phase,
+    record: &Record,
     source: Option<&CutoverError>,
     target: Option<&CutoverError>,
 ) -> Option<Finding> {
+    let phase = record.phase;
     let message = match (source, target) {
+        (Some(_), None) if phase == Phase::Switching => {
+            "ordered modules that are not handed over wait for the source; if it is permanently \
+             lost, use `finish --source-lost`"
+        }
         (Some(_), None) if phase.is_active() => {
             "if the source is permanently lost, use `finish --source-lost`"
         }
         (None, Some(_)) if matches!(phase, Phase::Switching | Phase::Switched) => {
-            "if the target stays down, `rollback --unordered` restores the service"
+            "if the target stays down, `rollback --unordered` restores the service, and gives \
+             up the order of events"
+        }
+        (None, Some(_)) if phase == Phase::RollingBack && !record.unordered => {
+            "ordered modules may be waiting for the target; repeat `rollback` when it is back, or \
+             give up the order of events with `rollback --unordered`"
         }
         (None, Some(_)) if phase == Phase::RollingBack => {
             "when the target is back, repeat `rollback` to drain it"
@@ -343,7 +356,12 @@ fn load(
 }
 
 /// Adds each unreachable broker to the status, with advice for its phase.
-fn add_outages(status: &mut Status, source: Option<&CutoverError>, target: Option<&CutoverError>) {
+fn add_outages(
+    status: &mut Status,
+    record: &Record,
+    source: Option<&CutoverError>,
+    target: Option<&CutoverError>,
+) {
     for (code, error) in [("source-unreachable", source), ("target-unreachable", target)] {
         if let Some(error @ CutoverError::Broker { step, .. }) = error {
             let message = format!("{step} failed: {}", error.source().unwrap_or(error));
@@ -353,7 +371,7 @@ fn add_outages(status: &mut Status, source: Option<&CutoverError>, target: Optio
     }
     if !status.errors.is_empty() {
         status.next = Some(Command::Status);
-        status.warnings.extend(outage_advice(status.phase, source, target));
+        status.warnings.extend(outage_advice(record, source, target));
     }
 }
 
@@ -408,13 +426,21 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
     status
 }
 
-/// Adds the warnings about a rollback that holds modules, and about what `finish` has given up.
+/// Adds the warnings about a rollback that holds modules, and about what the operator has given up.
 fn add_warnings(status: &mut Status, record: &Record, users: &[Observation<'_>]) {
     let is_held = |seen: &Observation<'_>| seen.restrictions.is_some_and(|it| it.deny_consume);
     if record.phase == Phase::RollingBack && !record.is_returning && users.iter().any(is_held) {
         let message = "ordered modules receive no new events, and are unhealthy, until the restart-only \
             publishers are stopped and `rollback` is repeated; `--unordered` releases them now";
         status.warnings.push(Finding::new("ordered-modules-held", message));
+    }
+    if record.phase == Phase::RollingBack && record.unordered {
+        status.warnings.push(Finding::new("order-given-up", UNORDERED));
+    }
+    let abandoned = users.iter().map(|seen| seen.user).filter(|user| user.is_ordered);
+    for user in abandoned.filter(|user| record.abandoned.contains(&user.name)) {
+        let message = format!("{} continues without its older events from the source", user.name);
+        status.warnings.push(Finding::new("order-given-up", message));
     }
     if record.source_lost {
         let message = "the source's dead letters and control messages were not recovered, and the \

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_bus::monitor::Clients;
+use mesh_control::controller::NodeState;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;
 use mesh_core::port::{self, ClientDirectory, Connection};
@@ -18,7 +19,7 @@ use mesh_cutover::{
 };
 use mesh_sdk::CredentialProvider;
 use mesh_transport_util::SystemClock;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::accounts::Stores;
 use crate::broker::adopted::AdoptedClients;
@@ -34,6 +35,8 @@ const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 const RESUME_BACKOFF: Duration = Duration::from_secs(5);
 /// How long a command waits for the journal while the controller may be using it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long an unordered rollback waits for the hosts. RabbitMQ keeps a late host's declaration.
+const HOSTS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The move of a running mesh from RabbitMQ (the source) to NATS (the target).
 ///
@@ -157,10 +160,52 @@ impl Cutover {
         session.close(session.orchestrator.rollback().await).await
     }
 
-    /// Returns to RabbitMQ at once, also during a switch or with NATS down. Events can be reordered.
+    /// Returns to RabbitMQ at once, also during a switch, a rollback or an outage of NATS. Events
+    /// can be reordered. If the mesh has hosts but no running controller, this briefly runs one.
     pub async fn rollback_unordered(&self) -> Result<Status> {
         let session = self.open(self.lock_journal().await?).await?;
-        session.close(session.orchestrator.rollback_unordered().await).await
+        let result = session.close(session.orchestrator.rollback_unordered().await).await;
+        drop(session);
+        let is_pending = self.project.cutover_phase()? == Phase::RollingBack;
+        if is_pending && self.project.applied_deployment()?.has_hosts() {
+            self.inform_hosts().await;
+        }
+        result
+    }
+
+    /// Waits until the hosts have their `.move` files. `mesh up` ends with its NATS server, so there
+    /// may be no controller to declare them.
+    async fn inform_hosts(&self) {
+        let mut problem = String::new();
+        let wait = async {
+            loop {
+                problem = match self.project.controller().status().await {
+                    Ok(mut status) => {
+                        status
+                            .nodes
+                            .retain(|it| it.state != NodeState::NotEnrolled && !it.is_current);
+                        let names = Vec::from_iter(status.nodes.iter().map(|it| it.name.as_str()));
+                        if names.is_empty() {
+                            return;
+                        }
+                        format!("no report from {}", names.join(", "))
+                    }
+                    Err(error) => error.message,
+                };
+                sleep(RESUME_INTERVAL).await;
+            }
+        };
+        let result = tokio::select! {
+            // This fails at once if a controller is running.
+            Ok(never) = Box::pin(self.project.run_controller(|_| {})) => match never {},
+            result = timeout(HOSTS_TIMEOUT, wait) => result,
+        };
+        if result.is_err() {
+            self.project.note(format!(
+                "modules wait for NATS until their host has learned of the rollback ({problem}); \
+                 start any host that is stopped, and repeat this command"
+            ));
+        }
     }
 
     /// Checks that the source has no clients at all for the period `quiet`, and then no messages,

@@ -278,10 +278,19 @@ impl Rig {
 
     /// Kills the nats-server that runs in `dir`. A member's directory has the member's name.
     pub fn kill_server(&mut self, dir: &str) {
+        self.signal_server(dir, Signal::KILL);
+        self.servers.remove(dir).unwrap().wait().unwrap();
+    }
+
+    /// Sends a signal to the single nats-server.
+    pub fn signal_nats(&self, signal: Signal) {
+        self.signal_server(BUS_DIR, signal);
+    }
+
+    fn signal_server(&self, dir: &str, signal: Signal) {
         let report = BusDir::new(self.dir.path().join(dir)).report().unwrap().unwrap();
         let pid = Pid::from_raw(report.pid.unwrap().try_into().unwrap()).unwrap();
-        kill_process(pid, Signal::KILL).unwrap();
-        self.servers.remove(dir).unwrap().wait().unwrap();
+        kill_process(pid, signal).unwrap();
     }
 
     /// Starts one process of a module, such as `stock` or `stock-2`. A running one is killed first.
@@ -354,6 +363,19 @@ impl Rig {
         self.wait_for_processes("become healthy", Logs::is_healthy).await;
     }
 
+    /// Restarts a process, and waits until it has subscribed and reports the expected health.
+    pub async fn restart_module(&mut self, name: &str, is_healthy: bool) {
+        self.processes.remove(name);
+        let time = now();
+        self.start_module(name);
+        let is_expected =
+            |record: &_| matches!(record, Record::Health { healthy, .. } if *healthy == is_healthy);
+        let has_reported = |logs: &Logs, config: &Config| {
+            config.process != name || logs.since(&config.name, time).any(is_expected)
+        };
+        self.wait_for_processes("report its health", has_reported).await;
+    }
+
     /// Makes the idle publisher publish one event, and checks that `expected` confirms it.
     pub async fn expect_idle_publish(&mut self, expected: Backend) {
         let time = now();
@@ -383,14 +405,6 @@ impl Rig {
         self.wait_for_each(Role::ConsumeOnly, time, is_handled).await;
         self.wait_for_each(Role::Ring, time, |record| matches!(record, Record::Called)).await;
         self.wait_for_each(Role::Ring, time, is_published).await;
-    }
-
-    /// Pauses the traffic until the modules have handled every confirmed event. Publishers do not
-    /// wait for consumers, so a rate that saturates the machine builds backlogs without limit.
-    pub async fn catch_up(&mut self) {
-        self.drain().await;
-        assert_eq!(self.logs.totals(&[]).lost, 0);
-        self.write(TRAFFIC_FILE, "");
     }
 
     /// Ends the traffic, lets the modules handle their backlogs, and stops them.

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing_subscriber::filter::LevelFilter;
 
 use super::POLL_INTERVAL;
 use super::log::{Backend, LogWriter, Record, now};
@@ -85,6 +86,7 @@ impl Config {
 pub async fn run_module() -> bool {
     let Ok(config) = env::var(CONFIG_VARIABLE) else { return false };
     let config: Config = serde_json::from_str(&config).unwrap();
+    tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_ansi(false).init();
     let mut terminate = signal(SignalKind::terminate()).unwrap();
     let path = mesh_sdk::credential_path().unwrap();
     let connection = if config.restart_only {

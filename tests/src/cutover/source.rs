@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use super::Predecessor;
 use crate::servers::rabbit::{ExternalBroker, Management, RabbitConfig, RabbitServer};
-use crate::servers::{Certificate, Port};
+use crate::servers::{Certificate, Port, Proxy};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SourceKind {
     /// A private RabbitMQ node.
     Node,
+    /// A private node whose AMQP traffic passes through [`Source::proxy`].
+    Proxied,
     /// Three private nodes. Clients use the first, and the last holds the classic queues.
     Cluster,
     /// The broker in `MESH_TEST_AMQP_URL` if that is set, and otherwise a private node.
@@ -23,6 +25,7 @@ pub struct Source {
     pub other_users: BTreeSet<String>,
     /// Empty for an external broker.
     pub nodes: Vec<RabbitServer>,
+    pub proxy: Option<Proxy>,
     pub(super) url: String,
     pub(super) fingerprint: String,
     _external: Option<ExternalBroker>,
@@ -47,13 +50,19 @@ impl Source {
                 nodes.push(nodes[0].launch_peer(name).await.unwrap());
             }
         }
+        let proxy = match kind {
+            SourceKind::Proxied => Some(Proxy::start(nodes[0].address()).await.unwrap()),
+            _ => None,
+        };
+        let address = proxy.as_ref().map_or(nodes[0].address(), Proxy::address);
         Self {
             predecessor: Predecessor::connect(port.address()).await,
             management: nodes[0].management().clone(),
             other_users: nodes[0].management().names("users").await.unwrap(),
-            url: format!("amqps://{}/mesh", nodes[0].address()),
+            url: format!("amqps://{address}/mesh"),
             fingerprint: nodes[0].fingerprint(),
             nodes,
+            proxy,
             _external: None,
         }
     }
@@ -70,6 +79,7 @@ impl Source {
             url: format!("amqps://{address}/{}", broker.vhost),
             fingerprint: certificate.fingerprint(),
             nodes: Vec::new(),
+            proxy: None,
             _external: Some(broker),
         }
     }

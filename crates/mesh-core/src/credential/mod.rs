@@ -50,6 +50,7 @@ pub use url::{
     redact_url,
 };
 
+use crate::cutover::UserPhase;
 use crate::identity::Principal;
 use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
 use crate::name::{ConsumerName, InstanceName, ModuleName, NameError, NodeName, TokenId};
@@ -72,6 +73,7 @@ pub struct Credential {
     mesh: Option<InstanceName>,
     consumer: Option<ConsumerName>,
     legacy: LegacyModules,
+    phase: Option<UserPhase>,
 }
 
 /// The modules on an AMQP bus that implement only the legacy protocol, and so do not identify
@@ -219,6 +221,7 @@ impl Credential {
             mesh: None,
             consumer: None,
             legacy: LegacyModules::default(),
+            phase: None,
         }
     }
 
@@ -256,11 +259,12 @@ impl Credential {
         let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
         let consumer = fields.has("consumer").then(|| fields.name("consumer")).transpose()?;
         let legacy = fields.legacy()?;
+        let phase = fields.phase()?;
         let credential = match fields.optional("creds")? {
             Some(path) => Self::with_creds_file(principal, fields.url()?, fields.trust()?, path)?,
             None => Self::new(principal, fields.url()?, fields.trust()?)?,
         };
-        Ok(Self { mesh, consumer, legacy, servers: fields.servers()?, ..credential })
+        Ok(Self { mesh, consumer, legacy, phase, servers: fields.servers()?, ..credential })
     }
 
     /// Sets the [members of the cluster](Self::servers).
@@ -298,6 +302,18 @@ impl Credential {
     #[must_use]
     pub fn consumer(&self) -> Option<&ConsumerName> {
         self.consumer.as_ref()
+    }
+
+    /// Sets the [`phase`](Self::phase).
+    #[must_use]
+    pub fn with_phase(self, phase: UserPhase) -> Self {
+        Self { phase: Some(phase), ..self }
+    }
+
+    /// Returns the phase of the cutover, which only a `.move` file names. Default: `Armed`.
+    #[must_use]
+    pub fn phase(&self) -> UserPhase {
+        self.phase.unwrap_or_default()
     }
 
     /// Sets the [ID of the mesh](Self::mesh).
@@ -369,6 +385,7 @@ impl Credential {
             creds: self.creds_file(),
             mesh: self.mesh.as_ref().map(InstanceName::as_str),
             consumer: self.consumer.as_ref(),
+            phase: self.phase,
             legacy: match &self.legacy {
                 LegacyModules::All => Some(true.into()),
                 LegacyModules::Listed(modules) if modules.is_empty() => None,
@@ -429,6 +446,8 @@ struct CredentialWire<'a> {
     consumer: Option<&'a ConsumerName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     legacy: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    phase: Option<UserPhase>,
 }
 
 impl Bootstrap {
@@ -776,6 +795,12 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Returns the error for a field with an unexpected value.
+    fn phase(&self) -> Result<Option<UserPhase>, CredentialError> {
+        let phases = "armed, switching, switched, rolling-back or unordered";
+        let phase = self.optional("phase")?.map(|name| serde_json::from_value(name.into()));
+        phase.transpose().map_err(|_| self.expected("phase", phases))
+    }
+
     fn expected(&self, field: &'static str, expected: &'static str) -> CredentialError {
         let offset = self.0.value(field).map_or(0, |value| value.offset);
         error(field, CredentialErrorKind::Expected { expected, offset })

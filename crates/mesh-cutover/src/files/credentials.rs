@@ -9,6 +9,7 @@ use mesh_bus::secrets::{
     Overwrite, SecretStore, StoreError, prepare_dir, read_credential, write_private,
 };
 use mesh_core::credential::{BrokerUrl, Credential};
+use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
 
 use crate::{Credentials, StorageError};
@@ -104,6 +105,19 @@ impl Credentials for FileCredentials {
 
     async fn stage(&self, user: &Principal) -> Result<(), StorageError> {
         self.write_staged(user, &self.pair(user)?.1)
+    }
+
+    async fn set_phase(&self, user: &Principal, phase: UserPhase) -> Result<(), StorageError> {
+        let path = staged(&self.from, user);
+        if !path.try_exists()? {
+            return Ok(());
+        }
+        let credential = read_credential(&path)?;
+        if credential.phase() != phase {
+            let document = credential.with_phase(phase).to_document()?;
+            mesh_bus::atomic_write::rewrite(&path, document.expose().as_bytes())?;
+        }
+        Ok(())
     }
 
     async fn promote(&self, user: &Principal) -> Result<(), StorageError> {
@@ -221,6 +235,9 @@ mod tests {
         fs::set_permissions(file(from, &user), fs::Permissions::from_mode(0o640)).unwrap();
         files.stage(&user).await.unwrap();
         assert_eq!(read_credential(&staged(from, &user)).unwrap(), target);
+        files.set_phase(&user, UserPhase::Switched).await.unwrap();
+        assert_eq!(read_credential(&staged(from, &user)).unwrap().phase(), UserPhase::Switched);
+        assert_eq!(fs::metadata(staged(from, &user)).unwrap().mode() & 0o777, 0o640);
         for _ in 0..2 {
             files.promote(&user).await.unwrap();
             assert_eq!(

@@ -98,22 +98,6 @@ fn restart_only_module_returns_to_the_source_without_the_target() {
 }
 
 #[test]
-fn ordered_module_waits_only_once_for_a_target_that_is_down() {
-    scenario(async |context, cutover| {
-        context.arm().await;
-        cutover.switch(&only("n1.mail")).await.unwrap();
-        let connection = context.rehearsal.connect(user("n1.mail")).unwrap();
-        context.clock.sleep(SECOND * 3).await;
-        for name in ["n1.shop", "n1.mail"] {
-            context.rehearsal.target().broker().disconnect(&user(name));
-        }
-        context.with_target(down()).rollback_unordered().await.unwrap();
-        let _mail = context.subscribe(connection, context.mailed.clone()).await;
-        context.assert_delivers(1).await;
-    });
-}
-
-#[test]
 fn switch_reports_unacknowledged_events_while_it_waits() {
     scenario(async |context, cutover| {
         let _mail = context.mail().await;

@@ -67,11 +67,11 @@ fn rollback_holds_an_ordered_module_back_until_its_last_event_is_counted() {
         let admin = LateCount {
             inner: Arc::clone(target.administration().unwrap()),
             clock: context.clock.clone(),
-            until: context.clock.monotonic() + SECOND * 2,
+            until: context.clock.monotonic() + SECOND * 20,
         };
         let cutover = context.with_target(Ok(target.with_administration(Arc::new(admin))));
         let restart_mail = async {
-            context.clock.sleep(SECOND).await;
+            context.clock.sleep(SECOND * 15).await;
             let restrictions = context.rehearsal.source().restrictions(&user("n1.mail")).await;
             assert!(restrictions.unwrap().unwrap().deny_consume);
             // Publishers do not wait for the count.

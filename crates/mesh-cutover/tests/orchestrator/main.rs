@@ -3,6 +3,7 @@
 
 mod availability;
 mod late_count;
+mod outages;
 mod shortcuts;
 
 use std::collections::BTreeSet;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_bus::dead_letters::{self, Selection};
+use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::Message;
@@ -170,6 +172,10 @@ impl Credentials for Deleted {
         Err("deleted".into())
     }
 
+    async fn set_phase(&self, _: &Principal, _: UserPhase) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     async fn promote(&self, user: &Principal) -> Result<(), StorageError> {
         self.stage(user).await
     }
@@ -306,7 +312,7 @@ fn abandoned_backlog_is_imported_once_and_can_be_replayed() {
         let faulty = Faults::new(Plan::from_toml(plan).unwrap()).wrap(target.controller().clone());
         assert_fails(context.with_target(Ok(faulty)).finish(&only("n1.mail")).await, "moving");
         let status = assert_complete(cutover.finish(&only("n1.mail")).await, Phase::Finished);
-        assert_eq!(codes(&status.warnings), ["left-behind"]);
+        assert_eq!(codes(&status.warnings), ["order-given-up", "left-behind"]);
 
         let topology = mesh("").topology().unwrap();
         let all = Selection::default();

@@ -25,6 +25,8 @@ use crate::project::{BrokerKind, Project, lock_process};
 pub(crate) const DATABASE: &str = "state.db";
 /// How often the applied files are read, and readiness is reported.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long NATS has to accept the controller before a rollback goes on without it.
+const CONNECT_GRACE: Duration = Duration::from_secs(2);
 
 impl Project {
     /// Runs the controller until the future is dropped. On NATS, it also forwards dead letters and
@@ -44,7 +46,7 @@ impl Project {
         let cluster = cluster::open(&deployment)?;
         if let Some(cluster) = &cluster {
             // A superseded controller would send the nodes outdated declarations.
-            cluster::wait_for_acceptance(cluster).await?;
+            wait_for_target(&deployment, cluster::wait_for_acceptance(cluster)).await?;
         }
         let run = async {
             if !deployment.has_nats() {
@@ -55,7 +57,7 @@ impl Project {
                     () = follow_connection(&connection, &set_ready) => Err(connection_closed()),
                 };
             }
-            let nats = link(&deployment, BrokerKind::Nats).await?;
+            let nats = wait_for_target(&deployment, link(&deployment, BrokerKind::Nats)).await?;
             // Maintenance does not wait for RabbitMQ, because NATS may already carry the events.
             tokio::select! {
                 result = maintain(&deployment, nats.streams.clone(), &set_ready) => result,
@@ -68,6 +70,27 @@ impl Project {
             // Independent of the broker connection, which may need the members to be updated.
             error = cluster::keep_synchronised(self, cluster) => Err(error),
         }
+    }
+}
+
+/// Awaits a step that needs NATS. During a rollback, the controller meanwhile runs on RabbitMQ
+/// alone, because the hosts must learn of `rollback --unordered`.
+async fn wait_for_target<T>(
+    deployment: &Deployment,
+    step: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let on_source = async {
+        loop {
+            tokio::time::sleep(CONNECT_GRACE).await;
+            if deployment.project.cutover_phase()? == Phase::RollingBack {
+                let amqp = link(deployment, BrokerKind::Amqp).await?;
+                return control(&deployment.project, amqp, None).await;
+            }
+        }
+    };
+    tokio::select! {
+        result = step => result,
+        Err(error) = Box::pin(on_source) => Err(error),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Makes an AMQP connection follow its credential files to NATS.
 
+use std::convert::Infallible;
 use std::error::Error as _;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::credential::{BrokerUrl, Credential, Protocol};
+use mesh_core::cutover::UserPhase;
 use mesh_core::port::{Connection, ConnectionState, ErrorKind, Operation, TransportError};
 use mesh_transport_amqp::AmqpOptions;
 use mesh_transport_util::{CredentialProvider, Endpoint, credential_error, read_credential_file};
@@ -55,7 +57,7 @@ pub(super) async fn connect(
     let staged = path.with_added_extension("move");
     let files = Arc::new(Files { path: path.to_owned(), staged, original, nats: Mutex::default() });
     // An armed process starts with either broker.
-    let is_armed = files.read().is_ok_and(|selection| selection != Selection::Amqp);
+    let is_armed = files.read().is_ok_and(|(selection, _)| selection != Selection::Amqp);
     let options =
         AmqpOptions { cutover: true, retry_on_initial_connect: is_armed, ..AmqpOptions::default() };
     let cutover = CutoverConnection::new(mesh_transport_amqp::connect(provider, options).await?);
@@ -78,8 +80,8 @@ pub(super) async fn connect(
 }
 
 impl Files {
-    /// Reads both files and stores the NATS endpoint, if there is one.
-    fn read(&self) -> Result<Selection, TransportError> {
+    /// Reads both files and stores the NATS endpoint, if there is one. Also returns its phase.
+    fn read(&self) -> Result<(Selection, Option<UserPhase>), TransportError> {
         let read = |path: &Path| {
             let parsed = Credential::parse(read_credential_file(path)?);
             parsed.map_err(|error| credential_error(error).with_subject(path.to_string_lossy()))
@@ -90,7 +92,7 @@ impl Files {
         let main = read(&self.path)?;
         let (selection, path, nats) = match staged {
             _ if is_nats(&main) => (Selection::Nats, &self.path, main),
-            Err(error) if is_missing(&error) => return Ok(Selection::Amqp),
+            Err(error) if is_missing(&error) => return Ok((Selection::Amqp, None)),
             staged => (Selection::Both, &self.staged, staged?),
         };
         if !is_nats(&nats) {
@@ -111,7 +113,7 @@ impl Files {
             return Err(invalid(path, &format!("the mesh ID is {found}, expected {expected}")));
         }
         *self.nats.lock() = Some(Endpoint::from_credential_at(&nats, path)?);
-        Ok(selection)
+        Ok((selection, Some(nats.phase())))
     }
 }
 
@@ -155,12 +157,15 @@ impl Watcher {
     }
 
     async fn apply(&mut self) -> Result<(), TransportError> {
-        let selected = self.files.read()?;
+        let (selected, phase) = self.files.read()?;
         if selected != Selection::Nats && self.current == Selection::Nats {
             let detail = "the process has moved to NATS; restart it to use this credential";
             return Err(invalid(&self.files.path, detail));
         }
-        self.cutover.expect_target(selected != Selection::Amqp);
+        // The last phase of a cutover applies until the process has left the source.
+        if selected != Selection::Nats || self.current == Selection::Amqp {
+            self.cutover.set_phase(phase);
+        }
         if selected == self.current {
             return Ok(());
         }
@@ -171,7 +176,10 @@ impl Watcher {
                 let _ = files.read();
                 files.nats.lock().clone().ok_or_else(|| invalid(&files.staged, "no credential"))
             });
-            self.cutover.arm(mesh_transport_nats::connect(provider, Default::default()).await?)?;
+            tokio::select! {
+                nats = mesh_transport_nats::connect(provider, Default::default()) => self.cutover.arm(nats?)?,
+                never = self.follow_phase() => match never {},
+            }
         }
         // Closing a connection takes seconds, during which the files may change again.
         let cutover = self.cutover.clone();
@@ -183,5 +191,15 @@ impl Watcher {
         tracing::info!(brokers = ?selected, "the credential files changed the brokers in use");
         self.current = selected;
         Ok(())
+    }
+
+    /// Applies the operator's decisions while an attempt to connect waits for a silent server.
+    async fn follow_phase(&self) -> Infallible {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Ok((_, phase)) = self.files.read() {
+                self.cutover.set_phase(phase);
+            }
+        }
     }
 }

@@ -5,20 +5,20 @@
 //!
 //! Once the target has stored an event, a later event on the source could overtake it. A target that
 //! is closed for a rollback looks like one that is restarting, so the process returns to the source
-//! only when the marker is gone, or when the target has been unavailable for too long.
+//! only when the marker is gone or its phase shows a rollback. Until then, appends fail.
 
 use std::time::Duration;
 
+use mesh_core::cutover::UserPhase;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
 
+use super::marker::{CHECK_TIMEOUT, Marker};
 use super::{NO_TARGET, Route, Shared, Side};
 
-/// How long a single server, and a cluster, may be unavailable. An election takes up to 9 s.
-const MAX_OUTAGE: Duration = Duration::from_secs(3);
-const MAX_CLUSTER_OUTAGE: Duration = Duration::from_secs(12);
+/// How often an unconfirmed append checks whether its broker is still worth waiting for.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
-/// How long a publish waits for the marker. The periodic check receives a slower answer.
+/// How long the first append of an armed process waits for the marker.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -29,8 +29,6 @@ type Result<T> = std::result::Result<T, TransportError>;
 pub(super) struct Appends {
     /// Whether the target stored the latest message.
     on_target: bool,
-    /// Since when the target has been unavailable, in monotonic time.
-    outage_start: Option<Duration>,
     /// Whether the source denied the latest message that was sent to it.
     pub(super) source_denied: bool,
 }
@@ -47,6 +45,7 @@ pub(super) struct Append<'a> {
 impl Append<'_> {
     pub(super) async fn run(&self) -> Result<AppendAck> {
         match self.shared.route() {
+            Route::Source(_) if self.shared.prefers_target() => Err(self.retry_later(NO_TARGET)),
             Route::Source(_) => match self.send_to_source().await {
                 Err(error) if error.kind() == ErrorKind::Denied && self.shared.may_be_fenced() => {
                     Err(self.retry_later(NO_TARGET))
@@ -59,11 +58,12 @@ impl Append<'_> {
     }
 
     async fn on_either(&self, target: &Side) -> Result<AppendAck> {
-        // An earlier process of this module may have published on the target.
-        if target.marker.lock().exists.is_none() {
+        // The phase lags behind the marker, so an earlier process may have used the target.
+        let Marker { exists, is_stale, .. } = *target.marker.lock();
+        if exists.is_none() && !is_stale && self.shared.phase() == Some(UserPhase::Armed) {
             self.shared.check_marker(target, MARKER_TIMEOUT).await;
         }
-        let stored = if target.has_marker() {
+        let stored = if self.shared.prefers_target() {
             self.on_target_first(target).await?
         } else {
             self.on_source_first(target).await?
@@ -79,7 +79,7 @@ impl Append<'_> {
             return Ok(Some(ack));
         }
         // The source may be fenced because of a marker that this process has not seen yet.
-        self.shared.check_marker(target, MARKER_TIMEOUT).await;
+        self.check_marker(target).await;
         self.on_target(target).await
     }
 
@@ -89,33 +89,21 @@ impl Append<'_> {
             if let Some(ack) = self.on_target(target).await? {
                 return Ok(Some(ack));
             }
-            if self.may_return(target) {
-                return self.on_source().await;
-            }
-            let is_rolled_back =
-                self.shared.check_marker(target, MARKER_TIMEOUT).await == Some(false);
-            if is_rolled_back {
+            // A switch creates the marker before it opens the target.
+            let has_marker = self.check_marker(target).await == Some(true);
+            let is_opening = has_marker && !self.shared.state.lock().appends.on_target;
+            if is_opening || !self.shared.prefers_target() {
                 return self.on_source().await;
             }
             if self.remaining() <= RETRY_DELAY {
-                return Ok(None);
+                return Err(self.retry_later(NO_TARGET));
             }
             self.shared.clock().sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Returns whether the source may be used although the marker exists.
-    fn may_return(&self, target: &Side) -> bool {
-        let is_clustered = target.connection.transport().is_clustered();
-        let limit = if is_clustered { MAX_CLUSTER_OUTAGE } else { MAX_OUTAGE };
-        let now = self.shared.clock().monotonic();
-        let appends = &mut self.shared.state.lock().appends;
-        if !appends.on_target {
-            // The latest event is not on the target, so the next one cannot overtake it.
-            return true;
-        }
-        let outage_start = *appends.outage_start.get_or_insert(now);
-        now >= outage_start + limit
+    async fn check_marker(&self, target: &Side) -> Option<bool> {
+        self.shared.check_marker(target, self.remaining().min(CHECK_TIMEOUT)).await
     }
 
     /// Returns `None` if the source is disconnected or fenced.
@@ -157,9 +145,7 @@ impl Append<'_> {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             result => result?,
         };
-        let appends = &mut self.shared.state.lock().appends;
-        appends.on_target = true;
-        appends.outage_start = None;
+        self.shared.state.lock().appends.on_target = true;
         Ok(Some(ack))
     }
 
@@ -172,6 +158,9 @@ impl Append<'_> {
                 self.shared.clock().sleep(RECONNECT_GRACE).await;
                 if side.is_disconnected() && self.shared.target().is_some() {
                     return self.retry_later("the connection was lost");
+                }
+                if !side.is_source() && self.shared.phase() == Some(UserPhase::Unordered) {
+                    return self.retry_later("the cutover was rolled back");
                 }
             }
         };

@@ -20,12 +20,10 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// What a process knows about the marker.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Marker {
-    /// `None` until the first check has ended.
+    /// `None` until a check has succeeded.
     pub(super) exists: Option<bool>,
-    /// Whether any check has found the marker, so that the target may have events.
-    pub(super) has_existed: bool,
-    /// Since when every check has failed, in monotonic time. A failure leaves `exists` as it was.
-    pub(super) stale_since: Option<Duration>,
+    /// Whether the latest check has failed. A failure leaves `exists` as it was.
+    pub(super) is_stale: bool,
     /// Checks run concurrently. They are numbered so that a late result cannot replace a newer one.
     started: u64,
     applied: u64,
@@ -53,17 +51,11 @@ impl Shared {
         };
 
         let mut marker = target.marker.lock();
-        let existed = *marker.exists.get_or_insert(false);
-        marker.has_existed |= exists == Some(true);
-        marker.stale_since = match exists {
-            Some(_) => None,
-            None => marker.stale_since.or(Some(self.clock().monotonic())),
-        };
+        marker.is_stale = exists.is_none();
         let is_newest_result = exists.is_some() && number > marker.applied;
         if is_newest_result {
             marker.applied = number;
-            marker.exists = exists;
-            if exists != Some(existed) {
+            if std::mem::replace(&mut marker.exists, exists) != exists {
                 self.changed.notify_waiters();
             }
         }
@@ -82,7 +74,8 @@ impl Shared {
         // `None` if the source does not say, which counts as busy.
         let unsettled = match consumer.filter(|_| on_source) {
             Some(consumer) => {
-                let backlog = self.source.backlog(&consumer, SOURCE_TIMEOUT).await;
+                let timeout = SOURCE_TIMEOUT + Duration::from_millis(request.extra_ms.into());
+                let backlog = self.source.backlog(&consumer, timeout).await;
                 backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
             }
             None => Some(0),

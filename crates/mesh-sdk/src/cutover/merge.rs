@@ -28,7 +28,7 @@ use mesh_transport_util::{InFlight, InFlightGuard, closed_error};
 use tokio::sync::futures::OwnedNotified;
 use tokio::task::coop::has_budget_remaining;
 
-use super::gate::Gate;
+use super::events::Events;
 use super::{Shared, Side};
 
 /// Delays between attempts to subscribe on one broker while the other is in use.
@@ -44,11 +44,11 @@ pub(super) enum History {
     Opened,
 }
 
-/// Subscribes with `open` on each current and future side. A `gate` can delay each attempt.
+/// Subscribes with `open` on each current and future side. `events` can delay each attempt.
 pub(super) async fn merge<T: Send + 'static, F>(
     shared: &Arc<Shared>,
     operation: Operation,
-    gate: Option<Arc<Gate>>,
+    events: Option<Arc<Events>>,
     open: impl Fn(Arc<Side>, History) -> F + Send + Sync + 'static,
 ) -> Result<Incoming<T>, TransportError>
 where
@@ -58,7 +58,7 @@ where
         changed: Box::pin(Arc::clone(&shared.changed).notified_owned()),
         shared: Arc::clone(shared),
         operation,
-        gate,
+        events,
         open: Box::new(move |side, history| open(side, history).boxed()),
         readers: Vec::new(),
         has_ended: false,
@@ -72,9 +72,9 @@ struct Merged<T> {
     shared: Arc<Shared>,
     changed: Pin<Box<OwnedNotified>>,
     operation: Operation,
-    gate: Option<Arc<Gate>>,
+    events: Option<Arc<Events>>,
     open: Box<Open<T>>,
-    /// In the order in which they are polled. For deliveries, the source stays first.
+    /// In the order in which they are polled.
     readers: Vec<Reader<T>>,
     has_ended: bool,
 }
@@ -176,13 +176,13 @@ impl<T: Send + 'static> Merged<T> {
     fn wait(&self, side: &Arc<Side>, delay: Duration) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.shared);
         let side = Arc::clone(side);
-        let gate = self.gate.clone();
+        let events = self.events.clone();
         Box::pin(async move {
             if !delay.is_zero() {
                 shared.clock().sleep(delay).await;
             }
-            if let Some(gate) = gate {
-                gate.wait_for_turn(&side).await;
+            if let Some(events) = events {
+                events.wait_for_turn(side.kind).await;
             }
         })
     }
@@ -216,11 +216,12 @@ impl<T: Send + 'static> Merged<T> {
         if let Some(error) = self.failure() {
             return Poll::Ready(Err(error));
         }
-        // The gate opens the target a few seconds after the source has become unreachable.
-        let is_source_lost =
-            self.shared.source.is_disconnected() && !self.shared.in_use().is_source();
+        // A module starts even if it has to wait for a broker, and its health then says so.
+        let gate = self.events.as_ref().and_then(|events| events.gate.as_ref());
+        let is_source_lost = self.shared.source.is_disconnected() && self.shared.target().is_some();
+        let is_waiting = is_source_lost || gate.is_some_and(|gate| gate.error().is_some());
         let has_result = |reader: &Reader<T>| reader.is_open() || self.is_handed_over(reader);
-        let is_usable = is_source_lost || self.readers.iter().any(has_result);
+        let is_usable = is_waiting || self.readers.iter().any(has_result);
         if is_usable && !self.readers.iter().any(Reader::is_opening) {
             return Poll::Ready(Ok(()));
         }
@@ -235,7 +236,7 @@ impl<T: Send + 'static> Merged<T> {
         let reader = &mut self.readers[index];
         reader.state = ReaderState::Waiting(wait);
         reader.attempt = reader.attempt.saturating_add(1);
-        // With `Conflict`, the gate leaves the target to another process, which is no failure.
+        // With `Conflict`, the gate has unsubscribed, which is no failure.
         reader.error = (error.kind() != ErrorKind::Conflict).then(|| error.clone());
 
         // If the stream ends, its consumer reports the error instead.
@@ -267,6 +268,12 @@ impl<T: Send + 'static> Merged<T> {
 
     /// Polls the open readers in order, until one has an item or changes its state.
     fn poll_open_readers(&mut self, context: &mut Context<'_>) -> Poll<Progress<T>> {
+        // The broker that is being drained comes first. A module that cannot keep up with its new
+        // events would otherwise never read it.
+        if self.operation == Operation::Consume && self.readers.len() > 1 {
+            let prefers_target = self.shared.prefers_target();
+            self.readers.sort_by_key(|reader| reader.side.is_source() != prefers_target);
+        }
         for index in 0..self.readers.len() {
             let reader = &mut self.readers[index];
             let is_draining = match self.operation {

@@ -12,18 +12,21 @@
 //! In `Both`, two facts from the orchestrator decide where the traffic goes. The *marker* on the
 //! target moves publishing there. The *fence* is the source's denial of this process's appends,
 //! which follows the marker, and of its queue, once that is drained. A rollback removes both again.
+//! Neither can be read from a broker that is down, so the *phase* says what such a broker may hold.
 //!
 //! | Module | Decides |
 //! |---|---|
 //! | [`marker`] | Whether the marker exists, and what to answer the orchestrator |
 //! | [`append`] | Which broker stores an event |
 //! | [`merge`] | How the subscriptions on two brokers become one stream |
+//! | [`events`] | When a module leaves its queue, and when it returns |
 //! | [`gate`] | When events may be read from each broker, so that they keep their order |
 //! | [`ports`] | Which broker serves every other operation |
 
 mod append;
 #[cfg(test)]
 mod conformance_tests;
+mod events;
 mod gate;
 mod marker;
 mod merge;
@@ -34,7 +37,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mesh_core::cutover::{QueueAccess, takes_part};
+use mesh_core::cutover::{QueueAccess, UserPhase, takes_part};
 use mesh_core::port::{
     Backlog, Capabilities, Capability, Clock, Connection, ConnectionState, ErrorKind, Operation,
     SubscriberState, TransportError, timeout,
@@ -46,7 +49,7 @@ use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 
 use self::append::Appends;
-use self::gate::Gate;
+use self::events::Events;
 use self::marker::Marker;
 
 /// How long a removed broker is still served, because other processes remove it a little later.
@@ -56,7 +59,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const CALL_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-const NO_TARGET: &str = "the source is fenced, and the target is not connected";
+const NO_TARGET: &str = "the mesh has moved to the cutover's target, which is unavailable; restore \
+    it, or see `mesh cutover status`";
 
 /// A [`Connection`] decorator that moves from a source broker to a target broker without a restart.
 ///
@@ -65,9 +69,9 @@ const NO_TARGET: &str = "the source is fenced, and the target is not connected";
 ///
 /// | Operation | While armed |
 /// |---|---|
-/// | `append` | Prefers the target if the marker exists, and otherwise the source. |
+/// | `append` | Uses the target if the marker exists, and otherwise the source. |
 /// | `publish` | Uses the same broker as `append`. Heartbeats go to both. |
-/// | `consume`, `serve`, `subscribe` | Receives from both, and fails only if both fail. An ordered consumer keeps its order. |
+/// | `consume`, `serve`, `subscribe` | Receives from both, and fails only if both fail. An ordered consumer keeps its order, and waits for a broker that may hold older events. |
 /// | `request` | Uses the target, or the source if the target is disconnected or has no responder. |
 ///
 /// The connection has the source's name, limits, capabilities and deduplication store, and no
@@ -105,8 +109,8 @@ struct State {
     route: Route,
     /// Brokers that have left the route and are not closed yet.
     removed: Vec<Arc<Side>>,
-    /// See [`CutoverConnection::expect_target`].
-    expects_target: bool,
+    /// See [`CutoverConnection::set_phase`].
+    phase: Option<UserPhase>,
     /// See [`CutoverConnection::set_error`].
     error: Option<TransportError>,
     /// Why the process cannot receive the orchestrator's requests.
@@ -116,8 +120,10 @@ struct State {
     queue: QueueAccess,
     /// How often `queue` has changed to `Denied`.
     queue_denials: u64,
+    /// Whether it has done so during this cutover.
+    was_denied: bool,
     /// The latest event subscription.
-    gate: Weak<Gate>,
+    events: Weak<Events>,
     /// Its consumer. Handlers can still be running after the subscription has ended.
     consumer: Option<ConsumerRef>,
     closed: bool,
@@ -155,6 +161,15 @@ enum SideKind {
     Target,
 }
 
+impl SideKind {
+    fn other(self) -> Self {
+        match self {
+            Self::Source => Self::Target,
+            Self::Target => Self::Source,
+        }
+    }
+}
+
 impl CutoverConnection {
     /// Wraps the connection to the broker that the mesh uses now.
     #[must_use]
@@ -167,13 +182,14 @@ impl CutoverConnection {
         let state = Mutex::new(State {
             route: Route::Source(Arc::clone(&source)),
             removed: Vec::new(),
-            expects_target: false,
+            phase: None,
             error: None,
             request_error: None,
             appends: Appends::default(),
             queue: QueueAccess::Allowed,
             queue_denials: 0,
-            gate: Weak::new(),
+            was_denied: false,
+            events: Weak::new(),
             consumer: None,
             closed: false,
         });
@@ -217,6 +233,7 @@ impl CutoverConnection {
                 let target = Side::new(target, SideKind::Target);
                 tokio::spawn(marker::follow(Arc::downgrade(&self.0), Arc::clone(&target)));
                 state.route = Route::Both { source: Arc::clone(source), target };
+                state.phase.get_or_insert_default();
                 state.appends = Appends::default();
                 Ok(())
             }
@@ -239,12 +256,22 @@ impl CutoverConnection {
         self.remove(SideKind::Source).await;
     }
 
-    /// Sets whether a target exists that may not be connected yet. A denial by the source then
-    /// makes `append` fail with a retryable error, and `consume` wait. Default: `false`.
-    pub fn expect_target(&self, expected: bool) {
-        if std::mem::replace(&mut self.0.state.lock().expects_target, expected) != expected {
-            self.0.changed.notify_waiters();
+    /// Sets the phase that the orchestrator has distributed with the target's credential, or `None`
+    /// without such a credential. Default: `Armed` while armed, and otherwise `None`.
+    ///
+    /// Set it even if the target cannot be connected. If the mesh may have moved there, `append`
+    /// then fails with a retryable error, and `consume` waits.
+    pub fn set_phase(&self, phase: Option<UserPhase>) {
+        if self.0.state.lock().phase == phase {
+            return;
         }
+        if phase == Some(UserPhase::Unordered) {
+            tracing::warn!(
+                "order is given up by `mesh cutover rollback --unordered`; new events can overtake \
+                 those on the cutover's target"
+            );
+        }
+        self.0.update(|state| state.set_phase(phase));
     }
 
     /// Sets the [error that health reports](mesh_core::port::CutoverState::error).
@@ -268,6 +295,7 @@ impl CutoverConnection {
             };
             side.is_removed.store(true, Ordering::SeqCst);
             state.route = route;
+            state.set_phase(None);
             state.removed.push(Arc::clone(&side));
             Some(side)
         });
@@ -307,16 +335,32 @@ impl Shared {
         }
     }
 
-    /// Returns the preferred broker, or the other one if only that is usable.
+    /// Returns `None` unless the process has credentials for both brokers.
+    fn phase(&self) -> Option<UserPhase> {
+        let state = self.state.lock();
+        state.phase.filter(|_| !matches!(state.route, Route::Target(_)))
+    }
+
+    /// Returns whether new events belong on the target, even if that is not connected.
+    fn prefers_target(&self) -> bool {
+        let marker = self.target().and_then(|target| target.marker.lock().exists);
+        match self.phase() {
+            None => matches!(self.route(), Route::Target(_)),
+            Some(UserPhase::Armed) => marker.unwrap_or(false),
+            Some(UserPhase::Switching | UserPhase::Switched) => marker.unwrap_or(true),
+            // A target that is down keeps its marker.
+            Some(UserPhase::RollingBack | UserPhase::Unordered) => false,
+        }
+    }
+
+    /// Returns the preferred broker among those in the route.
     fn in_use(&self) -> Arc<Side> {
         let (source, target) = match self.route() {
             Route::Source(side) | Route::Target(side) => return side,
             Route::Both { source, target } => (source, target),
         };
-        let is_fenced = self.state.lock().is_fenced();
         let is_on_target = if takes_part(source.connection.principal()) {
-            // After the fence, the source is no alternative to a disconnected target.
-            target.has_marker() && (is_fenced || !target.is_disconnected())
+            self.prefers_target()
         } else {
             // This principal does not follow the marker.
             source.is_disconnected()
@@ -324,13 +368,13 @@ impl Shared {
         if is_on_target { target } else { source }
     }
 
-    /// Returns the state of the broker in use. That is the target if the source is fenced, even if
+    /// Returns the state of the broker in use. That is the target if the mesh has moved, even if
     /// the process has never reached the target.
     fn connection_state(&self) -> ConnectionState {
         let in_use = self.in_use().state();
-        let state = self.state.lock();
-        let lacks_target = state.expects_target && matches!(state.route, Route::Source(_));
-        if lacks_target && state.is_fenced() && in_use.is_connected() {
+        let lacks_target = self.phase().is_some() && self.target().is_none();
+        let has_moved = || self.prefers_target() || self.state.lock().is_fenced();
+        if lacks_target && has_moved() && in_use.is_connected() {
             let error = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
             return ConnectionState::Disconnected(error.with_detail(NO_TARGET));
         }
@@ -346,6 +390,7 @@ impl Shared {
             self.update(|state| {
                 state.queue = access;
                 state.queue_denials += u64::from(access == QueueAccess::Denied);
+                state.was_denied |= access == QueueAccess::Denied && state.phase.is_some();
                 // A rollback allows writing before it allows reading.
                 if access == QueueAccess::Allowed {
                     state.appends.source_denied = false;
@@ -358,7 +403,7 @@ impl Shared {
     fn may_be_fenced(&self) -> bool {
         let state = self.state.lock();
         let has_target = !matches!(state.route, Route::Source(_));
-        let awaits_target = state.expects_target && !state.closed;
+        let awaits_target = state.phase.is_some() && !state.closed;
         has_target || awaits_target
     }
 
@@ -371,6 +416,14 @@ impl Shared {
 }
 
 impl State {
+    fn set_phase(&mut self, phase: Option<UserPhase>) {
+        self.phase = phase;
+        // Either value means that the previous attempt is over.
+        if matches!(phase, None | Some(UserPhase::Armed)) {
+            self.was_denied = false;
+        }
+    }
+
     /// Returns whether the source has denied the queue or the latest append.
     fn is_fenced(&self) -> bool {
         self.appends.source_denied || self.queue == QueueAccess::Denied

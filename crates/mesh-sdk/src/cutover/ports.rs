@@ -21,7 +21,7 @@ use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 
 use super::append::Append;
-use super::gate::Gate;
+use super::events::Events;
 use super::merge::{History, merge};
 use super::{Route, Shared, Side};
 
@@ -178,10 +178,10 @@ impl Streams for Ports {
     async fn consume(&self, consumer: ConsumerRef, options: ConsumeOptions) -> Result<Deliveries> {
         let declares_ack_wait = self.0.capabilities.has(Capability::AckWait);
         let is_ordered = options.config.is_some_and(|config| config.ordered);
-        let gate = (consumer.stream == StreamName::Events)
-            .then(|| Gate::new(&self.0, consumer.clone(), is_ordered));
-        merge(&self.0, Operation::Consume, gate.clone(), move |side, history| {
-            let gate = gate.clone();
+        let events = (consumer.stream == StreamName::Events)
+            .then(|| Events::new(&self.0, consumer.clone(), is_ordered));
+        merge(&self.0, Operation::Consume, events.clone(), move |side, history| {
+            let events = events.clone();
             let consumer = consumer.clone();
             let mut options = options.clone();
             options.isolate_redeliveries &= history == History::NeverOpened;
@@ -193,8 +193,8 @@ impl Streams for Ports {
             }
             async move {
                 let opened = side.connection.streams()?.consume(consumer, options).await;
-                let deliveries = match gate {
-                    Some(gate) => gate.guard(&side, opened)?,
+                let deliveries = match events {
+                    Some(events) => events.guard(side.kind, opened)?,
                     None => opened?,
                 };
                 // A removed broker stays connected until its deliveries are settled.
@@ -213,19 +213,19 @@ impl Streams for Ports {
     }
 
     fn subscriber_state(&self, consumer: &ConsumerRef) -> Option<SubscriberState> {
-        let gate = self.0.state.lock().gate.upgrade().filter(|gate| gate.consumer == *consumer);
+        let events = self.0.state.lock().events.upgrade().filter(|it| it.consumer == *consumer);
         let in_use = self.0.in_use().connection.streams().ok()?.subscriber_state(consumer);
-        let Some(gate) = gate.filter(|_| self.0.may_be_fenced()) else { return in_use };
+        let Some(events) = events.filter(|_| self.0.may_be_fenced()) else { return in_use };
 
         // The process may be waiting for its turn on the broker in use.
         let on_target = self.0.target().and_then(|target| target.subscriber_state(consumer));
         let waiting = SubscriberState {
-            ordered: gate.is_ordered,
+            ordered: events.gate.is_some(),
             standby: on_target.is_some_and(|state| state.standby),
             ..SubscriberState::default()
         };
         let mut state = in_use.unwrap_or(waiting);
-        state.error = state.error.or_else(|| gate.error());
+        state.error = events.error().or(state.error);
         // Until the fence, the election on the source decides which process is active.
         if self.0.queue_access() == QueueAccess::Allowed
             && let Some(source) = self.0.source.subscriber_state(consumer)

@@ -1,6 +1,6 @@
 //! Rules of the connection decorator that a complete cutover does not exercise.
 
-use mesh_core::cutover::{marker, marker_subject};
+use mesh_core::cutover::{UserPhase, marker, marker_subject};
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::{AckKind, ConsumeOptions};
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom};
@@ -102,16 +102,30 @@ async fn rollback_keeps_queued_events_of_the_target_while_attaching_to_the_sourc
 }
 
 #[tokio::test]
-async fn rollback_skips_the_target_only_after_five_seconds_without_an_answer() {
+async fn rollback_waits_for_a_silent_target_even_if_the_phase_is_outdated() {
     let mesh = Switched::new().await;
     let queue = consumer(StreamName::Events, "n1_audit");
     mesh.on_target.faults.lock().unanswered_backlog = Some(queue);
     mesh.source.publish(1).await;
     mesh.roll_back().await;
-    mesh.source.advance(4 * SECOND).await;
+    mesh.source.advance(60 * SECOND).await;
     assert_eq!(mesh.runs.read(), [""; 0]);
-    mesh.source.advance(10 * SECOND).await;
+    mesh.on_target.faults.lock().unanswered_backlog = None;
+    mesh.source.advance(SECOND).await;
     assert_eq!(mesh.runs.read(), ["1 #1"]);
+}
+
+#[tokio::test]
+async fn busy_module_drains_the_target_first_in_a_rollback() {
+    let (source, target, cutover, _) = start("audit").await;
+    cutover.arm(target.connect("audit")).unwrap();
+    cutover.set_phase(Some(UserPhase::RollingBack));
+    for (broker, id) in [(&target, "1"), (&target, "2"), (&source, "3"), (&source, "4")] {
+        broker.append(broker.event("mail", id)).await;
+    }
+    let audit = Broker::builder(cutover.connection()).consumes([filter("mail.>")]).build().unwrap();
+    let runs = listen(&audit, "mail.sent", |it| it.event.id().to_string(), hang).await;
+    assert_eq!(runs.wait(4).await, ["1", "2", "3", "4"]);
 }
 
 #[tokio::test]
@@ -119,7 +133,7 @@ async fn denied_publish_waits_only_for_an_expected_target() {
     let (source, target, cutover, mail) = start("mail").await;
     deny_all(&source, "mail");
     assert_error(mail.publish("sent", &1).await, "denied");
-    cutover.expect_target(true);
+    cutover.set_phase(Some(UserPhase::Armed));
     let (published, ()) = tokio::join!(mail.publish("sent", &2), async {
         source.advance(SECOND).await;
         cutover.arm(target.connect("mail")).unwrap();
@@ -134,7 +148,6 @@ async fn denied_publish_waits_only_for_an_expected_target() {
 async fn election_on_the_target_is_not_a_rollback() {
     let (source, target, cutover, mail) = start("mail").await;
     let fake = target.fake("mail");
-    fake.faults.lock().is_clustered = true;
     create_marker(&target).await;
     cutover.arm(fake.connection()).unwrap();
     let publish = async |refusals| {
@@ -145,7 +158,7 @@ async fn election_on_the_target_is_not_a_rollback() {
     };
     assert_eq!(publish(1).await, (1, 0), "the target has not been opened yet");
     assert_eq!(publish(0).await, (1, 1));
-    assert_eq!(publish(300).await, (1, 2), "an election of about 6 s");
+    assert_eq!(publish(750).await, (1, 2), "an election of about 15 s");
     target.controller.administration().unwrap().retire(&marker()).await.unwrap();
     assert_eq!(publish(1).await, (2, 2));
 }
@@ -154,7 +167,7 @@ async fn election_on_the_target_is_not_a_rollback() {
 async fn slow_handler_on_the_target_runs_once_while_the_source_denies() {
     let (source, target, cutover, audit) = start("audit").await;
     deny_all(&source, "audit");
-    cutover.expect_target(true);
+    cutover.set_phase(Some(UserPhase::Armed));
     let runs = listen(&audit, "mail.sent", attempt, hang).await;
     create_marker(&target).await;
     let fake = target.fake("audit");
@@ -163,7 +176,7 @@ async fn slow_handler_on_the_target_runs_once_while_the_source_denies() {
     source.advance(100 * SECOND).await;
     assert_eq!((runs.read().len(), audit.health().is_healthy()), (1, true));
     assert_eq!(fake.calls.count("progress"), 30);
-    cutover.expect_target(false);
+    cutover.set_phase(None);
     tokio::spawn(async move { cutover.disarm().await });
     source.run_until_idle().await;
     assert!(!audit.health().is_healthy());
@@ -184,7 +197,7 @@ async fn outage_of_the_idle_broker_keeps_the_module_healthy() {
 async fn fenced_consumer_that_has_never_reached_the_target_is_unhealthy() {
     let (source, _, cutover, audit) = start("audit").await;
     deny_all(&source, "audit");
-    cutover.expect_target(true);
+    cutover.set_phase(Some(UserPhase::Armed));
     listen(&audit, "mail.sent", attempt, hang).await;
     assert!(!audit.health().is_healthy());
 }
@@ -195,7 +208,7 @@ async fn publisher_that_has_never_reached_the_target_is_unhealthy_while_it_is_fe
     let fake = source.fake("mail");
     let cutover = CutoverConnection::new(fake.connection());
     let mail = Broker::builder(cutover.connection()).build().unwrap();
-    cutover.expect_target(true);
+    cutover.set_phase(Some(UserPhase::Armed));
     fake.faults.lock().append_errors = vec![ErrorKind::Denied].into();
     let (published, ()) = tokio::join!(mail.publish("sent", &1), async {
         source.run_until_idle().await;
@@ -240,11 +253,11 @@ async fn route_change_does_not_cancel_a_running_consume() {
     let cutover = CutoverConnection::new(fake.connection());
     let audit = Broker::builder(cutover.connection()).consumes([filter("mail.>")]).build().unwrap();
     deny_all(&source, "audit");
-    cutover.expect_target(true);
+    cutover.set_phase(Some(UserPhase::Armed));
     listen(&audit, "mail.sent", attempt, hang).await;
     fake.faults.lock().hang = Some(Operation::Consume);
     source.advance(SECOND).await;
-    cutover.expect_target(false);
+    cutover.set_phase(None);
     source.run_until_idle().await;
     assert_eq!(fake.calls.count("consume"), 2);
 }

@@ -33,7 +33,6 @@ pub(super) struct Faults {
     /// The consumer that the credential names.
     pub(super) consumer: Option<ConsumerName>,
     pub(super) revoked: bool,
-    pub(super) is_clustered: bool,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
     pub(super) append_errors: VecDeque<ErrorKind>,
     /// Requests for this consumer's backlog time out.
@@ -90,10 +89,6 @@ impl Transport for FakeTransport {
 
     fn states(&self) -> ConnectionStates {
         self.inner.transport().states()
-    }
-
-    fn is_clustered(&self) -> bool {
-        self.faults.lock().is_clustered
     }
 
     async fn publish(

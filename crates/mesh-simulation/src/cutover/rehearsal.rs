@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
+use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
@@ -111,7 +112,8 @@ impl Rehearsal {
             return self.connect_restart_only(principal);
         }
         let process = CutoverConnection::new(self.prepare(self.source.connect_live(principal)?));
-        if stage == Stage::Both {
+        if let Stage::Both(phase) = stage {
+            process.set_phase(Some(phase));
             self.arm(&process)?;
         }
         let connection = process.connection();
@@ -159,7 +161,7 @@ impl Rehearsal {
             match stage {
                 Stage::Source => _ = process.disarm().now_or_never(),
                 Stage::Target => _ = process.finish().now_or_never(),
-                Stage::Both => {}
+                Stage::Both(phase) => process.set_phase(Some(phase)),
             }
             current = stage;
         }
@@ -170,7 +172,7 @@ impl Rehearsal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Source,
-    Both,
+    Both(UserPhase),
     Target,
 }
 
@@ -190,7 +192,14 @@ impl Credentials for MemoryCredentials {
     }
 
     async fn stage(&self, user: &Principal) -> Result<(), StorageError> {
-        self.0.lock().entry(user.clone()).or_insert(Stage::Both);
+        self.0.lock().entry(user.clone()).or_insert(Stage::Both(UserPhase::Armed));
+        Ok(())
+    }
+
+    async fn set_phase(&self, user: &Principal, phase: UserPhase) -> Result<(), StorageError> {
+        if let Some(Stage::Both(current)) = self.0.lock().get_mut(user) {
+            *current = phase;
+        }
         Ok(())
     }
 

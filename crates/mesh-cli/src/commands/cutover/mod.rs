@@ -62,7 +62,7 @@ enum Verb {
     },
     /// Return to RabbitMQ.
     Rollback {
-        /// Return at once, also during a switch or with NATS down. Events can be reordered.
+        /// Give up the order of events. Also works during a switch, a rollback or an outage of NATS.
         #[arg(long)]
         unordered: bool,
     },

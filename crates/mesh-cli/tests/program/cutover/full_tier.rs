@@ -146,8 +146,12 @@ async fn killed_brokers_lose_nothing() {
     let switch = start_switch(&rig, "\"handed-over\"").await;
     rig.kill_nats();
     exit_code(switch).await;
-    rig.expect(1, "mesh cutover rollback --unordered --timeout 5s").await;
+    let output = rig.expect(1, "mesh cutover rollback --unordered --timeout 5s").await;
+    rig.start_module("mail");
     rig.expect_traffic(Backend::RabbitMq).await;
+    for text in [output, rig.read("logs/ledger.log")] {
+        assert_contains(&text, "order is given up");
+    }
     rig.start_nats().await;
     wait_until(async || is_back_on_source(&rig)).await;
     rig.expect_traffic(Backend::RabbitMq).await;
@@ -252,6 +256,90 @@ async fn ordered_modules_that_crash_during_switch_keep_their_order() {
     assert_nothing_lost(&mut rig, &[]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn rollback_keeps_the_order_while_nats_is_frozen() {
+    let mut rig = Rig::start(setup(4, 120)).await;
+    rig.complete(ARM).await;
+    rig.complete(SWITCH).await;
+    // Both modules get a backlog on each broker. One continues during the freeze, and one starts.
+    rig.signal("ledger", Signal::STOP);
+    rig.stop_module("mail").await;
+    wait_for_events_of_shop(&mut rig, Backend::Nats, 300).await;
+    rig.expect(1, "mesh cutover rollback --timeout 1s").await;
+
+    rig.signal_nats(Signal::STOP);
+    rig.signal("ledger", Signal::CONT);
+    rig.start_module("mail");
+    for log in ["logs/ledger.log", "logs/mail.log"] {
+        wait_until(async || rig.read(log).contains("waiting for the cutover's target")).await;
+    }
+    wait_for_events_of_shop(&mut rig, Backend::RabbitMq, 300).await;
+    rig.signal_nats(Signal::CONT);
+
+    rig.complete(ROLLBACK).await;
+    rig.expect_healthy().await;
+    assert_nothing_lost(&mut rig, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn modules_restart_in_each_phase_with_each_broker_down() {
+    let mut rig = Rig::start(setup(4, 8)).await;
+    // Each command, and the only broker that the mesh needs after it, unless it needs both.
+    for (line, needed) in [
+        (ARM, Some(Backend::RabbitMq)),
+        ("mesh cutover switch --without n1.ledger", None),
+        (SWITCH, Some(Backend::Nats)),
+        (ROLLBACK, None),
+    ] {
+        if needed.is_some() {
+            rig.complete(line).await;
+        } else {
+            // The backlog of `ledger` keeps the command from completing.
+            rig.stop_module("ledger").await;
+            let from = if line == ROLLBACK { Backend::Nats } else { Backend::RabbitMq };
+            wait_for_events_of_shop(&mut rig, from, 5).await;
+            assert_contains(&rig.expect(1, line).await, "n1.ledger has a backlog");
+        }
+        // The broker with the older events is stopped first, while it still has them.
+        let mut brokers = [Backend::RabbitMq, Backend::Nats];
+        brokers.rotate_left(usize::from(line == ROLLBACK));
+        for down in brokers {
+            match down {
+                Backend::RabbitMq => rig.source.nodes[0].kill().unwrap(),
+                Backend::Nats => rig.kill_nats(),
+            }
+            let working = needed.filter(|needed| *needed != down);
+            rig.start_module("mail");
+            rig.restart_module("ledger", working.is_some()).await;
+            if let Some(backend) = working {
+                rig.expect_traffic(backend).await;
+            }
+            match down {
+                Backend::RabbitMq => rig.source.nodes[0].start().await.unwrap(),
+                Backend::Nats => rig.start_nats().await,
+            }
+            rig.expect_healthy().await;
+        }
+    }
+    rig.complete(ROLLBACK).await;
+    assert_nothing_lost(&mut rig, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn mesh_leaves_a_slow_rabbitmq() {
+    let mut rig = Rig::start(Setup { source: SourceKind::Proxied, ..setup(4, 1) }).await;
+    rig.complete(ARM).await;
+    rig.source.proxy.as_ref().unwrap().delay(Duration::from_secs(3));
+    rig.expect(0, "mesh cutover switch --timeout 10m").await;
+    rig.expect_traffic(Backend::Nats).await;
+    // Otherwise each module would take 10 s to close its connections.
+    rig.source.proxy.as_ref().unwrap().delay(Duration::ZERO);
+    assert_nothing_lost(&mut rig, &[]).await;
+}
+
 /// Waits until `broker` has confirmed `count` more `shop.tick` events.
 async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
     let start = mesh_tests::cutover::now();
@@ -266,7 +354,7 @@ async fn wait_for_events_of_shop(rig: &mut Rig, broker: Backend, count: usize) {
 #[ignore = "full tier"]
 async fn twenty_modules_move_under_load_while_some_are_killed() {
     schedule::declare(Weight::Exclusive);
-    let mut rig = Rig::start(setup(20, 200)).await;
+    let mut rig = Rig::start(setup(20, 500)).await;
     let killed = ["audit", "module9", "module15"];
     let events_per_round = mesh_tests::by_tier(2_500, 12_500);
     for (round, (line, backend)) in (1..).zip(ROUND_TRIP) {
@@ -275,14 +363,13 @@ async fn twenty_modules_move_under_load_while_some_are_killed() {
             assert_ne!(exit_code(command).await, 2, "{line}");
         }
         rig.complete(line).await;
-        rig.catch_up().await;
         while rig.logs().totals(&[]).published < round * events_per_round {
             rig.expect_traffic(backend).await;
             sleep(Duration::from_secs(5)).await;
         }
         rig.expect_traffic(backend).await;
     }
-    assert_nothing_lost(&mut rig, &killed).await;
+    assert_nothing_lost(&mut rig, &[]).await;
     assert_eq!(rig.logs().failures().0, [""; 0]);
 }
 
@@ -292,9 +379,6 @@ async fn mesh_moves_to_a_cluster_whose_leader_is_killed() {
     let mut rig = Rig::start_with_members(setup(4, 20), &["a", "b", "c"]).await;
     for (round, (line, backend)) in ROUND_TRIP.into_iter().enumerate() {
         // The first switch is undisturbed. Each later move loses the leader after its first step.
-        if round == 3 {
-            assert_eq!(rig.logs().totals(&[]).reordered, 0);
-        }
         if round >= 3 && [ROLLBACK, SWITCH, FINISH].contains(&line) {
             let leader = async || rig.events_leader().await;
             let victim = poll_every(Duration::from_millis(100), leader).await;
@@ -309,7 +393,7 @@ async fn mesh_moves_to_a_cluster_whose_leader_is_killed() {
         rig.expect_traffic(backend).await;
     }
     assert_eq!(rig.expect(0, "mesh dlq list").await.matches("shop.invalid").count(), 1);
-    assert_nothing_lost(&mut rig, &ORDERED).await;
+    assert_nothing_lost(&mut rig, &[]).await;
     assert_eq!(rig.logs().failures().0, [""; 0]);
 }
 

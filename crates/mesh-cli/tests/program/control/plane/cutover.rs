@@ -147,6 +147,17 @@ async fn full_tier_rollback_reaches_the_hosts_and_finish_waits_for_a_dead_node()
     block_until(|| !plane.machines.path().join("n1/modules/web/credential.json.move").exists());
     plane.expect_next("n1.web", "handled n1");
 
+    // Without `mesh up`, there is neither NATS nor a controller to reach the hosts.
+    for verb in ["arm", "switch"] {
+        plane.project.ok(&["cutover", verb]);
+    }
+    plane.stop("up", Signal::TERM);
+    let output = plane.project.run(1, &["cutover rollback --unordered"]);
+    assert!(!output.contains("until their host"), "{output}");
+    plane.expect_next("n1.web", "handled n1");
+    plane.up();
+    plane.project.ok(&["cutover rollback"]);
+
     plane.stop("n2", Signal::TERM);
     plane.project.ok(&["cutover arm"]);
     plane.project.ok(&["cutover switch"]);
