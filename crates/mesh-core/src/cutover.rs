@@ -92,6 +92,8 @@ pub struct Answer {
     pub queue: QueueAccess,
     /// The number of events from the source that the process has not settled.
     pub unsettled: u32,
+    /// Whether those are all the events in its queue.
+    pub caught_up: bool,
     /// Whether a publish or a call is running on the source, or `unsettled` could not be counted.
     pub busy: bool,
 }

@@ -172,6 +172,14 @@ impl Cutover {
     /// Returns the names of the connections that are closing, if the step has closed them.
     async fn take_step(&self, seen: &Observation<'_>, step: Step) -> Result<Option<Vec<String>>> {
         let user = seen.user;
+        let expected = seen.answers.on_source();
+        // The survey may have asked this user before the last publisher had moved.
+        if step == Step::DenyReadingAndClose
+            && user.is_ordered
+            && !self.ask(user, None, expected).await?.prove_empty(seen.source)
+        {
+            return Ok(None);
+        }
         let access = match step {
             Step::AllowReading => QueueAccess::Allowed,
             Step::Close if seen.may_read() => QueueAccess::Allowed,
@@ -185,7 +193,6 @@ impl Cutover {
             self.restrict(user, Restrictions { deny_consume, ..current }).await?;
         }
         let names = self.connections(user).await?;
-        let expected = seen.answers.on_source();
         let answers = self.ask(user, Some(access), expected).await?;
         // A process that has connected since the survey has not been asked.
         let is_idle = answers.on_source() >= expected
@@ -268,15 +275,18 @@ fn next_step(
     if !is_idle {
         return None;
     }
-    // A silent process may hold events, which the queue counts only after it has been closed. If the
-    // queue were denied by then, an ordered module would not wait for them.
-    let may_hide_events = seen.user.is_ordered && is_unresponsive && !seen.is_closed(record);
+    let may_hide_events = seen.user.is_ordered && !seen.answers.prove_empty(seen.source);
     if reads_queue && publishers_have_moved && is_queue_empty && !may_hide_events {
         return Some(Step::DenyReadingAndClose);
     }
+    // The queue counts the events of a silent process only after that has been closed.
+    let is_closing = record.closing.contains_key(name) && !seen.is_closed(record);
+    if reads_queue && may_hide_events && is_unresponsive && !is_closing {
+        return Some(Step::Close);
+    }
     // A running reader is closed only once, unless the other consumers would wait for it.
     let is_due = if reads_queue {
-        may_hide_events || (seen.user.appends && (is_unresponsive || !seen.on_source()))
+        seen.user.appends && (is_unresponsive || !seen.on_source())
     } else {
         seen.user.appends || has_queue
     };

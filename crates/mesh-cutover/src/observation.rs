@@ -198,9 +198,10 @@ impl<'a> Observation<'a> {
                 return (may_stop || record.stopped).then(|| (Stop, STOP.to_owned()));
             }
             _ if !record.stopped => return None,
-            _ if is_pending && !self.has_answered() => {
-                (Disconnection, "has a process that does not answer; it is disconnected after 10 s")
-            }
+            _ if is_pending && !self.has_answered() => (
+                Disconnection,
+                "has a process that does not answer; it is disconnected after 10 s, and needs its `.move` file",
+            ),
             _ if is_pending && !self.answers.are_idle() => {
                 (Disconnection, "has a publish or a call running on the source")
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::cutover::{Answer, QueueAccess, Request, takes_part};
 use mesh_core::message::Message;
-use mesh_core::port::{ErrorKind, PublishOptions, TransportError, timeout};
+use mesh_core::port::{ConsumerState, ErrorKind, PublishOptions, TransportError, timeout};
 
 use crate::{Cutover, Result, TARGET, User, broker};
 
@@ -27,6 +27,13 @@ impl Answers {
 
     pub(crate) fn are_idle(&self) -> bool {
         self.list.iter().all(Answer::is_idle)
+    }
+
+    /// Returns whether a single reading, by a process or of the `queue`, has found no event at all.
+    /// Idle processes and nothing ready are not enough, because a process can attach in between.
+    pub(crate) fn prove_empty(&self, queue: Option<ConsumerState>) -> bool {
+        self.list.iter().any(|answer| answer.caught_up && answer.unsettled == 0)
+            || queue.is_some_and(|queue| queue.backlog() == 0 && queue.has_subscriber != Some(true))
     }
 
     pub(crate) fn unsettled(&self) -> u64 {
@@ -92,5 +99,29 @@ impl Cutover {
         let extra = Duration::from_millis(request.extra_ms.into());
         timeout(&*self.ports.clock, ANSWER_TIMEOUT + latency + extra, receive).await;
         Ok(answers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_that_attaches_after_its_answer_proves_nothing() {
+        let answer = r#"{"id": 1, "marker": true, "on_source": true, "queue": "allowed",
+            "unsettled": 0, "caught_up": false, "busy": false}"#;
+        let mut answers =
+            Answers { has_listener: true, list: vec![serde_json::from_str(answer).unwrap()] };
+        let prefetched = ConsumerState {
+            pending: 0,
+            in_flight: None,
+            redelivered: None,
+            deliveries: None,
+            has_subscriber: Some(true),
+            paused: false,
+        };
+        assert!(answers.are_idle() && !answers.prove_empty(Some(prefetched)));
+        answers.list[0].caught_up = true;
+        assert!(answers.prove_empty(Some(prefetched)));
     }
 }

@@ -330,7 +330,7 @@ fn outage_advice(
              give up the order of events with `rollback --unordered`"
         }
         (None, Some(_)) if phase == Phase::RollingBack => {
-            "when the target is back, repeat `rollback` to drain it"
+            "the source accepts new events; when the target is back, repeat `rollback` to drain it"
         }
         _ => return None,
     };
@@ -406,7 +406,7 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
                 user: user.clone(),
                 state: seen.consumer_phase(record),
                 source_backlog: seen.source.map(|state| state.pending),
-                source_unacknowledged: (!seen.answers.list.is_empty())
+                source_unacknowledged: (seen.answers.on_source() > 0)
                     .then(|| seen.answers.unsettled()),
                 target_backlog: seen.target.map(|state| state.backlog()),
             });
@@ -439,7 +439,8 @@ fn add_warnings(status: &mut Status, record: &Record, users: &[Observation<'_>])
     }
     let abandoned = users.iter().map(|seen| seen.user).filter(|user| user.is_ordered);
     for user in abandoned.filter(|user| record.abandoned.contains(&user.name)) {
-        let message = format!("{} continues without its older events from the source", user.name);
+        let fate = if record.source_lost { "lost" } else { "dead letters" };
+        let message = format!("any older events of {} on the source are {fate}", user.name);
         status.warnings.push(Finding::new("order-given-up", message));
     }
     if record.source_lost {

@@ -13,7 +13,7 @@ use mesh_bus::monitor::Clients;
 use mesh_control::controller::NodeState;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;
-use mesh_core::port::{self, ClientDirectory, Connection};
+use mesh_core::port::{self, ClientDirectory, Connection, Operation, TransportError};
 use mesh_cutover::{
     CutoverError, FileCredentials, FileJournal, Hosts, Phase, Plan, Ports, Retirement, Status,
 };
@@ -35,7 +35,9 @@ const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 const RESUME_BACKOFF: Duration = Duration::from_secs(5);
 /// How long a command waits for the journal while the controller may be using it.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long an unordered rollback waits for the hosts. RabbitMQ keeps a late host's declaration.
+/// How long an unordered rollback waits for NATS before it begins without it.
+const OPEN_GRACE: Duration = Duration::from_secs(2);
+/// How long it waits for the hosts. RabbitMQ keeps a late host's declaration.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The move of a running mesh from RabbitMQ (the source) to NATS (the target).
@@ -163,9 +165,17 @@ impl Cutover {
     /// Returns to RabbitMQ at once, also during a switch, a rollback or an outage of NATS. Events
     /// can be reordered. If the mesh has hosts but no running controller, this briefly runs one.
     pub async fn rollback_unordered(&self) -> Result<Status> {
-        let session = self.open(self.lock_journal().await?).await?;
-        let result = session.close(session.orchestrator.rollback_unordered().await).await;
-        drop(session);
+        let run = async |session: Session| {
+            session.close(session.orchestrator.rollback_unordered().await).await
+        };
+        let result = match timeout(OPEN_GRACE, self.open(self.lock_journal().await?)).await {
+            Ok(session) => run(session?).await,
+            // The modules must not wait until the connection to a frozen server has timed out.
+            Err(_) => {
+                run(self.open_on(Brokers::Source, self.lock_journal().await?).await?).await?;
+                run(self.open(self.lock_journal().await?).await?).await
+            }
+        };
         let is_pending = self.project.cutover_phase()? == Phase::RollingBack;
         if is_pending && self.project.applied_deployment()?.has_hosts() {
             self.inform_hosts().await;
@@ -203,7 +213,7 @@ impl Cutover {
         if result.is_err() {
             self.project.note(format!(
                 "modules wait for NATS until their host has learned of the rollback ({problem}); \
-                 start any host that is stopped, and repeat this command"
+                 if a host is stopped, also that of `mesh up`, start it with `mesh up --join`"
             ));
         }
     }
@@ -269,6 +279,10 @@ impl Cutover {
     }
 
     async fn open(&self, journal: FileJournal) -> Result<Session> {
+        self.open_on(Brokers::Both, journal).await
+    }
+
+    async fn open_on(&self, brokers: Brokers, journal: FileJournal) -> Result<Session> {
         let project = self.project.clone();
         let deployment = project.applied_deployment()?;
         deployment.note_unapplied_edits();
@@ -288,9 +302,15 @@ impl Cutover {
         // A step fails only if it needs a broker that is down.
         let controller =
             |broker| CredentialProvider::from_file(project.controller_credential(broker));
+        let target = async {
+            if brokers == Brokers::Source {
+                return Err(TransportError::new(port::ErrorKind::TimedOut, Operation::Connect));
+            }
+            mesh_transport_nats::connect(controller(BrokerKind::Nats), Default::default()).await
+        };
         let (source, target) = tokio::join!(
             mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default()),
-            mesh_transport_nats::connect(controller(BrokerKind::Nats), Default::default()),
+            target,
         );
         // With split accounts, the modules' processes answer only in their own account.
         let requests = if target.is_ok() && deployment.bus().isolation == Isolation::Split {
@@ -310,8 +330,10 @@ impl Cutover {
             journal: Arc::new(journal),
             clock: Arc::new(SystemClock::new()),
         };
+        // The controller may be frozen together with its server.
+        let hosts = if brokers == Brokers::Both { hosts(&deployment).await } else { None };
         let orchestrator = mesh_cutover::Cutover::new(deployment.files.mesh().clone(), ports)
-            .with_hosts(hosts(&deployment).await)
+            .with_hosts(hosts)
             .with_restart_only(&self.principals(&self.restart_only)?)
             .with_timeout(project.timeout)
             .with_progress(move |step| project.emit(Event::Cutover(step.clone())));
@@ -342,6 +364,13 @@ impl Cutover {
         remove(&project.controller_credential(BrokerKind::Amqp))?;
         remove(&project.store_dir(BrokerKind::Amqp))
     }
+}
+
+/// The brokers that a session connects to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Brokers {
+    Source,
+    Both,
 }
 
 /// The orchestrator for one step, with its connections.
@@ -395,8 +424,9 @@ impl From<CutoverError> for Error {
             ),
             CutoverError::Broker { .. } => (
                 ErrorKind::Unavailable,
-                "check that NATS (the target) and RabbitMQ (the source) are running; if RabbitMQ \
-                 is permanently lost, see `mesh cutover finish --source-lost`",
+                "check that NATS (the target) and RabbitMQ (the source) are running; to go on \
+                 without NATS, see `mesh cutover rollback --unordered`, and if RabbitMQ is \
+                 permanently lost, `mesh cutover finish --source-lost`",
             ),
             _ => (ErrorKind::Storage, "run `mesh cutover status`"),
         };

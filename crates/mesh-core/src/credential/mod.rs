@@ -794,13 +794,13 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Returns the error for a field with an unexpected value.
     fn phase(&self) -> Result<Option<UserPhase>, CredentialError> {
         let phases = "armed, switching, switched, rolling-back or unordered";
         let phase = self.optional("phase")?.map(|name| serde_json::from_value(name.into()));
         phase.transpose().map_err(|_| self.expected("phase", phases))
     }
 
+    /// Returns the error for a field with an unexpected value.
     fn expected(&self, field: &'static str, expected: &'static str) -> CredentialError {
         let offset = self.0.value(field).map_or(0, |value| value.offset);
         error(field, CredentialErrorKind::Expected { expected, offset })

@@ -141,7 +141,7 @@ impl Watcher {
         let error = self.apply().await.err();
         let text = error.as_ref().map(ToString::to_string);
         if let Some(error) = text.as_ref().filter(|_| text != self.logged) {
-            tracing::warn!(error, "cannot apply the credential files");
+            tracing::warn!(error, "cannot use the brokers that the credential files name");
         }
         self.logged = text;
         self.cutover.set_error(error);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mesh_core::cutover::{Answer, Request, marker, takes_part};
 use mesh_core::message::Message;
-use mesh_core::port::{ErrorKind, Subscription, TransportError, timeout};
+use mesh_core::port::{Backlog, ErrorKind, Subscription, TransportError, timeout};
 
 use super::{Shared, Side};
 
@@ -72,20 +72,21 @@ impl Shared {
         let consumer = self.state.lock().consumer.clone();
         let on_source = !self.source.is_disconnected();
         // `None` if the source does not say, which counts as busy.
-        let unsettled = match consumer.filter(|_| on_source) {
+        let backlog = match consumer.filter(|_| on_source) {
             Some(consumer) => {
                 let timeout = SOURCE_TIMEOUT + Duration::from_millis(request.extra_ms.into());
-                let backlog = self.source.backlog(&consumer, timeout).await;
-                backlog.ok().and_then(|backlog| u32::try_from(backlog.unsettled).ok())
+                self.source.backlog(&consumer, timeout).await.ok()
             }
-            None => Some(0),
+            None => Some(Backlog { caught_up: false, unsettled: 0 }),
         };
+        let unsettled = backlog.and_then(|backlog| u32::try_from(backlog.unsettled).ok());
         let answer = Answer {
             id: request.id,
             marker: target.has_marker(),
             on_source,
             queue: self.queue_access(),
             unsettled: unsettled.unwrap_or(0),
+            caught_up: backlog.is_some_and(|backlog| backlog.caught_up),
             busy: unsettled.is_none() || !self.source.operations.is_idle(),
         };
         // Serializing numbers and flags cannot fail.

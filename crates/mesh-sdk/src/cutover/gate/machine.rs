@@ -8,10 +8,10 @@
 //!          armed                  the marker exists
 //!   Open ────────▶ Checking ──────────────────────────────────────────▶ SourceFirst
 //!    ▲              ▲  │  │                                               ▲     ▲
-//!    │ (5)      (4) │  │  │ no marker                              marker │     │ marker
+//!    │ (5)      (4) │  │  │ a backlog, but no marker               marker │     │ marker
 //!    │              │  │  └──────────▶ TargetFirst ───────────────────────┘     │
 //!    └─ any state ──┘  │                │       ▲                               │
-//!                      │            (2) ▼       │ an event, but no marker       │
+//!                      │            (2) ▼       │ a backlog, but no marker      │
 //!                      └── (2), (3) ──▶ SourceOnly ─────────────────────────────┘
 //! ```
 //!
@@ -162,11 +162,16 @@ impl Machine {
             (_, Finding::Marker) => self.state = State::SourceFirst,
             (SideKind::Source, Finding::Behind) => {}
             (SideKind::Source, Finding::CaughtUp) => self.cleared = check.arrived,
-            (SideKind::Target, _) => {
+            (SideKind::Target, Finding::Behind) => {
+                self.cleared = check.arrived;
+                self.state = State::TargetFirst;
+            }
+            (SideKind::Target, Finding::CaughtUp) => {
                 self.cleared = check.arrived;
                 // The broker counts a held event as taken.
-                let has_passed_all = finding == Finding::CaughtUp && self.departed == self.arrived;
-                self.state = if has_passed_all { State::SourceOnly } else { State::TargetFirst };
+                if self.departed == self.arrived {
+                    self.state = State::SourceOnly;
+                }
             }
         }
     }

@@ -39,8 +39,10 @@ const GRACE: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_secs(1);
 /// How often a process that waits for its turn reads its role. Adapters do not announce changes.
 const ROLE_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause before a check that has changed nothing is repeated.
+/// The pause before a check that has changed nothing is repeated. It grows to a tenth of the wait,
+/// because a standby waits for as long as the active process drains the target.
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_HELD_EVENTS: usize = 256;
 const MAX_HELD_BYTES: usize = 8 << 20;
 
@@ -205,6 +207,7 @@ impl Gate {
     /// Runs the checks that the machine asks for, one at a time.
     async fn run_checks(&self) -> Infallible {
         let clock = self.shared.clock();
+        let mut waited = Duration::ZERO;
         loop {
             let changed = self.changed.notified();
             let check = {
@@ -227,7 +230,11 @@ impl Gate {
                 });
             }
             if self.observe().machine.next_check() == Some(check) {
-                clock.sleep(CHECK_INTERVAL).await;
+                let pause = (waited / 10).clamp(CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+                waited += pause;
+                clock.sleep(pause).await;
+            } else {
+                waited = Duration::ZERO;
             }
         }
     }

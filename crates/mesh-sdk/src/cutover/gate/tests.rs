@@ -252,3 +252,13 @@ proptest! {
         prop_assert!(model.broker(down.other()).unsettled.is_empty());
     }
 }
+
+#[test]
+fn check_of_the_source_clears_only_the_events_that_arrived_before_it() {
+    let mut model = Model::after(&[Step::Advance]);
+    model.settle(None);
+    let arrival = [Step::Publish, Step::Read(Target)];
+    let steps = [&arrival[..], &[Step::Ask], &arrival, &[Step::Answer], &[Step::Read(Target); 2]];
+    steps.concat().into_iter().for_each(|step| model.step(step));
+    assert_eq!(model.process.held, [1]);
+}
