@@ -331,9 +331,13 @@ impl Rig {
         &self.logs
     }
 
-    /// Waits until `condition` holds for every running process.
+    /// Waits until `condition` holds for every running process. The time limit does not count while
+    /// a module handles earlier events: on a saturated machine, one key can be minutes behind.
     async fn wait_for_processes(&mut self, goal: &str, condition: impl Fn(&Logs, &Config) -> bool) {
-        let deadline = Instant::now() + TIMEOUT;
+        let mut deadline = Instant::now() + TIMEOUT;
+        let start = now();
+        let is_backlog =
+            |record: &_| matches!(record, Record::Handled { number, .. } if *number < start);
         self.logs.read();
         for config in &self.configs {
             let name = &config.process;
@@ -344,8 +348,12 @@ impl Rig {
                     break;
                 }
                 assert!(Instant::now() < deadline, "timed out waiting for {name} to {goal}");
+                let time = now();
                 sleep(POLL_INTERVAL).await;
                 self.logs.read();
+                if self.logs.since(&config.name, time).any(is_backlog) {
+                    deadline = Instant::now() + TIMEOUT;
+                }
             }
         }
     }

@@ -363,11 +363,11 @@ async fn twenty_modules_move_under_load_while_some_are_killed() {
             assert_ne!(exit_code(command).await, 2, "{line}");
         }
         rig.complete(line).await;
-        while rig.logs().totals(&[]).published < round * events_per_round {
-            rig.expect_traffic(backend).await;
-            sleep(Duration::from_secs(5)).await;
-        }
         rig.expect_traffic(backend).await;
+        while rig.logs().totals(&[]).published < round * events_per_round {
+            sleep(Duration::from_secs(5)).await;
+            rig.expect_traffic(backend).await;
+        }
     }
     assert_nothing_lost(&mut rig, &[]).await;
     assert_eq!(rig.logs().failures().0, [""; 0]);
