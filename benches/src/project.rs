@@ -65,6 +65,9 @@ impl Project {
             ports.push([Port::reserve()?, Port::reserve()?, Port::reserve()?, Port::reserve()?]);
         }
         fs::write(dir.path().join("mesh.toml"), mesh_file.to_owned() + &bus_tables(bus, &ports))?;
+        if mesh_file.contains("[bus.amqp]") {
+            run_mesh(dir.path(), "apply --first-install")?;
+        }
 
         let up = Daemon::start(dir.path(), "up --no-host", "up.log")?;
         let mut project = Self { up, members: BTreeMap::new(), ports, dir };

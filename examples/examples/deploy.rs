@@ -8,7 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use mesh_core::manifest::ModuleManifest;
-use mesh_deploy::{Project, UpOptions};
+use mesh_deploy::{Approval, Project, UpOptions};
 use mesh_sdk::Broker;
 use mesh_tests::servers::Port;
 use mesh_tests::servers::nats::find_program;
@@ -50,7 +50,7 @@ async fn main() -> Result<(), BoxError> {
     // `apply` creates the users and queues on RabbitMQ.
     let plan = project.plan().await?;
     println!("plan: {} changes", plan.changes().len());
-    let outcome = project.apply(&plan, &[]).await?.outcome;
+    let outcome = project.apply(&plan, &[Approval::Install]).await?.outcome;
     if !outcome.is_success() {
         return Err(format!("not applied: {outcome:?}").into());
     }

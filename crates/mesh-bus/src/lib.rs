@@ -9,6 +9,8 @@ pub mod standalone;
 pub mod atomic_write;
 #[cfg(all(any(feature = "secrets", feature = "supervisor"), unix))]
 pub mod digest;
+#[cfg(all(any(feature = "secrets", feature = "supervisor"), unix))]
+pub mod format;
 
 #[cfg(all(feature = "secrets", unix))]
 pub mod secrets;
@@ -23,6 +25,8 @@ pub mod cluster;
 pub mod conf;
 #[cfg(all(feature = "supervisor", unix))]
 pub mod dir;
+#[cfg(all(feature = "supervisor", unix))]
+pub mod history;
 #[cfg(all(feature = "supervisor", unix))]
 mod http;
 #[cfg(all(feature = "supervisor", unix))]

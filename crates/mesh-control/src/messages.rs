@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use mesh_bus::digest::Digest;
+use mesh_bus::format::{Format, NewerFormat};
 use mesh_bus::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
@@ -37,6 +38,18 @@ pub const MAX_OUTPUT_BYTES: usize = 16 * 1024;
 /// declaration again. The request and the reply are `{}`.
 pub(crate) const ASK_DECLARE: &str = "declare";
 
+/// The format of the signed messages. A new optional field does not need a new one.
+pub(crate) const FORMAT: Format = Format(1);
+
+/// Refuses a body with a newer `format`, whatever shape the rest of it has.
+pub(crate) fn check_format(body: &[u8]) -> Result<(), NewerFormat> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        format: u64,
+    }
+    serde_json::from_slice(body).map_or(Ok(()), |Versioned { format }| FORMAT.check(format))
+}
+
 /// A message body with an Ed25519 signature in the `x-signature` header.
 pub trait Signed: Serialize + DeserializeOwned {
     /// The kind that the signature covers, which prevents its use for another kind of message.
@@ -47,7 +60,9 @@ pub trait Signed: Serialize + DeserializeOwned {
     /// # Errors
     /// Fails if the body or a header cannot be encoded, which is not expected.
     fn sign(&self, subject: Subject, key: &SigningKey) -> Result<Message, SignError> {
-        let message = Message::new(subject, serde_json::to_vec(self).map_err(SignError::new)?);
+        let mut body = serde_json::to_value(self).map_err(SignError::new)?;
+        body["format"] = FORMAT.0.into();
+        let message = Message::new(subject, body.to_string());
         key.sign(Self::KIND, message.with_header(names::CONTENT_TYPE, HeaderValue::json()))
     }
 
@@ -63,6 +78,7 @@ pub trait Signed: Serialize + DeserializeOwned {
         if body.len() > MAX_BODY_BYTES {
             return Err(DecodeError::TooLarge(body.len()));
         }
+        check_format(body)?;
         let decoded = serde_json::from_slice(body).map_err(|error| DecodeError::Malformed {
             line: error.line(),
             column: error.column(),
@@ -87,6 +103,9 @@ pub enum DecodeError {
         /// The column, from 1.
         column: usize,
     },
+    /// The sender runs a later version.
+    #[error(transparent)]
+    Format(#[from] NewerFormat),
     /// The signature is missing or invalid.
     #[error(transparent)]
     Signature(#[from] VerifyError),
@@ -210,6 +229,8 @@ pub fn run_digest(run: &Run) -> Digest {
 pub struct Report {
     /// The node, which must be the one in the subject.
     pub node: NodeName,
+    /// The version of the host's `mesh`.
+    pub version: Option<String>,
     /// Increases with each report, also across restarts.
     pub counter: u64,
     /// The revision of the declaration that `modules` reflects.

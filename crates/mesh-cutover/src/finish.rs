@@ -60,11 +60,16 @@ impl Cutover {
     /// journalled proofs of `switch`. Each consumer without one must be in `abandon`, and loses the
     /// events that it had on the source. The source keeps its users and dead letters.
     ///
+    /// Before `arm`, no process can follow. The status then names the users that need their new
+    /// credentials.
+    ///
     /// # Errors
     /// Returns [`Blocked`](CutoverError::Blocked) if the source is reachable, if a consumer is neither
     /// proven nor abandoned, or if a module's credential is missing.
     pub async fn finish_without_source(&self, abandon: &BTreeSet<Principal>) -> Result<Status> {
         let phases = [
+            Phase::Idle,
+            Phase::Arming,
             Phase::Armed,
             Phase::Switching,
             Phase::Switched,
@@ -77,6 +82,12 @@ impl Cutover {
         if !record.source_lost && record.phase != Phase::Finished {
             self.check_source_lost(&record).await?;
             self.check_credentials().await?;
+            if matches!(record.phase, Phase::Idle | Phase::Arming) {
+                self.create_missing(self.target()?, &self.topology()?).await?;
+                self.select_users(&mut record).await;
+                record.modules = self.modules()?;
+                record.was_unarmed = true;
+            }
             record.source_lost = true;
             record.phase = Phase::Finishing;
             self.save(&record).await?;
@@ -117,13 +128,13 @@ impl Cutover {
         let is_unreachable =
             self.ports.source.as_ref().is_err_and(|error| error.kind() != ErrorKind::Denied);
         let lacks_queue = match &survey.source_error {
-            Some(CutoverError::Broker { step, .. }) => step == SOURCE,
+            Some(CutoverError::Broker { step, .. }) => step == SOURCE && self.ports.source.is_ok(),
             _ => false,
         };
         if !is_unreachable && !lacks_queue {
             return Err(blocked(
                 "source-reachable",
-                "the source is reachable; omit `--source-lost`",
+                "the source is reachable; omit `--source-lost`, or stop the source if it no longer has the mesh",
             ));
         }
         let names = self.consumers().map(|(user, _)| user.name.as_str());

@@ -30,6 +30,8 @@ impl Cutover {
                 );
                 Vec::from_iter((count > 0).then(|| waiting(None, message)))
             }),
+            // The hosts cannot reach the target until they are enrolled again.
+            Phase::Finishing if record.was_unarmed => return Vec::new(),
             Phase::Switched | Phase::Finishing if record.left_behind.is_none() => {
                 hosts.lagging_nodes().await.map(|lagging| nodes(lagging, record))
             }

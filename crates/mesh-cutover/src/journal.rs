@@ -107,6 +107,9 @@ pub(crate) struct Record {
     pub(crate) drained: BTreeSet<String>,
     /// Whether `finish` has given up the source.
     pub(crate) source_lost: bool,
+    /// Whether it did so before `arm` was complete, so that no process has a target credential.
+    #[serde(default)]
+    pub(crate) was_unarmed: bool,
     /// Whether a rollback has yet to move the traffic.
     pub(crate) is_returning: bool,
     pub(crate) unordered: bool,

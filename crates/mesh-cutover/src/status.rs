@@ -449,6 +449,11 @@ fn add_warnings(status: &mut Status, record: &Record, users: &[Observation<'_>])
         status.warnings.push(Finding::new("source-lost", message));
         status.next.take_if(|next| *next == Command::Retire);
     }
+    if record.was_unarmed {
+        let absent =
+            users.iter().filter(|it| !it.on_target && record.staged.contains(&it.user.name));
+        status.warnings.extend(absent.filter_map(|seen| delivery_step(seen.user)));
+    }
     if let Some(count @ 1..) = record.left_behind {
         let message = format!(
             "{count} messages are too large or unreadable, and remain in the source broker's \
@@ -456,4 +461,23 @@ fn add_warnings(status: &mut Status, record: &Record, users: &[Observation<'_>])
         );
         status.warnings.push(Finding::new("left-behind", message));
     }
+}
+
+/// Says how a user that was never armed gets its target credential.
+fn delivery_step(User { principal, name, .. }: &User) -> Option<Finding> {
+    Some(match principal {
+        Principal::Host { node } => Finding::new(
+            "enrol-again",
+            format!(
+                "if {node} has a host, restart its `mesh up`; on another machine, first enrol it \
+                 again with `mesh node token {node} --replace`"
+            ),
+        ),
+        // Its host delivers the credential.
+        Principal::Builder { .. } => return None,
+        _ => Finding::new(
+            "deliver-credential",
+            format!("unless a host runs it, {name} needs the new {name}.json and a restart"),
+        ),
+    })
 }

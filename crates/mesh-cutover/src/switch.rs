@@ -43,7 +43,9 @@ impl Cutover {
         // The users are journalled first, so that a rollback finds every staged credential.
         self.record_users(&mut record).await?;
         // The target must refuse events before any process can connect to it.
-        self.prepare_target(target, &topology).await?;
+        self.create_missing(target, &topology).await?;
+        self.close_events().await?;
+        self.delete_marker().await?;
         for user in self.users_in(&record.staged) {
             self.stage(user).await?;
         }
@@ -66,13 +68,18 @@ impl Cutover {
         Ok(self.wait(record, deadline).await?.status)
     }
 
-    /// Journals who gets a target credential, and who needs a restart.
-    async fn record_users(&self, record: &mut Record) -> Result<()> {
+    /// Adds the users that get a target credential to the record.
+    pub(crate) async fn select_users(&self, record: &mut Record) {
         for user in &self.users {
             if self.delivers_to(user).await {
                 record.staged.insert(user.name.clone());
             }
         }
+    }
+
+    /// Journals who gets a target credential, and who needs a restart.
+    async fn record_users(&self, record: &mut Record) -> Result<()> {
+        self.select_users(record).await;
         let survey = self.survey(record).await.checked()?;
         for name in &self.restart_only {
             // This refuses an unknown user.
@@ -82,13 +89,14 @@ impl Cutover {
         self.save(record).await
     }
 
-    async fn prepare_target(&self, target: &Connection, topology: &Topology) -> Result<()> {
+    /// Creates the streams and consumers that the target lacks.
+    pub(crate) async fn create_missing(
+        &self,
+        target: &Connection,
+        topology: &Topology,
+    ) -> Result<()> {
         let report = Genesis::new(topology).with_fence(true).run(target, Mode::Create).await;
-        if let Some(error) = report.error {
-            return Err(broker(TARGET)(error.source));
-        }
-        self.close_events().await?;
-        self.delete_marker().await
+        report.error.map_or(Ok(()), |error| Err(broker(TARGET)(error.source)))
     }
 
     /// Waits until every user is armed, moves the traffic, and proves that the source is drained.

@@ -18,10 +18,11 @@ use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
 use crate::broker::config::Config;
 use crate::broker::{self, own};
+use crate::change::Approval;
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, Result};
 use crate::issued;
-use crate::project::{BrokerKind, Project, now, remove};
+use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
 
 /// How long to wait for another operation to release the stores. It may be waiting for a reload.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(150);
@@ -271,15 +272,16 @@ pub(crate) async fn lock_out(
 }
 
 impl Project {
-    /// Writes the configuration of the broker in use to `file`, without contacting that broker:
+    /// Writes the configuration of the broker in use to `file`, without changing that broker:
     /// RabbitMQ's definitions, a `nats-server.conf`, or the accounts for an adopted server.
     ///
     /// It describes the [files in effect](Self::files), and contains password hashes. Users that
     /// have no credential yet get one; those files are returned.
     ///
     /// # Errors
-    /// Fails if the mesh files are invalid, or a file cannot be written.
-    pub async fn export(&self, file: &Path) -> Result<Vec<IssuedFile>> {
+    /// Fails if the mesh files are invalid, a file cannot be written, or this directory is outdated.
+    /// The first export for a broker that the mesh does not run needs [`Approval::Install`].
+    pub async fn export(&self, file: &Path, approvals: &[Approval]) -> Result<Vec<IssuedFile>> {
         self.files()?.require_valid()?;
         check_writable(file, Overwrite::Replace)?;
         let mut stores = Stores::lock(self, "mesh bus export").await?;
@@ -287,6 +289,12 @@ impl Project {
         deployment.note_unapplied_edits();
 
         let broker = deployment.primary;
+        let is_first =
+            deployment.has_external_broker() && !self.controller_credential(broker).exists();
+        if is_first && !approvals.contains(&Approval::Install) {
+            return Err(undeclared_installation("mesh bus export"));
+        }
+        deployment.refuse_if_outdated_on(broker).await?;
         let new_accounts = issue_missing(&deployment, broker, &mut stores)?;
         stores.get(broker)?.deactivate_absent(deployment.files.file())?;
         update_credentials(&deployment, broker)?;

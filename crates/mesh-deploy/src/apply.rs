@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use mesh_bus::adoption::Claim;
 use mesh_bus::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
+use mesh_core::credential::{BrokerUrl, Protocol, ServerAddress};
 use mesh_core::name::{ModuleName, SeatName};
 use mesh_core::port::Resource;
 use mesh_policy::perm::Diff;
@@ -42,9 +43,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::event::{Event, Step};
 use crate::files::MeshFiles;
 use crate::plan::{self, Facts, Plan};
-use crate::project::{BrokerKind, Project, now, remove};
+use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
 use crate::rollout::Follower;
-use crate::{issued, releases};
+use crate::{issued, releases, target};
 
 /// How far a plan has been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -123,9 +124,23 @@ impl Project {
         check_approvals(plan, approvals)?;
         let interim = self.plan_without_removals(plan).await?;
         let first_plan = interim.as_ref().unwrap_or(plan);
+        let controller = if plan.names_target() { self.controller().started().await } else { None };
         let mut applied = self.apply_to_brokers(first_plan, approvals).await?;
 
-        if self.can_roll_out(plan, applied.outcome) {
+        // The members of a cluster have yet to be started.
+        let is_target_due = applied.outcome.is_success() && plan.new.bus().servers.is_empty();
+        if let Some(started) = controller.filter(|_| is_target_due) {
+            self.note("waiting until `mesh up` uses NATS too; its log shows any obstacle");
+            if !target::wait_for_controller(self, started).await {
+                applied.outcome = Outcome::NeedsRestart;
+            }
+        } else if controller.is_none() && plan.changes_servers() && plan.outgrown().is_none() {
+            self.note("the next `mesh up` uses the new NATS settings");
+        }
+
+        // Any other change of the servers needs `up` to be stopped, or restarts its controller.
+        let keeps_controller = controller.is_some() || !plan.changes_servers();
+        if keeps_controller && self.can_roll_out(plan, applied.outcome) {
             self.roll_out(first_plan.new_files(), plan, approvals, &mut applied).await?;
         } else if interim.is_some() {
             self.note("the removals wait for the rollout; run `mesh apply` again to make them");
@@ -137,7 +152,8 @@ impl Project {
     /// removal that must wait.
     async fn plan_without_removals(&self, plan: &Plan) -> Result<Option<Plan>> {
         let Some(old) = plan.old_files() else { return Ok(None) };
-        if plan.changes_servers() || !self.controller_dir().exists() {
+        let replaces_servers = plan.changes_servers() && !plan.names_target();
+        if replaces_servers || !self.controller_dir().exists() {
             return Ok(None);
         }
         let Some(files) = releases::during_rollout(old, plan.new_files())? else {
@@ -148,13 +164,6 @@ impl Project {
 
     /// Returns whether there is a rollout to follow. If it starts only later, a note says when.
     fn can_roll_out(&self, plan: &Plan, outcome: Outcome) -> bool {
-        // A change of the servers needs `up` to be stopped, so there is no controller to wait for.
-        if plan.changes_servers() {
-            if plan.outgrown().is_none() {
-                self.note("the next `mesh up` uses the new NATS settings");
-            }
-            return false;
-        }
         let has_hosts = plan.new.has_hosts() || plan.old.iter().any(Deployment::has_hosts);
         let is_live = matches!(outcome, Outcome::Live | Outcome::Drifted | Outcome::Unconfirmed);
         if !has_hosts || !is_live {
@@ -276,6 +285,7 @@ impl Project {
     /// Refuses a plan for another mesh, or one that depends on something that has changed.
     async fn check_current(&self, plan: &Plan) -> Result<()> {
         self.check_applied(plan.old_files())?;
+        plan::refuse_if_outdated_on_nats(plan.old.as_ref(), &plan.new).await?;
         let is_current = plan.new.project.mesh_file() == self.mesh_file()
             && Deployment::new(self, plan.new.files.clone())?.primary == plan.new.primary
             && Facts::gather(plan.old.as_ref(), &plan.new).await? == plan.facts;
@@ -291,6 +301,9 @@ fn superseded() -> Error {
 fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
     if let Some(missing) = plan.missing_approval(approvals) {
         let change = match missing {
+            Approval::Install => return Err(undeclared_installation("mesh apply")),
+            Approval::Secrets => "giving a module a secret from a new source",
+            Approval::Recreate => "recreating users",
             Approval::TakeOver => "taking over existing users",
             Approval::Prune => "discarding a backlog, a grant or an enrolment",
             _ => "widening permissions",
@@ -336,8 +349,7 @@ impl BrokerUpdate<'_> {
     async fn run(mut self) -> Result<Applied> {
         let facts = self.plan.facts;
         self.prepare_state_dir().await?;
-        // During a cutover, an import would lift the restrictions on the source's users.
-        if self.new.is_on_amqp() && !facts.is_cutover_active {
+        if self.plan.updates_amqp {
             self.update_amqp().await?;
         }
         if facts.is_nats_running {
@@ -351,6 +363,7 @@ impl BrokerUpdate<'_> {
             return Ok(self.applied);
         }
         self.new.project.save_applied(&self.new.files)?;
+        self.complete_restore(is_nats_live)?;
 
         if is_nats_live {
             self.update_streams().await?;
@@ -358,6 +371,16 @@ impl BrokerUpdate<'_> {
         self.prune().await?;
         self.announce_members()?;
         Ok(self.applied)
+    }
+
+    /// Turns the checks of the history on again, once every broker has this directory's change.
+    fn complete_restore(&self, is_nats_live: bool) -> Result<()> {
+        let has_updated_amqp = self.plan.updates_amqp || !self.new.is_on_amqp();
+        let has_updated_nats = is_nats_live || self.new.bus().adopted.is_none();
+        if has_updated_amqp && has_updated_nats {
+            remove(&self.new.project.restored_marker())?;
+        }
+        Ok(())
     }
 
     fn begin(&self, step: Step) {
@@ -391,6 +414,9 @@ impl BrokerUpdate<'_> {
             growth::leave_server(old, self.new).await?;
         } else if self.plan.changes_servers() {
             self.replace_servers(old).await?;
+        } else if plan::changes_address(old, self.new) && !self.plan.facts.may_hold_events {
+            // An unused target may have been replaced by one without the mesh's streams.
+            remove(&old.project.floors_file())?;
         }
         issued::relocate(old, self.new)
     }
@@ -403,9 +429,6 @@ impl BrokerUpdate<'_> {
             let hint =
                 "stop `mesh up` and any members, run this command again, and start `mesh up`";
             return Err(Error::refused("cannot change the servers of a running bus", hint));
-        }
-        if is_up {
-            self.limit_to(Outcome::NeedsRestart);
         }
         // The floors describe the streams of the former servers.
         remove(&project.floors_file())?;
@@ -424,7 +447,7 @@ impl BrokerUpdate<'_> {
         let mut members = cluster::member_dirs(&cluster);
         if self.plan.outgrown().is_some() {
             self.applied.outcome = Outcome::AwaitingMembers;
-        } else {
+        } else if !self.plan.names_target() {
             let Some(moved) = plan::moved_member(old, self.new) else { return Ok(()) };
             members.retain(|member| member.name == moved.name);
         }
@@ -450,6 +473,14 @@ impl BrokerUpdate<'_> {
         if export.is_lavinmq() {
             self.new.project.note(LAVINMQ_WARNING.to_owned());
         }
+        amqp.confirm_current(&export)?;
+        // An `apply` that changes nothing must not make the other copies outdated.
+        let has_new_files =
+            self.plan.old_files().is_none_or(|it| it.sources != self.new.files.sources);
+        if has_new_files || self.new.project.is_restored() {
+            amqp.record_change(&export).await?;
+        }
+        self.keep_standalone_stores(&export)?;
         self.take_over_users(&amqp, &export).await?;
         self.leave_old_vhost().await?;
         self.create_queues(&amqp).await?;
@@ -460,6 +491,21 @@ impl BrokerUpdate<'_> {
         self.remove_bindings(&amqp).await?;
         self.remove_old_access(&amqp).await?;
         self.check_queues().await
+    }
+
+    /// Gives a new mesh the ID by which services that ran with a URL find their deduplication stores.
+    fn keep_standalone_stores(&mut self, export: &Export) -> Result<()> {
+        let store = self.stores.get(BrokerKind::Amqp)?;
+        let is_new = store.users().next().is_none();
+        if is_new
+            && queues::was_standalone(export)
+            && let BrokerUrl::Amqps { server, vhost } = &self.new.amqp()?.url
+            && let Some(id) =
+                ServerAddress::from(server).mesh_id(&Protocol::Amqp { vhost: vhost.clone() })
+        {
+            store.set_mesh_id(&id)?;
+        }
+        Ok(())
     }
 
     async fn leave_old_vhost(&mut self) -> Result<()> {

@@ -65,6 +65,7 @@ impl Project {
                 "list the old and the new `fingerprint` in the mesh file, and run `mesh apply`";
             return Err(Error::refused("the mesh does not run its broker", hint));
         }
+        deployment.refuse_if_outdated_on(Nats).await?;
         deployment.note_unapplied_edits();
         let bus = self.bus_dir();
         let active = Pem::read(&bus.certificate_file())?.ok_or_else(|| {
@@ -214,6 +215,7 @@ impl Rotation {
         let is_new = Pem::read(&file)?.is_none_or(|active| active.text != certificate.text);
         let before = read_report();
         let started = Instant::now();
+        cluster::record_change(&self.deployment.project)?;
         certificate.write(&file)?;
         if self.sync_members().await? {
             return Ok(true);
@@ -266,6 +268,7 @@ impl Rotation {
     /// Sets the pins of the issued credentials.
     fn pin(&self, pins: Fingerprints, message: &'static str) -> Result<CertificateReport> {
         let fingerprints = pins.iter().map(ToString::to_string).collect();
+        cluster::record_change(&self.deployment.project)?;
         let updated = issued::update(&self.deployment, Nats, &self.endpoint(pins)?)?;
         let mut missed = self.deployment.accounts(Nats);
         missed.retain(|it| self.stores.nats.active(it.login.as_str()).is_some());

@@ -1,6 +1,7 @@
 //! The entries of a plan, and the approvals that they need.
 
 use mesh_bus::genesis::{self, DriftReport, DriftStatus};
+use mesh_core::name::ModuleName;
 use mesh_core::topology::ConsumerRef;
 use serde::{Serialize, Serializer};
 
@@ -10,11 +11,19 @@ use crate::project::BrokerKind;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Approval {
+    /// A broker that someone else runs may get its first accounts from this directory. Never give
+    /// this unattended: in a directory without state, it replaces the accounts of a running mesh.
+    Install,
+    /// Modules may receive the content of further files and environment variables.
+    Secrets,
+    /// Users that the AMQP broker has lost may be created again, with their old passwords.
+    Recreate,
     /// Users may gain permissions.
     Widen,
     /// Existing AMQP users may get the permissions of the mesh files. Their passwords are kept.
     TakeOver,
-    /// Backlogs, grants and enrolments that the mesh files no longer define may be deleted.
+    /// Backlogs, grants and enrolments that the mesh files no longer define may be deleted, and
+    /// modules without `[run]` stopped.
     Prune,
     /// One setting of a stream may be updated despite the risk that the plan describes.
     Setting(genesis::Approval),
@@ -24,6 +33,22 @@ pub enum Approval {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "action", rename_all = "kebab-case")]
 pub enum Change {
+    /// The mesh gets its first accounts on a broker that someone else runs.
+    Install,
+    /// A module receives a secret from a source that it has not had before.
+    Secret {
+        /// The module.
+        module: ModuleName,
+        /// The environment variable that the module receives.
+        name: String,
+        /// A description of the source, with any path resolved.
+        source: String,
+    },
+    /// A user that the AMQP broker has lost is created again, with its old password.
+    Recreate {
+        /// The user.
+        user: String,
+    },
     /// A user, stream, consumer or queue is created.
     Create {
         /// For example `EVENTS/n1_mail`, or `user n1.mail`.
@@ -68,7 +93,7 @@ pub enum Change {
         /// The number of events that are discarded with it.
         backlog: u64,
     },
-    /// A grant or an enrolment ends, or stored events are left behind or lose their order.
+    /// A grant, an enrolment or a module's process ends, or stored events are left behind or lose their order.
     Withdraw {
         /// What is lost.
         description: String,
@@ -79,6 +104,9 @@ impl Change {
     /// Returns the approval without which no part of the plan is applied.
     pub(crate) fn required_approval(&self) -> Option<Approval> {
         match self {
+            Self::Install => Some(Approval::Install),
+            Self::Secret { .. } => Some(Approval::Secrets),
+            Self::Recreate { .. } => Some(Approval::Recreate),
             Self::TakeOver { .. } => Some(Approval::TakeOver),
             Self::Withdraw { .. } => Some(Approval::Prune),
             Self::Update(drift) if drops_backlog(drift) => Some(Approval::Prune),

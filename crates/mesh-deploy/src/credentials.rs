@@ -201,6 +201,9 @@ impl Project {
             deployment => Some(deployment?),
         };
         let selected = select_for_revocation(users, deployment.as_ref(), &mut stores)?;
+        if let Some(deployment) = &deployment {
+            deployment.refuse_if_outdated().await?;
+        }
 
         // The stores are updated first, so that a later `apply` cannot bring the users back.
         let mut report = CredentialReport::default();
@@ -326,6 +329,7 @@ impl Session {
         let stores = Stores::lock(project, action).await?;
         project.refuse_during_cutover(action)?;
         let deployment = project.applied_deployment()?;
+        deployment.refuse_if_outdated().await?;
         deployment.note_unapplied_edits();
         Ok(Self { deployment, stores, report: CredentialReport::default() })
     }
@@ -469,8 +473,9 @@ async fn publish_staged(
                 "the accounts file has the old secrets again; a server that has loaded the new \
                  ones refuses these users until you repeat this command or it loads that file",
             );
+        } else {
+            guard.disarm();
         }
-        guard.disarm();
     }
     let activation = activation.and_then(Activation::require_quorum);
     if activation.is_err() {

@@ -9,16 +9,19 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use mesh_bus::monitor::Clients;
 use mesh_control::controller::NodeState;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;
 use mesh_core::port::{self, ClientDirectory, Connection, Operation, TransportError};
 use mesh_cutover::{
-    CutoverError, FileCredentials, FileJournal, Hosts, Phase, Plan, Ports, Retirement, Status,
+    CutoverError, FileCredentials, FileJournal, Hosts, Journal, Phase, Plan, Ports, Retirement,
+    Status, StorageError,
 };
 use mesh_sdk::CredentialProvider;
 use mesh_transport_util::SystemClock;
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::accounts::Stores;
@@ -135,7 +138,8 @@ impl Cutover {
     }
 
     /// Finishes although RabbitMQ is permanently unreachable. The consumers that `switch` has not
-    /// drained must be in `abandon`, and lose their backlog.
+    /// drained must be in `abandon`, and lose their backlog. It also works before `arm`, as soon as
+    /// the applied files name a target.
     pub async fn finish_without_source(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
         let session = self.open(self.lock_journal().await?).await?;
@@ -320,6 +324,12 @@ impl Cutover {
             target.clone()
         };
         let connections = source.iter().chain(&target).chain(&requests).cloned().collect();
+        // A step that works without RabbitMQ must not wait for it a second time.
+        let is_source_up =
+            source.as_ref().err().is_none_or(|it| it.kind() == port::ErrorKind::Denied);
+        if is_source_up && journal.is_writable() {
+            deployment.refuse_if_outdated_on(BrokerKind::Amqp).await?;
+        }
         let ports = Ports {
             source,
             accounts: Arc::new(accounts),
@@ -327,7 +337,11 @@ impl Cutover {
             requests,
             clients: clients(&deployment)?,
             credentials: credentials.clone(),
-            journal: Arc::new(journal),
+            journal: Arc::new(RecordingJournal {
+                journal,
+                source: is_source_up.then(|| deployment.clone()),
+                recorded: OnceCell::new(),
+            }),
             clock: Arc::new(SystemClock::new()),
         };
         // The controller may be frozen together with its server.
@@ -360,6 +374,9 @@ impl Cutover {
                 }
             }
         }
+        if project.applied_deployment()?.runs_nats() {
+            remove(&project.restored_marker())?;
+        }
         remove(&project.target_credentials_dir())?;
         remove(&project.controller_credential(BrokerKind::Amqp))?;
         remove(&project.store_dir(BrokerKind::Amqp))
@@ -371,6 +388,38 @@ impl Cutover {
 enum Brokers {
     Source,
     Both,
+}
+
+/// Records a change on RabbitMQ before a step first writes the journal. A step that is refused
+/// writes nothing, and so leaves the other copies of the state directory current.
+#[derive(Debug)]
+struct RecordingJournal {
+    journal: FileJournal,
+    /// `None` if RabbitMQ is unreachable.
+    source: Option<Deployment>,
+    recorded: OnceCell<()>,
+}
+
+impl RecordingJournal {
+    async fn record_change(&self) -> Result<()> {
+        let Some(deployment) = &self.source else { return Ok(()) };
+        let amqp = Amqp::new(deployment)?;
+        // A step that needs the management API reports its failure.
+        let Ok(export) = amqp.export().await else { return Ok(()) };
+        amqp.record_change(&export).await
+    }
+}
+
+#[async_trait]
+impl Journal for RecordingJournal {
+    async fn load(&self) -> Result<Option<String>, StorageError> {
+        self.journal.load().await
+    }
+
+    async fn save(&self, document: String) -> Result<(), StorageError> {
+        self.recorded.get_or_try_init(|| self.record_change()).await?;
+        self.journal.save(document).await
+    }
 }
 
 /// The orchestrator for one step, with its connections.

@@ -10,7 +10,7 @@ use mesh_bus::genesis::{FloorFile, Genesis};
 use mesh_bus::secrets::{Endpoint, Method, Record, SecretStore};
 use mesh_core::credential::{BrokerUrl, LegacyModules, ServerTrust};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{AdoptedTrust, AmqpBroker, Bus};
+use mesh_core::manifest::{AmqpBroker, BrokerTrust, Bus};
 use mesh_core::name::UserName;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
@@ -146,6 +146,11 @@ impl Deployment {
         self.has_nats() && self.bus().adopted.is_none()
     }
 
+    /// Returns whether the mesh has accounts on a broker that someone else runs.
+    pub(crate) fn has_external_broker(&self) -> bool {
+        self.is_on_amqp() || self.bus().adopted.is_some()
+    }
+
     /// Returns whether the owner of the NATS server issues the users, as JWTs.
     pub(crate) fn uses_jwts(&self) -> bool {
         self.bus().adopted.as_ref().is_some_and(|server| server.creds.is_some())
@@ -245,12 +250,12 @@ impl Deployment {
     pub(crate) fn endpoint(&self, broker: BrokerKind) -> Result<Endpoint> {
         let bus = self.bus();
         if broker == BrokerKind::Amqp {
-            let AmqpBroker { url, fingerprints, .. } = self.amqp()?.clone();
+            let AmqpBroker { url, trust, .. } = self.amqp()?.clone();
             let legacy = self.files.file().legacy_modules();
             return Ok(Endpoint {
                 url,
                 servers: Vec::new(),
-                trust: fingerprints.into(),
+                trust: self.trust(&trust)?,
                 legacy,
                 consumers: BTreeMap::new(),
                 creds_files: BTreeMap::new(),
@@ -278,11 +283,11 @@ impl Deployment {
         Ok(Endpoint { url, servers, trust, legacy, consumers, creds_files })
     }
 
-    fn trust(&self, trust: &AdoptedTrust) -> Result<ServerTrust> {
+    fn trust(&self, trust: &BrokerTrust) -> Result<ServerTrust> {
         Ok(match trust {
-            AdoptedTrust::Pinned(pins) => ServerTrust::Pinned(pins.clone()),
-            AdoptedTrust::CaFile(path) => tls::read_authorities(&self.project.resolve(path))?,
-            AdoptedTrust::SystemRoots => ServerTrust::SystemRoots,
+            BrokerTrust::Pinned(pins) => ServerTrust::Pinned(pins.clone()),
+            BrokerTrust::CaFile(path) => tls::read_authorities(&self.project.resolve(path))?,
+            BrokerTrust::SystemRoots => ServerTrust::SystemRoots,
         })
     }
 

@@ -217,10 +217,15 @@ mod conversions {
 
     impl From<HostError> for Error {
         fn from(error: HostError) -> Self {
-            Self::refused(
-                error_chain(&error),
-                "check the host's directory, or enrol with a new token",
-            )
+            let hint = match &error {
+                HostError::File(StoreError::Io(_, cause))
+                    if cause.kind() == io::ErrorKind::Unsupported =>
+                {
+                    "nothing was changed"
+                }
+                _ => "check the host's directory, or enrol with a new token",
+            };
+            Self::refused(error_chain(&error), hint)
         }
     }
 

@@ -1,11 +1,12 @@
 //! Loads a mesh file and the manifests that it references.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile};
+use mesh_core::name::ModuleName;
 use mesh_core::subject::Filter;
 use mesh_policy::compose::{ComposeOptions, Composition, Source, User};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ pub(crate) struct Sources {
     /// What the hosts run. It is empty until the files have been planned.
     #[cfg(unix)]
     pub(crate) releases: mesh_control::controller::Releases,
+    /// The approved source of each module's secrets, by the name of the variable.
+    #[serde(default)]
+    pub(crate) secret_sources: BTreeMap<ModuleName, BTreeMap<String, String>>,
 }
 
 impl Sources {

@@ -102,7 +102,7 @@ pub(crate) async fn connect_at(credential: &Credential, endpoint: &Endpoint) -> 
     };
     connect.await.map_err(|error| {
         let hint =
-            "check that the broker is running, and its address and `fingerprint` in the mesh file";
+            "check that the broker is running, and its address and `fingerprint` or `ca` in the mesh file";
         Error::unavailable(error_chain(&error), hint)
     })
 }

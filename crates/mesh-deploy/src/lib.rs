@@ -35,6 +35,8 @@ mod deployment;
 #[cfg(unix)]
 mod event;
 #[cfg(unix)]
+mod history;
+#[cfg(unix)]
 pub mod host;
 #[cfg(unix)]
 mod issued;
@@ -49,12 +51,16 @@ mod releases;
 #[cfg(unix)]
 pub mod report;
 #[cfg(unix)]
+mod restore;
+#[cfg(unix)]
 mod rollout;
 #[cfg(unix)]
 #[doc(hidden)]
 pub mod server;
 #[cfg(unix)]
 mod status;
+#[cfg(unix)]
+mod target;
 #[cfg(unix)]
 mod tls;
 #[cfg(unix)]
@@ -76,6 +82,7 @@ pub use self::{
     nodes::{Admission, IfEnrolled},
     plan::Plan,
     project::{BrokerKind, Project},
+    restore::Restored,
     status::{Member, Server, Status, export_status},
     up::{Launcher, LocalHost, Ready, Running, Service, UpOptions},
 };

@@ -121,7 +121,9 @@ impl Project {
     /// # Errors
     /// Fails for an unknown node. Without a running controller, it fails after the revocation.
     pub async fn remove_node(&self, node: &NodeName) -> Result<CredentialReport> {
-        let is_listed = self.applied_deployment()?.files.file().nodes.contains(node);
+        let deployment = self.applied_deployment()?;
+        deployment.refuse_if_outdated().await?;
+        let is_listed = deployment.files.file().nodes.contains(node);
         let report = self.revoke_node(node).await?;
         if report.users.is_empty() && !is_listed {
             return Err(Error::invalid(
@@ -144,6 +146,7 @@ impl Project {
             let hint = "add it to `nodes` in the mesh file, and run `mesh apply`";
             return Err(Error::invalid(format!("the applied mesh has no node {node}"), hint));
         }
+        deployment.refuse_if_outdated().await?;
         if let Some(server) = Adopted::new(&deployment) {
             server.check_hosts().await?;
         }
@@ -241,6 +244,7 @@ impl Project {
         let mut stores = Stores::lock(self, PURPOSE).await?;
         let deployment = self.applied_deployment()?;
         let login = token_user(token)?;
+        deployment.refuse_if_outdated_on(BrokerKind::Nats).await?;
         stores.nats.remove(&login)?;
         if deployment.runs_nats() {
             own::remove_users(self, &[login].into()).await.map(drop)

@@ -2,7 +2,8 @@
 //!
 //! [`Project::plan`] takes these steps, none of which changes a broker or a credential:
 //!
-//! 1. Read the current files (`new`) and those last applied (`old`), and gather the [`Facts`].
+//! 1. Read the current files (`new`) and those last applied (`old`), refuse an outdated state
+//!    directory, and gather the [`Facts`].
 //! 2. Refuse the edits that no approval makes safe ([`check_transition`], which does no I/O).
 //! 3. List the changes that follow from the files alone ([`Plan::new`]).
 //! 4. Add the differences from each broker.
@@ -22,13 +23,14 @@ use mesh_policy::perm::Diff;
 use crate::accounts::Stores;
 use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
+use crate::broker::config::amqp_layout;
 use crate::broker::{growth, own, queues};
 use crate::change::{Approval, Change};
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, frozen};
-use crate::{issued, releases, rollout, tls};
+use crate::{issued, releases, rollout, target, tls};
 
 /// The changes that would make the brokers match the current mesh files.
 #[derive(Debug, Clone)]
@@ -37,6 +39,8 @@ pub struct Plan {
     pub(crate) new: Deployment,
     pub(crate) facts: Facts,
     pub(crate) changes: Vec<Change>,
+    /// Whether `apply` updates RabbitMQ.
+    pub(crate) updates_amqp: bool,
     notes: Vec<String>,
 }
 
@@ -87,7 +91,14 @@ impl Plan {
         let mut needed: Vec<_> =
             self.changes.iter().filter_map(Change::required_approval).collect();
         needed.extend(self.permissions().filter(Diff::widens).map(|_| Approval::Widen));
-        let all = [Approval::Prune, Approval::TakeOver, Approval::Widen];
+        let all = [
+            Approval::Install,
+            Approval::Prune,
+            Approval::Recreate,
+            Approval::TakeOver,
+            Approval::Secrets,
+            Approval::Widen,
+        ];
         all.into_iter().filter(|approval| needed.contains(approval)).collect()
     }
 
@@ -98,6 +109,11 @@ impl Plan {
 
     pub(crate) fn changes_servers(&self) -> bool {
         self.old.as_ref().is_some_and(|old| changes_servers(old, &self.new))
+    }
+
+    /// Returns whether a mesh on RabbitMQ gets its first NATS server.
+    pub(crate) fn names_target(&self) -> bool {
+        self.old.iter().any(|old| !old.has_nats()) && self.new.has_nats()
     }
 
     /// Returns the old deployment if a cluster replaces its server, which has carried events.
@@ -114,6 +130,11 @@ impl Plan {
             notes.push(ONE_ACCOUNT_WARNING.to_owned());
         }
         let mut changes = Vec::new();
+        let was_adopted = old.iter().any(|old| old.bus().adopted.is_some());
+        if (new.is_on_amqp() && old.is_none()) || (new.bus().adopted.is_some() && !was_adopted) {
+            changes.push(Change::Install);
+        }
+        changes.extend(releases::new_sources(old.as_ref().map(|old| &*old.files), &new.files));
         if let Some(old) = &old {
             notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
             notes.extend(delivery_warnings(old, &new));
@@ -125,7 +146,9 @@ impl Plan {
                 new.accounts(new.primary).into_iter().filter(|account| !account.is_optional());
             changes.extend(users.map(|account| create_user(&account)));
         }
-        Ok(Self { old, new, facts, changes, notes })
+        // During a cutover, an import would lift the restrictions on the source's users.
+        let updates_amqp = new.is_on_amqp() && !facts.is_cutover_active;
+        Ok(Self { old, new, facts, changes, updates_amqp, notes })
     }
 
     /// Requires approval to move or rename a module in a way that leaves its backlog behind.
@@ -173,12 +196,7 @@ impl Plan {
 
     /// Refuses a new address of an adopted server, unless the mesh's events were found there.
     fn check_address(&self, has_found_events: bool) -> Result<()> {
-        let address = |deployment: &Deployment| {
-            deployment.bus().adopted.as_ref().map(|it| (it.url.clone(), it.servers.clone()))
-        };
-        let has_moved = self.old.as_ref().is_some_and(|old| {
-            !changes_servers(old, &self.new) && address(old) != address(&self.new)
-        });
+        let has_moved = self.old.as_ref().is_some_and(|old| changes_address(old, &self.new));
         if has_moved && self.facts.may_hold_events && !has_found_events {
             let message = "the server at the new `url` does not have this mesh's events";
             let hint =
@@ -188,21 +206,51 @@ impl Plan {
         Ok(())
     }
 
+    /// Returns whether the plan names a target, and changes nothing on RabbitMQ.
+    fn only_names_target(&self) -> Result<bool> {
+        let Some(old) = self.old.as_ref().filter(|_| self.names_target()) else { return Ok(false) };
+        Ok(old.bus().amqp == self.new.bus().amqp && amqp_layout(old)? == amqp_layout(&self.new)?)
+    }
+
+    /// Reports events on an idle target. Returning to RabbitMQ without them needs approval.
+    async fn check_target(&mut self) {
+        let Some(old) = &self.old else { return };
+        let Some(events) = target::stranded_events(old).await else { return };
+        self.notes.push(format!("{}; {}", events.message, events.hint));
+        if self.required_approvals().contains(&Approval::Recreate) {
+            let description = "the mesh returns to RabbitMQ without its events on NATS".to_owned();
+            self.changes.push(Change::Withdraw { description });
+        }
+    }
+
     async fn compare_with_amqp(&mut self, stores: &mut Stores) -> Result<()> {
         let amqp = Amqp::new(&self.new)?;
-        let export = amqp.export().await?;
+        let export = match amqp.export().await {
+            // A mesh that has lost RabbitMQ needs a target for `finish --source-lost`.
+            Err(error) if self.only_names_target()? => {
+                self.notes.push(format!("RabbitMQ was not checked: {}", error.message));
+                self.updates_amqp = false;
+                return Ok(());
+            }
+            export => export?,
+        };
+        amqp.confirm_current(&export)?;
         let is_new_vhost = self.old.as_ref().is_none_or(|old| changes_vhost(old, &self.new));
         if is_new_vhost {
             amqp.check_vacant(&export)?;
         }
         let store = stores.get(BrokerKind::Amqp)?;
+        queues::check_standalone(&self.new, &export, store)?;
         for takeover in amqp.takeovers(&export, store).await? {
             self.changes.retain(|change| *change != create_user(&takeover.account));
             self.changes.push(Change::TakeOver { user: takeover.account.login.to_string() });
         }
         let on_same_vhost = self.old.as_ref().filter(|_| !is_new_vhost);
         if let Some(old) = on_same_vhost {
-            let drifted = export.drifted_users(old)?;
+            let missing = export.missing_users(old, store);
+            let mut drifted = export.drifted_users(old)?;
+            drifted.retain(|user| !missing.contains(user));
+            self.changes.extend(missing.into_iter().map(|user| Change::Recreate { user }));
             self.changes.extend(drifted.into_iter().map(|user| Change::Reset { user }));
         }
 
@@ -362,7 +410,7 @@ impl Project {
     /// - [`Invalid`](ErrorKind::Invalid) if `mesh check` would reject the files, or a secret in
     ///   `[run]` cannot be read.
     /// - [`Refused`](ErrorKind::Refused) if the change would strand events, disturb a cutover, or
-    ///   harm another user of a shared broker.
+    ///   harm another user of a shared broker, or if another copy of `.mesh` has changed the bus.
     /// - [`NotRunning`](ErrorKind::NotRunning) if consumers change while the mesh's server is stopped.
     /// - [`Unavailable`](ErrorKind::Unavailable) if a broker cannot be inspected.
     pub async fn plan(&self) -> Result<Plan> {
@@ -386,6 +434,7 @@ impl Project {
             let new = Deployment::new(self, files)?;
             let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
 
+            refuse_if_outdated_on_nats(old.as_ref(), &new).await?;
             let facts = Facts::gather(old.as_ref(), &new).await?;
             let mut plan = Plan::new(old, new, facts)?;
             plan.notes.extend(self.cutover_note());
@@ -394,11 +443,15 @@ impl Project {
             if let Some(server) = Adopted::new(&plan.new) {
                 plan.notes.extend(server.check(&stores.nats).await?.into_iter().map(Into::into));
             }
-            if plan.new.is_on_amqp() && !facts.is_cutover_active {
-                plan.compare_with_amqp(&mut stores).await?;
+            let mut compared = Ok(());
+            if plan.updates_amqp {
+                compared = plan.compare_with_amqp(&mut stores).await;
             }
             // A cluster without a leader takes long to answer, and must not delay a revocation.
             drop(stores);
+            plan.check_target().await;
+            // The notes may show the way out if RabbitMQ is gone.
+            compared.inspect_err(|_| plan.notes.iter().for_each(|note| self.note(note)))?;
 
             if let Some(old) = plan.outgrown() {
                 growth::check(old).await?;
@@ -450,6 +503,26 @@ pub(crate) fn changes_servers(old: &Deployment, new: &Deployment) -> bool {
     let has_other_members =
         old.bus().servers != new.bus().servers && moved_member(old, new).is_none();
     is_other_server || old.has_nats() != new.has_nats() || has_other_members
+}
+
+/// Returns whether the files give an adopted server another address.
+pub(crate) fn changes_address(old: &Deployment, new: &Deployment) -> bool {
+    let address = |deployment: &Deployment| {
+        deployment.bus().adopted.as_ref().map(|it| (it.url.clone(), it.servers.clone()))
+    };
+    !changes_servers(old, new) && address(old) != address(new)
+}
+
+/// Checks the history on the NATS server, unless the files name one that may be new to the mesh.
+pub(crate) async fn refuse_if_outdated_on_nats(
+    old: Option<&Deployment>,
+    new: &Deployment,
+) -> Result<()> {
+    let is_new = |old| changes_servers(old, new) || (new.is_on_amqp() && changes_address(old, new));
+    if !new.has_nats() || old.is_some_and(is_new) {
+        return Ok(());
+    }
+    new.refuse_if_outdated_on(BrokerKind::Nats).await
 }
 
 /// Returns the member that has new addresses, if the cluster is otherwise the same. The other two
@@ -759,6 +832,37 @@ mod tests {
         assert_eq!(required(None, "emits = ['x']"), []);
         assert_eq!(required(Some(""), "emits = ['x']"), [Approval::Widen]);
         assert_eq!(required(Some("emits = ['x']"), ""), []);
+    }
+
+    #[test]
+    fn first_accounts_on_a_broker_of_someone_else_must_be_declared() {
+        let target = &*format!("{AMQP}\n{ADOPTED}");
+        for (old, new, is_installation) in [
+            (None, AMQP, true),
+            (None, &*ADOPTED.replace("url", "creds = 'c', url"), true),
+            (Some(""), ADOPTED, true),
+            (Some(AMQP), target, true),
+            (Some(target), target, false),
+        ] {
+            let plan = Plan::new(old.map(|old| mesh(old, "")), mesh(new, ""), UNUSED).unwrap();
+            assert_eq!(plan.required_approvals().contains(&Approval::Install), is_installation);
+        }
+    }
+
+    #[test]
+    fn naming_a_target_changes_no_permission_that_needs_a_review() {
+        for target in ["listen = '127.0.0.1:1'", ADOPTED] {
+            let plan = |manifest| {
+                let new = mesh(&format!("{AMQP}\n{target}"), manifest);
+                Plan::new(Some(mesh(AMQP, "")), new, UNUSED).unwrap()
+            };
+            assert_eq!(plan("").permissions().unwrap().users, []);
+            assert!(plan("").only_names_target().unwrap());
+            for manifest in ["emits = ['x']", "consumes = ['b.>']"] {
+                assert!(plan(manifest).required_approvals().contains(&Approval::Widen));
+                assert!(!plan(manifest).only_names_target().unwrap());
+            }
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mesh_bus::dir::BusDir;
+use mesh_bus::format::Format;
 use mesh_bus::secrets::{Overwrite, prepare_dir, write_private};
 use mesh_core::credential::Secret;
 pub use mesh_core::manifest::BrokerKind;
@@ -20,6 +21,9 @@ use mesh_transport_util::SystemClock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::Event;
 use crate::files::{MeshFiles, Sources, find_mesh_file, read_text};
+
+/// The format of the state directory.
+const FORMAT: Format = Format(1);
 
 /// A mesh file and the state directory beside it. Clones are cheap, and other processes may use the
 /// same directory concurrently.
@@ -33,9 +37,11 @@ use crate::files::{MeshFiles, Sources, find_mesh_file, read_text};
 ///   credentials/      one file per user, for the broker in use
 ///   cutover/          the journal, and the NATS credentials that a cutover will deliver
 ///   floors.json       the acknowledgement floors of the NATS consumers
+///   format            the format number
 ///   host/             the state of this machine's host
 ///   management.json   the login of RabbitMQ's administrator, which the operator writes
-///   secrets/          the password hashes, in amqp/ and nats/, and the key for modules' secrets
+///   replaced/         the state that each restore has replaced
+///   secrets/          the password hashes, the IDs of changes, and the key for modules' secrets
 /// ```
 #[derive(Clone)]
 pub struct Project {
@@ -162,9 +168,10 @@ impl Project {
     /// Creates the state directory if it is missing, makes it private, and hides it from Git.
     ///
     /// # Errors
-    /// Fails if the mesh's directory is not writable.
+    /// Fails if the mesh's directory is not writable, or the state has a newer format.
     pub fn create_state_dir(&self) -> Result<()> {
         let dir = self.state_dir();
+        check_format(&dir)?;
         let ignore = dir.join(".gitignore");
         if ignore.exists() {
             return Ok(());
@@ -172,6 +179,7 @@ impl Project {
         prepare_dir(&dir)?;
         // The operator may have created the directory, for the administrator's login.
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).map_err(Error::io(&dir))?;
+        FORMAT.mark_dir(&dir).map_err(Error::io(&dir))?;
         fs::write(&ignore, "*\n").map_err(Error::io(&ignore))
     }
 
@@ -216,6 +224,8 @@ impl Project {
 
     /// Returns the text of the files that were last applied, if any.
     pub(crate) fn applied_sources(&self) -> Result<Option<Sources>> {
+        check_format(&self.state_dir())?;
+        self.refuse_during_restore()?;
         let path = self.applied_file();
         let bytes = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -229,7 +239,8 @@ impl Project {
     }
 
     fn invalid_snapshot(&self) -> Error {
-        let hint = "remove the file; the next `mesh up` applies the mesh files without asking";
+        let hint =
+            "restore a backup, or remove the file to apply the mesh files without a comparison";
         Error::new(ErrorKind::Storage, "invalid snapshot", hint).at(self.applied_file())
     }
 
@@ -278,9 +289,30 @@ pub(crate) fn frozen(action: &str) -> Error {
     Error::refused(format!("cannot {action} during a cutover"), hint)
 }
 
+const WRONG_DIRECTORY: &str = "if the mesh is running, use the directory that has its .mesh";
+
 pub(crate) fn never_applied() -> Error {
-    let hint = "run `mesh up` or `mesh apply` first";
-    Error::new(ErrorKind::NotRunning, "the mesh has never been started", hint)
+    let message = "the mesh has never been started from this directory";
+    let hint = format!("{WRONG_DIRECTORY}; `mesh up` starts a new one");
+    Error::new(ErrorKind::NotRunning, message, hint)
+}
+
+/// The error for a missing [`Approval::Install`](crate::Approval::Install).
+pub(crate) fn undeclared_installation(command: &str) -> Error {
+    let message = "this directory has no state for the broker, and new accounts would replace \
+        those of a running mesh";
+    let hint = format!(
+        "{WRONG_DIRECTORY}; only if the broker has never had this mesh, run `{command} --first-install`"
+    );
+    Error::refused(message, hint)
+}
+
+/// Refuses a state directory or a backup that a later version has written.
+pub(crate) fn check_format(dir: &Path) -> Result<()> {
+    FORMAT.check_dir(dir).map_err(|error| match error.kind() {
+        io::ErrorKind::Unsupported => Error::refused(error, "nothing was changed").at(dir),
+        _ => Error::io(dir)(error),
+    })
 }
 
 pub(crate) fn now() -> Timestamp {

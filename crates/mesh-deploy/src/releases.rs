@@ -5,22 +5,26 @@
 //! and grants.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use mesh_bus::secrets::{Identity, Overwrite, decrypt, encrypt, write_private};
 use mesh_control::controller::{Release, Releases};
 use mesh_core::credential::Secret;
-use mesh_core::manifest::{ModuleManifest, SecretSource};
+use mesh_core::manifest::{MeshFile, ModuleManifest, SecretSource};
 use mesh_core::name::ModuleName;
 use toml::{Table, Value};
 
+use crate::backup::is_same_file;
+use crate::change::Change;
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::{MeshFiles, Sources};
 use crate::project::Project;
 use crate::read;
 
 const MAX_SECRET_BYTES: usize = 32 * 1024;
+const NO_RESTART: &str = "no module is restarted, because no `version`, `[run]` table or secret has \
+    changed; to deploy new code, raise its `version`";
 
 /// A list in a manifest, and the key that identifies an entry if the entries are tables.
 type List = (&'static str, Option<&'static str>);
@@ -84,36 +88,128 @@ pub(crate) fn applied(files: &MeshFiles) -> Releases {
 /// Reads the secrets, and records the releases in `files`. Returns notes for the plan. The caller
 /// must hold the lock on the secret stores.
 pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<String>> {
-    let old = project.applied_sources()?.unwrap_or_default().releases;
+    let applied = project.applied_sources()?.unwrap_or_default();
+    let old = &applied.releases;
     if project.cutover_phase()?.is_active() {
-        files.sources.releases = old;
+        files.sources.releases = applied.releases;
+        files.sources.secret_sources = applied.secret_sources;
         return Ok(Vec::new());
     }
+    let applied_file = MeshFile::parse(&applied.mesh.0, &applied.mesh.1).ok();
+    let private_dirs = &credential_dirs(project, applied_file.iter().chain([files.file()]));
+
     let mut notes = Vec::new();
     let mut modules = BTreeMap::new();
+    let mut sources = BTreeMap::<_, BTreeMap<_, _>>::new();
     for manifest in files.mesh().modules().map(|module| &module.manifest) {
         let mut secrets = BTreeMap::new();
         for (name, source) in manifest.run.iter().flat_map(|run| &run.secrets) {
             let module = &manifest.name;
-            let reference = Reference { project, files, module, name, source };
+            let reference = Reference::new(project, files, module, name, source);
+            reference.check_path(private_dirs)?;
             secrets.insert(name.clone(), reference.resolve(old.modules.get(module), &mut notes)?);
+            // A missing file has no resolved path, and the module keeps its old value.
+            let approved = || applied.secret_sources.get(module)?.get(name).cloned();
+            let origin = reference.origin().or_else(approved);
+            sources.entry(module.clone()).or_default().extend(origin.map(|it| (name.clone(), it)));
         }
         modules.extend(release(files, manifest, secrets));
     }
+    let is_unchanged = |(module, new): (_, &Release)| {
+        old.modules.get(module).is_some_and(|old| old.digest == new.digest)
+    };
+    if !modules.is_empty() && modules.iter().all(is_unchanged) {
+        notes.push(NO_RESTART.to_owned());
+    }
     files.sources.releases = Releases { attempt: rand::random(), modules };
+    files.sources.secret_sources = sources;
     Ok(notes)
+}
+
+/// Returns the resolved directories in which these mesh files keep credentials.
+fn credential_dirs<'a>(
+    project: &Project,
+    files: impl Iterator<Item = &'a MeshFile>,
+) -> Vec<PathBuf> {
+    let dirs = files.flat_map(|file| {
+        let jwts = file.bus.adopted.iter().flat_map(|server| &server.creds);
+        file.credentials.iter().chain(jwts)
+    });
+    dirs.filter_map(|dir| project.resolve(dir).canonicalize().ok()).collect()
+}
+
+/// Returns a change for each secret whose source the `old` files have not approved.
+pub(crate) fn new_sources(old: Option<&MeshFiles>, new: &MeshFiles) -> Vec<Change> {
+    let mut changes = Vec::new();
+    for (module, sources) in &new.sources.secret_sources {
+        let approved = old.and_then(|old| old.sources.secret_sources.get(module));
+        for (name, source) in sources.clone() {
+            if approved.is_none_or(|approved| approved.values().all(|it| *it != source)) {
+                changes.push(Change::Secret { module: module.clone(), name, source });
+            }
+        }
+    }
+    changes
 }
 
 /// One secret in a module's `[run]` table.
 struct Reference<'a> {
     project: &'a Project,
-    files: &'a MeshFiles,
     module: &'a ModuleName,
     name: &'a str,
     source: &'a SecretSource,
+    /// The file without links or `..`. It is resolved once, so that what is read has been checked.
+    path: io::Result<PathBuf>,
 }
 
-impl Reference<'_> {
+impl<'a> Reference<'a> {
+    fn new(
+        project: &'a Project,
+        files: &MeshFiles,
+        module: &'a ModuleName,
+        name: &'a str,
+        source: &'a SecretSource,
+    ) -> Self {
+        let manifest = files.manifest_source(module).map_or("", |(name, _)| name);
+        let path = match source {
+            SecretSource::File(path) => {
+                Path::new(manifest).with_file_name("").join(path).canonicalize()
+            }
+            SecretSource::Variable(_) => Err(io::ErrorKind::NotFound.into()),
+        };
+        Self { project, module, name, source, path }
+    }
+
+    /// Refuses the files from which a manifest could obtain another user's credential.
+    fn check_path(&self, private_dirs: &[PathBuf]) -> Result<()> {
+        let Ok(path) = &self.path else { return Ok(()) };
+        // A backup can be anywhere, so it is recognised by its content.
+        let is_state = |dir: &Path| {
+            let is_copy = dir.join("applied.json").exists() && dir.join("secrets").is_dir();
+            is_copy || is_same_file(dir, &self.project.state_dir())
+        };
+        let is_credential = private_dirs.iter().any(|dir| path.parent() == Some(dir));
+        if !is_credential && !path.ancestors().any(is_state) {
+            return Ok(());
+        }
+        let message = format!(
+            "{} asks for this file, but .mesh, its backups and the credentials are not for modules",
+            self.module
+        );
+        Err(Error::invalid(message, "correct `env` under `[run]`").at(path))
+    }
+
+    /// Describes the source. A path is relative to the mesh file if possible, so that an approval
+    /// stays valid when the directory moves.
+    fn origin(&self) -> Option<String> {
+        if let SecretSource::Variable(variable) = self.source {
+            return Some(format!("the environment variable {variable}"));
+        }
+        let path = self.path.as_ref().ok()?;
+        let root = self.project.resolve(".").canonicalize().unwrap_or_default();
+        Some(format!("the file {}", path.strip_prefix(root).unwrap_or(path).display()))
+    }
+
     /// Returns the encrypted value, which is the one in `old` unless the value has changed.
     fn resolve(&self, old: Option<&Release>, notes: &mut Vec<String>) -> Result<String> {
         let Self { module, name, .. } = *self;
@@ -133,8 +229,9 @@ impl Reference<'_> {
         match (self.read().map_err(|cause| invalid(&cause))?, stored) {
             (Some(value), Some((text, old))) if value == old => Ok(text.clone()),
             (Some(value), stored) => {
-                let effect = if stored.is_some() { "restarts with a new" } else { "receives" };
-                notes.push(format!("{module} {effect} {name} from {origin}"));
+                notes.extend(
+                    stored.map(|_| format!("{module} restarts with a new {name} from {origin}")),
+                );
                 encrypt(&value, &[key.recipient()]).map_err(|error| invalid(&error.to_string()))
             }
             // Someone who changes another module should not need this module's secrets.
@@ -152,9 +249,10 @@ impl Reference<'_> {
             SecretSource::Variable(name) => {
                 env::var_os(name).unwrap_or_default().into_encoded_bytes()
             }
-            SecretSource::File(path) => match self.read_file(path) {
+            SecretSource::File(_) => match &self.path {
+                Ok(path) => read_without_newline(path).map_err(|error| error.to_string())?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                result => result.map_err(|error| error.to_string())?,
+                Err(error) => return Err(error.to_string()),
             },
         };
         let text = String::from_utf8(bytes).ok();
@@ -162,18 +260,12 @@ impl Reference<'_> {
         let text = text.ok_or(format!("expected text of at most {MAX_SECRET_BYTES} bytes"))?;
         Ok((!text.is_empty()).then(|| Secret::new(text)))
     }
+}
 
-    fn read_file(&self, path: &str) -> io::Result<Vec<u8>> {
-        let manifest = self.files.manifest_source(self.module).map_or("", |(name, _)| name);
-        let path = Path::new(manifest).with_file_name("").join(path).canonicalize()?;
-        // Otherwise, a manifest could obtain the controller's credential.
-        if path.starts_with(self.project.state_dir().canonicalize()?) {
-            return Err(io::Error::other("the files in .mesh are not for modules"));
-        }
-        let bytes = read::regular(&path, MAX_SECRET_BYTES + 2)?;
-        let line = bytes.strip_suffix(b"\r\n").or_else(|| bytes.strip_suffix(b"\n"));
-        Ok(line.unwrap_or(&bytes).to_vec())
-    }
+fn read_without_newline(path: &Path) -> io::Result<Vec<u8>> {
+    let bytes = read::regular(path, MAX_SECRET_BYTES + 2)?;
+    let line = bytes.strip_suffix(b"\r\n").or_else(|| bytes.strip_suffix(b"\n"));
+    Ok(line.unwrap_or(&bytes).to_vec())
 }
 
 /// Returns the key that encrypts the secrets, or `None` if no module has had one.
@@ -396,5 +488,33 @@ mod tests {
         assert!(
             apply(&project.secrets_key_file()).unwrap_err().message.contains("not for modules")
         );
+    }
+
+    #[test]
+    fn secret_is_judged_by_its_resolved_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let project = Project::open(dir.path().join("mesh.toml")).unwrap();
+        for file in [".mesh/secrets/a", "old/applied.json", "old/secrets/a", "creds/a", "a", "b"] {
+            fs::create_dir_all(dir.path().join(file).parent().unwrap()).unwrap();
+            fs::write(dir.path().join(file), "s3cr3t").unwrap();
+        }
+        let link = dir.path().join("link");
+        let apply = |target: &str| {
+            drop(fs::remove_file(&link));
+            std::os::unix::fs::symlink(target, &link).unwrap();
+            let run = format!("run = {{ command = ['1'], env.KEY.file = '{}' }}", link.display());
+            let mut sources = files(&run, "").sources;
+            sources.mesh.1.insert_str(0, "credentials = 'creds'\n");
+            let mut files = sources.parse()?;
+            let notes = resolve(&project, &mut files)?;
+            let changes = new_sources(project.applied()?.as_ref(), &files);
+            project.save_applied(&files).map(|()| (changes.len(), notes))
+        };
+        for target in ["old/secrets/a", "old/../creds/a"] {
+            assert!(apply(target).unwrap_err().message.contains("not for modules"));
+        }
+        let approvals = ["a", "missing", "a", "b"].map(|target| apply(target).unwrap().0);
+        assert_eq!(approvals, [1, 0, 0, 1]);
+        assert_eq!(apply("b").unwrap().1, [NO_RESTART]);
     }
 }

@@ -172,13 +172,19 @@ pub(crate) fn describe_changes(old: &Mesh, new: &Mesh) -> Vec<String> {
     notes.collect()
 }
 
-/// Describes the changes that applying the old files again would not undo.
+/// Describes the changes that applying the old files again would not undo, and the modules that
+/// stop although they are still assigned.
 pub(crate) fn losses(old: &Mesh, new: &Mesh) -> Vec<String> {
     let managed = old.modules().filter(|module| module.manifest.run.is_some());
     let mut removed: BTreeSet<_> = managed.flat_map(|module| &module.nodes).collect();
     new.nodes().iter().for_each(|node| _ = removed.remove(node));
     let nodes = removed.into_iter().map(|node| format!("node {node} loses its enrolment"));
-    nodes.chain(withdrawals(old, new)).collect()
+    let had_run = |name| old.module(name).is_some_and(|it| it.manifest.run.is_some());
+    let manifests = new.modules().map(|module| &module.manifest);
+    let stopped = manifests.filter(|it| it.run.is_none() && had_run(&it.name));
+    let stops =
+        stopped.map(|it| format!("hosts stop {}, because it no longer has `[run]`", it.name));
+    nodes.chain(stops).chain(withdrawals(old, new)).collect()
 }
 
 /// Describes the grants that the controller would withdraw. Their providers may delete data.
@@ -217,7 +223,7 @@ fn updates(old: &ModuleManifest, new: &ModuleManifest) -> Vec<String> {
             format!("restart {name} to use its new `[delivery]` settings")
         }
         (None, Some(_)) => format!("hosts start {name}; stop any copy that you have started"),
-        (Some(_), None) => format!("hosts stop {name}, because it no longer has `[run]`"),
+        (Some(_), None) => return notes,
         (before, after) if before != after => format!("hosts restart {name} with its new `[run]`"),
         (Some(_), _) if old.version != new.version => format!("hosts restart {name}"),
         (Some(_), _)
@@ -265,13 +271,22 @@ mod tests {
     }
 
     #[test]
+    fn deleting_the_run_table_needs_approval() {
+        let [managed, unmanaged] = ["run.command = ['x']", ""].map(|run| {
+            let manifest = ModuleManifest::parse("a", &format!("name = 'a'\nversion = '1'\n{run}"));
+            Mesh::on_one_node(&"n1".parse().unwrap(), manifest).unwrap()
+        });
+        assert!(losses(&managed, &unmanaged)[0].starts_with("hosts stop a"));
+        assert!(losses(&unmanaged, &managed).is_empty());
+    }
+
+    #[test]
     fn only_a_new_release_restarts_a_managed_module() {
         let parse =
             |rest| ModuleManifest::parse("a", &format!("name = 'a'\nversion = '1'\n{rest}"));
         for (old, new, expected) in [
             ("", "consumes = ['b.>']", "restart a with"),
             ("", "run.command = ['x']", "hosts start a"),
-            ("run.command = ['x']", "", "hosts stop a"),
             ("run.command = ['x']", "run.command = ['y']\nconsumes = ['b.>']", "hosts restart a"),
             ("run.command = ['x']", "run.command = ['x']\nconsumes = ['b.>']", "hosts do not"),
         ] {

@@ -23,7 +23,7 @@ use crate::change::Change;
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, never_applied};
-use crate::{plan, rollout, tls};
+use crate::{plan, rollout, target, tls};
 
 /// The result of [`Project::status`].
 #[derive(Debug, Serialize)]
@@ -108,7 +108,7 @@ impl Project {
         self.inspect(Scope::Live, None).await
     }
 
-    async fn inspect(&self, scope: Scope, ignore_before: Option<Timestamp>) -> Result<Status> {
+    async fn inspect(&self, mut scope: Scope, ignore_before: Option<Timestamp>) -> Result<Status> {
         let deployment = self.deployment()?;
         let broker = deployment.active_broker()?;
         if !self.default_credentials_dir().exists() {
@@ -118,8 +118,23 @@ impl Project {
         let mut alarms = Vec::new();
         let mut server = None;
         let mut members = Vec::new();
+        if scope == Scope::Audit
+            && let Err(error) = deployment.refuse_if_outdated_on(broker).await
+        {
+            alarms.push(Alarm::new(error.message, error.hint));
+            // The audit would advise making the broker match this directory.
+            scope = Scope::Live;
+        }
+        if self.is_restored() && !self.cutover_phase()?.is_active() {
+            let message = "the state has been restored, but not applied";
+            alarms
+                .push(Alarm::new(message, "review `mesh apply --dry-run`, then run `mesh apply`"));
+        }
         if broker == BrokerKind::Amqp && scope == Scope::Audit {
-            alarms = target_alarms(&deployment).await.unwrap_or_default();
+            match target::stranded_events(&deployment).await {
+                Some(alarm) => alarms.push(alarm),
+                None => alarms.extend(target_alarms(&deployment).await.unwrap_or_default()),
+            }
         }
         let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
         match cluster::open(&deployment)? {

@@ -79,7 +79,7 @@ impl Pem {
     }
 }
 
-/// Reads the file `ca` of an adopted server. Only its certificates go into credentials, because it
+/// Reads the file `ca` of a broker that someone else runs. Only its certificates go into credentials, because it
 /// may also hold a private key.
 pub(crate) fn read_authorities(path: &Path) -> Result<ServerTrust> {
     const END: &str = "-----END CERTIFICATE-----";

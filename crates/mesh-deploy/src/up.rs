@@ -24,19 +24,21 @@ use mesh_core::manifest::Isolation;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use self::service::Supervised;
 pub use self::service::{Launcher, Service};
 use crate::accounts::{self, Stores};
-use crate::apply::{self, Outcome};
 use crate::broker::adopted::Adopted;
 use crate::broker::{cluster, growth, own};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, lock_process, remove};
-use crate::{server, tls};
+use crate::{apply, server, target, tls};
+
+/// The pause after a failed start of a cutover's target.
+const TARGET_RETRY: Duration = Duration::from_secs(5);
 
 /// The options of [`Project::up`].
 #[derive(Debug, Clone, Default)]
@@ -151,6 +153,7 @@ impl Project {
             options,
             announce,
             has_grown: AtomicBool::new(false),
+            has_server: AtomicBool::new(false),
         };
         let task = tokio::spawn(async move {
             let result = up.run(receiver).await;
@@ -168,6 +171,8 @@ struct Up {
     announce: watch::Sender<Option<Result<Ready>>>,
     /// Whether a cluster has replaced the server that this started.
     has_grown: AtomicBool,
+    /// Whether this has started a server.
+    has_server: AtomicBool,
 }
 
 impl Up {
@@ -178,26 +183,23 @@ impl Up {
             let (deployment, stores) = self.prepare().await?;
             let mut supervisor = None;
             if runs_server(&deployment) {
-                if let Some(warning) = own::check_disk(&deployment) {
-                    self.project.note(warning);
-                }
-                let mut settings =
-                    server::settings(self.project.bus_dir(), self.options.nats_server.as_deref())?;
-                settings.log = LogSink::new(server::log_line);
-                supervisor = Some(
-                    Supervisor::start(settings, Arc::new(SystemClock::new()), server::log_event)
-                        .await?,
-                );
+                supervisor = Some(self.start_server(&deployment).await?);
             }
             Ok::<_, Error>((deployment, stores, supervisor))
         };
         let (deployment, stores, supervisor) = tokio::select! {
             started = Box::pin(start) => started?,
-            () = until_stop(&mut commands, &to_server) => return Ok(None),
+            () = self.until_stop(&mut commands, &to_server) => return Ok(None),
         };
 
-        let has_server = supervisor.is_some();
-        let server = async { Some(supervisor?.run(server_commands).await) };
+        let (target_started, target_server) = oneshot::channel();
+        let server = async move {
+            let supervisor = match supervisor {
+                Some(supervisor) => supervisor,
+                None => target_server.await.ok()?,
+            };
+            Some(supervisor.run(server_commands).await)
+        };
         let server_exit = async {
             to_server.closed().await;
             if self.has_grown.load(Ordering::Relaxed) {
@@ -207,8 +209,9 @@ impl Up {
         let services = async {
             let result = tokio::select! {
                 Err(error) = Box::pin(self.serve(&deployment, stores, &to_server)) => Err(error),
-                () = until_stop(&mut commands, &to_server) => Ok(()),
-                () = server_exit, if has_server => Ok(()),
+                () = self.until_stop(&mut commands, &to_server) => Ok(()),
+                () = server_exit => Ok(()),
+                never = Box::pin(self.serve_target(&deployment, target_started)) => match never {},
             };
             self.stop_services(&mut commands).await;
             let _ = to_server.send(Command::Stop).await;
@@ -216,6 +219,52 @@ impl Up {
         };
         let (shutdown, result) = tokio::join!(server, services);
         result.map(|()| shutdown)
+    }
+
+    async fn start_server(&self, deployment: &Deployment) -> Result<Supervisor<'static>> {
+        if let Some(warning) = own::check_disk(deployment) {
+            self.project.note(warning);
+        }
+        let mut settings =
+            server::settings(self.project.bus_dir(), self.options.nats_server.as_deref())?;
+        settings.log = LogSink::new(server::log_line);
+        let clock = Arc::new(SystemClock::new());
+        let supervisor = Supervisor::start(settings, clock, server::log_event).await?;
+        self.has_server.store(true, Ordering::Relaxed);
+        Ok(supervisor)
+    }
+
+    /// Starts the NATS server that a later `apply` names as a cutover's target. A failure is only
+    /// logged and retried, because the modules are still working on RabbitMQ.
+    async fn serve_target(
+        &self,
+        first: &Deployment,
+        started: oneshot::Sender<Supervisor<'static>>,
+    ) -> Infallible {
+        let mut started = Some(started);
+        if !first.has_nats() {
+            while let Err(error) = self.start_target(&mut started).await {
+                tracing::warn!("cannot start the cutover's target; retrying: {error}");
+                tokio::time::sleep(TARGET_RETRY).await;
+            }
+        }
+        future::pending().await
+    }
+
+    async fn start_target(
+        &self,
+        started: &mut Option<oneshot::Sender<Supervisor<'static>>>,
+    ) -> Result<()> {
+        target::until_named(&self.project, Deployment::runs_nats).await;
+        let (deployment, stores) = self.prepare().await?;
+        if runs_server(&deployment) && started.is_some() {
+            self.check_server(&deployment)?;
+            let supervisor = self.start_server(&deployment).await?;
+            if let Some(started) = started.take() {
+                drop(started.send(supervisor));
+            }
+        }
+        self.create_streams(&deployment, stores).await
     }
 
     /// Checks what would make the start fail, and then excludes a second `up`.
@@ -229,21 +278,24 @@ impl Up {
             return Err(Error::invalid(format!("the mesh has no node {node}"), hint));
         }
         if runs_server(&deployment) {
-            server::find(self.options.nats_server.as_deref())?;
-            own::check_stopped(&self.project.bus_dir())?;
-            for (key, address) in
-                [("listen", deployment.bus().listen), ("monitor", deployment.bus().monitor)]
-            {
-                TcpListener::bind(address).map_err(|error| {
-                    let hint = format!(
-                        "free the port, or change `{key}` under `[bus]` and run `mesh apply`"
-                    );
-                    Error::refused(format!("cannot listen on {address}: {error}"), hint)
-                })?;
-            }
+            self.check_server(&deployment)?;
         }
         self.project.create_state_dir()?;
         lock_process(&self.project.state_dir(), "`mesh up`")
+    }
+
+    fn check_server(&self, deployment: &Deployment) -> Result<()> {
+        server::find(self.options.nats_server.as_deref())?;
+        own::check_stopped(&self.project.bus_dir())?;
+        let bus = deployment.bus();
+        for (key, address) in [("listen", bus.listen), ("monitor", bus.monitor)] {
+            TcpListener::bind(address).map_err(|error| {
+                let hint =
+                    format!("free the port, or change `{key}` under `[bus]` and run `mesh apply`");
+                Error::refused(format!("cannot listen on {address}: {error}"), hint)
+            })?;
+        }
+        Ok(())
     }
 
     /// Applies the files if that has never happened, and writes the server's configuration. The
@@ -253,14 +305,7 @@ impl Up {
         if project.applied_sources()?.is_none() {
             let plan = project.plan().await?;
             plan.notes().iter().for_each(|note| project.note(note));
-            if project.apply_to_brokers(&plan, &[]).await?.outcome == Outcome::NeedsReload {
-                let message = "the server has not loaded the mesh's accounts";
-                return Err(Error::new(
-                    ErrorKind::NeedsReload,
-                    message,
-                    "run `mesh apply`, which waits for the server's owner",
-                ));
-            }
+            project.apply_to_brokers(&plan, &[]).await?;
         } else if project.files()?.file().bus.isolation == Isolation::OneAccount {
             project.note(ONE_ACCOUNT_WARNING);
         }
@@ -268,7 +313,11 @@ impl Up {
         let deployment = project.applied_deployment()?;
         deployment.note_unapplied_edits();
         if deployment.runs_nats() {
+            deployment.refuse_if_outdated_on(BrokerKind::Nats).await?;
             accounts::sync(&deployment, BrokerKind::Nats, &mut stores).await?;
+            if !deployment.has_external_broker() {
+                remove(&project.restored_marker())?;
+            }
             if let Some(step) = tls::pending_step(&project.bus_dir(), &deployment.bus().tls) {
                 project.note(step);
             }
@@ -297,7 +346,7 @@ impl Up {
         let control = async {
             tokio::select! {
                 never = self.controller.supervise() => match never {},
-                () = growth::until_applied(&self.project), if runs_server(deployment) => {}
+                () = growth::until_applied(&self.project), if deployment.bus().servers.is_empty() => {}
             }
             Box::pin(self.move_to_cluster(server, node)).await?;
             Ok::<_, Error>(self.controller.supervise().await)
@@ -410,6 +459,21 @@ impl Up {
         Ok(Some(node.clone()))
     }
 
+    /// Passes commands on to the server until one asks to stop, or the handle is dropped.
+    async fn until_stop(
+        &self,
+        commands: &mut mpsc::Receiver<Command>,
+        server: &mpsc::Sender<Command>,
+    ) {
+        while let Some(command) = commands.recv().await.filter(|command| *command != Command::Stop)
+        {
+            if self.has_server.load(Ordering::Relaxed) {
+                // This fails while the server is busy with earlier commands.
+                let _ = server.try_send(command);
+            }
+        }
+    }
+
     /// Stops the host and the controller. A second request to stop cuts this short.
     async fn stop_services(&self, commands: &mut mpsc::Receiver<Command>) {
         let mut stop = pin!(async {
@@ -426,14 +490,6 @@ impl Up {
 /// Returns whether `up` itself runs a server. The members of a cluster run on their own machines.
 fn runs_server(deployment: &Deployment) -> bool {
     deployment.runs_nats() && deployment.bus().servers.is_empty()
-}
-
-/// Passes commands on to the server until one asks to stop, or the handle is dropped.
-async fn until_stop(commands: &mut mpsc::Receiver<Command>, server: &mpsc::Sender<Command>) {
-    while let Some(command) = commands.recv().await.filter(|command| *command != Command::Stop) {
-        // This fails without a server, and while it is busy with earlier commands.
-        let _ = server.try_send(command);
-    }
 }
 
 fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {

@@ -131,16 +131,25 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// not writable, or the store is corrupt or has another schema version.
 pub async fn connect(path: impl AsRef<Path>) -> Result<Connection, ConnectError> {
     let (connection, credential) = open(path.as_ref()).await?;
-    with_store(connection, credential.mesh_id()).await
+    with_store(connection, credential.mesh_id(), Origin::Credential).await
+}
+
+/// What a mesh ID was taken from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Credential,
+    #[cfg_attr(not(any(feature = "nats", feature = "amqp")), allow(dead_code))]
+    Url,
 }
 
 #[cfg_attr(not(feature = "store"), expect(unused_variables))]
 async fn with_store(
     connection: Connection,
     mesh: Option<InstanceName>,
+    origin: Origin,
 ) -> Result<Connection, ConnectError> {
     #[cfg(feature = "store")]
-    let connection = state::attach_store(connection, mesh, std::env::var_os).await?;
+    let connection = state::attach_store(connection, mesh, origin, std::env::var_os).await?;
     Ok(connection)
 }
 
@@ -242,7 +251,7 @@ pub async fn connect_endpoint_with_store(
     // The order in which a cluster's members are listed must not select another store.
     let server = endpoint.servers.iter().min_by_key(ToString::to_string);
     let mesh = server.and_then(|server| server.mesh_id(&endpoint.protocol));
-    with_store(connect_endpoint(endpoint).await?, mesh).await
+    with_store(connect_endpoint(endpoint).await?, mesh, Origin::Url).await
 }
 
 const NATS_DISABLED: ConnectError =

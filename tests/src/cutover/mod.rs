@@ -43,7 +43,7 @@ use crate::amqp::TIMEOUT;
 use crate::schedule::{self, Weight};
 use crate::servers::install::find_nats_server;
 use crate::servers::process::ChildProcess;
-use crate::servers::rabbit::Management;
+use crate::servers::rabbit::{Management, RabbitServer};
 use crate::servers::{Port, http};
 use crate::wait::wait_until;
 
@@ -118,12 +118,10 @@ impl Rig {
             members: members.collect(),
         };
         rig.write_project();
-        if rig.setup.source == SourceKind::Cluster {
-            // A classic queue lives on the node through which it was declared.
-            rig.write_login(rig.source.nodes[2].management());
-            rig.start_nats().await;
-            rig.stop_nats();
-        }
+        // A classic queue lives on the node through which it was declared.
+        let third = rig.source.nodes.get(2).map(RabbitServer::management);
+        rig.write_login(third.unwrap_or(&rig.source.management));
+        rig.expect(0, "mesh apply --first-install").await;
         rig.write_login(&rig.source.management);
         rig.start_nats().await;
         rig.configs.clone().iter().for_each(|config| rig.start_module(&config.process));

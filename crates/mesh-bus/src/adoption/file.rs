@@ -14,6 +14,7 @@ use crate::conf::Conf;
 use crate::dir::{FileError, read_file, write_config};
 
 const GENERATION: &str = "# Generation: ";
+const PARENT: &str = "# Follows: ";
 const MARKER: &str = "  # Shows `mesh apply` which servers have loaded this version of the file.\n";
 
 /// The file in which a mesh describes its accounts to the owner of a server.
@@ -85,8 +86,11 @@ impl Revision {
     /// Creates a revision. `entries` must contain a password hash, whose salt makes the revision's
     /// own password unpredictable. A higher `generation` changes the file but not its accounts, which
     /// makes a server that watches the file reload.
+    ///
+    /// `parent` is the [ID](Self::id) of the revision that this one replaces. A change that undoes
+    /// an earlier one thus has a new ID, while repeating an interrupted one gives the same file.
     #[must_use]
-    pub fn new(entries: &str, generation: u32, limits: &ServerLimits) -> Self {
+    pub fn new(entries: &str, generation: u32, parent: &str, limits: &ServerLimits) -> Self {
         let max_control_line = max_control_line(limits);
         let body = format!(
             "# The accounts of a mesh, written by `mesh apply`. Do not edit.
@@ -102,6 +106,7 @@ impl Revision {
 #     permissions {{ import {{ deny: {ROUTE_DENY:?} }} }}
 #
 {GENERATION}{generation}
+{PARENT}{parent}
 {entries}"
         );
         Self { body }
@@ -120,10 +125,17 @@ impl Revision {
         line.and_then(|number| number.parse().ok()).unwrap_or_default()
     }
 
-    /// Returns the login of the revision's own user, who may only ask which servers have its account.
+    /// Returns the ID of the revision that this one has replaced.
     #[must_use]
-    pub fn login(&self) -> Option<Login> {
-        Login::new(format!("revision.{}", self.id()), Secret::new(self.password())).ok()
+    pub fn parent(&self) -> &str {
+        self.body.lines().find_map(|line| line.strip_prefix(PARENT)).unwrap_or_default()
+    }
+
+    /// Returns the login of the revision that has this [password](Self::password). Its user may only
+    /// ask which servers have its account.
+    #[must_use]
+    pub fn login(password: &str) -> Option<Login> {
+        Login::new(format!("revision.{}", id_of(password)), Secret::new(password)).ok()
     }
 
     /// Returns the text of the file. The same revision always has the same text.
@@ -145,15 +157,21 @@ impl Revision {
         )
     }
 
-    fn password(&self) -> String {
+    /// Returns the password of the revision's own user.
+    #[must_use]
+    pub fn password(&self) -> String {
         format!("{:x}", Sha256::digest(&self.body))
     }
 
     /// Returns the 16 hexadecimal digits that end the name of the revision's account.
     #[must_use]
     pub fn id(&self) -> String {
-        format!("{:.16}", format!("{:x}", Sha256::digest(self.password())))
+        id_of(&self.password())
     }
+}
+
+fn id_of(password: &str) -> String {
+    format!("{:.16}", format!("{:x}", Sha256::digest(password)))
 }
 
 /// Omits the text, from which the password is derived.

@@ -132,7 +132,7 @@ fn revision_has_its_own_account_and_login_and_keeps_the_mode_of_its_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = AccountsFile::new(dir.path().join("accounts.conf"));
     let mode = || fs::metadata(file.path()).unwrap().permissions().mode() & 0o777;
-    let [first, second] = [1, 2].map(|it| Revision::new("M {}\n", it, &bus("").limits));
+    let [first, second] = [1, 2].map(|it| Revision::new("M {}\n", it, "", &bus("").limits));
     file.write(&first.render()).unwrap();
     assert_eq!(mode(), 0o600);
     let before = file.account_names();
@@ -144,7 +144,7 @@ fn revision_has_its_own_account_and_login_and_keeps_the_mode_of_its_file() {
     let text = file.read().unwrap();
     assert_eq!(Revision::parse(&text), Some(second.clone()));
     assert_eq!(second.generation(), 2);
-    assert!(!text.contains(second.login().unwrap().password().expose()));
+    assert!(!text.contains(&second.password()));
 }
 
 #[test]

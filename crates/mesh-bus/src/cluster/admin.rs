@@ -2,7 +2,7 @@
 //!
 //! | Request | Effect |
 //! |---|---|
-//! | `GET /status` | Returns the file digests, the term and the reload report. |
+//! | `GET /status` | Returns the file digests, the term, the stamp and the reload report. |
 //! | `PUT /config`, `/certificate`, `/credential`, `/topology` | Replaces the file if `If-Match` is its digest and `Mesh-Term` is not [superseded](super::term), or else returns 412. |
 //! | `GET /monitor/…` | Relays the request to the monitoring port. |
 
@@ -29,7 +29,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::certificates;
 use super::files::MemberFile;
-use super::term::{self, Term};
+use super::term::{self, Stamp, Term};
 use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, ReloadReport};
 use crate::http::{BoxError, MAX_BODY_BYTES};
@@ -49,6 +49,7 @@ pub(super) struct AdminStatus {
     credential: Option<Digest>,
     topology: Option<Digest>,
     pub(super) term: Option<Term>,
+    pub(super) stamp: Option<Stamp>,
     pub(super) report: Option<ReloadReport>,
 }
 
@@ -143,8 +144,11 @@ impl Handler {
             (&Method::PUT, Some(file), _) => Ok((self.replace(file, request).await?, Bytes::new())),
             (&Method::GET, _, Some(path)) => Ok(self.monitor.request(path).await?),
             (&Method::GET, ..) if path == "/status" => {
+                // The stamp and the digest come from one reading, so `If-Match` covers both.
+                let config = self.dir.read()?;
                 let status = AdminStatus {
-                    config: MemberFile::Config.digest(&self.dir)?,
+                    stamp: config.as_deref().and_then(Stamp::parse),
+                    config: config.map(Digest::compute),
                     certificate: MemberFile::Certificate.digest(&self.dir)?,
                     credential: MemberFile::Credential.digest(&self.dir)?,
                     topology: MemberFile::Topology.digest(&self.dir)?,

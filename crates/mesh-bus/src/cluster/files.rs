@@ -4,15 +4,13 @@
 //! member's file only if that digest is still current. A slow writer therefore cannot overwrite a
 //! newer file, which would restore a revoked user.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
 use mesh_core::manifest::ClusterMember;
 use mesh_policy::compose::ROUTE_DENY;
 
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
-use super::term::{self, Term};
+use super::term::{self, Stamp, Term};
 use super::{Cluster, read_member};
 use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, read_file, read_required, try_lock, write_private};
@@ -94,15 +92,11 @@ impl Cluster {
     }
 
     fn config(&self, member: &ClusterMember) -> Result<Vec<u8>, FileError> {
-        let path = self.dir.composed_file();
-        let shared = read_required(&path)?;
-        // Without a revision, adding and then revoking a user would lead back to an earlier digest,
-        // for which a slow writer may still hold the file with that user.
-        let metadata = fs::metadata(&path).map_err(FileError::with_path(&path))?;
-        let revision = format!("{}.{:09}", metadata.mtime(), metadata.mtime_nsec());
-        // A new term changes the file, so that there is always a write to carry it.
-        let term = term::read(&self.dir)?.map_or(0, Term::as_millis);
-        let header = format!("# Term {term}, revision {revision}\n{}", self.header(member));
+        let shared = read_required(&self.dir.composed_file())?;
+        // Without the stamp, adding and then revoking a user would lead back to an earlier digest,
+        // for which a slow writer may still hold the file with that user. It also makes a new term
+        // change the file, so that there is always a write to carry it.
+        let header = format!("{}\n{}", self.stamp()?, self.header(member));
         Ok([header.into_bytes(), shared].concat())
     }
 
@@ -149,8 +143,12 @@ cluster {{
             let term = term::read(&self.dir)?;
             // A member that runs in this directory may follow another controller.
             let is_superseded = term.is_some() && term::read(&dir)? > term;
+            let stamp = dir.read()?.as_deref().and_then(Stamp::parse);
+            if is_superseded || self.is_outdated(stamp.as_ref())? {
+                return Ok(());
+            }
             let is_current = current == Some(Digest::compute(&bytes));
-            if is_superseded || is_current || file.replace(&dir, term, current, &bytes)? {
+            if is_current || file.replace(&dir, term, current, &bytes)? {
                 return Ok(());
             }
         }

@@ -21,7 +21,7 @@ use crate::dir::{BusDir, FileError, read_json};
 use crate::genesis::floors::event_consumers;
 
 /// The content of `topology.json`.
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Serialize, Deserialize)]
 struct Events {
     max_age: Option<Duration>,
     consumers: BTreeMap<ConsumerName, Vec<Filter>>,
@@ -44,7 +44,12 @@ impl Cluster {
             .map(|spec| (spec.reference.consumer.clone(), spec.filters.clone()))
             .collect();
         let max_age = topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
-        write_json(&MemberFile::Topology.path(&self.dir), &Events { max_age, consumers })
+        let events = Events { max_age, consumers };
+        let path = MemberFile::Topology.path(&self.dir);
+        if read_json(&path).ok().flatten().as_ref() != Some(&events) {
+            self.record_change()?;
+        }
+        write_json(&path, &events)
     }
 }
 

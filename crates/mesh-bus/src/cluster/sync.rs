@@ -40,6 +40,8 @@ pub enum MemberState {
     Unreachable,
     /// The member follows a controller that was restored from a backup, and refuses this one.
     Superseded,
+    /// Another copy of the state directory has changed the member, so this one leaves it alone.
+    Diverged,
 }
 
 /// One member's result of [`Cluster::sync`] or [`Cluster::status`].
@@ -96,6 +98,7 @@ impl fmt::Display for MemberStatus {
             MemberState::Failed => "cannot load the configuration",
             MemberState::Unreachable => "is unreachable",
             MemberState::Superseded => "follows another controller",
+            MemberState::Diverged => "was changed from another copy of .mesh",
         };
         write!(f, "member {} {state}", self.name)?;
         self.error.iter().chain(&self.warning).try_for_each(|it| write!(f, " ({})", Printable(it)))
@@ -193,6 +196,9 @@ impl Cluster {
         if let Some(later) = remote.term.filter(|remote| *remote > term) {
             let detail = Some(format!("restored from a backup at {later}"));
             return Ok((MemberStatus::new(member, MemberState::Superseded, detail), Vec::new()));
+        }
+        if self.is_outdated(remote.stamp.as_ref())? {
+            return Ok((MemberStatus::new(member, MemberState::Diverged, None), Vec::new()));
         }
         let mut updates = Vec::new();
         for file in MemberFile::ALL {

@@ -1,17 +1,20 @@
-//! The term, by which members tell the current controller from one that it has superseded.
+//! How members tell the current bus directory from its copies.
 //!
-//! A restored backup has the same keys as the original, so the admin endpoints admit both. But a
-//! backup has no term. The bus directory is therefore in one of three states:
+//! Every copy has the same keys, so the admin endpoints admit them all. A member's configuration
+//! therefore begins with a [`Stamp`]: the writer's term, which a restore replaces, and the ID of its
+//! latest change. A bus directory is in one of four states:
 //!
 //! | State | Condition | Effect |
 //! |---|---|---|
-//! | Unclaimed | It has no term: the cluster is new, or this is a restored backup. | Its first update claims a term after those of the members. |
-//! | Current | No member has a later term. | Each write carries the term, and the member stores it. |
+//! | Unclaimed | It has no term: the cluster is new, or it has been restored. | Its first update claims a term after those of the members. |
+//! | Current | Neither of the following. | Each write carries the term, and the member stores it. |
+//! | Outdated | A member has the same term, but a change that is not in this directory's history. | It sends that member nothing. |
 //! | Superseded | A member has a later term. | That member refuses every write. |
 //!
 //! A controller starts only after two members have answered. Once two have stored a term, an earlier
 //! controller therefore cannot start, even if the third member has missed the takeover.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -19,10 +22,12 @@ use futures_util::future::join_all;
 use mesh_core::port::Clock as _;
 use mesh_core::time::Timestamp;
 use mesh_transport_util::SystemClock;
+use serde::{Deserialize, Serialize};
 
 use super::files::UPDATE_LOCK;
 use super::{Cluster, write_json};
 use crate::dir::{BusDir, FileError, read_json, try_lock};
+use crate::history::History;
 
 /// The request header that carries the writer's term.
 pub(super) const HEADER: &str = "mesh-term";
@@ -30,7 +35,7 @@ pub(super) const HEADER: &str = "mesh-term";
 /// The time at which a controller first updated the members.
 pub(super) type Term = Timestamp;
 
-/// Returns the path of the file that makes `dir` the current controller's. A backup must omit it.
+/// Returns the path of the file that makes `dir` the current controller's. A restore removes it.
 #[must_use]
 pub fn term_file(dir: &BusDir) -> PathBuf {
     dir.path().join("term.json")
@@ -50,7 +55,53 @@ pub(super) fn accept(dir: &BusDir, term: Term) -> Result<bool, FileError> {
     Ok(stored <= Some(term))
 }
 
+/// The first line of a member's configuration.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Stamp {
+    /// In milliseconds, or 0 before the writer has claimed one.
+    term: i64,
+    change: String,
+}
+
+impl Stamp {
+    pub(super) fn parse(config: &[u8]) -> Option<Self> {
+        let line = str::from_utf8(config).ok()?.lines().next()?;
+        let (term, change) = line.strip_prefix("# Term ")?.split_once(", change ")?;
+        Some(Self { term: term.parse().ok()?, change: change.to_owned() })
+    }
+}
+
+impl fmt::Display for Stamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "# Term {}, change {}", self.term, self.change)
+    }
+}
+
 impl Cluster {
+    /// Gives the next change an ID. Call this before changing a file that the members receive.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be written.
+    pub fn record_change(&self) -> Result<(), FileError> {
+        self.history().record_new().map(drop)
+    }
+
+    fn history(&self) -> History {
+        History::new(self.dir.path().join("history"))
+    }
+
+    pub(super) fn stamp(&self) -> Result<Stamp, FileError> {
+        let term = read(&self.dir)?.map_or(0, Term::as_millis);
+        Ok(Stamp { term, change: self.history().read()?.pop().unwrap_or_default() })
+    }
+
+    /// Returns whether another copy of this directory has written a member's `stamp`.
+    pub(super) fn is_outdated(&self, stamp: Option<&Stamp>) -> Result<bool, FileError> {
+        let Some(stamp) = stamp.filter(|stamp| !stamp.change.is_empty()) else { return Ok(false) };
+        let is_same_term = read(&self.dir)?.map(Term::as_millis) == Some(stamp.term);
+        Ok(is_same_term && !self.history().read()?.contains(&stamp.change))
+    }
+
     /// Claims a term unless the bus directory has one, or no member answers.
     pub(super) async fn claim_term(&self) -> Result<(), FileError> {
         if read(&self.dir)?.is_some() {

@@ -67,8 +67,7 @@ async fn slow_writer_cannot_restore_an_earlier_file() {
     let client = cluster.client(&cluster.members[0]);
     let stale = Config.digest(&remote).unwrap();
     // The content is the same again, as after a user has been added and revoked.
-    let shared = fs::File::open(cluster.dir.composed_file()).unwrap();
-    shared.set_modified(std::time::UNIX_EPOCH).unwrap();
+    cluster.record_change().unwrap();
     cluster.sync(Duration::ZERO).await;
     let current = remote.read().unwrap();
     let term = term::read(&cluster.dir).unwrap().unwrap();
@@ -96,4 +95,27 @@ async fn member_refuses_the_term_that_a_restored_controller_has_superseded() {
     let client = cluster.client(&cluster.members[0]);
     client.replace(Config, old, Config.digest(&remote).unwrap(), "stale".into()).await.unwrap();
     assert!(remote.read().unwrap().unwrap().ends_with(b"restored"));
+}
+
+#[tokio::test]
+async fn copy_without_the_latest_change_sends_nothing_until_it_is_restored() {
+    let root = tempfile::tempdir().unwrap();
+    let (cluster, remote) = start(root.path()).await;
+    let has_received = async |text: &str| {
+        cluster.record_change().unwrap();
+        cluster.dir.write(text).unwrap();
+        cluster.sync(Duration::ZERO).await;
+        remote.read().unwrap().unwrap().ends_with(text.as_bytes())
+    };
+    // This command is interrupted before it reaches the member.
+    cluster.record_change().unwrap();
+    let history = cluster.dir.path().join("history");
+    let copy = fs::read(&history).unwrap();
+    assert!(has_received("rotated").await);
+
+    fs::write(&history, copy).unwrap();
+    assert!(!has_received("old secret").await);
+    assert_eq!(cluster.status().await[0].state, MemberState::Diverged);
+    fs::remove_file(term_file(&cluster.dir)).unwrap();
+    assert!(has_received("old secret").await);
 }

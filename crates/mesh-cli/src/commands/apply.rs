@@ -34,15 +34,21 @@ Exit codes:
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Apply {
-    /// Widen permissions and take over existing RabbitMQ users without asking.
+    /// Widen permissions, give modules new secrets, and take over or recreate RabbitMQ users without
+    /// asking.
     #[arg(long, short)]
     yes: bool,
+    /// Declare that RabbitMQ or the adopted server has never had this mesh. Keep this out of
+    /// scripts: without .mesh, it replaces the accounts of a running mesh.
+    #[arg(long)]
+    first_install: bool,
     /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
     /// Delete what the mesh files no longer define: consumers and queues with their backlogs, grants
     /// and nodes. On NATS, also discard the backlog of patterns that were removed from `consumes`.
-    /// Also accept that new `[delivery]` settings may reorder a backlog.
+    /// Also accept that new `[delivery]` settings may reorder a backlog, and stop the modules that
+    /// no longer have `[run]`.
     #[arg(long)]
     prune: bool,
     /// Update this setting despite the risk that the plan describes, for example EVENTS.max_age.
@@ -67,6 +73,11 @@ pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
     approvals.extend(args.prune.then_some(Approval::Prune));
 
     let plan = runtime::block_on(project.plan())?;
+    // A script that always passed the flag would work until the day on which it lost its state.
+    if args.first_install && !plan.required_approvals().contains(&Approval::Install) {
+        let message = "this is not a first installation on a broker that someone else runs";
+        return Err(Failure::new(message, "omit --first-install"));
+    }
     print_plan(&plan, &approvals, shell)?;
     if args.dry_run {
         shell.print(&NotApplied::DryRun)?;
@@ -90,12 +101,12 @@ fn obtain_approvals(
 ) -> Result<(), NotApplied> {
     for approval in plan.required_approvals() {
         // A loss cannot be undone, so neither `--yes` nor an answer at the prompt approves it.
-        if approval == Approval::Prune {
-            if !args.prune {
-                return Err(NotApplied::NeedsPrune);
-            }
-        } else if !args.yes && !confirm(&approval) {
-            return Err(NotApplied::Declined);
+        match approval {
+            Approval::Install if !args.first_install => return Err(NotApplied::NoState),
+            Approval::Prune if !args.prune => return Err(NotApplied::NeedsPrune),
+            Approval::Install | Approval::Prune => {}
+            _ if args.yes || confirm(&approval) => {}
+            _ => return Err(NotApplied::Declined),
         }
         approvals.push(approval);
     }
@@ -114,6 +125,8 @@ fn print_plan(plan: &Plan, approvals: &[Approval], shell: &mut Shell) -> Result<
 fn confirm(approval: &Approval) -> bool {
     let question = match approval {
         Approval::TakeOver => "Give these existing users the permissions of the mesh files?",
+        Approval::Secrets => "Give the modules these secrets?",
+        Approval::Recreate => "Create these users again, with their old passwords?",
         _ => "Widen these permissions?",
     };
     let mut answer = String::new();
@@ -146,6 +159,7 @@ enum NotApplied {
     DryRun,
     Declined,
     NeedsPrune,
+    NoState,
 }
 
 impl CommandOutput for NotApplied {
@@ -157,7 +171,11 @@ impl fmt::Display for NotApplied {
         let step = match self {
             Self::DryRun => return writeln!(f, "{HINT}dry run{HINT:#}: nothing was changed"),
             Self::Declined => "confirm on a terminal, or pass --yes",
-            Self::NeedsPrune => "let any backlog drain, or pass --prune to accept the losses above",
+            Self::NeedsPrune => "avoid the losses above, or pass --prune to accept them",
+            Self::NoState => {
+                "if the mesh is running, use the directory that has its .mesh; only if the \
+                 broker has never had this mesh, pass --first-install"
+            }
         };
         writeln!(f, "{ERROR}not applied{ERROR:#}: {step}")
     }
@@ -218,7 +236,7 @@ impl Output<'_> {
                 "restart `mesh up`, or each member of a cluster, to make the changes live",
             ),
             Outcome::NeedsReload => {
-                (ERROR, "not live", "run `mesh apply` again when the server's owner has acted")
+                (ERROR, "not live", "run this command again when the server's owner has acted")
             }
             Outcome::Drifted => (ERROR, "partly applied", "the settings above were not updated"),
             Outcome::Unconfirmed => (ERROR, "partly applied", "not every member has confirmed"),

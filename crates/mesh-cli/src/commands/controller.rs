@@ -11,9 +11,10 @@ use crate::args::MeshArgs;
 use crate::runtime::block_on;
 use crate::service::{Service, ServiceArgs};
 use crate::shell::signals::Signals;
+use crate::shell::style::{HINT, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
-/// Back up or run the controller, which enrols nodes and rolls out changes.
+/// Back up, restore or run the controller, which enrols nodes and rolls out changes.
 #[derive(Debug, Args)]
 pub(crate) struct Controller {
     #[command(subcommand)]
@@ -26,11 +27,18 @@ pub(crate) struct Controller {
 enum Command {
     /// Copy the controller's state, the credentials and the certificate, also while the mesh runs.
     ///
-    /// The copy contains secrets, but neither the streams nor the modules' data. To restore it, put it
-    /// beside the mesh files as .mesh, and run `mesh up`. Do not delete an existing .mesh: rename it,
-    /// and move its bus/jetstream, floors.json and host/modules into the restored directory first.
+    /// The copy contains secrets, but neither the streams nor the modules' data.
     Backup {
         /// The directory to create.
+        dir: PathBuf,
+    },
+    /// Make a backup the current state, and keep the events and the modules' data.
+    ///
+    /// This undoes every later change: rotated and revoked credentials work again, and newer nodes
+    /// must enrol again. Stop `mesh up` first. The bus changes at the next `mesh up` or `mesh apply`,
+    /// and then refuses every other copy of .mesh.
+    Restore {
+        /// A directory from `mesh controller backup`. Pass .mesh to make an outdated copy current.
         dir: PathBuf,
     },
     /// Run the controller and bus maintenance. `mesh up` starts and restarts this command.
@@ -43,6 +51,10 @@ pub(crate) fn run(args: &Controller, shell: &mut Shell) -> Result<Exit, Failure>
         Command::Backup { dir } => {
             block_on(project.backup(dir))?;
             shell.print(&Saved { dir: dir.clone() }).map(|()| Exit::Success)
+        }
+        Command::Restore { dir } => {
+            let restored = block_on(project.restore_backup(dir))?;
+            shell.print(&Restored(restored)).map(|()| Exit::Success)
         }
         Command::Run(args) => block_on(async {
             let mut signals = Signals::new()?;
@@ -74,5 +86,41 @@ impl fmt::Display for Saved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let dir = self.dir.to_string_lossy();
         writeln!(f, "saved a backup in {}; it contains secrets", Printable(&dir))
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct Restored(mesh_deploy::Restored);
+
+impl CommandOutput for Restored {
+    const SCHEMA: &'static str = "mesh.controller.restore/1";
+}
+
+impl fmt::Display for Restored {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(restored) = self;
+        writeln!(f, "restored the state; the bus has not changed yet")?;
+        if let Some(dir) = &restored.replaced {
+            writeln!(f, "the previous state is in {}", Printable(&dir.to_string_lossy()))?;
+        }
+        match restored.reactivated.as_deref() {
+            Some([]) => writeln!(f, "no old credential comes back")?,
+            Some(users) => writeln!(
+                f,
+                "{WARNING}warning{WARNING:#}: old credentials come back for {}; revoke or rotate \
+                 them again",
+                users.join(", ")
+            )?,
+            None => writeln!(
+                f,
+                "{WARNING}warning{WARNING:#}: cannot tell which old credentials come back; repeat \
+                 every later revocation and rotation"
+            )?,
+        }
+        for warning in &restored.warnings {
+            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(warning))?;
+        }
+        let next = if restored.needs_apply { "mesh apply" } else { "mesh up" };
+        writeln!(f, "{HINT}next{HINT:#}: {next}")
     }
 }

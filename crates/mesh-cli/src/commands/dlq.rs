@@ -192,6 +192,34 @@ enum Consumers<'a> {
     Observed(&'a Topology),
 }
 
+impl<'a> Consumers<'a> {
+    fn topology(self) -> &'a Topology {
+        match self {
+            Self::Declared(files) => files.composition().topology(),
+            Self::Observed(topology) => topology,
+        }
+    }
+
+    /// Fails unless `name` is a consumer or a module.
+    fn check_name(self, name: &ConsumerName) -> Result<(), Failure> {
+        let references = self.topology().consumers().iter().map(|spec| &spec.reference);
+        let is_known = references.filter(|it| it.stream == StreamName::Events).any(|it| {
+            let module = it.consumer.module().map(|(_, module)| module);
+            it.consumer == *name || module.is_some_and(|module| module.as_str() == name.as_str())
+        });
+        let name = name.as_str().replace('_', ".");
+        match self {
+            _ if is_known => Ok(()),
+            // This suggests a similar name.
+            Self::Declared(files) => Ok(files.user(&name).map(drop)?),
+            Self::Observed(_) => Err(Failure::new(
+                format!("the bus has no consumer {name}"),
+                "`mesh status` lists them",
+            )),
+        }
+    }
+}
+
 async fn execute(
     command: &Command,
     consumers: Consumers<'_>,
@@ -237,11 +265,7 @@ async fn execute(
                 let summary = printer.record(&entry);
                 printer.print(&Change { outcome, summary, refusal });
             };
-            let topology = match consumers {
-                Consumers::Declared(files) => files.composition().topology(),
-                Consumers::Observed(topology) => topology,
-            };
-            dead_letters::replay(controller, topology, selection, visit).await?;
+            dead_letters::replay(controller, consumers.topology(), selection, visit).await?;
         }
         Command::Drop(_) => {
             let visit = |entry| {
@@ -252,11 +276,8 @@ async fn execute(
         }
     }
     // A removed module may still have dead letters, so the name is checked only if it has none.
-    if let Some(consumer) = selection.consumer.as_ref().filter(|_| printer.count == 0)
-        && let Consumers::Declared(files) = consumers
-        && !files.mesh().modules().any(|module| module.manifest.name.as_str() == consumer.as_str())
-    {
-        files.user(&consumer.as_str().replace('_', "."))?;
+    if let Some(name) = selection.consumer.as_ref().filter(|_| printer.count == 0) {
+        consumers.check_name(name)?;
     }
     printer.finish(selection).map(|()| exit)
 }

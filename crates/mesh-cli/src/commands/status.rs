@@ -288,6 +288,7 @@ fn member_row(member: &Member, replication: Option<&Replication>) -> [String; 6]
         MemberState::Failed => "failed",
         MemberState::Unreachable => "unreachable",
         MemberState::Superseded => "other controller",
+        MemberState::Diverged => "other copy",
     };
     [
         name.to_owned(),

@@ -36,6 +36,17 @@ pub(crate) fn write_change(
     const KEPT: &str = "`mesh apply --prune` deletes it";
     let is_approved = change.is_approved(approvals);
     let (style, action, object) = match change {
+        Change::Install => (
+            WARNING,
+            "install",
+            "new accounts, because this directory has no state for the broker".to_owned(),
+        ),
+        Change::Secret { module, name, source } => {
+            (WARNING, "give", format!("{module} the content of {source}, as {name}"))
+        }
+        Change::Recreate { user } => {
+            (WARNING, "recreate", format!("{user}, which RabbitMQ no longer has"))
+        }
         Change::Create { name } => (STRONG, "create", name.clone()),
         Change::Update(drift) => {
             let reason = drift.reason.as_ref().map(|it| format!(" ({it})")).unwrap_or_default();

@@ -22,7 +22,11 @@ impl CommandOutput for Nodes<'_> {
 
 impl fmt::Display for Nodes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        table::write(f, ["NODE", "STATE", "LAST SEEN", "MODULES"], self.0.nodes.iter().map(row))?;
+        table::write(
+            f,
+            ["NODE", "STATE", "LAST SEEN", "VERSION", "MODULES"],
+            self.0.nodes.iter().map(row),
+        )?;
         let mut rollouts = self.0.releases.iter().filter(|release| release.is_active);
         rollouts.try_for_each(|release| write!(f, "{}", ReleaseProgress(release)))?;
         self.0.refusals.iter().rev().take(LISTED_REFUSALS).rev().try_for_each(|refusal| {
@@ -31,13 +35,14 @@ impl fmt::Display for Nodes<'_> {
     }
 }
 
-fn row(node: &NodeStatus) -> [String; 4] {
+fn row(node: &NodeStatus) -> [String; 5] {
     let state = if node.is_quiet { "quiet".to_owned() } else { label(node.state) };
     let last_seen = cell(node.last_seen_secs.map(|seconds| format!("{seconds}s ago")));
     let prefix = if node.is_quiet { "last reported: " } else { "" };
     let modules = Vec::from_iter(node.modules.iter().map(describe)).join(", ");
     let modules = format!("{prefix}{modules}");
-    [node.name.to_string(), state, last_seen, Printable(&modules).to_string()]
+    let version = cell(node.version.as_deref().map(Printable));
+    [node.name.to_string(), state, last_seen, version, Printable(&modules).to_string()]
 }
 
 fn describe(module: &ModuleStatus) -> String {

@@ -144,6 +144,8 @@ pub struct NodeStatus {
     pub last_seen_secs: Option<u64>,
     /// The [messaging system](mesh_core::port::Connection::system) that carried the last report.
     pub broker: Option<String>,
+    /// The version of the host's `mesh`, from its last report.
+    pub version: Option<String>,
     /// The revision in the last report.
     pub applied: Option<DeclarationRevision>,
     /// The opaque text from the node's enrolment.

@@ -105,6 +105,7 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus
         is_quiet: state.is_quiet(name, now),
         last_seen_secs: last_seen.map(|seen| now.monotonic.saturating_sub(seen).as_secs()),
         broker: host.and_then(|host| host.broker.clone()),
+        version: host.and_then(|host| host.report.as_ref()?.version.clone()),
         applied: host.and_then(HostRecord::applied),
         tunnel: host.and_then(|host| host.tunnel.clone()),
         modules: modules.collect(),

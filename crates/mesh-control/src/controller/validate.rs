@@ -39,7 +39,8 @@ pub(super) fn report(
     if let Some(last) = host.report.as_ref().filter(|last| report.counter <= last.counter) {
         return Err(format!("replayed: counter {} is not above {}", report.counter, last.counter));
     }
-    let errors = report.modules.iter().map(|module| &module.error).chain([&report.error]);
+    let errors =
+        report.modules.iter().map(|module| &module.error).chain([&report.error, &report.version]);
     let size = errors.flatten().map(String::len).max().unwrap_or(0);
     let too_large = format_args!("an error has {size} bytes; the limit is {MAX_ERROR_BYTES}");
     ensure(size <= MAX_ERROR_BYTES, too_large)?;

@@ -25,6 +25,8 @@ use crate::signed::Declaration;
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(9) };
 const ASK_INTERVAL: Duration = Duration::from_secs(30);
+/// The time between two log lines about forged messages.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The time between reports. It grows while the modules keep changing without a declaration, so
 /// that a crash loop takes hours to fill the node's 250 slots in `CONTROL`.
 const REPORTS: Backoff = Backoff { min: Duration::from_secs(1), max: Duration::from_secs(120) };
@@ -76,6 +78,7 @@ impl Host {
     async fn consume(&self, connection: &Connection) -> Result<(), HostError> {
         let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::for_node(&self.node));
         let mut deliveries = connection.streams()?.consume(consumer, <_>::default()).await?;
+        let mut next_log = Duration::ZERO;
         while let Some(item) = deliveries.next().await {
             match item {
                 Ok(delivery) => {
@@ -83,8 +86,15 @@ impl Host {
                     delivery.ack().await?;
                 }
                 Err(ReceiveError::Ended(error)) => return Err(error.into()),
+                // Any module can have the server send its replies to this subject. They are not
+                // from the stream, so they say nothing about the node's declaration.
                 Err(error @ ReceiveError::Refused { .. }) => {
-                    self.report_result(DeclarationResult::Unverifiable, Some(error.to_string()));
+                    if self.clock.monotonic() >= next_log {
+                        tracing::warn!(%error, "ignoring messages that are not declarations");
+                        next_log = self.clock.monotonic() + LOG_INTERVAL;
+                    }
+                    // A flood must not starve the heartbeats and reports.
+                    tokio::task::yield_now().await;
                 }
                 Err(_) => {}
             }
@@ -180,6 +190,7 @@ impl Host {
         });
         let mut report = Report {
             node: node.clone(),
+            version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             counter: counter.await?,
             applied: status.applied,
             result: status.result.unwrap_or(DeclarationResult::AlreadyApplied),
@@ -229,8 +240,10 @@ impl Host {
 
 /// Leaves out output until the controller would accept the report's size.
 fn shorten_to_fit(report: &mut Report) {
+    // Signing adds the format number.
+    let limit = MAX_BODY_BYTES - 32;
     let is_too_large =
-        |report: &Report| serde_json::to_vec(report).is_ok_and(|body| body.len() > MAX_BODY_BYTES);
+        |report: &Report| serde_json::to_vec(report).is_ok_and(|body| body.len() > limit);
     if is_too_large(report) {
         report.modules.iter_mut().for_each(|module| module.output.clear());
     }

@@ -4,6 +4,7 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use mesh_bus::format::Format;
 use mesh_bus::secrets::{Identity, Overwrite, StoreError, write_private};
 use mesh_core::credential::{Credential, EnrolmentToken, Secret};
 use mesh_core::declaration::DeclarationRevision;
@@ -17,6 +18,7 @@ use super::HostError;
 use crate::messages::{Membership, NodeKeys, NodeSpec, Sealed};
 use crate::signed::{SigningKey, VerifyingKey};
 
+const FORMAT: Format = Format(1);
 const KEYS: &str = "keys.json";
 const RECORD: &str = "host.json";
 
@@ -51,11 +53,12 @@ impl HostDir {
     ///
     /// # Errors
     /// [`HostError::File`] if the directory is locked, inaccessible or corrupt, belongs to another
-    /// user, or is writable by everyone.
+    /// user, is writable by everyone, or has a newer format.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, HostError> {
         let root = std::path::absolute(&path).map_err(HostError::io(path.as_ref()))?;
         create_dir(&root)?;
         check_owner(&root)?;
+        FORMAT.mark_dir(&root).map_err(HostError::io(&root))?;
         let lock = File::options().append(true).create(true).mode(0o600).open(root.join("lock"));
         let lock = lock.map_err(HostError::io(&root))?;
         lock.try_lock().map_err(|error| match error {

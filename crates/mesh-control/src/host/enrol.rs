@@ -11,7 +11,9 @@ use mesh_core::topology::MeshSubject;
 
 use super::bus::{append, lost};
 use super::{HostDir, HostError};
-use crate::messages::{EnrolmentDecision, EnrolmentReply, EnrolmentRequest, Signed as _};
+use crate::messages::{
+    DecodeError, EnrolmentDecision, EnrolmentReply, EnrolmentRequest, Signed as _,
+};
 
 /// The time between requests. All nodes share 250 slots while the controller is down.
 const REPEAT: Backoff = Backoff { min: Duration::from_secs(2), max: Duration::from_secs(30) };
@@ -45,6 +47,9 @@ pub async fn enrol(
         loop {
             let Ok(message) = replies.next().await? else { continue };
             let reply = EnrolmentReply::verify(&message, |_| Some(key));
+            if let Err(DecodeError::Format(error)) = reply {
+                return Some(EnrolmentDecision::Refused(error.to_string()));
+            }
             if let Some(reply) = reply.ok().filter(|reply| reply.keys == request.keys) {
                 return Some(reply.decision);
             }

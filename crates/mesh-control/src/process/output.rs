@@ -5,6 +5,7 @@ use std::io::{self, BufRead as _, BufReader, PipeWriter, Read as _, Write as _};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use mesh_bus::secrets::read_credential;
 use mesh_core::credential::Secret;
 use mesh_core::port::Clock as _;
 use mesh_transport_util::SystemClock;
@@ -61,7 +62,9 @@ pub(super) fn capture(
 ) -> io::Result<(PipeWriter, JoinHandle<()>)> {
     let (reader, writer) = io::pipe()?;
     let name = process.name.clone();
-    let secrets = Vec::from_iter(process.secrets.values().cloned());
+    let mut secrets = Vec::from_iter(process.secrets.values().cloned());
+    let credential = read_credential(&process.credential).ok();
+    secrets.extend(credential.and_then(|it| Some(it.url().server()?.login()?.password().clone())));
     {
         let mut recent = recent.lock();
         let now = SystemClock::new().now();
@@ -96,6 +99,7 @@ fn redact(line: &str, secrets: &[Secret]) -> String {
     let parts = parts.filter(|part| part.len() >= MIN_SECRET_BYTES);
     // All are found before any is replaced, because one secret can contain or overlap another.
     let mut found = Vec::from_iter(parts.flat_map(|part| line.match_indices(part)));
+    found.extend(url_passwords(line));
     found.sort_unstable();
     let mut redacted = String::new();
     let mut position = 0;
@@ -108,6 +112,17 @@ fn redact(line: &str, secrets: &[Secret]) -> String {
     redacted + &line[position..]
 }
 
+/// Finds the password of each URL, with its position. This also covers the credentials and grants
+/// that a module receives after it has started.
+fn url_passwords(line: &str) -> impl Iterator<Item = (usize, &str)> {
+    line.match_indices("://").filter_map(|(position, separator)| {
+        let start = position + separator.len();
+        let authority = line[start..].split(['/', '"', ' ']).next()?;
+        let (user, password) = authority.rsplit_once('@')?.0.split_once(':')?;
+        Some((start + user.len() + 1, password))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -117,6 +132,12 @@ mod tests {
         let secrets = ["shop", "postgres://shop:s3cr3t@db"].map(Secret::new);
         let line = "shop uses postgres://shop:s3cr3t@db now";
         assert_eq!(redact(line, &secrets), "[redacted] uses [redacted] now");
+    }
+
+    #[test]
+    fn password_of_any_url_is_hidden() {
+        let line = r#"{"url":"tls://a.n1:s3cr3t@bus:4222"} amqps://b:s3cr3t@h/v http://h:80/a@b"#;
+        assert_eq!(redact(line, &[]), line.replace("s3cr3t", "[redacted]"));
     }
 
     #[test]

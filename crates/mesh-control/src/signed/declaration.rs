@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{SignError, SigningKey, VerifyError, VerifyingKey, key};
+use crate::messages::{FORMAT, check_format};
 
 const KIND: &str = "declaration";
 
@@ -26,6 +27,8 @@ pub struct Declaration {
 
 #[derive(Serialize, Deserialize)]
 struct Body<'a> {
+    #[serde(skip_deserializing)]
+    format: u64,
     node: NodeName,
     epoch: u64,
     version: u64,
@@ -35,7 +38,7 @@ struct Body<'a> {
 
 impl Declaration {
     /// Returns a signed message for `mesh.node.<node>.declare`, with the body
-    /// `{node, epoch, version, content}`.
+    /// `{format, node, epoch, version, content}`.
     ///
     /// # Errors
     /// Fails if the subject, body or header cannot be encoded, which is not expected for valid
@@ -43,7 +46,7 @@ impl Declaration {
     pub fn sign(&self, key: &SigningKey) -> Result<Message, SignError> {
         let DeclarationRevision { epoch, version } = self.revision;
         let content = serde_json::from_str(self.content.as_str()).map_err(SignError::new)?;
-        let body = Body { node: self.node.clone(), epoch, version, content };
+        let body = Body { format: FORMAT.0, node: self.node.clone(), epoch, version, content };
         let body = serde_json::to_vec(&body).map_err(SignError::new)?;
         let subject = MeshSubject::Declare { node: self.node.clone() }.to_subject();
         let message = Message::new(subject.map_err(SignError::new)?, body)
@@ -69,6 +72,7 @@ impl Declaration {
         trusted: &[VerifyingKey],
     ) -> Result<Self, VerifyError> {
         key::verify(KIND, message, trusted)?;
+        check_format(message.payload()).map_err(VerifyError::Format)?;
         let declaration = Self::from_body(message.payload()).ok_or(VerifyError::MalformedBody)?;
         if declaration.node != *node {
             return Err(VerifyError::WrongNode(declaration.node));
@@ -79,7 +83,7 @@ impl Declaration {
     fn from_body(body: &[u8]) -> Option<Self> {
         // serde would also deserialize a struct from an array.
         let body = Some(body).filter(|body| body.trim_ascii_start().starts_with(b"{"))?;
-        let Body { node, epoch, version, content } = serde_json::from_slice(body).ok()?;
+        let Body { node, epoch, version, content, .. } = serde_json::from_slice(body).ok()?;
         let content = JsonText::new(content.get().to_owned()).ok()?;
         Some(Self { node, revision: DeclarationRevision { epoch, version }, content })
     }

@@ -35,6 +35,7 @@ pub(crate) mod key;
 #[cfg(test)]
 mod tests;
 
+use mesh_bus::format::NewerFormat;
 use mesh_core::name::NodeName;
 
 pub use declaration::Declaration;
@@ -57,6 +58,9 @@ pub enum VerifyError {
     /// The signature does not match the body, or was made for another kind of message.
     #[error("cannot verify message: invalid signature")]
     BadSignature,
+    /// The signature is valid, but the controller runs a later version.
+    #[error("cannot read the declaration: {0}")]
+    Format(NewerFormat),
     /// The signature is valid, but the body is not a declaration.
     #[error("invalid declaration: expected an object with node, epoch, version and content")]
     MalformedBody,

@@ -8,12 +8,13 @@ use proptest::prelude::*;
 
 use super::*;
 
-const BODY: &str = r#"{"node":"n1","epoch":1000,"version":2,"content":{"b": 1.0,"a":[]}}"#;
+const BODY: &str =
+    r#"{"format":1,"node":"n1","epoch":1000,"version":2,"content":{"b": 1.0,"a":[]}}"#;
 
 /// The key ID and signature that OpenSSL computes for the seed of [`key`].
 const ID: &str = "6kpsY-KcUgq-9VB7Ey7F-ZVHdq6-vnuSQh7qaRRG0iw";
 const SIGNATURE: &str =
-    "x8SDUCMStdLcumcJFARrVSJ56dKQscJMWyVIVQJocO2U6Qw27SZbSPBVctOtqlYmiH1l38jWeDBA1gveDTTUAA";
+    "WafuYxXYHO4LimJ5m4CYLx1q2oQnxhkuE6X1BL_b3u9LohNeFxJ3lXtiUFe3lKjl6DGrYEQuk0XjrYts1dtTDA";
 
 fn key() -> SigningKey {
     SigningKey::from_seed(&[7; 32])
@@ -50,6 +51,16 @@ fn signature_matches_openssl() {
     assert_eq!(signed.headers().value("x-signature"), Some(&*header()));
     assert_eq!(signed.headers().value("x-epoch"), Some("1000"));
     assert_eq!(verify(&message(BODY, &[header()])), Ok(declaration()));
+}
+
+#[test]
+fn newer_format_is_refused_whatever_its_shape_and_a_missing_one_is_the_first() {
+    use crate::messages::{Report, Signed as _};
+    let sign = |body: &str| key().sign("declaration", message(body, &[])).unwrap();
+    assert_eq!(verify(&sign(&BODY.replace(r#""format":1,"#, ""))), Ok(declaration()));
+    let newer = sign(r#"{"format":2,"node":[]}"#);
+    assert!(verify(&newer).unwrap_err().to_string().ends_with("upgrade mesh"));
+    assert!(Report::verify(&newer, |_| None).unwrap_err().to_string().ends_with("upgrade mesh"));
 }
 
 #[test]

@@ -16,7 +16,7 @@ pub struct AmqpBroker {
     /// The virtual host in `url`.
     pub vhost: String,
     /// The certificates that the broker may present.
-    pub fingerprints: Fingerprints,
+    pub trust: BrokerTrust,
 }
 
 /// A NATS server or cluster that someone else runs (protocol §4).
@@ -28,7 +28,7 @@ pub struct AdoptedServer {
     /// The addresses of a cluster's members, if the key `url` lists several. Default: none.
     pub servers: Vec<ServerAddress>,
     /// The certificates that the server may present.
-    pub trust: AdoptedTrust,
+    pub trust: BrokerTrust,
     /// The file in which the mesh describes its accounts to the server's owner, relative to the mesh
     /// file. Default: one in the state directory.
     pub accounts: Option<String>,
@@ -41,10 +41,10 @@ pub struct AdoptedServer {
     pub monitor: Option<SocketAddr>,
 }
 
-/// How the mesh file identifies the certificate of an [`AdoptedServer`].
+/// How the mesh file identifies the certificate of an [`AmqpBroker`] or an [`AdoptedServer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_enums, reason = "one for each kind of `ServerTrust`")]
-pub enum AdoptedTrust {
+pub enum BrokerTrust {
     /// The key `fingerprint`.
     Pinned(Fingerprints),
     /// The key `ca`, with the path of a PEM file relative to the mesh file.
@@ -54,13 +54,16 @@ pub enum AdoptedTrust {
 }
 
 pub(super) fn read_amqp(table: &Field<'_>) -> Option<AmqpBroker> {
-    table.expect_keys(&["url", "fingerprint"], &[]);
-    let fingerprints = read_fingerprints(&table.get("fingerprint"));
+    table.value?;
+    table.expect_keys(&["url"], &["fingerprint", "ca"]);
+    let trust = read_trust(table);
     let (url, vhost) = table.get("url").convert(|text| match &parse_url(text) {
         Some(url @ BrokerUrl::Amqps { vhost, .. }) => Ok((url.clone(), vhost.as_str().to_owned())),
-        _ => Err(DiagnosticKind::Expected("amqps://HOST/VHOST, without a user or password")),
+        _ => Err(DiagnosticKind::Expected(
+            "amqps://HOST/VHOST (TLS is required), without a user or password",
+        )),
     })?;
-    Some(AmqpBroker { url, vhost, fingerprints: fingerprints? })
+    Some(AmqpBroker { url, vhost, trust: trust? })
 }
 
 pub(super) fn read_adopted(bus: &Field<'_>) -> Option<AdoptedServer> {
@@ -100,16 +103,16 @@ fn read_nats_urls(field: &Field<'_>) -> Option<Vec<BrokerUrl>> {
     }
 }
 
-fn read_trust(table: &Field<'_>) -> Option<AdoptedTrust> {
+fn read_trust(table: &Field<'_>) -> Option<BrokerTrust> {
     let fingerprint = table.get("fingerprint");
     let ca = table.get("ca");
     if fingerprint.value.is_some() == ca.value.is_some() {
         return table.check(Err(DiagnosticKind::Expected("either `fingerprint` or `ca`")));
     }
     match ca.text() {
-        Some(text) if text == ServerTrust::SYSTEM => Some(AdoptedTrust::SystemRoots),
-        Some(path) => Some(AdoptedTrust::CaFile(path)),
-        None => read_fingerprints(&fingerprint).map(AdoptedTrust::Pinned),
+        Some(text) if text == ServerTrust::SYSTEM => Some(BrokerTrust::SystemRoots),
+        Some(path) => Some(BrokerTrust::CaFile(path)),
+        None => read_fingerprints(&fingerprint).map(BrokerTrust::Pinned),
     }
 }
 

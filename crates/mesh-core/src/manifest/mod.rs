@@ -58,7 +58,7 @@ pub use bus::{
 pub use delivery::{DeliverySettings, RetryPolicy};
 pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 pub use document::{FileKind, from_toml};
-pub use external::{AdoptedServer, AdoptedTrust, AmqpBroker};
+pub use external::{AdoptedServer, AmqpBroker, BrokerTrust};
 pub use mesh::{AssignedModule, Mesh};
 pub use mesh_file::{Access, Assignment, MeshFile, Person};
 pub use module::{

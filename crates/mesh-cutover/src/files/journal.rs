@@ -36,6 +36,12 @@ impl FileJournal {
         Self { path: dir.join("journal.json"), lock: None }
     }
 
+    /// Returns whether the journal was opened with the lock.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        self.lock.is_some()
+    }
+
     /// Reads the phase without the lock. It is `Idle` if there is no journal.
     ///
     /// # Errors

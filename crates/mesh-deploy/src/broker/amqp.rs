@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use mesh_bus::history::History;
 use mesh_bus::secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
@@ -17,17 +18,23 @@ use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_cutover::FileJournal;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_transport_amqp::management::ManagementApi;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::activation::Activation;
 use super::config::{Config, amqp_layout};
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, Result, error_chain};
+use crate::history::outdated;
 use crate::issued;
 use crate::project::{BrokerKind, frozen, now};
 
 /// The sections that are verified after an import. An existing queue keeps its arguments.
 const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "policies", "bindings"];
+
+/// The policy whose pattern holds the ID of the latest change. Unlike a global parameter, a policy
+/// disappears with its virtual host.
+const CHANGE_POLICY: &str = "mesh-change";
+const CHANGE_PATTERN: &str = "^mesh-change-";
 
 pub(crate) const LAVINMQ_WARNING: &str = "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`; see docs/reference/lavinmq.md";
 
@@ -80,6 +87,18 @@ impl Export {
         let names: BTreeSet<_> =
             self.rows("queues").filter_map(|row| row["name"].as_str()).collect();
         names.into_iter().filter(|name| is_similar(name) && !own.contains(name)).collect()
+    }
+
+    /// Returns the active users that the broker has lost, for example to `mesh cutover finish`.
+    pub(crate) fn missing_users(
+        &self,
+        deployment: &Deployment,
+        store: &SecretStore,
+    ) -> Vec<String> {
+        let mut accounts = deployment.accounts(BrokerKind::Amqp);
+        accounts.retain(|it| store.active(it.login.as_str()).is_some());
+        accounts.retain(|it| !self.has_access(it.login.as_str()));
+        accounts.into_iter().map(|account| account.name).collect()
     }
 
     /// Returns the active users that lack the permissions of the mesh files.
@@ -177,14 +196,60 @@ impl<'a> Amqp<'a> {
         Ok(Export { json, vhost: self.vhost.to_owned() })
     }
 
-    /// Fails if an import for the active users and `accounts` would reset an unknown password. One
-    /// of `accounts` that the mesh already manages may have any password.
+    fn history(&self) -> History {
+        History::new(self.deployment.project.state_dir().join("secrets/amqp-history"))
+    }
+
+    /// Fails if the broker shows a change that this directory has not made.
+    pub(crate) fn confirm_current(&self, export: &Export) -> Result<()> {
+        let project = &self.deployment.project;
+        // A first installation takes over existing users only with their current credentials.
+        if project.is_restored() || !project.applied_file().exists() {
+            return Ok(());
+        }
+        let policy = export.rows("policies").find(|row| row["name"] == CHANGE_POLICY);
+        match policy.and_then(|row| row["pattern"].as_str()?.strip_prefix(CHANGE_PATTERN)) {
+            Some(id) if !self.history().read()?.iter().any(|own| own == id) => {
+                Err(outdated("RabbitMQ has a change that this one lacks"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives the broker the ID of a change that is about to be made, unless this directory is
+    /// outdated. `export` must be recent, because the broker has no conditional update.
+    pub(crate) async fn record_change(&self, export: &Export) -> Result<()> {
+        self.confirm_current(export)?;
+        let mut vhosts = export.json["vhosts"].as_array().into_iter().flatten();
+        if !vhosts.any(|row| row["name"] == self.vhost) {
+            return Ok(());
+        }
+        let policy = json!({
+            "vhost": self.vhost,
+            "name": CHANGE_POLICY,
+            "pattern": format!("{CHANGE_PATTERN}{}", self.history().record_new()?),
+            "apply-to": "queues",
+            "priority": 0,
+            // A definition cannot be empty.
+            "definition": { "max-length": 1 },
+        });
+        self.api.import(&json!({ "policies": [policy] })).await.map_err(api_error)
+    }
+
+    /// Fails if an import for the active users and `accounts` would reset an unknown password, or
+    /// recreate another user. One of `accounts` that the mesh already manages may have any password.
     pub(crate) async fn check_names(
         &self,
         accounts: &[Account],
         store: &SecretStore,
     ) -> Result<()> {
         let export = self.export().await?;
+        let mut missing = export.missing_users(self.deployment, store);
+        missing.retain(|user| accounts.iter().all(|account| account.name != *user));
+        if !missing.is_empty() {
+            let message = format!("RabbitMQ no longer has these users: {}", missing.join(", "));
+            return Err(Error::refused(message, "see `mesh apply --dry-run`"));
+        }
         let active = store.users().filter(|user| store.active(user.as_str()).is_some());
         let mut logins: BTreeSet<_> = active.cloned().collect();
         for Account { login, .. } in accounts {
@@ -195,7 +260,15 @@ impl<'a> Amqp<'a> {
             }
         }
         logins.retain(|login| export.is_foreign(login.as_str(), store));
+        logins.retain(|login| !self.may_reset(login.as_str(), &export));
         Self::refuse(&logins)
+    }
+
+    /// Returns whether an unknown password is taken to be from after the backup that was restored.
+    fn may_reset(&self, login: &str, export: &Export) -> bool {
+        self.deployment.project.is_restored()
+            && export.has_access(login)
+            && !export.is_shared(login)
     }
 
     /// Fails if a new password would also affect the management API or another virtual host.
@@ -247,7 +320,11 @@ impl<'a> Amqp<'a> {
                 continue;
             }
             let is_needed = !account.is_optional() || store.active(login).is_some();
-            match self.takeover(&account, export).await? {
+            let takeover = self.takeover(&account, export).await;
+            if !matches!(takeover, Ok(Some(_))) && self.may_reset(login, export) {
+                continue;
+            }
+            match takeover? {
                 Some(takeover) => takeovers.push(takeover),
                 None if is_needed || export.has_access(login) => {
                     conflicts.insert(account.login);
@@ -344,6 +421,7 @@ impl<'a> Amqp<'a> {
         let foreign = before.foreign_queues(&definitions);
         let definitions = before.adapt(definitions.sparing(&foreign));
         if !definitions.missing_in(&before.json, &Definitions::sections()).is_empty() {
+            self.record_change(&before).await?;
             let Update { import, permissions } = Update::new(&definitions, &before);
             self.api.import(&import).await.map_err(api_error)?;
             for row in &permissions {
@@ -370,6 +448,9 @@ impl<'a> Amqp<'a> {
 
     /// Ends the access of users, including their open connections.
     pub(crate) async fn remove_users(&self, users: &BTreeSet<UserName>) -> Result<Activation> {
+        if !users.is_empty() {
+            self.record_change(&self.export().await?).await?;
+        }
         for login in users {
             let Some(user) = Principal::from_amqp_user(login.as_str()) else { continue };
             // A user without access to the virtual host may be someone else's.
@@ -445,14 +526,12 @@ fn keep_tags(definitions: &Definitions, existing: &Export) -> Value {
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 pub(crate) fn api_error(error: TransportError) -> Error {
     let hint = "check that the broker is running, and .mesh/management.json, which also needs a \
-        \"fingerprint\" if the certificate is self-signed";
+        \"fingerprint\" or a \"ca\" unless the system trusts the certificate";
     Error::unavailable(error_chain(&error), hint)
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     /// Returns a recorded import, and what LavinMQ exported afterwards.

@@ -10,6 +10,7 @@ use super::activation::Activation;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::{Event, MemberDir};
+use crate::history::{OUTDATED_HINT, outdated};
 use crate::project::{BrokerKind, Project};
 
 /// The pause between two synchronisations in a long-running task.
@@ -38,20 +39,41 @@ pub(crate) fn recorded(project: &Project) -> Result<Option<Cluster>> {
 /// Sends the members their files, and waits for up to `timeout` until they have loaded them.
 pub(crate) async fn sync(cluster: &Cluster, timeout: Duration) -> Result<Activation> {
     let mut members = cluster.sync(timeout).await;
-    refuse_if_superseded(&members)?;
+    refuse_if_outdated(&members)?;
     members.retain(|member| !member.is_confirmed());
     Ok(if members.is_empty() { Activation::Live } else { Activation::Unconfirmed(members) })
 }
 
-/// The next step for a controller that members refuse.
-pub(crate) const SUPERSEDED_HINT: &str = "use that controller's machine; to move control back here, \
-    run `mesh controller backup` there and restore it here";
+/// Fails unless two members answer, and none has been changed from another directory.
+pub(crate) async fn confirm_current(cluster: &Cluster) -> Result<()> {
+    let mut members = cluster.status().await;
+    refuse_if_outdated(&members)?;
+    members.retain(|member| member.state == MemberState::Unreachable);
+    Activation::Unconfirmed(members).require_quorum().map(drop)
+}
 
+/// Gives the next change of the bus directory an ID, if that directory is a cluster's.
+pub(crate) fn record_change(project: &Project) -> Result<()> {
+    // `apply` recreates a lost list of members.
+    let Ok(Some(cluster)) = recorded(project) else { return Ok(()) };
+    Ok(cluster.record_change()?)
+}
+
+fn refuse_if_outdated(members: &[MemberStatus]) -> Result<()> {
+    refuse_if_superseded(members)?;
+    match members.iter().find(|member| member.state == MemberState::Diverged) {
+        Some(it) => Err(outdated(format!("member {} has a change that this one lacks", it.name))),
+        None => Ok(()),
+    }
+}
+
+/// A running controller stops only for this. If it also stopped for being outdated, a command in a
+/// colleague's copy would stop `mesh up` and its modules.
 fn refuse_if_superseded(members: &[MemberStatus]) -> Result<()> {
     match members.iter().find(|member| member.state == MemberState::Superseded) {
         Some(member) => {
             let message = format!("this controller has been superseded: {member}");
-            Err(Error::refused(message, SUPERSEDED_HINT))
+            Err(Error::refused(message, OUTDATED_HINT))
         }
         None => Ok(()),
     }
@@ -61,8 +83,11 @@ fn refuse_if_superseded(members: &[MemberStatus]) -> Result<()> {
 pub(crate) async fn check_members(new: &Deployment) -> Result<()> {
     // `apply` recreates a lost list of members.
     let Ok(Some(cluster)) = recorded(&new.project) else { return Ok(()) };
+    if cluster.members() == new.bus().servers {
+        return Ok(());
+    }
     let statuses = cluster.status().await;
-    refuse_if_superseded(&statuses)?;
+    refuse_if_outdated(&statuses)?;
     for (member, status) in cluster.members().iter().zip(statuses) {
         // It would stay in the cluster, but no revocation would reach it.
         if status.state != MemberState::Unreachable && !new.bus().servers.contains(member) {

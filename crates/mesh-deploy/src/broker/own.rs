@@ -8,6 +8,7 @@ use mesh_bus::dir::{BusDir, Outcome, ReloadStatus};
 use mesh_bus::secrets::{Overwrite, SecretStore, read_credential};
 use mesh_bus::supervisor::StartError;
 use mesh_core::name::UserName;
+use mesh_transport_nats::{Endpoint, NatsProbe};
 use tokio::task::spawn_blocking;
 
 use super::activation::Activation;
@@ -45,6 +46,9 @@ pub(crate) fn write(
 ) -> Result<Digest> {
     let dir = deployment.project.bus_dir();
     let text = config.nats_server()?;
+    if dir.read().ok().flatten().as_deref() != Some(text.as_bytes()) {
+        cluster::record_change(&deployment.project)?;
+    }
     dir.write(&text)?;
     // A supervisor starts with the fallback if the new file is invalid. It must have no old secret.
     dir.remove_from_fallback(&store.inactive().chain(changed).cloned().collect())?;
@@ -77,6 +81,7 @@ pub(crate) async fn remove_users(
         let hint = "restore it; servers may still be running";
         return Err(Error::new(ErrorKind::Storage, "no such directory", hint).at(dir.path()));
     }
+    cluster::record_change(project)?;
     let removal = dir.remove_users(users)?;
     if removal.reverted {
         project.note("the server had not loaded the composed file, so it was reverted");
@@ -126,6 +131,37 @@ pub(crate) fn is_running(deployment: &Deployment) -> Result<bool> {
     }
     let dir = deployment.project.bus_dir();
     if dir.is_supervised()? { Ok(true) } else { check_stopped(&dir).map(|()| false) }
+}
+
+/// Fails if the single server is running, but in another copy of the state directory.
+pub(crate) async fn confirm_current(project: &Project) -> Result<()> {
+    let dir = project.bus_dir();
+    // Without a report, the operator may run the server from `mesh bus export`.
+    if dir.is_supervised()? || dir.has_server()? || !dir.report_file().exists() {
+        return Ok(());
+    }
+    let credential = read_credential(&project.controller_credential(BrokerKind::Nats))?;
+    let Ok(endpoint) = Endpoint::from_credential(&credential) else { return Ok(()) };
+    // The greeting succeeds only with the mesh's certificate.
+    if NatsProbe::greet(&endpoint).await.is_err() || dir.is_supervised()? {
+        return Ok(());
+    }
+    let message = "the bus runs from another copy of .mesh, so changes here would not reach it";
+    Err(Error::refused(message, "run this command in the directory of `mesh up`"))
+}
+
+/// Returns whether the single server has events on its disk, which is known while it is stopped.
+pub(crate) fn has_stored_events(deployment: &Deployment) -> bool {
+    let store = deployment.project.bus_dir().path().join(deployment.bus().store_dir.as_str());
+    let mut accounts = std::fs::read_dir(store.join("jetstream")).into_iter().flatten().flatten();
+    accounts.any(|account| {
+        let files = std::fs::read_dir(account.path().join("streams/EVENTS/msgs"));
+        let mut blocks = files.into_iter().flatten().flatten().map(|file| file.path());
+        blocks.any(|path| {
+            let is_block = path.extension().is_some_and(|extension| extension == "blk");
+            is_block && path.metadata().is_ok_and(|file| file.len() > 0)
+        })
+    })
 }
 
 /// Fails if a supervisor, or a server that outlived its supervisor, runs in the directory.

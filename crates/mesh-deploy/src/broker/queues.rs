@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use mesh_bus::secrets::SecretStore;
 use mesh_core::identity::Principal;
-use mesh_core::name::ConsumerName;
+use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{BrokerAccounts as _, Connection};
 use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName};
 use mesh_policy::compose::rabbit::Definitions;
@@ -13,10 +14,13 @@ use super::amqp::{Amqp, Export, api_error};
 use super::config::amqp_layout;
 use crate::change::Change;
 use crate::deployment::Deployment;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::project::BrokerKind;
 
 pub(crate) const EVENTS: &str = AmqpExchange::Events.as_str();
+
+/// The queue in which services that run with a URL list their consumers (protocol §2).
+const REGISTRY: &str = "mesh.consumers";
 
 /// Compares the modules' event queues with the broker. `old` has the files that were last applied.
 pub(crate) async fn changes(
@@ -66,6 +70,42 @@ pub(crate) async fn changes(
     Ok(changes)
 }
 
+/// Returns whether services have consumed events from the virtual host with only a URL.
+pub(crate) fn was_standalone(export: &Export) -> bool {
+    names(export.rows("queues")).contains(REGISTRY)
+}
+
+/// Refuses a second queue for a service that has run with a URL. Until its restart, both queues would
+/// receive each event, and the old one's backlog would then be stranded.
+pub(crate) fn check_standalone(
+    new: &Deployment,
+    export: &Export,
+    store: &SecretStore,
+) -> Result<()> {
+    let existing = names(export.rows("queues"));
+    let standalone = NodeName::standalone();
+    for module in new.files.mesh().modules().filter(|it| !it.manifest.consumes.is_empty()) {
+        let name = &module.manifest.name;
+        let has_queue = |node: &NodeName| existing.contains(&*format!("{node}.{name}.events"));
+        // Moving a module that the mesh already manages is checked like any other move.
+        let is_managed = module.nodes.contains(&standalone)
+            || store.record(&format!("{standalone}.{name}")).is_some();
+        if has_queue(&standalone)
+            && !is_managed
+            && let Some(node) = module.nodes.iter().find(|node| !has_queue(node))
+        {
+            let message = format!(
+                "cannot create {node}.{name}.events beside {standalone}.{name}.events: {name} \
+                 would handle some events twice, and others never"
+            );
+            let hint = "name its node `standalone` in the mesh file, which keeps the queue; see \
+                docs/guides/from-url.md";
+            return Err(Error::refused(message, hint));
+        }
+    }
+    Ok(())
+}
+
 /// Counts a queue's events. AMQP omits unacknowledged ones, and the statistics are seconds old.
 pub(crate) async fn backlog(
     amqp: &Amqp<'_>,
@@ -100,6 +140,7 @@ pub(crate) fn disposable(deployment: &Deployment) -> Result<BTreeSet<String>> {
         let prefix = queue.split('.').next();
         matches!(prefix, Some("node" | "serve" | "reply" | "live")) && consumer_of(queue).is_none()
     });
+    queues.insert(REGISTRY);
     Ok(queues.into_iter().map(|queue| format!("{vhost}/{queue}")).collect())
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{env, fs, path};
 
 use async_trait::async_trait;
@@ -121,6 +121,12 @@ impl ControllerClient {
 
     pub(crate) async fn is_running(&self) -> bool {
         !self.status().await.is_err_and(|error| error.kind == error::ErrorKind::NotRunning)
+    }
+
+    /// Returns when the controller has opened its socket, if it answers there.
+    pub(crate) async fn started(&self) -> Option<SystemTime> {
+        let time = fs::metadata(self.dir.join(SOCKET)).ok()?.modified().ok()?;
+        self.status().await.is_ok().then_some(time)
     }
 
     pub(crate) async fn add_token(&self, token: NewToken) -> Result<VerifyingKey> {

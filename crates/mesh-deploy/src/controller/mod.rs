@@ -17,10 +17,10 @@ use mesh_transport_amqp::{AmqpOptions, CredentialProvider};
 
 use self::desired::DesiredFiles;
 use crate::broker::cluster;
-use crate::connect;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result, error_chain};
 use crate::project::{BrokerKind, Project, lock_process};
+use crate::{connect, target};
 
 pub(crate) const DATABASE: &str = "state.db";
 /// How often the applied files are read, and readiness is reported.
@@ -35,28 +35,29 @@ impl Project {
     /// [`up`](Self::up) calls this. `set_ready` learns whether the controller is working.
     ///
     /// # Errors
-    /// Fails if the mesh has never been applied, another controller is running, or a login is refused.
+    /// Fails if the mesh has never been applied, another controller is running, a login is refused,
+    /// or another copy of `.mesh` has changed the bus.
     /// On a cluster, it also fails as soon as a restored backup has superseded this controller.
     pub async fn run_controller(
         &self,
         set_ready: impl Fn(bool) + Send + Sync,
     ) -> Result<Infallible> {
-        let deployment = self.applied_deployment()?;
+        let mut deployment = self.applied_deployment()?;
         let _lock = lock_process(&self.controller_dir(), "a controller")?;
+        // An outdated controller would send the nodes old credentials and releases.
+        deployment.refuse_if_outdated_on(deployment.active_broker()?).await?;
+        if !deployment.has_nats() {
+            deployment = tokio::select! {
+                Err(error) = Box::pin(control_on_amqp(&deployment, &set_ready)) => return Err(error),
+                named = target::until_named(self, Deployment::has_streams) => named,
+            };
+        }
         let cluster = cluster::open(&deployment)?;
         if let Some(cluster) = &cluster {
             // A superseded controller would send the nodes outdated declarations.
             wait_for_target(&deployment, cluster::wait_for_acceptance(cluster)).await?;
         }
         let run = async {
-            if !deployment.has_nats() {
-                let amqp = link(&deployment, BrokerKind::Amqp).await?;
-                let connection = amqp.streams.clone();
-                return tokio::select! {
-                    result = control(self, amqp, None) => result,
-                    () = follow_connection(&connection, &set_ready) => Err(connection_closed()),
-                };
-            }
             let nats = wait_for_target(&deployment, link(&deployment, BrokerKind::Nats)).await?;
             // Maintenance does not wait for RabbitMQ, because NATS may already carry the events.
             tokio::select! {
@@ -70,6 +71,15 @@ impl Project {
             // Independent of the broker connection, which may need the members to be updated.
             error = cluster::keep_synchronised(self, cluster) => Err(error),
         }
+    }
+}
+
+async fn control_on_amqp(deployment: &Deployment, set_ready: impl Fn(bool)) -> Result<Infallible> {
+    let amqp = link(deployment, BrokerKind::Amqp).await?;
+    let connection = amqp.streams.clone();
+    tokio::select! {
+        result = control(&deployment.project, amqp, None) => result,
+        () = follow_connection(&connection, set_ready) => Err(connection_closed()),
     }
 }
 
@@ -112,7 +122,20 @@ async fn source(deployment: &Deployment) -> Result<Option<Link>> {
         return Ok(None);
     }
     if !phase.is_active() {
-        return link(deployment, BrokerKind::Amqp).await.map(Some);
+        let until_given_up = async {
+            while deployment.project.cutover_phase()? != Phase::Finished {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            Ok(None)
+        };
+        return tokio::select! {
+            result = until_given_up => result,
+            link = link(deployment, BrokerKind::Amqp) => match link {
+                // `finish` has deleted the credential.
+                Err(_) if deployment.project.cutover_phase()? == Phase::Finished => Ok(None),
+                link => link.map(Some),
+            },
+        };
     }
     // During a cutover, the controller must start even if the source never returns.
     let credential = deployment.project.controller_credential(BrokerKind::Amqp);

@@ -13,9 +13,9 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::broker::activation::Activation;
-use crate::broker::cluster::SUPERSEDED_HINT;
 use crate::deployment::Deployment;
 use crate::error::Result;
+use crate::history::OUTDATED_HINT;
 
 pub(super) const START_HINT: &str = "start the bus with `mesh up` or `mesh bus run`";
 /// How long a reload may take without an alarm. The controller reloads after each enrolment.
@@ -178,8 +178,8 @@ impl Member {
             MemberState::NeedsRestart => Activation::RESTART_HINT,
             MemberState::Failed => "fix the mesh files and run `mesh apply`, or restart the member",
             MemberState::Unreachable => "check that `mesh bus run` is running on its machine",
-            MemberState::Superseded => {
-                return Some(Alarm::new(self.status.to_string(), SUPERSEDED_HINT));
+            MemberState::Superseded | MemberState::Diverged => {
+                return Some(Alarm::new(self.status.to_string(), OUTDATED_HINT));
             }
         };
         Some(Alarm::new(format!("{}; it may admit revoked users", self.status), hint))

@@ -12,7 +12,7 @@ use mesh_core::subject::Filter;
 use mesh_core::topology::DeliverySubject;
 
 use super::gain::{Comparison, Gain, gains};
-use crate::compose::{Composition, FieldLocation, Grant, User};
+use crate::compose::{Composition, FieldLocation, Grant, GrantSource, User};
 
 /// The differences between two compositions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,14 +69,17 @@ impl<'c> Diff<'c> {
     ///
     /// Grants are compared by the subjects that they match, so replacing `a.>` with `a.*` and
     /// `a.*.>` changes nothing (see [`gains`](super::gains)). Receiving events from a consumer is
-    /// treated as a permission to subscribe to those events.
+    /// treated as a permission to subscribe to those events. The fixed grants that come with the
+    /// target of a cutover are left out.
     #[must_use]
     pub fn new(old: &'c Composition, new: &'c Composition) -> Self {
         let deliveries = (Deliveries::new(old), Deliveries::new(new));
         let names: BTreeSet<&str> = old.users().iter().chain(new.users()).map(User::name).collect();
+        let names_target = !old.mesh().bus().has_nats && new.mesh().bus().has_nats;
         let users = names
             .into_iter()
-            .filter_map(|name| UserDiff::new((old.user(name), new.user(name)), &deliveries));
+            .filter_map(|name| UserDiff::new((old.user(name), new.user(name)), &deliveries))
+            .filter(|user| !(names_target && user.gains_only_protocol_rules()));
         Self { settings: setting_diffs(old, new), users: users.collect() }
     }
 
@@ -136,6 +139,13 @@ impl<'c> UserDiff<'c> {
             revoked,
             responses: (responses.0 != responses.1).then_some(responses),
         })
+    }
+
+    fn gains_only_protocol_rules(&self) -> bool {
+        self.kind == ChangeKind::Changed
+            && self.revoked.is_empty()
+            && self.responses.is_none()
+            && self.granted.iter().all(|it| matches!(it.grant.source, GrantSource::Rule(_)))
     }
 
     /// Returns whether the user gains a permission.

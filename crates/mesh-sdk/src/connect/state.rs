@@ -1,23 +1,24 @@
 //! The default deduplication store of a module, in the state directory.
 
 use std::ffi::OsString;
-use std::fs::DirBuilder;
-use std::path::PathBuf;
+use std::fs::{self, DirBuilder};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::name::InstanceName;
+use mesh_core::name::{InstanceName, NodeName};
 use mesh_core::port::Connection;
 use mesh_core::store::StoreErrorKind;
 use mesh_store::{OpenError, Store, StoreOptions};
 
-use super::ConnectError;
+use super::{ConnectError, Origin};
 
 /// Attaches the default store if the principal is a module on a real broker. `env` reads an
 /// environment variable.
 pub(super) async fn attach_store(
     connection: Connection,
     mesh: Option<InstanceName>,
+    origin: Origin,
     env: impl Fn(&'static str) -> Option<OsString> + Send,
 ) -> Result<Connection, ConnectError> {
     let (Principal::Module { node, module }, Some(mesh)) = (connection.principal(), mesh) else {
@@ -28,11 +29,13 @@ pub(super) async fn attach_store(
     let is_default = configured.is_none();
     let cause = match configured.or_else(move || default_directory(env)) {
         None => "the user has no home directory".to_owned(),
-        Some(state) => match open(&connection, state.join(mesh.as_str()), &file).await {
-            Ok(store) => return Ok(connection.with_dedup_store(Arc::new(store))),
-            Err(error) if is_default && is_unwritable(&error) => error.to_string(),
-            Err(error) => return Err(error),
-        },
+        Some(state) => {
+            match open(&connection, directory(&state, &mesh, &file, origin), &file).await {
+                Ok(store) => return Ok(connection.with_dedup_store(Arc::new(store))),
+                Err(error) if is_default && is_unwritable(&error) => error.to_string(),
+                Err(error) => return Err(error),
+            }
+        }
     };
     tracing::warn!(
         cause,
@@ -40,6 +43,31 @@ pub(super) async fn attach_store(
          set MESH_STATE to a writable directory"
     );
     Ok(connection)
+}
+
+/// Returns the directory of the store `file`.
+///
+/// A service that moves from a URL to a credential keeps its store. Both IDs are then derived from
+/// the broker's address, but begin with different ports if only the credential uses TLS.
+fn directory(state: &Path, mesh: &InstanceName, file: &str, origin: Origin) -> PathBuf {
+    let own = state.join(mesh.as_str());
+    let was_standalone = file.split('.').next() == Some(NodeName::standalone().as_str());
+    if origin == Origin::Url || !was_standalone || own.join(file).exists() {
+        return own;
+    }
+    let without_port = |dir: &Path| {
+        let (port, rest) = dir.file_name()?.to_str()?.split_once('-')?;
+        port.parse::<u16>().is_ok().then(|| rest.to_owned())
+    };
+    let Some(broker) = without_port(&own) else { return own };
+    let dirs = fs::read_dir(state).into_iter().flatten().flatten().map(|entry| entry.path());
+    let earlier =
+        dirs.filter(|dir| without_port(dir).as_ref() == Some(&broker) && dir.join(file).exists());
+    match Vec::from_iter(earlier).as_slice() {
+        [only] => only.clone(),
+        // The store of another broker could hide events that have the same IDs.
+        _ => own,
+    }
 }
 
 async fn open(connection: &Connection, dir: PathBuf, file: &str) -> Result<Store, ConnectError> {
@@ -78,7 +106,6 @@ fn default_directory(env: impl Fn(&'static str) -> Option<OsString>) -> Option<P
 #[cfg(unix)]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
-    use std::path::Path;
 
     use mesh_core::credential::Credential;
     use mesh_testkit::fixtures::{controller, module};
@@ -99,7 +126,10 @@ mod tests {
         let connection = InMemoryExactBroker::new(Arc::new(SystemClock::new())).connect(principal);
         let credential = credential("tls://u:p@h").with_mesh("shop".parse().unwrap());
         let env = |name| env.iter().find(|(set, _)| *set == name).map(|(_, path)| path.into());
-        Ok(attach_store(connection, credential.mesh_id(), env).await?.dedup_store().is_some())
+        Ok(attach_store(connection, credential.mesh_id(), Origin::Credential, env)
+            .await?
+            .dedup_store()
+            .is_some())
     }
 
     #[tokio::test]
@@ -131,10 +161,27 @@ mod tests {
     #[tokio::test]
     async fn invalid_file_in_default_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(dir.path().join("mesh/shop")).unwrap();
-        std::fs::write(dir.path().join("mesh/shop/n1.mail.db"), "not a database").unwrap();
+        fs::create_dir_all(dir.path().join("mesh/shop")).unwrap();
+        fs::write(dir.path().join("mesh/shop/n1.mail.db"), "not a database").unwrap();
         let result = attach(module("n1", "mail"), &[("XDG_STATE_HOME", dir.path())]).await;
         assert!(matches!(result, Err(ConnectError::Store(OpenError::NotAStore { .. }))));
+    }
+
+    #[test]
+    fn credential_keeps_the_only_store_of_a_url_with_another_port() {
+        const FILE: &str = "standalone.mail.db";
+        let state = tempfile::tempdir().unwrap();
+        let create = |id: &str| {
+            fs::create_dir(state.path().join(id)).unwrap();
+            fs::write(state.path().join(id).join(FILE), "").unwrap();
+        };
+        let find = |origin| directory(state.path(), &"5671-h-1".parse().unwrap(), FILE, origin);
+        create("5672-h-1");
+        create("5672-h-2");
+        assert!(find(Origin::Credential).ends_with("5672-h-1"));
+        assert!(find(Origin::Url).ends_with("5671-h-1"));
+        create("5673-h-1");
+        assert!(find(Origin::Credential).ends_with("5671-h-1"));
     }
 
     #[test]

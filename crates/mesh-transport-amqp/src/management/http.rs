@@ -30,6 +30,7 @@ const CHECK_URL: &str = "check that the URL is that of the broker's management A
 struct File {
     url: Secret,
     fingerprint: Option<String>,
+    ca: Option<String>,
 }
 
 #[derive(Clone)]
@@ -50,8 +51,9 @@ impl Http {
             tracing::warn!(file = name, "insecure management file: {insecure}");
         }
         // The parser's error is dropped, because it could quote the password.
-        let file: File = json::from_slice(&read_credential_file(path)?)
-            .map_err(|_| invalid("expected a JSON object with `url` and optional `fingerprint`"))?;
+        let file: File = json::from_slice(&read_credential_file(path)?).map_err(|_| {
+            invalid("expected a JSON object with `url` and optional `fingerprint` or `ca`")
+        })?;
         // An unencoded delimiter in the password would make a part of it the host.
         let is_valid = |url: &Url| {
             url.password().is_some()
@@ -65,7 +67,10 @@ impl Http {
         let url = Url::parse(file.url.expose()).ok().filter(is_valid);
         let url = url.ok_or_else(|| invalid(expected))?;
         let trust = match (url.scheme(), file.fingerprint) {
-            ("https", None) => Trust::SystemRoots,
+            ("https", None) => match file.ca.filter(|ca| ca != "system") {
+                Some(ca) => Trust::Roots(path.with_file_name("").join(ca)),
+                None => Trust::SystemRoots,
+            },
             ("https", Some(text)) => {
                 let pin = text.parse::<Fingerprint>().map_err(|e| invalid(&e.to_string()))?;
                 Trust::Pinned(pin.into())

@@ -75,7 +75,8 @@ impl ManagementApi {
     /// Creates a client from a JSON file, without making a request. Requests time out after 20 s.
     ///
     /// The file has a `url` such as `https://admin:PASSWORD@host:15671`, whose user needs the
-    /// `administrator` tag. An optional `fingerprint` pins the server's certificate; by default,
+    /// `administrator` tag. An optional `fingerprint` pins the server's certificate, or `ca` names
+    /// a PEM file of authorities, relative to this file. By default,
     /// the system's roots are trusted. A warning is logged if other users can access the file.
     ///
     /// # Errors

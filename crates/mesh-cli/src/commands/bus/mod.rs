@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use mesh_core::text::Printable;
-use mesh_deploy::{CertificateReport, CertificateStep, IssuedFile};
+use mesh_deploy::{Approval, CertificateReport, CertificateStep, IssuedFile};
 use serde::Serialize;
 
 use crate::args::{MeshArgs, TimeoutArgs};
@@ -33,6 +33,9 @@ enum Command {
     Export {
         /// The file to write, with mode 600.
         file: PathBuf,
+        /// Declare that RabbitMQ or the adopted server has never had this mesh.
+        #[arg(long)]
+        first_install: bool,
         #[command(flatten)]
         mesh: MeshArgs,
     },
@@ -70,8 +73,9 @@ enum Step {
 pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
     match &args.command {
         Command::Run(args) => return block_on(run::run(args, shell)),
-        Command::Export { file, mesh } => {
-            let issued = block_on(mesh.project(shell)?.export(file))?;
+        Command::Export { file, first_install, mesh } => {
+            let approvals = Vec::from_iter(first_install.then_some(Approval::Install));
+            let issued = block_on(mesh.project(shell)?.export(file, &approvals))?;
             shell.print(&Exported { file, issued })?;
         }
         Command::Certificate { step, mesh, wait } => {

@@ -186,7 +186,7 @@ impl TestMesh {
     }
 
     async fn apply(&self) -> Result<(), Failure> {
-        self.project.apply(&self.project.plan().await?, &[]).await?;
+        self.project.apply(&self.project.plan().await?, &[mesh_deploy::Approval::Install]).await?;
         Ok(())
     }
 

@@ -36,10 +36,10 @@ pub(crate) struct Init {
     dir: Option<PathBuf>,
     /// Put the mesh on RabbitMQ instead of NATS, at a URL such as amqps://HOST/VHOST.
     // A string, because clap would echo an invalid value with its password.
-    #[arg(long, value_name = "URL", requires = "fingerprint")]
+    #[arg(long, value_name = "URL")]
     amqp: Option<String>,
     /// The SHA-256 of RabbitMQ's certificate: the text after `=` in the output of
-    /// `openssl x509 -in FILE -noout -fingerprint -sha256`.
+    /// `openssl x509 -in FILE -noout -fingerprint -sha256`. Default: the system's roots are trusted.
     #[arg(long, value_name = "SHA256", requires = "amqp")]
     fingerprint: Option<Fingerprint>,
 }
@@ -48,6 +48,11 @@ fn parse_amqp(text: &str) -> Result<BrokerUrl, Failure> {
     match text.parse() {
         Ok(BrokerUrl::Amqps { server, vhost }) if server.login().is_none() => {
             Ok(BrokerUrl::Amqps { server, vhost })
+        }
+        _ if text.starts_with("amqp://") => {
+            let hint = "add a TLS listener to the broker, as in docs/guides/rabbitmq.md, and pass \
+                amqps://HOST/VHOST; the plain listener can stay";
+            Err(Failure::new("a mesh on RabbitMQ requires TLS", hint))
         }
         _ => {
             let hint = "pass a URL such as amqps://HOST/VHOST, without a user or password";
@@ -59,13 +64,17 @@ fn parse_amqp(text: &str) -> Result<BrokerUrl, Failure> {
 impl Init {
     /// Returns the text of the mesh file, adapted to the broker.
     fn mesh_file(&self) -> Result<String, Failure> {
-        let Some((url, pin)) = self.amqp.as_ref().zip(self.fingerprint) else {
+        let Some(url) = &self.amqp else {
             return Ok(MESH_TEMPLATE.replace("[bus]\n", &format!("{EVENT_LIMITS}\n[bus]\n")));
         };
         let url = parse_amqp(url)?;
+        let trust = match self.fingerprint {
+            Some(pin) => format!("fingerprint = \"{pin}\""),
+            None => "ca = \"system\"  # or the PEM file of the broker's authority".to_owned(),
+        };
         let without_nats = MESH_TEMPLATE
             .replace("listen = ", "# To prepare a cutover, name the NATS server:\n# listen = ");
-        Ok(format!("{without_nats}\n[bus.amqp]\nurl = \"{url}\"\nfingerprint = \"{pin}\"\n"))
+        Ok(format!("{without_nats}\n[bus.amqp]\nurl = \"{url}\"\n{trust}\n"))
     }
 }
 
@@ -132,7 +141,7 @@ impl fmt::Display for Output<'_> {
             let file = Printable(&file);
             write!(f, "put the administrator's login in {file}, as\n  {example}\nand ")?;
         }
-        let command = if self.needs_login { "mesh apply" } else { "mesh up" };
+        let command = if self.needs_login { "mesh apply --first-install" } else { "mesh up" };
         write!(f, "run {STRONG}{command}{STRONG:#}")?;
         match self.dir {
             Some(dir) => writeln!(f, " in {}", Printable(&dir.to_string_lossy())),

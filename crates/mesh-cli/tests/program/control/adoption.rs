@@ -150,11 +150,11 @@ async fn shared_server_is_adopted_without_touching_other_accounts() {
     let mut shared = SharedServer::start().await;
     let project = &shared.project;
     let owner_config = fs::read(shared.server.config_file()).unwrap();
-    assert_contains!(project.run(1, &["apply --timeout 0s"]), "include", "sync_interval");
+    assert_contains!(project.run(1, &[INSTALL, WITHOUT_WAITING]), "include", "sync_interval");
     assert_eq!(fs::read(shared.server.config_file()).unwrap(), owner_config);
     shared.reload(INCLUDE).await;
-    assert_contains!(project.run(1, &["apply --timeout 0s"]), "install");
-    shared.follow(&[APPLY]).await;
+    assert_contains!(project.run(1, &[INSTALL, WITHOUT_WAITING]), "install");
+    shared.follow(&[INSTALL]).await;
 
     let up = project.up();
     assert_contains!(project.ok(&["status"]), "healthy");
@@ -178,7 +178,7 @@ async fn shared_server_is_adopted_without_touching_other_accounts() {
 async fn credential_changes_succeed_only_after_the_owners_reload() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
-    shared.follow(&[APPLY]).await;
+    shared.follow(&[INSTALL]).await;
     let accounts = shared.accounts();
     assert_contains!(project.fails(&[ROTATE, "mail --timeout 0s"]), "not live");
     assert_eq!(shared.accounts(), accounts);
@@ -220,7 +220,7 @@ async fn realm_added_after_adoption_gets_an_account_unless_the_name_is_taken() {
         let realm = format!("[[realms]]\nname = '{name}.example'\ngateways = ['{name}']\n");
         shared.project.write("mesh.toml", shared.project.read("mesh.toml") + &realm);
     };
-    shared.follow(&[APPLY]).await;
+    shared.follow(&[INSTALL]).await;
     add_realm("acme");
     shared.follow(&[APPLY]).await;
     shared.project.connect("creds/gateway-local.acme.json").await.unwrap();
@@ -313,7 +313,7 @@ async fn preflight_refuses_a_server_by_its_greeting() {
 async fn renewed_certificate_of_a_shared_server_must_be_pinned_first() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
-    shared.follow(&[APPLY]).await;
+    shared.follow(&[INSTALL]).await;
     let new = Certificate::local().unwrap();
     project.edit(
         "mesh.toml",
@@ -338,7 +338,7 @@ async fn adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
         project.read("mesh.toml").lines().find(|it| it.starts_with("monitor")).unwrap().to_owned();
     project.edit("mesh.toml", &monitor, "");
     let _host = start_on_rabbitmq(project, "adopt").await;
-    shared.follow(&[APPLY]).await;
+    shared.follow(&[INSTALL]).await;
     project.ok(&["status"]);
 
     // A rotation that the target has not confirmed changes nothing on the source either.
@@ -427,7 +427,7 @@ async fn remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
     project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_messages_per_subject = 4");
-    let (output, changes) = remote.follow(&[APPLY]).await;
+    let (output, changes) = remote.follow(&[INSTALL]).await;
     assert_eq!(changes, 2);
     assert_contains!(output, "not verified: the members' route denials");
     assert_contains!(project.read(ACCOUNTS_FILE), "$JS.API.STREAM.>");
@@ -467,13 +467,13 @@ async fn member_that_misses_the_first_step_is_awaited_and_its_imports_are_checke
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
     let third = &remote.cluster.members()[2];
-    project.run(1, &[APPLY, WITHOUT_WAITING]);
+    project.run(1, &[INSTALL, WITHOUT_WAITING]);
     remote.install(0..2).await;
     third.pause().unwrap();
-    assert_contains!(project.run(1, &[APPLY, WITHOUT_WAITING]), "only n1, n2 answered");
+    assert_contains!(project.run(1, &[INSTALL, WITHOUT_WAITING]), "only n1, n2 answered");
     assert_contains!(project.read(ACCOUNTS_FILE), "Generation: 0");
     third.resume().unwrap();
-    remote.follow(&[APPLY]).await;
+    remote.follow(&[INSTALL]).await;
 
     for accounts in ["", INCLUDE] {
         third.reload(RemoteCluster::config(&remote.authority, accounts)).await.unwrap();
@@ -489,7 +489,7 @@ async fn members_that_cannot_be_reached_are_reported_as_unchecked() {
     let urls = remote.cluster.urls();
     remote.project.edit("mesh.toml", &format!("'{}'", urls[0]), &format!("{:?}", &urls[..2]));
     let unchecked = "that modules can publish through members other than n1, n2;";
-    assert_contains!(remote.follow(&[APPLY]).await.0, unchecked);
+    assert_contains!(remote.follow(&[INSTALL]).await.0, unchecked);
     assert_contains!(remote.project.run(1, &["status"]), unchecked);
 }
 
@@ -501,7 +501,7 @@ async fn streams_that_no_longer_listen_are_reported_with_one_account_too() {
     let accept = mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
     let isolation = format!("[bus]\nisolation = 'one-account'\naccept_one_account = '{accept}'");
     project.edit("mesh.toml", "[bus]", &isolation);
-    shared.follow(&[APPLY]).await;
+    shared.follow(&[INSTALL]).await;
     assert_delivers(project, MAIL_FILE, "n1_mail").await;
     shared.reload("").await;
     shared.reload(INCLUDE).await;
@@ -513,7 +513,7 @@ async fn streams_that_no_longer_listen_are_reported_with_one_account_too() {
 async fn fewer_replicas_on_a_remote_cluster_need_approval() {
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
-    remote.follow(&[APPLY]).await;
+    remote.follow(&[INSTALL]).await;
     assert_contains!(project.run(1, &["status"]), "one member can be restarted");
 
     project.edit("mesh.toml", "ca = ", "replicas = 1\nca = ");
@@ -533,7 +533,7 @@ async fn fewer_replicas_on_a_remote_cluster_need_approval() {
 async fn broken_path_from_the_modules_to_the_streams_is_reported_and_repaired() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
-    shared.follow(&[APPLY]).await;
+    shared.follow(&[INSTALL]).await;
     shared.reload("").await;
     shared.reload(INCLUDE).await;
     assert_contains!(project.run(1, &["status"]), "does not pass between the accounts");
@@ -553,6 +553,36 @@ async fn broken_path_from_the_modules_to_the_streams_is_reported_and_repaired() 
     let other = NatsServer::launch(config).await.unwrap();
     project.edit("mesh.toml", &shared.server.url(), &other.url());
     assert_contains!(project.fails(&[APPLY]), "does not have this mesh's events");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn only_the_current_directory_writes_accounts_until_another_is_restored() {
+    let mut remote = RemoteCluster::start().await;
+    let checkout = remote.project.copy();
+    remote.follow(&[INSTALL]).await;
+    assert_contains!(checkout.run(1, &[APPLY]), "use the directory that has its .mesh");
+    for command in ["up", "bus export out", "status"] {
+        assert_contains!(checkout.fails(&[command]), "use the directory that has its .mesh");
+    }
+    assert!(!checkout.path(ACCOUNTS_FILE).exists() && !checkout.path("out").exists());
+    assert_contains!(remote.project.fails(&[INSTALL]), "omit --first-install");
+
+    // The revocation returns to accounts that the copy has had before.
+    remote.follow(&[ISSUE, "ada --plain"]).await;
+    let copy = remote.project.copy();
+    remote.follow(&[REVOKE, "ada"]).await;
+    let accounts = copy.read(ACCOUNTS_FILE);
+    copy.assert_outdated("n1");
+    let status = copy.run(1, &["status"]);
+    assert!(status.contains("another copy") && !status.contains("and reload"), "{status}");
+    assert_eq!(copy.read(ACCOUNTS_FILE), accounts);
+
+    assert_contains!(copy.ok(&["controller restore .mesh"]), "cannot tell");
+    let original = std::mem::replace(&mut remote.project, copy);
+    remote.follow(&[APPLY]).await;
+    remote.project.connect(ADA_FILE).await.unwrap();
+    assert_contains!(original.fails(&[APPLY]), "another copy");
 }
 
 /// A server with JWT accounts, whose owner follows the mesh's export.
@@ -613,7 +643,8 @@ impl JwtServer {
 
     #[track_caller]
     fn assert_waits_for(&self, step: &str) {
-        assert_contains!(self.project.run(1, &[APPLY, WITHOUT_WAITING]), step);
+        let apply = if self.project.path(".mesh/applied.json").exists() { APPLY } else { INSTALL };
+        assert_contains!(self.project.run(1, &[apply, WITHOUT_WAITING]), step);
     }
 }
 
@@ -643,7 +674,7 @@ async fn jwt_accounts_are_exported_and_verified_once_the_owner_has_issued_them()
     jwts.push(&export).await;
     jwts.push(&export).await;
     assert_contains!(
-        jwts.project.ok(&[APPLY]),
+        jwts.project.ok(&[INSTALL]),
         "not verified: the users",
         "n1.mail",
         "exports are private"
@@ -711,7 +742,7 @@ async fn removal_of_a_jwt_user_fails_unless_every_member_can_confirm_it() {
     jwts.issue(&export, "controller");
     jwts.issue(&export, "n1.mail");
     jwts.push_to(cluster.members(), &export).await;
-    jwts.project.ok(&[APPLY]);
+    jwts.project.ok(&[INSTALL]);
 
     // The host's .creds file is not on this machine.
     jwts.project.edit("mesh.toml", "{ name = 'n1' }", "{ name = 'n1' }, { name = 'n2' }");

@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod credential;
 mod first_mesh;
+mod from_url;
 mod perm;
 mod plane;
 mod rabbitmq;
@@ -47,6 +48,7 @@ const MAIL_FILE: &str = "creds/n1.mail.json";
 
 const ADA_FILE: &str = "creds/person.ada.json";
 const APPLY: &str = "apply --yes";
+const INSTALL: &str = "apply --yes --first-install";
 const ISSUE: &str = "operator issue";
 const ROTATE: &str = "credential rotate";
 const REVOKE: &str = "credential revoke";
@@ -128,6 +130,33 @@ impl Project {
         assert_contains!(&old, from);
         self.write(name, old.replace(from, to));
         old
+    }
+
+    /// Copies the project with its state, as a second operator might.
+    fn copy(&self) -> Self {
+        let copy = Self::empty();
+        // A running controller can rename a temporary file meanwhile.
+        block_until(|| {
+            let mut command = Command::new("cp");
+            command.arg("-Rpf").args([self.path("."), copy.path("")]).status().unwrap().success()
+        });
+        copy
+    }
+
+    /// Checks that every command which would change the bus is refused.
+    fn assert_outdated(&self, node: &str) {
+        let remove = format!("node remove {node}");
+        for command in [
+            APPLY,
+            "credential rotate mail",
+            "credential revoke mail",
+            "credential restore mail",
+            &remove,
+            "bus export out",
+            "controller run",
+        ] {
+            assert_contains!(self.fails(&[command]), "another copy of .mesh");
+        }
     }
 
     fn chmod(&self, name: &str, mode: u32) {

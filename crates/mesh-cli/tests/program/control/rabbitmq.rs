@@ -2,6 +2,7 @@
 
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
+use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::{self, VirtualHost};
 use serde_json::json;
 
@@ -73,7 +74,7 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
         "'mail.sent']",
         "'mail.sent', 'mail.lost']\ntools = [{ name = 'a', description = 'A.' }]",
     );
-    assert_contains!(project.ok(&["apply"]), "issued prune.mail", "the bus matches");
+    assert_contains!(project.ok(&[INSTALL]), "issued prune.mail", "the bus matches");
     assert_contains!(project.ok(&["status"]), "prune.mail  0", "healthy");
     assert_contains!(project.metrics(), "backlog{consumer=\"prune_mail\"} 0", "warnings 0");
 
@@ -110,7 +111,7 @@ async fn credentials_change_on_rabbitmq_and_on_a_target_that_is_named_later() {
     let mesh = OnRabbit::new("rotate").await;
     let project = &mesh.project;
     let file = &mesh.mail_file();
-    project.ok(&["apply"]);
+    project.ok(&[INSTALL]);
     project.write("old.json", project.read(file));
     project.chmod(file, 0o640);
     assert_contains!(project.ok(&[ROTATE, "mail controller"]), "the change is live");
@@ -149,7 +150,7 @@ async fn credentials_change_on_rabbitmq_and_on_a_target_that_is_named_later() {
 async fn existing_users_are_taken_over_only_with_their_credentials() {
     let mesh = OnRabbit::new("taken").await;
     let project = &mesh.project;
-    project.ok(&["bus export definitions.json"]);
+    project.ok(&["bus export definitions.json --first-install"]);
     let definitions = serde_json::from_str(&project.read("definitions.json")).unwrap();
     mesh.host.management().post(&["definitions"], &definitions).await.unwrap();
     mesh.publish("sent").await;
@@ -169,9 +170,9 @@ async fn existing_users_are_taken_over_only_with_their_credentials() {
     assert_contains!(project.fails(&[APPLY]), "lose access: controller.taken\n");
     assert_contains!(project.fails(&[REVOKE, "mail"]), "never been started");
     project.write("creds/controller.taken.json", controller);
-    assert_contains!(project.run(1, &["apply"]), "take over taken.mail", "--yes");
-    assert_contains!(project.fails(&["up"]), "needs approval");
-    project.ok(&[APPLY]);
+    assert_contains!(project.run(1, &["apply --first-install"]), "take over taken.mail", "--yes");
+    assert_contains!(project.fails(&["up"]), "--first-install");
+    project.ok(&[INSTALL]);
     assert_eq!(project.read(&mesh.mail_file()), mail);
     assert!(
         mesh.admits(&mesh.mail_file()).await && mesh.admits("creds/controller.taken.json").await
@@ -188,7 +189,7 @@ async fn existing_users_are_taken_over_only_with_their_credentials() {
 async fn status_reports_access_that_differs_from_the_mesh() {
     let mesh = OnRabbit::new("access").await;
     let project = &mesh.project;
-    project.ok(&[APPLY]);
+    project.ok(&[INSTALL]);
     project.edit(".mesh/management.json", "@", "wrong@");
     project.fails(&[REVOKE, "mail"]);
     mesh.write_login();
@@ -208,7 +209,7 @@ async fn password_that_was_changed_on_the_broker_is_not_reset() {
     let mesh = OnRabbit::new("changed").await;
     let project = &mesh.project;
     let file = &mesh.mail_file();
-    project.ok(&[APPLY]);
+    project.ok(&[INSTALL]);
     let user = json!({ "password": "new", "tags": "administrator" });
     mesh.host.management().put(&["users", "changed.mail"], &user).await.unwrap();
     assert_contains!(project.fails(&[APPLY]), "cannot log in");
@@ -223,7 +224,7 @@ async fn password_that_was_changed_on_the_broker_is_not_reset() {
 async fn virtual_host_has_one_mesh_which_leaves_it_only_with_approval() {
     let first = OnRabbit::new("first").await;
     let second = OnRabbit::new("second").await;
-    first.project.ok(&[APPLY]);
+    first.project.ok(&[INSTALL]);
     second.project.edit("mesh.toml", second.host.name(), first.host.name());
     assert_contains!(second.project.fails(&[APPLY]), "another mesh");
 
@@ -240,21 +241,93 @@ async fn existing_classic_queue_is_healthy_once_a_policy_covers_it() {
     let mesh = OnRabbit::new("classic").await;
     let queue = ["queues", mesh.host.name(), "classic.mail.events"];
     mesh.host.management().put(&queue, &json!({ "durable": true })).await.unwrap();
-    assert_contains!(mesh.project.ok(&[APPLY]), "keep their arguments");
+    assert_contains!(mesh.project.ok(&[INSTALL]), "keep their arguments");
     // RabbitMQ 3.10 reports policies with a delay.
     block_until(|| mesh.project.command(&["status"]).output().unwrap().status.success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn outdated_copy_is_refused_until_it_is_restored() {
+    let mesh = OnRabbit::new("copied").await;
+    let project = &mesh.project;
+    project.ok(&[INSTALL]);
+    let copy = project.copy();
+    // This changes nothing, so both stay current.
+    copy.ok(&[APPLY]);
+    project.write("old.json", project.read(&mesh.mail_file()));
+    project.ok(&[ROTATE, "mail controller"]);
+    copy.assert_outdated("copied");
+    assert!(!mesh.admits("old.json").await);
+
+    let restored = copy.ok(&["controller restore .mesh"]);
+    assert_contains!(restored, "come back for controller.copied, copied.mail;");
+    copy.ok(&[APPLY]);
+    assert!(mesh.admits("old.json").await);
+    assert_contains!(project.fails(&[APPLY]), "another copy");
+
+    // An empty bus has no ID.
+    mesh.host.management().delete(&["vhosts", mesh.host.name()]).await.unwrap();
+    assert_contains!(copy.run(1, &["apply"]), "recreate copied.mail");
+    copy.ok(&[APPLY]);
+    assert!(mesh.admits("old.json").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn backup_from_before_a_cutover_reaches_the_events_on_nats() {
+    let mesh = OnRabbit::new("early").await;
+    let project = &mesh.project;
+    // The mesh reaches RabbitMQ only through this, so that it can lose the shared broker.
+    let broker = rabbit::shared().await.unwrap().address();
+    let proxy = Proxy::start(broker).await.unwrap();
+    project.edit("mesh.toml", &broker.to_string(), &proxy.address().to_string());
+    project.ok(&[INSTALL]);
+    project.ok(&["controller backup backup"]);
+    let [listen, monitor] = project.ports.each_ref().map(Port::address);
+    let target = format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'");
+    project.edit("mesh.toml", "[bus]", &target);
+    project.ok(&[APPLY]);
+    let copy = project.copy();
+    let up = project.up_without_host();
+    for step in ["arm", "switch --without mail", "finish"] {
+        project.ok(&["cutover", step]);
+    }
+    for _ in 0..2 {
+        mesh.publish("sent").await;
+    }
+    drop(up);
+    assert_contains!(copy.fails(&["cutover arm"]), "another copy");
+
+    assert_contains!(project.ok(&["controller restore backup"]), "NATS has stored events");
+    assert_contains!(project.fails(&["status"]), "NATS has stored events");
+    assert_contains!(project.run(1, &[APPLY]), "recreate early.mail", "without its events");
+    assert_contains!(project.fails(&[ROTATE, "mail"]), "no longer has these users");
+
+    drop(proxy);
+    project.write(".mesh/management.json", r#"{"url": "http://a:b@127.0.0.1:1"}"#);
+    project.ok(&[APPLY]);
+    let mut up = Supervisor::spawn(project.up_command("--no-host"));
+    block_until(|| project.fails(&["status"]).contains("a backlog of 2 events"));
+    assert_contains!(project.run(1, &["cutover finish --source-lost"]), "--abandon early.mail");
+    let finished = project.ok(&["cutover finish --source-lost --abandon mail"]);
+    assert_contains!(finished, "early.mail needs the new", "mesh node token early --replace");
+    up.wait_for_line("ready");
+    mesh.publish("sent").await;
+    assert_contains!(project.run(1, &["status"]), "early.mail  3");
 }
 
 #[test]
 fn export_needs_no_broker_follows_the_legacy_marks_and_stages_no_secret() {
     let project = Project::empty();
     project.write(".gitignore", "");
+    assert_contains!(project.fails(&["init --amqp amqp://bus/first"]), "requires TLS");
     project.ok(&["init --amqp amqps://bus/first --fingerprint", &"0".repeat(64)]);
     assert_contains!(project.fails(&["apply"]), ".mesh/management.json");
     project.write(".mesh/management.json", "{}");
     project.edit("mesh.toml", "\nnodes =", "\ncredentials = 'creds'\nnodes =");
     let read = |file| serde_json::from_str::<Value>(&project.read(file)).unwrap();
-    project.ok(&["bus export .mesh/out.json"]);
+    project.ok(&["bus export .mesh/out.json --first-install"]);
     assert_eq!(read(".mesh/out.json")["vhosts"][0]["name"], "first");
     let url = read("creds/n1.stock.json")["url"].clone();
 

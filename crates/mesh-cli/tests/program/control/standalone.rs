@@ -145,6 +145,7 @@ impl Bus {
         assert_contains!(self.mesh("dlq list"), "stocktaking", "undecodable", "data.id: invalid");
         fs::remove_file(self.project.path("reject")).unwrap();
         assert_contains!(self.mesh("dlq drop --reason undecodable"), "dropped");
+        assert_contains!(self.mesh("dlq replay --consumer stok"), "has no consumer stok");
         assert_contains!(self.mesh("dlq replay --consumer stock"), "replayed");
         self.wait_for_handled("1\n2\n");
     }

@@ -30,7 +30,7 @@ impl Project {
         project
     }
 
-    fn up_command(&self, extra: &str) -> Command {
+    pub(super) fn up_command(&self, extra: &str) -> Command {
         let mut command = self.command(&["up", extra]);
         command.env("MESH_NATS_SERVER", find_program().unwrap());
         command
@@ -230,7 +230,6 @@ fn only_a_confirmed_apply_widens_permissions() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
-    const GUIDE: &str = include_str!("../../../../../docs/guides/backup.md");
     // The module counts its starts in its state directory, and shows a copy to the test.
     const MODULE: &str = "echo start >> $MESH_STATE/starts; cp $MESH_STATE/starts .; \
         touch $MESH_READY_FILE; exec sleep 3600";
@@ -242,16 +241,19 @@ async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
     block_until(|| project.read("starts") == "start\n");
     project.ok(&["controller backup monday"]);
     project.place_order().await;
+    project.ok(&[ROTATE, "stock"]);
+    assert_contains!(project.fails(&["controller restore monday"]), "already running");
+    assert_contains!(project.copy().fails(&[REVOKE, "shop"]), "another copy");
     drop(up);
 
-    let last_block = GUIDE.split("```sh\n").last().unwrap();
-    let (script, _) = last_block.split_once(" && mesh up\n```").unwrap();
-    let mut restore = Command::new("sh");
-    restore.args(["-c", script]).current_dir(&project.dir);
-    // A first attempt with the wrong name must not displace the events.
-    assert!(!restore.output().unwrap().status.success());
-    fs::rename(project.path("monday"), project.path("backup")).unwrap();
-    assert!(restore.status().unwrap().success());
+    assert_contains!(project.fails(&["controller restore modules"]), "not a backup");
+    let floors = project.read(".mesh/floors.json");
+    assert_contains!(project.ok(&["controller restore monday"]), "come back for n1.stock;");
+    // An interrupted restore leaves a part of the files.
+    fs::rename(project.path(".mesh/credentials"), project.path(".mesh/restoring")).unwrap();
+    assert_contains!(project.up_error(), "restore is unfinished");
+    assert_contains!(project.ok(&["controller restore monday"]), "cannot tell");
+    assert_eq!(project.read(".mesh/floors.json"), floors);
     project.write("starts", "");
     let _up = project.up();
     assert_contains!(project.run(1, &["status"]), "n1.stock  1");
@@ -504,4 +506,21 @@ async fn full_tier_alert_rules_match_a_real_scrape() {
     project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     project.ok(&["apply --yes --prune"]);
     assert!(!scrape_until(&http, "mesh_status_warnings 0").contains("n1_stock"));
+}
+
+#[test]
+fn newer_formats_are_refused() {
+    let project = Project::composed("");
+    project.ok(&["controller backup backup"]);
+    project.ok(&["node keygen"]);
+    for (dir, commands) in [
+        ("backup", &["controller restore backup"][..]),
+        (".mesh/host", &["up --join"]),
+        (".mesh", &[APPLY, "up", "status", "credential revoke mail"]),
+    ] {
+        project.edit(&format!("{dir}/format"), "1", "2");
+        for command in commands {
+            assert_contains!(project.fails(&[command]), "upgrade mesh");
+        }
+    }
 }

@@ -260,6 +260,7 @@ impl Fixture {
         self.counter += 1;
         let web = self.web().and_then(|web| module_report(&web, ModuleState::Running));
         Report {
+            version: None,
             node: node("n1"),
             counter: self.counter,
             applied: self.received.iter().map(|it| it.revision).max(),

@@ -108,6 +108,7 @@ impl Hosts {
         web.stable &= *age >= STABLE_AFTER;
         self.counter += 1;
         let report = Report {
+            version: None,
             node: name.clone(),
             counter: self.counter,
             applied: Some(declared.revision),

@@ -9,12 +9,20 @@
 use std::fmt::Write as _;
 
 use mesh_bus::adoption::Revision;
+use mesh_bus::history::History;
 use mesh_bus::secrets::SecretStore;
+use mesh_transport_nats::NatsProbe;
 
 use super::{Adopted, Progress, probe, restore_file};
 use crate::broker::config::Config;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::history::{OUTDATED_HINT, outdated};
 use crate::project::BrokerKind;
+
+/// How many revisions an owner may be behind. Each costs an outdated copy a refused login.
+const MAX_LAG: usize = 32;
+/// A reload between two logins, or a member with another revision, can spoil one round of them.
+const ROUNDS: usize = 3;
 
 impl Adopted<'_> {
     pub(super) fn generation(&self) -> Result<u32> {
@@ -27,7 +35,7 @@ impl Adopted<'_> {
         Ok(!self.uses_jwts() && !self.deployment.has_streams() && self.generation()? == 0)
     }
 
-    pub(super) fn reservation(&self, store: &SecretStore) -> Revision {
+    pub(super) fn reservation(&self, store: &SecretStore) -> Result<Revision> {
         let bus = self.deployment.bus();
         // The hash shows which mesh the file belongs to, and salts the revision's password.
         let hash = store.active(&bus.controller_user()).map_or("", |hash| hash.as_str());
@@ -35,11 +43,79 @@ impl Adopted<'_> {
         for account in &self.accounts.names {
             _ = writeln!(entries, "  \"{account}\" {{}}");
         }
-        Revision::new(&entries, 0, &bus.limits)
+        self.next_revision(&entries, 0)
     }
 
     pub(super) fn revision(&self, config: &Config, generation: u32) -> Result<Revision> {
-        Ok(Revision::new(&config.nats_accounts()?, generation, &self.deployment.bus().limits))
+        self.next_revision(&config.nats_accounts()?, generation)
+    }
+
+    /// Returns the file's revision if it has these entries, or else records the one that follows it.
+    fn next_revision(&self, entries: &str, generation: u32) -> Result<Revision> {
+        let limits = &self.deployment.bus().limits;
+        let after = |parent: &str| Revision::new(entries, generation, parent, limits);
+        let current = Revision::parse(&self.file.read()?);
+        // Other copies know the backup's revisions too, so a restore starts from a random parent.
+        let restore = History::new(self.deployment.project.restored_marker()).read()?.pop();
+        let next = match (restore, &current) {
+            (Some(id), _) => after(&id),
+            (None, Some(current)) if *current == after(current.parent()) => current.clone(),
+            (None, Some(current)) => after(&current.id()),
+            (None, None) => after("none"),
+        };
+
+        let known = self.history().read()?;
+        // Without a history, the server's revision would otherwise be unknown until the reload.
+        if let Some(current) = current.filter(|_| known.is_empty()) {
+            self.history().record(&current.password())?;
+        }
+        if known.last() != Some(&next.password()) {
+            self.history().record(&next.password())?;
+        }
+        Ok(next)
+    }
+
+    /// Returns the passwords of the revisions that this directory has written.
+    fn history(&self) -> History {
+        History::new(self.deployment.project.state_dir().join("secrets/revisions"))
+    }
+
+    /// Fails unless both the file and the server have one of this directory's revisions.
+    pub(crate) async fn confirm_current(&self) -> Result<()> {
+        let in_file = Revision::parse(&self.file.read()?);
+        let known = self.history().read()?;
+        if self.uses_jwts() || known.is_empty() || self.deployment.project.is_restored() {
+            return Ok(());
+        }
+        // Copies may share the file, which then shows a change before the server does.
+        if in_file.is_some_and(|revision| !known.contains(&revision.password())) {
+            return Err(outdated(format!("this one did not write {}", self.file.path().display())));
+        }
+        if !self.deployment.has_streams() {
+            return Ok(());
+        }
+        for _ in 0..ROUNDS {
+            for password in self.history().read()?.iter().rev().take(MAX_LAG) {
+                if self.log_in_to_revision(password).await?.is_some() {
+                    return Ok(());
+                }
+            }
+        }
+        // Only the monitoring port can tell an empty server from one with other revisions.
+        if let Some(monitor) = self.monitor()
+            && monitor.snapshot().await.is_ok_and(|it| !it.has_account(&self.accounts.streams))
+        {
+            return Ok(());
+        }
+        let message = "the server accepts none of this directory's revisions: another copy of \
+            .mesh has changed the bus, or the server no longer includes the mesh's accounts";
+        Err(Error::refused(message, OUTDATED_HINT))
+    }
+
+    async fn log_in_to_revision(&self, password: &str) -> Result<Option<NatsProbe>> {
+        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        let login = Revision::login(password);
+        probe::log_in(&endpoint.credential(&probe::principal(), login.as_ref())?).await
     }
 
     /// Logs in as the revision's own user, and asks which members have its account.
@@ -51,9 +127,7 @@ impl Adopted<'_> {
             _ => format!("install {file} (revision {}), and reload", revision.id()),
         };
 
-        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
-        let credential = endpoint.credential(&probe::principal(), revision.login().as_ref())?;
-        let Some(probe) = probe::log_in(&credential).await? else {
+        let Some(probe) = self.log_in_to_revision(&revision.password()).await? else {
             return Ok(Progress::Waiting(step));
         };
         let members = probe.members(self.expected_members()).await.map_err(probe::failed)?;

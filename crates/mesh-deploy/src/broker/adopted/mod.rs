@@ -104,7 +104,7 @@ impl<'a> Adopted<'a> {
     /// Writes the accounts file for the owner's next step, without waiting for it.
     pub(crate) fn write(&self, config: &Config, store: &SecretStore) -> Result<()> {
         let text = if self.is_unreserved()? {
-            self.reservation(store).render()
+            self.reservation(store)?.render()
         } else {
             self.render(config, store)?
         };

@@ -92,8 +92,11 @@ impl Adopted<'_> {
         let is_ours = if self.uses_jwts() {
             self.read_claims()?.is_some()
         } else {
+            // Every secret may have been rotated since a backup was made.
+            let is_restored = self.deployment.project.is_restored()
+                && self.file.account_names().contains(&self.accounts.streams);
             let mut hashes = store.records().map(|(_, record)| record.verifier.as_str());
-            hashes.any(|hash| !hash.is_empty() && existing.contains(hash))
+            is_restored || hashes.any(|hash| !hash.is_empty() && existing.contains(hash))
         };
         Ok((!is_ours && !existing.trim().is_empty()).then(|| {
             let message = format!("this mesh did not write {}", self.file.path().display());

@@ -111,6 +111,11 @@ async fn full_tier_restored_controller_supersedes_the_old_one() {
         plane.project.write(&format!("new/{file}"), plane.project.read(file));
     }
     plane.project.ok(&["controller backup new/.mesh"]);
+    plane.project.ok(&[ROTATE, "n1.web"]);
+    for command in ["up", "apply", "credential revoke n1.web", "bus certificate finish"] {
+        assert_contains!(plane.project.fails(&[command, "--mesh new"]), "another copy");
+    }
+    assert_contains!(plane.project.ok(&["controller restore new/.mesh --mesh new"]), "cannot tell");
 
     // Member c misses the takeover, and the old controller is still running.
     plane.stop("c", Signal::TERM);
@@ -126,7 +131,7 @@ async fn full_tier_restored_controller_supersedes_the_old_one() {
     plane.spawn_up("new", "new");
     plane.expect("new", "ready: ");
     block_until(|| plane.output("status --mesh new").matches(" loaded").count() == 3);
-    plane.project.assert_denied(WEB_FILE).await;
+    plane.project.assert_denied(&format!("new/{WEB_FILE}")).await;
 }
 
 /// Runs `mesh apply` and returns all that it prints. `web` keeps publishing, so on a busy machine an

@@ -27,9 +27,8 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
     }
     assert_contains!(plane.project.fails(&["cutover plan"]), "no NATS server");
     plane.project.edit("mesh.toml", "# listen", "listen");
-    assert_contains!(plane.project.run(1, &[APPLY]), "restart `mesh up`");
-    plane.stop("up", Signal::TERM);
-    plane.up();
+    // Naming the target needs neither an approval nor a restart of `mesh up`.
+    assert!(!plane.project.ok(&["apply"]).contains("mesh.cutover"));
     plane.project.ok(&["context add ada --credential .mesh/credentials/person.ada.json"]);
     let mut revoked = Vec::new();
     for verb in ["plan", "arm", "switch", "finish"] {
@@ -58,6 +57,7 @@ async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected()
         assert_eq!(plane.lines(&receiver, &prefix)[..published.len()], published);
         assert_eq!(plane.starts(&module), ["1"]);
         assert_eq!(plane.node(node).broker.as_deref(), Some("nats"));
+        assert_eq!(plane.node(node).version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
     }
     plane.project.ok(&[CALL_AS_BOB]);
     assert!(predecessor.is_connected().await);

@@ -119,6 +119,9 @@ impl Plane {
 
     /// Runs `mesh up --no-host` and waits until it is ready.
     pub(super) fn up(&mut self) {
+        if self.rabbit.is_some() && !self.project.path(".mesh/applied.json").exists() {
+            self.project.ok(&[INSTALL]);
+        }
         let mut command = self.project.command(&["up --no-host"]);
         command.env("MESH_NATS_SERVER", find_program().unwrap());
         self.spawn_until_ready("up", command);

@@ -3,6 +3,8 @@
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, Position};
 
+use mesh_tests::servers::nats::RawNats;
+
 use super::*;
 
 #[test]
@@ -96,13 +98,14 @@ async fn returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_
 fn rollout_reaches_the_nodes_after_a_restore_from_an_older_backup() {
     let mut plane = web_on_both_nodes();
     let fresh = tempfile::tempdir().unwrap();
-    plane.project.ok(&["controller backup", fresh.path().join(".mesh").to_str().unwrap()]);
+    plane.project.ok(&["controller backup", fresh.path().join("backup").to_str().unwrap()]);
     plane.assign("web", "2", NODES, WEB);
     plane.apply();
     plane.stop("up", Signal::TERM);
 
     plane.project.dir = fresh;
     plane.assign("web", "2", NODES, WEB);
+    assert_contains!(plane.project.ok(&["controller restore backup"]), "cannot tell");
     plane.up();
     plane.assign("web", "3", NODES, WEB);
     plane.apply();
@@ -245,4 +248,32 @@ fn full_tier_quiet_node_is_reported_and_catches_up() {
     assert_contains!(plane.project.run(1, &["status"]), "n1", "quiet");
     plane.restart_host("n1");
     plane.expect("n1.web", "started 2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn replies_that_a_module_redirects_to_a_host_are_ignored() {
+    let mut plane = web_on_both_nodes();
+    let file = ".mesh/credentials/n1.web.json";
+    let credential: Value = serde_json::from_str(&plane.project.read(file)).unwrap();
+    let address = plane.project.ports[0].address();
+    let pin = credential["fingerprint"].as_str().unwrap();
+    let mut module = RawNats::connect_tls(address, pin, false).await.unwrap();
+    let login = plane.project.login(file);
+    module.login(login.user(), login.password().expose()).await.unwrap();
+    let flood = tokio::spawn(async move {
+        loop {
+            module
+                .publish("mesh.info.n1_web", Some("mesh.deliver.NODES.n1"), &[], b"")
+                .await
+                .unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    });
+    plane.expect("n1", "ignoring messages");
+    plane.assign("web", "2", NODES, WEB);
+    plane.apply();
+    flood.abort();
+    let log = plane.log("n1");
+    assert!(log.lines().count() < 50 && !log.contains("Unverifiable"), "{log}");
 }

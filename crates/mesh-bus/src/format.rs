@@ -1,0 +1,58 @@
+//! The format numbers of state directories and control messages (protocol §6).
+//!
+//! A reader refuses a number above its own before it reads or changes anything else, so that an old
+//! program never rewrites data that it understands only in part. Data without a number has format 1.
+
+use std::path::Path;
+use std::{fs, io};
+
+use crate::atomic_write;
+
+const FILE: &str = "format";
+
+/// The data was written by a later version of mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("format {found} is newer than format {supported} of this version: upgrade mesh")]
+pub struct NewerFormat {
+    found: u64,
+    supported: u64,
+}
+
+/// The newest format of one kind of data that this version reads and writes.
+#[derive(Debug, Clone, Copy)]
+pub struct Format(pub u64);
+
+impl Format {
+    /// Checks a number that has been read.
+    ///
+    /// # Errors
+    /// Fails if it is newer.
+    pub fn check(self, found: u64) -> Result<(), NewerFormat> {
+        if found <= self.0 { Ok(()) } else { Err(NewerFormat { found, supported: self.0 }) }
+    }
+
+    /// Checks the number in a directory, which need not exist.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::Unsupported`] if it is newer, and other kinds if it is unreadable.
+    pub fn check_dir(self, dir: &Path) -> io::Result<()> {
+        let text = match fs::read_to_string(dir.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            text => text?,
+        };
+        let invalid = |_| io::Error::other(format!("its file `{FILE}` has no number"));
+        let found = text.trim().parse().map_err(invalid)?;
+        self.check(found).map_err(|error| io::Error::new(io::ErrorKind::Unsupported, error))
+    }
+
+    /// Checks the number in a directory, or writes it if there is none.
+    ///
+    /// # Errors
+    /// As for [`check_dir`](Self::check_dir), and if the file cannot be written.
+    pub fn mark_dir(self, dir: &Path) -> io::Result<()> {
+        if dir.join(FILE).exists() {
+            return self.check_dir(dir);
+        }
+        atomic_write::write(&dir.join(FILE), format!("{}\n", self.0).as_bytes(), 0o600)
+    }
+}

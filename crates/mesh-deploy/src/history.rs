@@ -1,0 +1,86 @@
+//! Keeps an outdated copy of the state directory from changing the bus (protocol §4).
+//!
+//! Such a copy would bring back the secrets that another has rotated or revoked. A directory
+//! therefore records an ID for each change in a [`History`](mesh_bus::history::History), and then
+//! gives it to the broker. It is *current* if the broker shows any of its IDs. An older one means
+//! that a command was interrupted, or that a server's owner has yet to reload.
+//!
+//! | Broker | Holds the ID in | A copy is outdated if |
+//! |---|---|---|
+//! | RabbitMQ | A policy that matches no queue | The ID is not in its history |
+//! | The mesh's cluster | The first line of each member's configuration | A member's ID is not in its history |
+//! | An adopted server | The login of the accounts file's revision | The server accepts none of its revisions |
+//! | The mesh's single server | Nothing, because it reads only its own directory | That server runs in another directory |
+//!
+//! A broker that does not answer is not an objection, because a revocation or a rollback must work
+//! during an outage. A command that needs that broker fails by itself.
+//!
+//! After a [restore](crate::Project::restore_backup), the directory counts as current until `apply`
+//! has made the brokers match it.
+
+use std::path::PathBuf;
+
+use futures_util::future::BoxFuture;
+
+use crate::broker::adopted::Adopted;
+use crate::broker::amqp::Amqp;
+use crate::broker::{cluster, own};
+use crate::deployment::Deployment;
+use crate::error::{Error, ErrorKind, Result};
+use crate::project::{BrokerKind, Project};
+
+/// The file in the state directory that exists from a restore until it has been applied.
+pub(crate) const RESTORED: &str = "restored";
+
+pub(crate) const OUTDATED_HINT: &str = "run commands in the directory that made the latest change; \
+    only if that one is lost, see `mesh controller restore --help`";
+
+/// The error of an outdated directory. `evidence` says what the broker has shown.
+pub(crate) fn outdated(evidence: impl std::fmt::Display) -> Error {
+    Error::refused(format!("another copy of .mesh has changed the bus: {evidence}"), OUTDATED_HINT)
+}
+
+impl Project {
+    pub(crate) fn restored_marker(&self) -> PathBuf {
+        self.state_dir().join(RESTORED)
+    }
+
+    /// Returns whether a restore has yet to be applied.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.restored_marker().exists()
+    }
+}
+
+impl Deployment {
+    /// Fails if one of the mesh's brokers shows that this directory is outdated.
+    pub(crate) async fn refuse_if_outdated(&self) -> Result<()> {
+        for broker in self.brokers() {
+            self.refuse_if_outdated_on(broker).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn refuse_if_outdated_on(&self, broker: BrokerKind) -> Result<()> {
+        match self.confirm_current(broker).await {
+            Err(error) if error.kind == ErrorKind::Refused => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails with [`Refused`](ErrorKind::Refused) if this directory is outdated, and with another
+    /// kind if the broker cannot be asked.
+    pub(crate) fn confirm_current(&self, broker: BrokerKind) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if broker == BrokerKind::Amqp {
+                let amqp = Amqp::new(self)?;
+                amqp.confirm_current(&amqp.export().await?)
+            } else if let Some(server) = Adopted::new(self) {
+                server.confirm_current().await
+            } else if let Some(cluster) = cluster::recorded(&self.project)? {
+                cluster::confirm_current(&cluster).await
+            } else {
+                own::confirm_current(&self.project).await
+            }
+        })
+    }
+}
