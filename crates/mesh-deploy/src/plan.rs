@@ -23,7 +23,6 @@ use mesh_policy::perm::Diff;
 use crate::accounts::Stores;
 use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
-use crate::broker::config::amqp_layout;
 use crate::broker::{growth, own, queues};
 use crate::change::{Approval, Change};
 use crate::deployment::{Account, Deployment};
@@ -206,10 +205,12 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns whether the plan names a target, and changes nothing on RabbitMQ.
-    fn only_names_target(&self) -> Result<bool> {
-        let Some(old) = self.old.as_ref().filter(|_| self.names_target()) else { return Ok(false) };
-        Ok(old.bus().amqp == self.new.bus().amqp && amqp_layout(old)? == amqp_layout(&self.new)?)
+    /// Returns whether the plan names a target, and changes nothing that modules need on RabbitMQ.
+    fn only_names_target(&self) -> bool {
+        let Some(old) = self.old.as_ref().filter(|_| self.names_target()) else { return false };
+        old.bus().amqp == self.new.bus().amqp
+            && self.permissions().is_some_and(|diff| diff.users.is_empty())
+            && self.new.files.changed_consumers(&old.files).is_empty()
     }
 
     /// Reports events on an idle target. Returning to RabbitMQ without them needs approval.
@@ -227,7 +228,7 @@ impl Plan {
         let amqp = Amqp::new(&self.new)?;
         let export = match amqp.export().await {
             // A mesh that has lost RabbitMQ needs a target for `finish --source-lost`.
-            Err(error) if self.only_names_target()? => {
+            Err(error) if self.only_names_target() => {
                 self.notes.push(format!("RabbitMQ was not checked: {}", error.message));
                 self.updates_amqp = false;
                 return Ok(());
@@ -857,10 +858,10 @@ mod tests {
                 Plan::new(Some(mesh(AMQP, "")), new, UNUSED).unwrap()
             };
             assert_eq!(plan("").permissions().unwrap().users, []);
-            assert!(plan("").only_names_target().unwrap());
+            assert!(plan("").only_names_target());
             for manifest in ["emits = ['x']", "consumes = ['b.>']"] {
                 assert!(plan(manifest).required_approvals().contains(&Approval::Widen));
-                assert!(!plan(manifest).only_names_target().unwrap());
+                assert!(!plan(manifest).only_names_target());
             }
         }
     }

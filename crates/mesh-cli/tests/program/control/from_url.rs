@@ -126,6 +126,7 @@ impl Services {
             ("SSL_CERT_FILE", "ca.pem"),
             ("MESH_READY_FILE", name),
         ]);
+        command.env("MESH_MANIFEST", format!("{name}.toml"));
         Supervisor::spawn(command)
     }
 

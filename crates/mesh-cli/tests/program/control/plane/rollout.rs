@@ -203,11 +203,14 @@ fn secret_reaches_only_its_module_and_a_new_value_is_rolled_out() {
     let mut plane = web_on_both_nodes();
     plane.project.edit("web.toml", "[run]", "[run]\nenv.API_KEY.variable = 'WEB_KEY'");
     assert_contains!(plane.project.run(2, &["apply"]), "WEB_KEY", "missing");
-    for key in ["s3cr3t-1", "s3cr3t-2"] {
-        let mut apply = plane.project.command(&["apply"]);
+    // A new source needs approval, but a new value does not.
+    for (key, command, code) in
+        [("s3cr3t-0", "apply", 1), ("s3cr3t-1", APPLY, 0), ("s3cr3t-2", "apply", 0)]
+    {
+        let mut apply = plane.project.command(&[command]);
         apply.env("WEB_KEY", key);
         plane.spawn("apply", apply);
-        assert_eq!(plane.wait("apply"), Some(0));
+        assert_eq!(plane.wait("apply"), Some(code));
     }
     assert_contains!(plane.apply(), "web keeps its API_KEY");
     assert_eq!(plane.lines("n2.web", "key"), ["s3cr3t-1", "s3cr3t-2"]);
@@ -257,7 +260,7 @@ async fn replies_that_a_module_redirects_to_a_host_are_ignored() {
     let file = ".mesh/credentials/n1.web.json";
     let credential: Value = serde_json::from_str(&plane.project.read(file)).unwrap();
     let address = plane.project.ports[0].address();
-    let pin = credential["fingerprint"].as_str().unwrap();
+    let pin = credential["fingerprint"][0].as_str().unwrap();
     let mut module = RawNats::connect_tls(address, pin, false).await.unwrap();
     let login = plane.project.login(file);
     module.login(login.user(), login.password().expose()).await.unwrap();
