@@ -469,15 +469,17 @@ fn delivery_step(User { principal, name, .. }: &User) -> Option<Finding> {
         Principal::Host { node } => Finding::new(
             "enrol-again",
             format!(
-                "if {node} has a host, restart its `mesh up`; on another machine, first enrol it \
-                 again with `mesh node token {node} --replace`"
+                "if the host of {node} stays quiet, restart its `mesh up`; on another machine, first \
+                 enrol it again with `mesh node token {node} --replace`"
             ),
         ),
         // Its host delivers the credential.
         Principal::Builder { .. } => return None,
         _ => Finding::new(
             "deliver-credential",
-            format!("unless a host runs it, {name} needs the new {name}.json and a restart"),
+            format!(
+                "unless a host runs it, {name} needs the new {name}.json; restart it if it stays offline"
+            ),
         ),
     })
 }

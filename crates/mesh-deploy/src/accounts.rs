@@ -22,7 +22,7 @@ use crate::change::Approval;
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, Result};
 use crate::issued;
-use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
+use crate::project::{BrokerKind, Project, WRONG_DIRECTORY, now, remove, undeclared_installation};
 
 /// How long to wait for another operation to release the stores. It may be waiting for a reload.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(150);
@@ -227,7 +227,7 @@ fn find_missing(
             Some(State::Live) => {}
             _ if account.is_optional() && source_state != Some(State::Live) => {}
             None if account.file.exists() => {
-                let hint = "delete the file to get a new credential, or check the broker's address";
+                let hint = format!("{WRONG_DIRECTORY}; if nothing uses the file, delete it");
                 return Err(
                     Error::refused("this mesh did not issue the credential", hint).at(account.file)
                 );

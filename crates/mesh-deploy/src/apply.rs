@@ -132,7 +132,8 @@ impl Project {
         if let Some(started) = controller.filter(|_| is_target_due) {
             self.note("waiting until `mesh up` uses NATS too; its log shows any obstacle");
             if !target::wait_for_controller(self, started).await {
-                applied.outcome = Outcome::NeedsRestart;
+                let message = "the files are applied, but NATS is not running yet";
+                return Err(Error::unavailable(message, "see the log of `mesh up`, which retries"));
             }
         } else if controller.is_none() && plan.changes_servers() && plan.outgrown().is_none() {
             self.note("the next `mesh up` uses the new NATS settings");
@@ -417,6 +418,7 @@ impl BrokerUpdate<'_> {
         } else if plan::changes_address(old, self.new) && !self.plan.facts.may_hold_events {
             // An unused target may have been replaced by one without the mesh's streams.
             remove(&old.project.floors_file())?;
+            remove(&old.project.installed_marker())?;
         }
         issued::relocate(old, self.new)
     }
@@ -432,6 +434,7 @@ impl BrokerUpdate<'_> {
         }
         // The floors describe the streams of the former servers.
         remove(&project.floors_file())?;
+        remove(&project.installed_marker())?;
         // Without a target, a rotation would not reach these secrets.
         if !self.new.has_nats() {
             self.forget_target(old)?;

@@ -152,7 +152,7 @@ pub(crate) fn copy_dir(from: &Path, to: &Path, excluded: &[PathBuf]) -> Result<(
     sync(to)
 }
 
-fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
+pub(crate) fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let mut source = match File::open(from) {
         // For example, the temporary file of an atomic write has been renamed.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

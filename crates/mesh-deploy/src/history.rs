@@ -15,8 +15,9 @@
 //! A broker that does not answer is not an objection, because a revocation or a rollback must work
 //! during an outage. A command that needs that broker fails by itself.
 //!
-//! After a [restore](crate::Project::restore_backup), the directory counts as current until `apply`
-//! has made the brokers match it.
+//! A [restore](crate::Project::restore_backup) adds RabbitMQ's ID to the history, and gives up the
+//! term on a cluster. An adopted server does not reveal its ID, so it is not checked until it has
+//! loaded a revision of the restored directory.
 
 use std::path::PathBuf;
 
@@ -29,7 +30,8 @@ use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project};
 
-/// The file in the state directory that exists from a restore until it has been applied.
+/// The file in the state directory that exists from a restore until it has been applied. It holds a
+/// random ID until an adopted server has loaded the restored accounts.
 pub(crate) const RESTORED: &str = "restored";
 
 pub(crate) const OUTDATED_HINT: &str = "run commands in the directory that made the latest change; \

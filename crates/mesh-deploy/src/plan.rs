@@ -28,7 +28,7 @@ use crate::change::{Approval, Change};
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::MeshFiles;
-use crate::project::{BrokerKind, Project, frozen};
+use crate::project::{BrokerKind, Project, WRONG_DIRECTORY, frozen};
 use crate::{issued, releases, rollout, target, tls};
 
 /// The changes that would make the brokers match the current mesh files.
@@ -420,9 +420,26 @@ impl Project {
         // This also waits for an `up` that is starting.
         let stores = Stores::lock(self, "mesh apply").await?;
         let notes = releases::resolve(self, &mut files)?;
-        let mut plan = self.plan_files(files, stores).await?;
+        let mut plan = match self.plan_files(files, stores).await {
+            Ok(plan) => plan,
+            Err(error) => return Err(self.explain(error).await),
+        };
         plan.notes.extend(notes);
         Ok(plan)
+    }
+
+    /// Adds what the operator must know first if the state is missing, or from before a cutover.
+    async fn explain(&self, error: Error) -> Error {
+        if !self.applied_file().exists() {
+            let hint = format!("{WRONG_DIRECTORY}; for a new mesh: {}", error.hint);
+            return Error { hint, ..error };
+        }
+        if let Ok(applied) = self.applied_deployment()
+            && let Some(events) = target::stranded_events(&applied).await
+        {
+            self.note(format!("{}; {}", events.message, events.hint));
+        }
+        error
     }
 
     /// Plans `files`, and releases `stores` as soon as it has read them.
@@ -444,15 +461,12 @@ impl Project {
             if let Some(server) = Adopted::new(&plan.new) {
                 plan.notes.extend(server.check(&stores.nats).await?.into_iter().map(Into::into));
             }
-            let mut compared = Ok(());
             if plan.updates_amqp {
-                compared = plan.compare_with_amqp(&mut stores).await;
+                plan.compare_with_amqp(&mut stores).await?;
             }
             // A cluster without a leader takes long to answer, and must not delay a revocation.
             drop(stores);
             plan.check_target().await;
-            // The notes may show the way out if RabbitMQ is gone.
-            compared.inspect_err(|_| plan.notes.iter().for_each(|note| self.note(note)))?;
 
             if let Some(old) = plan.outgrown() {
                 growth::check(old).await?;
@@ -592,10 +606,7 @@ fn check_fixed_settings(old: &Deployment, new: &Deployment, facts: Facts) -> Res
     }
     if old.is_on_amqp() && new.bus().amqp.is_none() {
         let hint = "restore `[bus.amqp]`; `mesh cutover` moves the mesh to NATS";
-        return Err(Error::refused(
-            "cannot leave the virtual host that has the mesh's events",
-            hint,
-        ));
+        return Err(Error::refused("cannot leave the mesh's virtual host without a cutover", hint));
     }
     let has_been_used = old.is_on_amqp() || facts.may_hold_events;
     if has_been_used && old.bus().controller != new.bus().controller {

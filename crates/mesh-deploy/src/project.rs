@@ -145,6 +145,12 @@ impl Project {
         self.state_dir().join("floors.json")
     }
 
+    /// Returns the path of the file that exists once an adopted server has had the mesh's users.
+    /// Unlike the floors, it is part of a backup.
+    pub(crate) fn installed_marker(&self) -> PathBuf {
+        self.state_dir().join("mesh-accounts.installed")
+    }
+
     pub(crate) fn store_dir(&self, broker: BrokerKind) -> PathBuf {
         self.state_dir().join(match broker {
             BrokerKind::Amqp => "secrets/amqp",
@@ -289,7 +295,8 @@ pub(crate) fn frozen(action: &str) -> Error {
     Error::refused(format!("cannot {action} during a cutover"), hint)
 }
 
-const WRONG_DIRECTORY: &str = "if the mesh is running, use the directory that has its .mesh";
+pub(crate) const WRONG_DIRECTORY: &str =
+    "if the mesh is running, use the directory that has its .mesh";
 
 pub(crate) fn never_applied() -> Error {
     let message = "the mesh has never been started from this directory";

@@ -15,7 +15,6 @@ use mesh_core::manifest::{MeshFile, ModuleManifest, SecretSource};
 use mesh_core::name::ModuleName;
 use toml::{Table, Value};
 
-use crate::backup::is_same_file;
 use crate::change::Change;
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::{MeshFiles, Sources};
@@ -183,10 +182,13 @@ impl<'a> Reference<'a> {
     /// Refuses the files from which a manifest could obtain another user's credential.
     fn check_path(&self, private_dirs: &[PathBuf]) -> Result<()> {
         let Ok(path) = &self.path else { return Ok(()) };
+        // A directory in the state directory may be a link to another disk.
+        let parts = fs::read_dir(self.project.state_dir()).into_iter().flatten().flatten();
+        let parts = Vec::from_iter(parts.filter_map(|entry| entry.path().canonicalize().ok()));
         // A backup can be anywhere, so it is recognised by its content.
         let is_state = |dir: &Path| {
             let is_copy = dir.join("applied.json").exists() && dir.join("secrets").is_dir();
-            is_copy || is_same_file(dir, &self.project.state_dir())
+            is_copy || parts.iter().any(|part| part == dir)
         };
         let is_credential = private_dirs.iter().any(|dir| path.parent() == Some(dir));
         if !is_credential && !path.ancestors().any(is_state) {
@@ -494,10 +496,13 @@ mod tests {
     fn secret_is_judged_by_its_resolved_path() {
         let dir = tempfile::tempdir().unwrap();
         let project = Project::open(dir.path().join("mesh.toml")).unwrap();
-        for file in [".mesh/secrets/a", "old/applied.json", "old/secrets/a", "creds/a", "a", "b"] {
+        for file in
+            [".mesh/secrets/a", "old/applied.json", "old/secrets/a", "creds/a", "disk/a", "a", "b"]
+        {
             fs::create_dir_all(dir.path().join(file).parent().unwrap()).unwrap();
             fs::write(dir.path().join(file), "s3cr3t").unwrap();
         }
+        std::os::unix::fs::symlink("../disk", project.default_credentials_dir()).unwrap();
         let link = dir.path().join("link");
         let apply = |target: &str| {
             drop(fs::remove_file(&link));
@@ -510,7 +515,7 @@ mod tests {
             let changes = new_sources(project.applied()?.as_ref(), &files);
             project.save_applied(&files).map(|()| (changes.len(), notes))
         };
-        for target in ["old/secrets/a", "old/../creds/a"] {
+        for target in ["old/secrets/a", "old/../creds/a", "disk/a"] {
             assert!(apply(target).unwrap_err().message.contains("not for modules"));
         }
         let approvals = ["a", "missing", "a", "b"].map(|target| apply(target).unwrap().0);

@@ -11,21 +11,23 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use mesh_bus::cluster::term_file;
 use mesh_bus::history::History;
 use mesh_bus::secrets::{StoredVerifier, prepare_dir};
+use mesh_core::credential::Fingerprint;
 use mesh_core::manifest::Bus;
 use mesh_core::name::UserName;
 use serde::Serialize;
 
 use crate::accounts::Stores;
 use crate::backup::{
-    EXTERNAL, copy_dir, data_paths, excluded_paths, is_same_file, restore_credentials,
+    EXTERNAL, copy_dir, copy_file, data_paths, excluded_paths, is_same_file, restore_credentials,
     save_credentials, sync,
 };
-use crate::broker::amqp::Amqp;
+use crate::broker::amqp::{Amqp, Export};
 use crate::broker::own;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -37,7 +39,8 @@ pub(crate) const REPLACED: &str = "replaced";
 const STAGING: &str = "restoring";
 
 /// What stays in place besides the data, if it exists.
-const KEPT: [&str; 7] = [
+const KEPT: [&str; 8] = [
+    "format",
     ".gitignore",
     // The restore holds these locks.
     "lock",
@@ -86,9 +89,7 @@ impl Project {
 
         let before = self.applied_deployment().ok();
         let latest = latest_secrets(before.as_ref(), &stores).await;
-        let certificate = || tls::fingerprint(&self.bus_dir().certificate_file());
-        let old_certificate = certificate();
-        let was_on_nats = before.iter().any(|it| it.active_broker() == Ok(BrokerKind::Nats));
+        let old = before.as_ref().and_then(|before| Identity::of(before).ok());
 
         let mut replaced = None;
         if is_same_file(dir, &self.state_dir()) {
@@ -103,18 +104,21 @@ impl Project {
         drop(stores);
 
         let after = self.applied_deployment()?;
-        let mut warnings = Vec::new();
-        if let Some(events) = target::stranded_events(&after).await {
-            warnings.push(format!("{}; {}", events.message, events.hint));
-        } else if was_on_nats && after.active_broker()? == BrokerKind::Amqp {
-            warnings.push(format!("the mesh had moved to NATS; {}", target::STRANDED_HINT));
+        let stranded = target::stranded_events(&after).await;
+        let mut warnings =
+            Vec::from_iter(stranded.map(|it| format!("{}; {}", it.message, it.hint)));
+        if let Some(old) = old.filter(|_| warnings.is_empty()) {
+            warnings = old.differences(&Identity::of(&after)?);
         }
-        if old_certificate.zip(certificate()).is_some_and(|(old, new)| old != new) {
-            let warning = "the bus returns to its old certificate; replace every copy of the \
-                credentials, and enrol the other nodes again";
-            warnings.push(warning.to_owned());
+        let mut export = None;
+        if let Some(Ok(amqp)) = after.is_on_amqp().then(|| Amqp::new(&after)) {
+            export = amqp.export().await.ok();
+            export.iter().try_for_each(|export| amqp.override_latest(export))?;
         }
-        let reactivated = reactivated(&after, latest).await?;
+        if after.is_on_amqp() && export.is_none() {
+            warnings.push("RabbitMQ did not answer; if it returns, repeat this command".to_owned());
+        }
+        let reactivated = reactivated(&after, latest, export).await?;
         Ok(Restored { reactivated, replaced, needs_apply: after.has_external_broker(), warnings })
     }
 
@@ -153,23 +157,80 @@ impl Project {
         remove(&partial)?;
         copy_dir(backup, &partial, &excluded_paths(backup, bus))?;
         remove(&state.join(EXTERNAL))?;
+
+        // After an interruption in step 2, the rest of the old state joins its first part. After one
+        // in step 3, the directory has only files of the backup.
+        let outgoing = state.join(REPLACED).join("partial");
+        let had_state = outgoing.exists() || (self.applied_file().exists() && !staging.exists());
+        prepare_dir(&state.join(REPLACED))?;
+        prepare_dir(&outgoing)?;
         remove(&staging)?;
         fs::rename(&partial, &staging).map_err(Error::io(&staging))?;
         sync(&state)?;
 
         let mut kept = data_paths(&state, bus);
-        kept.extend(before.iter().flat_map(|before| data_paths(&state, before.bus())));
         kept.extend(KEPT.map(|path| state.join(path)));
         kept.extend([staging.clone(), backup.to_owned()]);
         let kept = Vec::from_iter(kept.iter().filter_map(|path| path.canonicalize().ok()));
+        before.map_or(Ok(()), |before| save_credentials(before, &outgoing))?;
+        move_out(&state, &outgoing, &kept)?;
+        let replaced = outgoing.with_file_name(now().as_millis().to_string());
+        fs::rename(&outgoing, &replaced).map_err(Error::io(&replaced))?;
 
-        let had_state = self.applied_file().exists();
-        let replaced = state.join(REPLACED).join(now().as_millis().to_string());
-        prepare_dir(&state.join(REPLACED))?;
-        move_out(&state, &replaced, &kept)?;
-        before.map_or(Ok(()), |before| save_credentials(before, &replaced))?;
         move_in(&staging, &state)?;
         Ok(had_state.then_some(replaced))
+    }
+}
+
+/// The parts of a state whose return to an earlier value needs the operator's attention.
+struct Identity {
+    mesh_ids: Vec<Vec<u8>>,
+    broker: BrokerKind,
+    bus: Bus,
+    certificate: Option<Fingerprint>,
+}
+
+impl Identity {
+    fn of(deployment: &Deployment) -> Result<Self> {
+        let project = &deployment.project;
+        let mesh_id = |broker| fs::read(project.store_dir(broker).join(".mesh-id")).ok();
+        Ok(Self {
+            mesh_ids: deployment.brokers().into_iter().filter_map(mesh_id).collect(),
+            broker: deployment.active_broker()?,
+            bus: deployment.bus().clone(),
+            certificate: tls::fingerprint(&project.bus_dir().certificate_file()),
+        })
+    }
+
+    fn differences(&self, restored: &Self) -> Vec<String> {
+        // This is allowed, because someone may have run `mesh up` on a new machine first.
+        if !self.mesh_ids.iter().any(|id| restored.mesh_ids.contains(id)) {
+            let step = "if that is a mistake, restore the previous state";
+            return vec![format!(
+                "the backup is of another mesh than the one that was here; {step}"
+            )];
+        }
+        if (self.broker, restored.broker) == (BrokerKind::Nats, BrokerKind::Amqp) {
+            return vec![format!("the mesh had moved to NATS; {}", target::STRANDED_HINT)];
+        }
+        let mut warnings = Vec::new();
+        if self.bus.store_dir != restored.bus.store_dir {
+            warnings.push(format!(
+                "the events are in {}, but the backup's `store_dir` is {}; run `mesh apply` before \
+                 `mesh up`, or the bus starts without them",
+                self.bus.store_dir.as_str(),
+                restored.bus.store_dir.as_str()
+            ));
+        }
+        if self.bus.servers != restored.bus.servers {
+            let step = "restore a later backup, or events may stay behind";
+            warnings.push(format!("the backup lists other servers; {step}"));
+        }
+        if self.certificate.zip(restored.certificate).is_some_and(|(old, new)| old != new) {
+            let step = "replace every copy of the credentials, and enrol the other nodes again";
+            warnings.push(format!("the bus returns to its old certificate; {step}"));
+        }
+        warnings
     }
 }
 
@@ -187,7 +248,8 @@ fn move_out(from: &Path, to: &Path, kept: &[PathBuf]) -> Result<()> {
     prepare_dir(to)?;
     for (entry, destination) in entries(from, to)? {
         let path = entry.canonicalize().unwrap_or_else(|_| entry.clone());
-        if kept.contains(&path) || to.starts_with(&entry) {
+        // nats-server keeps the streams under this name, whichever `store_dir` was in use.
+        if kept.contains(&path) || entry.ends_with("jetstream") {
             continue;
         }
         if entry.is_dir() {
@@ -195,7 +257,7 @@ fn move_out(from: &Path, to: &Path, kept: &[PathBuf]) -> Result<()> {
             // This fails if something was kept.
             let _ = fs::remove_dir(&entry);
         } else {
-            fs::rename(&entry, destination).map_err(Error::io(&entry))?;
+            move_file(&entry, &destination)?;
         }
     }
     sync(to)
@@ -204,13 +266,30 @@ fn move_out(from: &Path, to: &Path, kept: &[PathBuf]) -> Result<()> {
 /// Moves the entries of `from` that `to` lacks.
 fn move_in(from: &Path, to: &Path) -> Result<()> {
     for (entry, destination) in entries(from, to)? {
-        if !destination.exists() {
-            fs::rename(&entry, &destination).map_err(Error::io(&destination))?;
-        } else if entry.is_dir() {
+        if entry.is_dir() {
+            if !destination.exists() {
+                prepare_dir(&destination)?;
+            }
             move_in(&entry, &destination)?;
+        } else if !destination.exists() {
+            move_file(&entry, &destination)?;
         }
     }
     sync(to)
+}
+
+/// Renames a file, or copies it if a part of the state directory is on another disk.
+fn move_file(from: &Path, to: &Path) -> Result<()> {
+    match fs::rename(from, to) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            remove(to)?;
+            if from.is_file() {
+                copy_file(from, to).map_err(Error::io(from))?;
+            }
+            remove(from)
+        }
+        result => result.map_err(Error::io(from)),
+    }
 }
 
 /// Returns each path in `from`, and the one of the same name in `to`.
@@ -232,15 +311,18 @@ async fn latest_secrets(before: Option<&Deployment>, stores: &Stores) -> Option<
 }
 
 /// Returns the restored users whose secrets the broker does not accept at present.
-async fn reactivated(after: &Deployment, latest: Option<Secrets>) -> Result<Option<Vec<String>>> {
+async fn reactivated(
+    after: &Deployment,
+    latest: Option<Secrets>,
+    export: Option<Export>,
+) -> Result<Option<Vec<String>>> {
     let broker = after.active_broker()?;
     let mut stores = Stores::lock(&after.project, "mesh controller restore").await?;
     let store = stores.get(broker)?;
     let mut accounts = after.accounts(broker);
     accounts.retain(|it| store.active(it.login.as_str()).is_some());
     if broker == BrokerKind::Amqp {
-        let export = async { Amqp::new(after)?.export().await };
-        let Ok(export) = export.await else { return Ok(None) };
+        let Some(export) = export else { return Ok(None) };
         accounts.retain(|it| !export.admits(it.login.as_str(), store));
     } else {
         let Some(latest) = latest else { return Ok(None) };

@@ -125,16 +125,17 @@ impl Project {
             // The audit would advise making the broker match this directory.
             scope = Scope::Live;
         }
-        if self.is_restored() && !self.cutover_phase()?.is_active() {
-            let message = "the state has been restored, but not applied";
-            alarms
-                .push(Alarm::new(message, "review `mesh apply --dry-run`, then run `mesh apply`"));
-        }
         if broker == BrokerKind::Amqp && scope == Scope::Audit {
             match target::stranded_events(&deployment).await {
                 Some(alarm) => alarms.push(alarm),
                 None => alarms.extend(target_alarms(&deployment).await.unwrap_or_default()),
             }
+        }
+        // After the alarms above, applying may be the wrong step.
+        if alarms.is_empty() && self.is_restored() && !self.cutover_phase()?.is_active() {
+            let message = "the state has been restored, but not applied";
+            alarms
+                .push(Alarm::new(message, "review `mesh apply --dry-run`, then run `mesh apply`"));
         }
         let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
         match cluster::open(&deployment)? {

@@ -121,6 +121,9 @@ impl fmt::Display for Restored {
             writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(warning))?;
         }
         let next = if restored.needs_apply { "mesh apply" } else { "mesh up" };
-        writeln!(f, "{HINT}next{HINT:#}: {next}")
+        if restored.warnings.is_empty() {
+            writeln!(f, "{HINT}next{HINT:#}: {next}")?;
+        }
+        Ok(())
     }
 }

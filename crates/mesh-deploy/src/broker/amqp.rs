@@ -69,6 +69,11 @@ impl Export {
         self.json["users"].as_array()?.iter().find(|row| row["name"] == login)
     }
 
+    fn latest_change(&self) -> Option<&str> {
+        let policy = self.rows("policies").find(|row| row["name"] == CHANGE_POLICY)?;
+        policy["pattern"].as_str()?.strip_prefix(CHANGE_PATTERN)
+    }
+
     fn has_access(&self, login: &str) -> bool {
         self.rows("permissions").any(|row| row["user"] == login)
     }
@@ -164,7 +169,8 @@ impl<'a> Amqp<'a> {
         let api = ManagementApi::from_file(&file, vhost).map_err(|error| {
             let example = r#"{"url": "https://USER:PASSWORD@HOST:15671"}"#;
             let hint = format!(
-                "put the login of the broker's administrator in {}, as {example}",
+                "put the login of the broker's administrator in {}, as {example}; \
+                 the path of any \"ca\" there is relative to that file",
                 file.display()
             );
             Error::invalid(error_chain(&error), hint)
@@ -202,18 +208,21 @@ impl<'a> Amqp<'a> {
 
     /// Fails if the broker shows a change that this directory has not made.
     pub(crate) fn confirm_current(&self, export: &Export) -> Result<()> {
-        let project = &self.deployment.project;
         // A first installation takes over existing users only with their current credentials.
-        if project.is_restored() || !project.applied_file().exists() {
+        if !self.deployment.project.applied_file().exists() {
             return Ok(());
         }
-        let policy = export.rows("policies").find(|row| row["name"] == CHANGE_POLICY);
-        match policy.and_then(|row| row["pattern"].as_str()?.strip_prefix(CHANGE_PATTERN)) {
+        match export.latest_change() {
             Some(id) if !self.history().read()?.iter().any(|own| own == id) => {
                 Err(outdated("RabbitMQ has a change that this one lacks"))
             }
             _ => Ok(()),
         }
+    }
+
+    /// Lets a restored directory override the broker's latest change, but no later one.
+    pub(crate) fn override_latest(&self, export: &Export) -> Result<()> {
+        Ok(export.latest_change().map_or(Ok(()), |id| self.history().record(id))?)
     }
 
     /// Gives the broker the ID of a change that is about to be made, unless this directory is

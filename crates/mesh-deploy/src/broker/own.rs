@@ -137,7 +137,8 @@ pub(crate) fn is_running(deployment: &Deployment) -> Result<bool> {
 pub(crate) async fn confirm_current(project: &Project) -> Result<()> {
     let dir = project.bus_dir();
     // Without a report, the operator may run the server from `mesh bus export`.
-    if dir.is_supervised()? || dir.has_server()? || !dir.report_file().exists() {
+    let may_be_exported = !dir.report_file().exists() && !project.is_restored();
+    if dir.is_supervised()? || dir.has_server()? || may_be_exported {
         return Ok(());
     }
     let credential = read_credential(&project.controller_credential(BrokerKind::Nats))?;

@@ -75,11 +75,13 @@ impl<'c> Diff<'c> {
     pub fn new(old: &'c Composition, new: &'c Composition) -> Self {
         let deliveries = (Deliveries::new(old), Deliveries::new(new));
         let names: BTreeSet<&str> = old.users().iter().chain(new.users()).map(User::name).collect();
-        let names_target = !old.mesh().bus().has_nats && new.mesh().bus().has_nats;
+        let has_target =
+            |it: &Composition| it.mesh().bus().amqp.is_some() && it.mesh().bus().has_nats;
+        let changes_target = has_target(old) != has_target(new);
         let users = names
             .into_iter()
             .filter_map(|name| UserDiff::new((old.user(name), new.user(name)), &deliveries))
-            .filter(|user| !(names_target && user.gains_only_protocol_rules()));
+            .filter(|user| !(changes_target && user.changes_only_protocol_rules()));
         Self { settings: setting_diffs(old, new), users: users.collect() }
     }
 
@@ -141,11 +143,11 @@ impl<'c> UserDiff<'c> {
         })
     }
 
-    fn gains_only_protocol_rules(&self) -> bool {
+    fn changes_only_protocol_rules(&self) -> bool {
+        let mut changes = self.granted.iter().chain(&self.revoked);
         self.kind == ChangeKind::Changed
-            && self.revoked.is_empty()
             && self.responses.is_none()
-            && self.granted.iter().all(|it| matches!(it.grant.source, GrantSource::Rule(_)))
+            && changes.all(|it| matches!(it.grant.source, GrantSource::Rule(_)))
     }
 
     /// Returns whether the user gains a permission.

@@ -585,6 +585,30 @@ async fn only_the_current_directory_writes_accounts_until_another_is_restored() 
     assert_contains!(original.fails(&[APPLY]), "another copy");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn backup_without_the_accounts_file_never_installs_empty_accounts() {
+    let shared = SharedServer::start().await;
+    let project = &shared.project;
+    shared.follow(&[INSTALL]).await;
+    project.ok(&["controller backup backup"]);
+    shared.follow(&[ROTATE, "mail"]).await;
+    fs::remove_file(shared.server.config_file().with_file_name("mesh-accounts.conf")).unwrap();
+    fs::remove_dir_all(project.path(".mesh")).unwrap();
+    fs::rename(project.path("backup"), project.path(".mesh")).unwrap();
+    assert_contains!(project.fails(&[APPLY]), "another copy");
+
+    fs::rename(project.path(".mesh"), project.path("backup")).unwrap();
+    project.ok(&["controller restore backup"]);
+    project.run(1, &[APPLY, WITHOUT_WAITING]);
+    assert_contains!(shared.accounts().unwrap(), "mail.n1");
+    // Any change that the server confirms turns the check on again.
+    shared.follow(&[ISSUE, "ada --plain"]).await;
+    assert_delivers(project, MAIL_FILE, "n1_mail").await;
+    project.copy().fails(&[REVOKE, "ada", WITHOUT_WAITING]);
+    assert_contains!(project.fails(&[APPLY]), "another copy");
+}
+
 /// A server with JWT accounts, whose owner follows the mesh's export.
 struct JwtServer {
     server: NatsServer,

@@ -260,6 +260,11 @@ async fn outdated_copy_is_refused_until_it_is_restored() {
     copy.assert_outdated("copied");
     assert!(!mesh.admits("old.json").await);
 
+    // A restore overrides only the changes that it has seen.
+    copy.ok(&["controller restore .mesh"]);
+    project.ok(&[ROTATE, "mail"]);
+    assert_contains!(copy.fails(&[APPLY]), "another copy");
+
     let restored = copy.ok(&["controller restore .mesh"]);
     assert_contains!(restored, "come back for controller.copied, copied.mail;");
     copy.ok(&[APPLY]);

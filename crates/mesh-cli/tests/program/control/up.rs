@@ -524,3 +524,22 @@ fn newer_formats_are_refused() {
         }
     }
 }
+
+#[test]
+fn restore_warns_of_another_mesh_and_of_another_store() {
+    let project = Project::composed("");
+    project.ok(&["controller backup backup"]);
+    project.edit("mesh.toml", "[bus]", "[bus]\nstore_dir = 'data'");
+    project.ok(&[APPLY]);
+    project.write(".mesh/bus/data/jetstream/events", "kept");
+    assert_contains!(project.ok(&["controller restore backup"]), "the events are in data");
+    assert_eq!(project.read(".mesh/bus/data/jetstream/events"), "kept");
+
+    let other = Project::composed("");
+    let credential = other.read(MAIL_FILE);
+    let restored = other.json(0, &["controller restore", project.path("backup").to_str().unwrap()]);
+    assert_contains!(restored["warnings"].to_string(), "another mesh");
+    assert_ne!(other.read(MAIL_FILE), credential);
+    other.ok(&["controller restore", restored["replaced"].as_str().unwrap()]);
+    assert_eq!(other.read(MAIL_FILE), credential);
+}

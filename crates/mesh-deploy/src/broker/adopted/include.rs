@@ -9,6 +9,8 @@
 use std::fmt::Write as _;
 
 use mesh_bus::adoption::Revision;
+use mesh_bus::atomic_write;
+use mesh_bus::digest::Digest;
 use mesh_bus::history::History;
 use mesh_bus::secrets::SecretStore;
 use mesh_transport_nats::NatsProbe;
@@ -29,10 +31,10 @@ impl Adopted<'_> {
         Ok(Revision::parse(&self.file.read()?).map_or(0, |revision| revision.generation()))
     }
 
-    /// Returns whether the first step of the installation is unconfirmed. A mesh that has had streams
+    /// Returns whether the first step of the installation is unconfirmed. A mesh that has had users
     /// never returns to that step, which would lock out all its users.
     pub(super) fn is_unreserved(&self) -> Result<bool> {
-        Ok(!self.uses_jwts() && !self.deployment.has_streams() && self.generation()? == 0)
+        Ok(!self.uses_jwts() && !self.was_installed() && self.generation()? == 0)
     }
 
     pub(super) fn reservation(&self, store: &SecretStore) -> Result<Revision> {
@@ -56,23 +58,37 @@ impl Adopted<'_> {
         let after = |parent: &str| Revision::new(entries, generation, parent, limits);
         let current = Revision::parse(&self.file.read()?);
         // Other copies know the backup's revisions too, so a restore starts from a random parent.
-        let restore = History::new(self.deployment.project.restored_marker()).read()?.pop();
-        let next = match (restore, &current) {
+        let next = match (self.restore_id()?, &current) {
             (Some(id), _) => after(&id),
             (None, Some(current)) if *current == after(current.parent()) => current.clone(),
             (None, Some(current)) => after(&current.id()),
             (None, None) => after("none"),
         };
 
-        let known = self.history().read()?;
-        // Without a history, the server's revision would otherwise be unknown until the reload.
-        if let Some(current) = current.filter(|_| known.is_empty()) {
-            self.history().record(&current.password())?;
-        }
-        if known.last() != Some(&next.password()) {
+        if self.history().read()?.last() != Some(&next.password()) {
             self.history().record(&next.password())?;
         }
         Ok(next)
+    }
+
+    /// Returns the ID of a restore that the server has not loaded yet.
+    fn restore_id(&self) -> Result<Option<String>> {
+        Ok(History::new(self.deployment.project.restored_marker()).read()?.pop())
+    }
+
+    /// Returns whether the server has had the mesh's users.
+    pub(super) fn was_installed(&self) -> bool {
+        self.deployment.has_streams() || self.deployment.project.installed_marker().exists()
+    }
+
+    /// Records that the server has loaded the users, after which it must have one of our revisions.
+    pub(super) fn record_installation(&self) -> Result<()> {
+        let project = &self.deployment.project;
+        let restored = project.is_restored().then(|| project.restored_marker());
+        for marker in restored.into_iter().chain([project.installed_marker()]) {
+            atomic_write::write(&marker, b"", 0o600).map_err(Error::io(&marker))?;
+        }
+        Ok(())
     }
 
     /// Returns the passwords of the revisions that this directory has written.
@@ -82,16 +98,25 @@ impl Adopted<'_> {
 
     /// Fails unless both the file and the server have one of this directory's revisions.
     pub(crate) async fn confirm_current(&self) -> Result<()> {
-        let in_file = Revision::parse(&self.file.read()?);
-        let known = self.history().read()?;
-        if self.uses_jwts() || known.is_empty() || self.deployment.project.is_restored() {
+        let text = self.file.read()?;
+        let in_file = Revision::parse(&text);
+        let last_written = self.digest_file().read()?;
+        if self.uses_jwts() || last_written.is_empty() || self.restore_id()?.is_some() {
             return Ok(());
         }
+        // An earlier version of mesh has kept only the digest of its latest revision.
+        if let Some(revision) = &in_file
+            && self.history().read()?.is_empty()
+            && last_written == Digest::compute(&text).to_string()
+        {
+            self.history().record(&revision.password())?;
+        }
+        let known = self.history().read()?;
         // Copies may share the file, which then shows a change before the server does.
         if in_file.is_some_and(|revision| !known.contains(&revision.password())) {
             return Err(outdated(format!("this one did not write {}", self.file.path().display())));
         }
-        if !self.deployment.has_streams() {
+        if !self.was_installed() {
             return Ok(());
         }
         for _ in 0..ROUNDS {
@@ -109,7 +134,8 @@ impl Adopted<'_> {
         }
         let message = "the server accepts none of this directory's revisions: another copy of \
             .mesh has changed the bus, or the server no longer includes the mesh's accounts";
-        Err(Error::refused(message, OUTDATED_HINT))
+        let hint = format!("{OUTDATED_HINT}; an empty server needs that directory's accounts file");
+        Err(Error::refused(message, hint))
     }
 
     async fn log_in_to_revision(&self, password: &str) -> Result<Option<NatsProbe>> {

@@ -144,6 +144,7 @@ impl<'a> Adopted<'a> {
             self.save(&self.render(config, store)?)?;
         }
         let activation = self.wait_for_owner(|| self.progress()).await?;
+        self.record_installation()?;
 
         if let Some((before, monitor)) = before.zip(self.monitor()) {
             for change in adoption::check_unchanged(&before, &monitor.snapshot().await?, &ours) {

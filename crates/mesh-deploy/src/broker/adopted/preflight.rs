@@ -114,7 +114,7 @@ impl Adopted<'_> {
             return adoption::check_limits(snapshot, self.requirements());
         }
         let mut written = self.file.account_names();
-        let is_ours = self.deployment.has_streams() || written.contains(&self.accounts.streams);
+        let is_ours = self.was_installed() || written.contains(&self.accounts.streams);
         if !is_ours || !snapshot.has_account(&self.accounts.streams) {
             return adoption::check_shared_server(snapshot, &self.accounts, self.requirements());
         }
