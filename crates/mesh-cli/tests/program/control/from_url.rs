@@ -193,6 +193,8 @@ async fn services_get_a_mesh_file_and_move_to_nats_under_traffic() {
     let project = &services.project;
     assert_eq!(fs::read_dir(project.path("state")).unwrap().count(), 1, "the stores are kept");
 
+    let permissions = ["permissions", services.host.name(), "by-url"];
+    services.host.management().delete(&permissions).await.unwrap();
     let _up = project.up_without_host();
     project.ok(&["cutover arm"]);
     assert!(services.count("published") > services.count("handled") + BACKLOG);
