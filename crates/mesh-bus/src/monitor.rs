@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -80,6 +81,11 @@ impl Monitor {
     /// The errors of [`get`](Self::get).
     pub async fn varz(&self) -> Result<Varz, MonitorError> {
         self.get("/varz").await
+    }
+
+    /// Returns the disk of a cluster member's streams, which its supervisor measures.
+    pub async fn member_disk(&self) -> Option<Disk> {
+        self.get("/disk").await.ok()
     }
 
     /// Fetches `/healthz`.
@@ -251,10 +257,39 @@ pub struct Varz {
     pub config_digest: Option<Digest>,
     /// The number of connected clients.
     pub connections: u64,
+    /// The number of other members to which the server has a route.
+    pub remotes: usize,
     pub(crate) auth_required: bool,
     pub(crate) trusted_operators_jwt: Vec<Value>,
     pub(crate) trusted_operators_claim: Vec<Value>,
     pub(crate) jetstream: Value,
+}
+
+impl Varz {
+    /// Measures the disk of the streams, if the server runs on this machine in `working_dir`.
+    #[must_use]
+    pub fn disk(&self, working_dir: &Path) -> Option<Disk> {
+        Disk::of(&working_dir.join(self.jetstream["config"]["store_dir"].as_str()?))
+    }
+}
+
+/// The space on a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Disk {
+    /// The space that an unprivileged process can still use.
+    pub free: u64,
+    /// The size.
+    pub total: u64,
+}
+
+impl Disk {
+    /// Measures the file system of `path`. Returns `None` if it does not exist or has no size.
+    #[must_use]
+    pub fn of(path: &Path) -> Option<Self> {
+        let disk = rustix::fs::statvfs(path).ok().filter(|disk| disk.f_blocks > 0)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+        Some(Self { free: bytes(disk.f_bavail), total: bytes(disk.f_blocks) })
+    }
 }
 
 fn digest_or_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Digest>, D::Error> {

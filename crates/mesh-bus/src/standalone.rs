@@ -29,7 +29,7 @@ use mesh_core::topology::{
 };
 
 use crate::genesis::floors::Log;
-use crate::genesis::{Alarm, Genesis, GenesisError, Status};
+use crate::genesis::{Alarm, AlarmKind, Genesis, GenesisError, Status};
 use crate::maintenance::Maintenance;
 
 /// How often a service checks that its streams and its consumer still exist.
@@ -431,6 +431,7 @@ async fn check_publishing(controller: &Connection) -> Result<Option<Alarm>, Erro
     match publish().and_then(|()| publish()).await {
         Ok(()) => Ok(None),
         Err(error) if error.kind() == ErrorKind::TimedOut => Ok(Some(Alarm::new(
+            AlarmKind::Server,
             format!("the broker accepts no events: {error}"),
             "check the broker for a memory or disk alarm",
         ))),

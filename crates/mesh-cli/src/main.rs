@@ -8,6 +8,8 @@ mod commands;
 mod console;
 mod gateway_config;
 mod log;
+#[cfg(unix)]
+mod remote;
 mod runtime;
 mod service;
 mod shell;

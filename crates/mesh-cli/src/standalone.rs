@@ -73,6 +73,11 @@ pub(crate) enum Bus {
 }
 
 impl BusArgs {
+    /// Returns the name of an option that is on the command line.
+    pub(crate) fn given(&self) -> Option<&'static str> {
+        self.mesh.given().or(self.url.url.as_ref().map(|_| "--url"))
+    }
+
     pub(crate) fn select(&self, shell: &mut Shell) -> Result<Bus, Failure> {
         match self.url.select(self.mesh.given(), shell)? {
             Some(bus) => Ok(Bus::Standalone(bus.into())),

@@ -36,6 +36,33 @@ pub struct CatalogRequest {
     /// The previous page's [`next`](CatalogPage::next). Default: the first page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
+    /// Asks for a [`ReadingPart`] instead of the tools.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inspect: Option<InspectRequest>,
+}
+
+/// A request for a part of a *reading*: the controller's answer to a query about the running mesh.
+/// It needs an [`Inspect`](crate::manifest::Inspect) grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectRequest {
+    /// What to read.
+    pub query: Value,
+    /// The [reading](ReadingPart::reading) of the previous reply. Default: a recent one.
+    pub reading: Option<u32>,
+    /// The number of its bytes that the caller already has.
+    #[serde(default)]
+    pub offset: usize,
+}
+
+/// The reply to an [`InspectRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadingPart {
+    /// The reading's ID, or `None` while the person's previous query is unfinished.
+    pub reading: Option<u32>,
+    /// The next part of its JSON text. It is empty until the reading has been taken.
+    pub text: String,
+    /// Whether this is the last part.
+    pub done: bool,
 }
 
 /// The catalogue's output: as many tools as fit in one reply.

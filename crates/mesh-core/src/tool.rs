@@ -39,6 +39,26 @@ pub mod codes {
     pub const GRANT_STORE_UNAVAILABLE: &str = "MESH.GRANT_STORE_UNAVAILABLE";
 }
 
+/// What a process tells its host about the calls of one tool, as one byte (protocol §2).
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ToolHealth {
+    /// The last call has succeeded.
+    Succeeded = b'S',
+    /// The last call has failed unexpectedly.
+    Failed = b'F',
+    /// At least [`MIN_FAILURES`](Self::MIN_FAILURES) calls have, and none has succeeded.
+    Broken = b'B',
+}
+
+impl ToolHealth {
+    /// What is added to `MESH_READY_FILE` to name the directory that has a file for each tool.
+    pub const EXTENSION: &str = "tools";
+    /// The number of failures from which a tool can be broken.
+    pub const MIN_FAILURES: u32 = 5;
+}
+
 /// An error returned by a tool.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]

@@ -208,6 +208,12 @@ impl Cutover {
             if is_drained && run.handed_back.insert(seen.user.name.clone()) {
                 self.report("handed-back", Some(seen.user), "has nothing left on the target");
             }
+            let is_lost = seen.user.consumer.is_some() && seen.target.is_none();
+            if is_lost && run.handed_back.insert(seen.user.name.clone()) {
+                let message =
+                    "has no consumer on the target, so any backlog that it had there is lost";
+                self.report("backlog-lost", Some(seen.user), message);
+            }
         }
         if remaining.is_empty() && !record.stopped {
             self.restore(&record.restart_only).await?;

@@ -31,7 +31,7 @@ use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result, error_chain};
 use crate::event::Event;
 use crate::project::{BrokerKind, Project, remove};
-use crate::{broker, issued, plan};
+use crate::{broker, issued, plan, status};
 
 /// How often the controller looks for an interrupted rollback, and how long it waits after a failure.
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
@@ -162,6 +162,7 @@ impl Cutover {
 
     /// Returns to RabbitMQ, and keeps the order of events.
     pub async fn rollback(&self) -> Result<Status> {
+        self.note_data_loss()?;
         let session = self.open(self.lock_journal().await?).await?;
         session.close(session.orchestrator.rollback().await).await
     }
@@ -169,6 +170,7 @@ impl Cutover {
     /// Returns to RabbitMQ at once, also during a switch, a rollback or an outage of NATS. Events
     /// can be reordered. If the mesh has hosts but no running controller, this briefly runs one.
     pub async fn rollback_unordered(&self) -> Result<Status> {
+        self.note_data_loss()?;
         let run = async |session: Session| {
             session.close(session.orchestrator.rollback_unordered().await).await
         };
@@ -185,6 +187,15 @@ impl Cutover {
             self.inform_hosts().await;
         }
         result
+    }
+
+    /// A target that has lost its events looks like one that is drained.
+    fn note_data_loss(&self) -> Result<()> {
+        if let Some(alarm) = status::data_loss_alarm(&self.project.applied_deployment()?) {
+            self.project
+                .note(format!("{}; a rollback cannot recover its unhandled events", alarm.message));
+        }
+        Ok(())
     }
 
     /// Waits until the hosts have their `.move` files. `mesh up` ends with its NATS server, so there

@@ -5,13 +5,14 @@ use std::{fmt, io};
 
 use mesh_core::credential::redact_url;
 pub use mesh_core::text::error_chain;
+use serde::{Deserialize, Serialize};
 
 /// The result of an operation of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// A failed operation, with the operator's next step. It never contains a secret, but may contain
 /// unescaped text from a file or a broker.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Error {
     /// The category.
@@ -25,7 +26,7 @@ pub struct Error {
 }
 
 /// The category of an [`Error`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// A mesh file or an argument is invalid.

@@ -39,6 +39,9 @@ mod history;
 #[cfg(unix)]
 pub mod host;
 #[cfg(unix)]
+#[doc(hidden)]
+pub mod inspection;
+#[cfg(unix)]
 mod issued;
 #[cfg(unix)]
 mod nodes;

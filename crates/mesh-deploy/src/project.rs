@@ -89,6 +89,12 @@ impl Project {
         &self.mesh_file
     }
 
+    /// Returns whether the state directory exists. A fresh checkout has none.
+    #[must_use]
+    pub fn has_state(&self) -> bool {
+        self.state_dir().exists()
+    }
+
     /// Returns the path of the file with the login of RabbitMQ's administrator. See
     /// `docs/guides/rabbitmq.md`.
     #[must_use]

@@ -5,10 +5,10 @@ pub mod bus {
     pub use mesh_bus::cluster::{MemberState, MemberStatus};
     pub use mesh_bus::dir::{Outcome as ReloadOutcome, ReloadReport};
     pub use mesh_bus::genesis::{
-        Alarm, Approval, ConsumerStatus, DeadLetterGroup, DeadLetters, DriftReport, DriftStatus,
-        Replication, Report, ResourceKind, Status, StreamStatus, Unmanaged,
+        Alarm, AlarmKind, Approval, ConsumerStatus, DeadLetterGroup, DeadLetters, DriftReport,
+        DriftStatus, Replication, Report, ResourceKind, Severity, Status, StreamStatus, Unmanaged,
     };
-    pub use mesh_bus::monitor::Varz;
+    pub use mesh_bus::monitor::{Disk, Varz};
     pub use mesh_bus::supervisor::{ExitStatus, Shutdown};
 }
 

@@ -3,57 +3,69 @@
 mod metrics;
 mod servers;
 
+use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::time::Duration;
 
 use mesh_bus::adoption::{ManagedAccounts, check_idle};
-use mesh_bus::genesis::{self, Alarm, ONE_ACCOUNT_WARNING, Report};
+use mesh_bus::genesis::{
+    self, Alarm, AlarmKind as Kind, FloorFile, ONE_ACCOUNT_WARNING, Report, Severity,
+};
 use mesh_control::controller::{self, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus};
-use mesh_core::manifest::Isolation;
-use mesh_core::port::{BrokerAccounts as _, Connection, QueueInfo};
+use mesh_core::manifest::{Inspect, Isolation};
+use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, QueueInfo};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName, is_lavinmq};
-use serde::Serialize;
+use mesh_cutover::Phase;
+use mesh_transport_util::SystemClock;
+use serde::{Deserialize, Serialize};
 
+pub(crate) use self::metrics::TIMEOUT;
 pub use self::metrics::export_status;
 pub use self::servers::{Member, Server};
 use crate::broker::adopted::{Adopted, Progress};
 use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
-use crate::broker::{self, cluster, queues};
+use crate::broker::{self, queues};
 use crate::change::Change;
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, never_applied};
 use crate::{plan, rollout, target, tls};
 
+/// Lost data cannot be repaired, so its alarm is critical for a time, and then a notice.
+const LOSS_CRITICAL_TIME: Duration = Duration::from_secs(60 * 60);
+const LOSS_NOTICE_TIME: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
 /// The result of [`Project::status`].
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
-    /// Whether there are no alarms.
+    /// Whether no alarm is more severe than [`Severity::Info`].
     pub ok: bool,
     /// The NATS server, if the mesh is on a single one whose monitoring port is known.
     pub server: Option<Server>,
     /// The NATS servers, if the mesh is on a cluster or is moving to one.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
     /// The nodes, if the controller is running.
     pub controller: Option<controller::Status>,
-    /// The streams, consumers and dead letters, and all alarms.
+    /// The streams, consumers and dead letters, and all alarms, the most severe first.
     #[serde(flatten)]
     pub bus: genesis::Status,
     /// The RabbitMQ queues and bindings that only [`Approval::Prune`](crate::Approval::Prune) removes.
+    #[serde(skip_deserializing)]
     pub leftovers: Vec<Change>,
     /// Whether the mesh files differ from those last applied.
     pub unapplied: bool,
     /// The next step of a certificate rotation.
-    pub certificate: Option<&'static str>,
+    pub certificate: Option<String>,
     /// A description of the cutover that is under way.
     pub cutover: Option<String>,
     /// A warning about an unsafe account layout.
-    pub warning: Option<&'static str>,
+    pub warning: Option<String>,
     /// A warning about permissions that the broker cannot enforce.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub unenforced: Option<&'static str>,
+    pub unenforced: Option<String>,
     /// What could not be checked, because some members of an adopted cluster were unreachable.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unverified: Option<String>,
@@ -61,9 +73,10 @@ pub struct Status {
 
 /// Describes a standalone bus, which has no mesh file, managed server or controller.
 impl From<genesis::Status> for Status {
-    fn from(bus: genesis::Status) -> Self {
+    fn from(mut bus: genesis::Status) -> Self {
+        bus.alarms.sort_by_key(|alarm| Reverse(alarm.severity));
         Self {
-            ok: bus.alarms.is_empty(),
+            ok: bus.alarms.iter().all(|alarm| alarm.severity == Severity::Info),
             server: None,
             members: Vec::new(),
             controller: None,
@@ -81,7 +94,7 @@ impl From<genesis::Status> for Status {
 
 /// How much an inspection checks.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scope {
+pub(crate) enum Scope {
     /// The servers, streams, consumers and nodes.
     Live,
     /// Also the accounts, permissions and bindings. This may log in as every user of an adopted
@@ -96,7 +109,7 @@ impl Project {
     /// # Errors
     /// Fails if that broker cannot be inspected. Any alarms about its servers are then sent as notes.
     pub async fn status(&self, ignore_dead_letters_before: Option<Timestamp>) -> Result<Status> {
-        self.inspect(Scope::Audit, ignore_dead_letters_before).await
+        self.inspect(Scope::Audit, Inspect::Contents, ignore_dead_letters_before).await
     }
 
     /// Like [`status`](Self::status), but cheap enough to poll: it does not compare the broker's
@@ -105,10 +118,15 @@ impl Project {
     /// # Errors
     /// Fails if the broker that carries the events cannot be inspected.
     pub async fn live_status(&self) -> Result<Status> {
-        self.inspect(Scope::Live, None).await
+        self.inspect(Scope::Live, Inspect::Contents, None).await
     }
 
-    async fn inspect(&self, mut scope: Scope, ignore_before: Option<Timestamp>) -> Result<Status> {
+    pub(crate) async fn inspect(
+        &self,
+        mut scope: Scope,
+        grant: Inspect,
+        ignore_before: Option<Timestamp>,
+    ) -> Result<Status> {
         let deployment = self.deployment()?;
         let broker = deployment.active_broker()?;
         if !self.default_credentials_dir().exists() {
@@ -116,12 +134,10 @@ impl Project {
         }
 
         let mut alarms = Vec::new();
-        let mut server = None;
-        let mut members = Vec::new();
         if scope == Scope::Audit
             && let Err(error) = deployment.refuse_if_outdated_on(broker).await
         {
-            alarms.push(Alarm::new(error.message, error.hint));
+            alarms.push(Alarm::new(Kind::Configuration, error.message, error.hint));
             // The audit would advise making the broker match this directory.
             scope = Scope::Live;
         }
@@ -134,19 +150,14 @@ impl Project {
         // After the alarms above, applying may be the wrong step.
         if alarms.is_empty() && self.is_restored() && !self.cutover_phase()?.is_active() {
             let message = "the state has been restored, but not applied";
-            alarms
-                .push(Alarm::new(message, "review `mesh apply --dry-run`, then run `mesh apply`"));
+            alarms.push(Alarm::new(
+                Kind::Configuration,
+                message,
+                "review `mesh apply --dry-run`, then run `mesh apply`",
+            ));
         }
-        let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
-        match cluster::open(&deployment)? {
-            Some(cluster) if broker == BrokerKind::Nats || deployment.has_streams() => {
-                members = servers::inspect_members(&cluster, &mut alarms).await;
-            }
-            None if broker == BrokerKind::Nats && has_monitor => {
-                server = Some(Server::inspect(&deployment, &mut alarms).await?);
-            }
-            _ => {}
-        }
+        let (server, members) = servers::inspect(&deployment, broker, &mut alarms).await?;
+        alarms.extend(data_loss_alarm(&deployment));
         if scope == Scope::Audit {
             alarms.extend(rotation_alarms(&deployment)?);
         }
@@ -158,7 +169,10 @@ impl Project {
         }
 
         let inspected = inspect_broker(&deployment, broker, scope, ignore_before).await;
-        let (mut bus, leftovers) = inspected.map_err(|error| {
+        let (mut bus, leftovers) = inspected.map_err(|mut error| {
+            if let Some(note) = self.cutover_note() {
+                error.hint += &format!("; {note}");
+            }
             let is_own = server.is_some() && deployment.runs_nats();
             if is_own && self.bus_dir().has_server().is_ok_and(|runs| !runs) {
                 let message = "the bus is not running";
@@ -175,7 +189,16 @@ impl Project {
             bus.replication = target.ok().and_then(|(status, _)| status.replication);
         }
 
-        let controller = self.controller().status().await;
+        alarms.extend(other_broker_alarm(&deployment, broker, scope).await);
+        if broker == BrokerKind::Nats && !deployment.runs_nats() {
+            bus.genesis.unsupported.push("the disks of an adopted server".to_owned());
+        }
+
+        let mut controller = self.controller().status().await;
+        if grant < Inspect::Contents {
+            // Before the alarms are derived, because they quote it.
+            controller.iter_mut().for_each(controller::Status::remove_contents);
+        }
         // On NATS, the controller also forwards dead letters and trims the stream.
         if controller.is_ok() || broker == BrokerKind::Nats || deployment.has_hosts() {
             alarms.extend(controller_alarms(&controller));
@@ -184,19 +207,70 @@ impl Project {
         let is_one_account =
             deployment.has_nats() && deployment.bus().isolation == Isolation::OneAccount;
         Ok(Status {
-            ok: bus.alarms.is_empty(),
             server,
             members,
             controller: controller.ok(),
-            unenforced: bus.broker.as_deref().is_some_and(is_lavinmq).then_some(LAVINMQ_WARNING),
+            unenforced: bus
+                .broker
+                .as_deref()
+                .is_some_and(is_lavinmq)
+                .then(|| LAVINMQ_WARNING.to_owned()),
             unverified,
-            bus,
             leftovers,
             unapplied: self.differs_from(&deployment.files),
-            certificate: tls::pending_step(&self.bus_dir(), &deployment.bus().tls),
+            certificate: tls::pending_step(&self.bus_dir(), &deployment.bus().tls)
+                .map(str::to_owned),
             cutover: self.cutover_note(),
-            warning: is_one_account.then_some(ONE_ACCOUNT_WARNING),
+            warning: is_one_account.then(|| ONE_ACCOUNT_WARNING.to_owned()),
+            ..bus.into()
         })
+    }
+}
+
+/// Reports that NATS has recently lost EVENTS.
+pub(crate) fn data_loss_alarm(deployment: &Deployment) -> Option<Alarm> {
+    let time = FloorFile::new(deployment.project.floors_file()).recreated()?;
+    let age = SystemClock::new().now().saturating_since(time);
+    let is_unused = deployment.is_on_amqp() && !deployment.project.was_armed();
+    let kind = if age < LOSS_CRITICAL_TIME { Kind::DataLoss } else { Kind::Notice };
+    let message = format!("NATS had lost its data, and EVENTS was created again at {time}");
+    let hint = "any events that it held unhandled are gone; check that its storage is persistent. \
+                This counts as unhealthy for one hour";
+    (age < LOSS_NOTICE_TIME && !is_unused).then(|| Alarm::new(kind, message, hint))
+}
+
+/// Checks the broker of a cutover that does not receive the new events.
+async fn other_broker_alarm(
+    deployment: &Deployment,
+    active: BrokerKind,
+    scope: Scope,
+) -> Option<Alarm> {
+    let kind = match deployment.project.cutover_phase().ok()? {
+        Phase::Idle
+            if scope == Scope::Audit && deployment.is_on_amqp() && deployment.has_nats() =>
+        {
+            Kind::Notice
+        }
+        Phase::Idle | Phase::Finishing | Phase::Finished => return None,
+        _ => Kind::Cutover,
+    };
+    let (other, name) = match active {
+        BrokerKind::Amqp => (BrokerKind::Nats, "NATS, the cutover's target"),
+        BrokerKind::Nats => (BrokerKind::Amqp, "RabbitMQ, the cutover's source"),
+    };
+    match deployment.project.connect_to(other).await {
+        Ok(connection) => {
+            plan::close(connection).await;
+            None
+        }
+        Err(error) => {
+            let message = format!("{name}, is unreachable: {}", error.message);
+            Some(Alarm::new(
+                kind,
+                message,
+                "check that it is running, and see `mesh cutover status`",
+            ))
+        }
     }
 }
 
@@ -215,7 +289,9 @@ async fn inspect_broker(
     if broker == BrokerKind::Amqp && deployment.project.management_file().exists() {
         match inspect_queues(deployment, &controller, scope, &mut status).await {
             Ok(found) => leftovers = found,
-            Err(error) => status.alarms.push(Alarm::new(error.message, error.hint)),
+            Err(error) => {
+                status.alarms.push(Alarm::new(Kind::Configuration, error.message, error.hint));
+            }
         }
     }
     plan::close(controller).await;
@@ -232,11 +308,14 @@ async fn inspect_queues(
     let amqp = Amqp::new(deployment)?;
     if amqp.api.has_resource_alarm().await.map_err(api_error)? {
         let message = "the broker blocks publishers because of a memory or disk alarm";
-        status.alarms.push(Alarm::new(message, "see `rabbitmq-diagnostics alarms`"));
+        status.alarms.push(Alarm::new(Kind::Server, message, "see `rabbitmq-diagnostics alarms`"));
     }
     let deliveries = amqp.deliveries().await?;
     for consumer in &mut status.consumers {
         consumer.deliveries = deliveries.get(&consumer.consumer).copied();
+    }
+    if let Some(events) = status.streams.iter_mut().find(|it| it.stream == StreamName::Events) {
+        events.published = amqp.api.published(AmqpExchange::Events.as_str()).await.ok().flatten();
     }
     if scope == Scope::Live {
         // Only the audit reads the policies, which give most queues their dead-letter exchange.
@@ -261,6 +340,7 @@ async fn inspect_queues(
         match change {
             Change::Bind { queue, key } => {
                 status.alarms.push(Alarm::new(
+                    Kind::Missing,
                     format!("{queue} does not receive {key}"),
                     "run `mesh apply`",
                 ));
@@ -270,7 +350,7 @@ async fn inspect_queues(
         }
     }
     let checked = [Report::POLICIES_UNSUPPORTED, Report::LISTING_UNSUPPORTED];
-    status.genesis.unsupported.retain(|check| !checked.contains(check));
+    status.genesis.unsupported.retain(|check| !checked.contains(&check.as_str()));
     Ok(leftovers)
 }
 
@@ -289,9 +369,10 @@ async fn check_dead_letter_exchanges(
         alarms.retain(|alarm| *alarm != doubt);
         let expected = AmqpExchange::EventsDead.as_str();
         if queue.is_some_and(|queue| queue.dead_letter_exchange.as_deref() != Some(expected)) {
-            let message = format!("{} has no dead-letter exchange {expected}", spec.reference);
+            let message =
+                format!("{} has no dead-letter exchange {expected}", spec.reference.display_name());
             let hint = "rejected events are lost: run `mesh apply`, and remove other policies from the queue";
-            alarms.push(Alarm::new(message, hint));
+            alarms.push(Alarm::new(Kind::Missing, message, hint));
         }
     }
     Ok(())
@@ -302,6 +383,7 @@ fn overflow_alarm(dead: &QueueInfo) -> Option<Alarm> {
     let used = dead.bytes;
     let limit = dead.max_bytes.filter(|limit| used >= limit / 2)?;
     Some(Alarm::new(
+        Kind::StreamFull,
         format!(
             "mesh.events.dead holds {used} of {limit} bytes; LavinMQ destroys what does not fit"
         ),
@@ -315,7 +397,11 @@ fn access_alarms(deployment: &Deployment, export: &Export) -> Result<Vec<Alarm>>
     for login in export.rows("permissions").filter_map(|row| row["user"].as_str()) {
         if deployment.secret(login)?.is_some_and(|record| !record.state.is_active()) {
             let hint = format!("run `mesh credential revoke {login}`");
-            alarms.push(Alarm::new(format!("{login} still has access to the broker"), hint));
+            alarms.push(Alarm::new(
+                Kind::Configuration,
+                format!("{login} still has access to the broker"),
+                hint,
+            ));
         }
     }
     // A cutover changes the permissions.
@@ -324,6 +410,7 @@ fn access_alarms(deployment: &Deployment, export: &Export) -> Result<Vec<Alarm>>
     }
     for user in export.drifted_users(deployment)? {
         alarms.push(Alarm::new(
+            Kind::Configuration,
             format!("the permissions of {user} differ from the mesh files"),
             "run `mesh apply`",
         ));
@@ -341,15 +428,18 @@ async fn target_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
     if let Some(server) = Adopted::new(deployment) {
         let alarm = |user| {
             let message = format!("on the cutover's target, {user} is connected");
-            Alarm::new(message, "keep the mesh on its current broker for now")
+            Alarm::new(Kind::Cutover, message, "keep the mesh on its current broker for now")
         };
         return Ok(server.clients().await?.into_keys().map(alarm).collect());
     }
     let accounts = ManagedAccounts::new(deployment.bus(), &[]);
     for monitor in broker::monitors(deployment)? {
         for finding in check_idle(&monitor.snapshot().await?, &accounts) {
-            let alarm =
-                Alarm::new(format!("on the cutover's target, {}", finding.message), finding.hint);
+            let alarm = Alarm::new(
+                Kind::Cutover,
+                format!("on the cutover's target, {}", finding.message),
+                finding.hint,
+            );
             // Each member has its own clients, but reports the same streams.
             if !alarms.contains(&alarm) {
                 alarms.push(alarm);
@@ -365,6 +455,7 @@ fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
     for Account { name, login, .. } in deployment.accounts(deployment.primary) {
         if deployment.secret(login.as_str())?.is_some_and(|record| record.document.is_some()) {
             alarms.push(Alarm::new(
+                Kind::Configuration,
                 format!("the rotation of {name} is unfinished"),
                 format!("run `mesh credential rotate {name}`"),
             ));
@@ -375,14 +466,17 @@ fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
 
 async fn adoption_alarm(server: &Adopted<'_>) -> Option<Alarm> {
     match server.inspect().await {
-        Ok(Progress::Waiting(step)) => {
-            Some(Alarm::new("the mesh's latest accounts are not live on the server", step))
-        }
+        Ok(Progress::Waiting(step)) => Some(Alarm::new(
+            Kind::Configuration,
+            "the mesh's latest accounts are not live on the server",
+            step,
+        )),
         Ok(Progress::Done(activation)) => Some(Alarm::new(
+            Kind::Configuration,
             format!("{}; it may admit revoked users", activation.unconfirmed().first()?),
             "ask the server's owner to check the cluster",
         )),
-        Err(error) => Some(Alarm::new(error.message, error.hint)),
+        Err(error) => Some(Alarm::new(Kind::Configuration, error.message, error.hint)),
     }
 }
 
@@ -391,41 +485,52 @@ fn controller_alarms(status: &Result<controller::Status>) -> Vec<Alarm> {
     match status {
         Ok(status) => {
             let hint = "check the log of `mesh up`, which runs the controller";
-            let own = status.warnings.iter().map(|warning| Alarm::new(warning, hint));
+            let own =
+                status.warnings.iter().map(|warning| Alarm::new(Kind::Controller, warning, hint));
             let releases = status.releases.iter().filter_map(release_alarm);
             own.chain(releases).chain(status.nodes.iter().filter_map(node_alarm)).collect()
         }
-        Err(error) => vec![Alarm::new(&error.message, &error.hint)],
+        Err(error) => vec![Alarm::new(Kind::Controller, &error.message, &error.hint)],
     }
 }
 
 fn release_alarm(release: &ReleaseStatus) -> Option<Alarm> {
     let module = &release.module;
     let ReleaseFailure { version, node, reason, .. } = release.failure.as_ref()?;
-    Some(Alarm::new(
-        format!("the rollout of {module} {version} has failed on {node}: {reason}"),
-        format!("see `mesh logs {module}`; correct or revert the manifest, and run `mesh apply`"),
-    ))
+    Some(
+        Alarm::new(
+            Kind::Rollout,
+            format!("the rollout of {module} {version} has failed on {node}: {reason}"),
+            format!(
+                "see `mesh logs {module}`; correct or revert the manifest, and run `mesh apply`"
+            ),
+        )
+        .about(module),
+    )
 }
 
 fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
     let name = &node.name;
     let detail = node.detail.as_deref().unwrap_or("no reason was reported");
-    Some(match node.state {
+    let alarm = match node.state {
         NodeState::NotEnrolled if rollout::needs_host(node) => Alarm::new(
+            Kind::Node,
             format!("node {name} is not enrolled, so its modules are not started"),
             format!("enrol it with `mesh node token {name}`, or delete it from the mesh file"),
         ),
         _ if node.is_quiet => Alarm::new(
+            Kind::Node,
             format!("node {name} is quiet: its host sends no heartbeats"),
             format!("start `mesh up --join` there, or use `mesh node token {name} --replace`"),
         ),
         NodeState::Failed => Alarm::new(
+            Kind::Node,
             format!("node {name} has failed: {detail}"),
             "see `mesh logs MODULE` and the log of its host",
         ),
         _ => return None,
-    })
+    };
+    Some(alarm.about(name))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use mesh_bus::genesis::{Alarm, Status};
+use mesh_bus::genesis::{Alarm, AlarmKind, Status};
 use mesh_core::topology::StreamName;
 use mesh_cutover::Phase;
 use tokio::time::{sleep, timeout};
@@ -57,7 +57,11 @@ pub(crate) async fn stranded_events(deployment: &Deployment) -> Option<Alarm> {
         Err(_) if own::has_stored_events(deployment) => "stored events".to_owned(),
         Err(_) => return None,
     };
-    Some(Alarm::new(format!("the mesh is on RabbitMQ, but NATS has {events}"), STRANDED_HINT))
+    Some(Alarm::new(
+        AlarmKind::Cutover,
+        format!("the mesh is on RabbitMQ, but NATS has {events}"),
+        STRANDED_HINT,
+    ))
 }
 
 async fn backlog(deployment: &Deployment) -> Result<u64> {

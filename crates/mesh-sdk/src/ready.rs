@@ -1,5 +1,8 @@
-//! Tells a node's host that the module is ready, so that a rollout can continue (protocol §2).
+//! Tells a node's host that the module is ready, and whether its tools work, so that a rollout can
+//! continue or halt (protocol §2).
 
+use std::fs::File;
+use std::io::{Seek as _, Write as _};
 use std::path::PathBuf;
 use std::{env, fs};
 
@@ -7,6 +10,7 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::ToolName;
 use mesh_core::provision::GRANT_TOOL;
+use mesh_core::tool::{ToolFailure, ToolHealth, codes};
 
 use crate::broker::Inner;
 
@@ -38,6 +42,50 @@ impl ReadySignal {
         }
         Self { file, tools, has_events: !manifest.consumes.is_empty() }
     }
+
+    /// Returns `None` unless the host has created the directory for these files.
+    pub(crate) fn tool_signal(&self, tool: &str) -> Option<ToolSignal> {
+        let path = self.file.with_added_extension(ToolHealth::EXTENSION).join(tool);
+        Some(ToolSignal {
+            file: File::create(path).ok()?,
+            written: None,
+            has_succeeded: false,
+            failures: 0,
+        })
+    }
+}
+
+/// The file whose only byte is a tool's [`ToolHealth`].
+pub(crate) struct ToolSignal {
+    file: File,
+    written: Option<ToolHealth>,
+    has_succeeded: bool,
+    failures: u32,
+}
+
+impl ToolSignal {
+    /// Records the outcome of a call. The file is written only if that changes the tool's health.
+    pub(crate) fn record(&mut self, failure: Option<&ToolFailure>) {
+        let health = match failure.map(|failure| failure.code.as_str()) {
+            None => {
+                self.has_succeeded = true;
+                ToolHealth::Succeeded
+            }
+            Some(codes::FAILED | codes::PANICKED) => {
+                self.failures = self.failures.saturating_add(1);
+                let is_broken = !self.has_succeeded && self.failures >= ToolHealth::MIN_FAILURES;
+                if is_broken { ToolHealth::Broken } else { ToolHealth::Failed }
+            }
+            // A coded failure or refused input says more about the call than about the release.
+            Some(_) => return,
+        };
+        if self.written.replace(health) != Some(health)
+            && let Err(error) =
+                self.file.rewind().and_then(|()| self.file.write_all(&[health as u8]))
+        {
+            tracing::debug!(%error, "cannot report a tool's health to the host");
+        }
+    }
 }
 
 impl Inner {
@@ -54,6 +102,32 @@ impl Inner {
         });
         if let Some(Err(error)) = signal.map(|signal| fs::write(signal.file, "")) {
             tracing::warn!(%error, "cannot create MESH_READY_FILE");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tool_is_broken_after_five_unexpected_failures_without_a_success() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("ready.tools")).unwrap();
+        let ready =
+            ReadySignal { file: dir.path().join("ready"), tools: Vec::new(), has_events: false };
+        let codes =
+            [('f', codes::FAILED), ('p', codes::PANICKED), ('b', codes::BAD_REQUEST), ('c', "OWN")];
+        for (calls, expected) in
+            [("bcbcbc", ""), ("ffffbc", "F"), ("ffpff", "B"), (".fffff", "F"), ("fffff.c", "S")]
+        {
+            let mut signal = ready.tool_signal("count").unwrap();
+            for call in calls.chars() {
+                let code = codes.iter().find(|(letter, _)| *letter == call);
+                signal.record(code.map(|(_, code)| ToolFailure::new(*code, "")).as_ref());
+            }
+            let health = fs::read_to_string(dir.path().join("ready.tools/count")).unwrap();
+            assert_eq!(health, expected, "{calls}");
         }
     }
 }

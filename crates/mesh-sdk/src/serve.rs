@@ -31,6 +31,7 @@ use crate::broker::Broker;
 use crate::error::HandleError;
 use crate::health::SubscriptionState;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span, record_error};
+use crate::ready::ToolSignal;
 use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
 use crate::scope::{Has, Tools};
 use crate::worker::{Outcome, Slot, Source, Status, Worker};
@@ -148,7 +149,10 @@ impl<S: Has<Tools>> Broker<S> {
         let connection = &self.0.connection;
         let capabilities = connection.transport().capabilities();
         let labels = self.0.observer.labels.destination(&subject);
+        let tool = subject.tokens().last().unwrap_or_default();
+        let signal = self.0.ready_signal.lock().as_ref().and_then(|it| it.tool_signal(tool));
         let server = Arc::new(Server {
+            signal: signal.map(Mutex::new),
             subject,
             handler,
             clock: Arc::clone(connection.clock()),
@@ -191,6 +195,7 @@ impl<S: Has<Tools>> Broker<S> {
 
 /// Handles the calls of one tool.
 struct Server {
+    signal: Option<Mutex<ToolSignal>>,
     subject: Subject,
     handler: ToolHandler,
     clock: Arc<dyn Clock>,
@@ -233,6 +238,9 @@ impl Server {
             }
             Ok(output)
         });
+        if let Some(signal) = &self.signal {
+            signal.lock().record(result.as_ref().err());
+        }
         let mut headers = Headers::default();
         let payload = match result {
             Ok(output) => {

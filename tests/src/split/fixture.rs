@@ -177,6 +177,7 @@ fn base_config(setup: &Setup) -> FixtureResult<NatsConfig> {
     };
     let config = config
         .with(format!("max_connections: {}", setup.connections * 4))
+        .with(format!("max_sub_tokens: {}", mesh_policy::compose::MAX_SUB_TOKENS))
         .with(format!("max_subscriptions: {}", setup.subscriptions * 4));
     // Older servers reject a configuration that contains this flag.
     let config = if setup.ack_subject_v2 {

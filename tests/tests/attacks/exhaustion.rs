@@ -1,5 +1,6 @@
 //! Attempts to deny service to other users by exhausting shared resources.
 
+use mesh_core::manifest::ServerLimits;
 use mesh_core::topology::StreamName;
 use mesh_testkit::fixtures::with_stream;
 use mesh_tests::servers::nats::RawNats;
@@ -11,11 +12,17 @@ use crate::split::{FixtureResult, MeshFixture, Mode, STEP_TIMEOUT, Setup};
 
 pub const ATTACKS: &[Attack] = &[
     attack!(exhaust_connections, by "module",
-        "opens connections to lock out the controller"),
+        "opens connections to lock out a host",
+        |mode| lock_out(mode, "host.n1")),
+    attack!(exhaust_controller_connections, by "module",
+        "opens connections to keep the operator from the streams",
+        |mode| lock_out(mode, "controller")),
     attack!(exhaust_connections_without_login, by "anyone",
         "opens connections without logging in"),
     attack!(exhaust_subscriptions, by "module",
-        "subscribes up to the limit to block other clients"),
+        "fills the server's memory with subscriptions, on several connections"),
+    attack!(subscribe_with_many_tokens, by "module",
+        "fills the server's memory with very long subscriptions"),
     attack!(publish_oversized_message, by "module",
         "exceeds `max_payload`"),
     attack!(fill_control_by_count, by "enrolment",
@@ -23,6 +30,9 @@ pub const ATTACKS: &[Attack] = &[
     .flood(),
     attack!(fill_control_by_size, by "enrolment",
         "floods CONTROL with large messages to block reports")
+    .flood(),
+    attack!(block_other_enrolments, by "enrolment",
+        "floods CONTROL to block other enrolments")
     .flood(),
     attack!(fill_events_by_count, by "module",
         "floods EVENTS with small messages to block other modules")
@@ -32,7 +42,8 @@ pub const ATTACKS: &[Attack] = &[
     .flood(),
 ];
 
-async fn exhaust_connections(mode: Mode) -> AttackResult {
+/// The limit is lowered only to save time: all users of EDGE share it, whatever its size.
+async fn lock_out(mode: Mode, victim: &str) -> AttackResult {
     let fixture = MeshFixture::start(Setup { connections: 8, ..Setup::new(mode) }).await?;
     let mut connections = Vec::new();
     // The server-wide limit is four times that of EDGE, and is enforced before the TLS handshake.
@@ -46,7 +57,7 @@ async fn exhaust_connections(mode: Mode) -> AttackResult {
     if connections.len() > 32 {
         return Err("no connection limit was enforced".into());
     }
-    match fixture.raw("controller").await {
+    match fixture.raw(victim).await {
         Ok(_) => Ok(Outcome::Denied),
         Err(_) => Ok(Outcome::Succeeds),
     }
@@ -71,24 +82,35 @@ async fn exhaust_connections_without_login(mode: Mode) -> AttackResult {
     Ok(Outcome::Succeeds)
 }
 
+/// The attack succeeds if a user who has reached the limit can go on with another connection.
 async fn exhaust_subscriptions(mode: Mode) -> AttackResult {
-    let fixture = MeshFixture::start(Setup { subscriptions: 200, ..Setup::new(mode) }).await?;
+    let subscriptions = ServerLimits::default().edge_subscriptions;
+    let fixture = MeshFixture::start(Setup { subscriptions, ..Setup::new(mode) }).await?;
     let mut client = fixture.raw("evil.n1").await?;
     // In the one-account layout, only the server-wide limit applies.
-    for number in 0..=(if fixture.is_split() { 200 } else { 800 }) {
+    for number in 0..=(if fixture.is_split() { subscriptions } else { subscriptions * 4 }) {
         client.subscribe(&format!("_INBOX.evil.n1.{number}"), None).await?;
     }
     let errors = client.flush().await?.errors;
     if !errors.iter().any(|error| error.contains("maximum subscriptions exceeded")) {
         return Err(format!("no subscription limit was enforced: {errors:?}").into());
     }
-    let mut neighbour = fixture.raw("evil.n2").await?;
-    for number in 0..150 {
-        neighbour.subscribe(&format!("_INBOX.evil.n2.{number}"), None).await?;
+    subscribe(&fixture, "_INBOX.evil.n1.more").await
+}
+
+async fn subscribe_with_many_tokens(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let with_tokens = |count: usize| format!("_INBOX.evil.n1{}", ".a".repeat(count - 3));
+    if subscribe(&fixture, &with_tokens(128)).await? == Outcome::Denied {
+        return Err("a valid subject can have 128 tokens".into());
     }
-    let neighbour_errors = neighbour.flush().await?.errors;
-    fixture.raw("controller").await?;
-    Ok(if neighbour_errors.is_empty() { Outcome::Denied } else { Outcome::Succeeds })
+    subscribe(&fixture, &with_tokens(1900)).await
+}
+
+async fn subscribe(fixture: &MeshFixture, subject: &str) -> AttackResult {
+    let mut client = fixture.raw("evil.n1").await?;
+    client.subscribe(subject, None).await?;
+    Ok(if client.flush().await?.errors.is_empty() { Outcome::Succeeds } else { Outcome::Denied })
 }
 
 async fn publish_oversized_message(mode: Mode) -> AttackResult {
@@ -167,7 +189,7 @@ async fn start_with_subject_limit(mode: Mode, stream: StreamName) -> FixtureResu
 }
 
 async fn fill_control_by_count(mode: Mode) -> AttackResult {
-    let fixture = start_with_subject_limit(mode, StreamName::Control).await?;
+    let fixture = start_fixture(mode).await?;
     fill_stream(&fixture, StreamName::Control, 2, ENROLMENT, HOST).await
 }
 
@@ -188,6 +210,11 @@ async fn fill_control_by_size(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let max_size = max_body_size(&fixture, StreamName::Control).await?;
     fill_stream(&fixture, StreamName::Control, max_size, ENROLMENT, HOST).await
+}
+
+async fn block_other_enrolments(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    fill_stream(&fixture, StreamName::Control, 2, ENROLMENT, ("enrol.t2", ENROLMENT.1)).await
 }
 
 /// Shrinks EVENTS to the size of CONTROL so that it fills quickly. The attack only depends on one

@@ -16,6 +16,7 @@ mod documentation;
 mod exhaustion;
 mod failure_records;
 mod helpers;
+mod inspection;
 mod jetstream_headers;
 mod malformed_headers;
 mod manifests;
@@ -56,6 +57,7 @@ fn attacks() -> Vec<Attack> {
         acknowledgements::ATTACKS,
         tool_calls::ATTACKS,
         controller_requests::ATTACKS,
+        inspection::ATTACKS,
         unchecked_replies::ATTACKS,
         collusion::ATTACKS,
         deliveries::ATTACKS,

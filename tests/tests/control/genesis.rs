@@ -58,7 +58,7 @@ async fn closed_events_stream_rejects_publishers_until_genesis_completes() {
     bus.reconfigure("EVENTS", json!({ "max_bytes": 1 }), false).await;
     let report = bus.genesis(Mode::DryRun).await;
     assert_eq!(
-        (report.missing, report.drift[0].field),
+        (report.missing, report.drift[0].field.as_str()),
         (vec![Resource::Consumer(mail_consumer())], "max_bytes")
     );
     let shop = bus.connect("shop.n1").await;
@@ -157,7 +157,7 @@ async fn genesis_on_rabbitmq_reports_unsupported_checks() {
 
     let dry_run = genesis.run(&controller, Mode::DryRun).await;
     assert!(dry_run.missing.contains(&Resource::Consumer(mail_consumer())), "{dry_run:?}");
-    assert!(dry_run.unsupported.contains(&Report::DRIFT_UNSUPPORTED));
+    assert!(dry_run.unsupported.contains(&Report::DRIFT_UNSUPPORTED.to_owned()));
     let created = genesis.run(&controller, Mode::Create).await;
     assert!(
         created.is_converged() && created.created.len() == dry_run.missing.len(),
@@ -170,7 +170,8 @@ async fn genesis_on_rabbitmq_reports_unsupported_checks() {
     mail.config.max_deliver = Some(9);
     let report =
         Genesis::new(&topology.clone().with_consumer(mail)).run(&controller, Mode::Reconcile).await;
-    let drift: Vec<_> = report.drift.iter().map(|drift| (drift.field, drift.status)).collect();
+    let drift: Vec<_> =
+        report.drift.iter().map(|drift| (drift.field.as_str(), drift.status)).collect();
     assert_eq!(drift, [("x-delivery-limit", DriftStatus::Blocked)]);
 
     let without_events = topology.without_stream(StreamName::Events);

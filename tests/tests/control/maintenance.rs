@@ -328,7 +328,8 @@ async fn subject_is_trimmed_at_half_of_its_limit() {
     bus.publish(UNREAD, 1).await;
     bus.publish(SOLD, 8).await;
     assert!(bus.alarm("shop.sold is at 100%").await.is_some());
-    assert!(bus.alarm("n1_mail prevents").await.unwrap().contains("reads n1_mail"));
+    let hint = bus.alarm("n1.mail prevents").await.unwrap();
+    assert!(hint.contains("reads n1.mail") && hint.contains("mesh apply --prune"), "{hint}");
     bus.ack("n1_mail", 8).await;
     assert_eq!(bus.alarm("prevents").await, None);
     bus.start();
@@ -377,7 +378,7 @@ async fn records_and_consumers_that_appear_during_the_grace_period_are_respected
     assert_eq!(bus.sequences(Events).await, Vec::from_iter(11..=19));
 
     bus.publish(UNREAD, 9).await;
-    assert!(bus.alarm("n1_old prevents").await.unwrap().contains("mesh apply --prune"));
+    assert!(bus.alarm("n1.old prevents").await.unwrap().contains("mesh apply --prune"));
     let old = consumer(Events, "n1_old");
     bus.genesis().retire(&bus.controller, &old, Pending::Discard).await.unwrap();
     bus.wait(10).await;
@@ -453,7 +454,7 @@ async fn unread_events_are_reported_before_and_after_they_age_out() {
         bus.wait(144).await;
         assert_eq!(bus.alarm("age out").await, None);
         bus.wait(1).await;
-        assert!(bus.alarm("n1_mail start to age out in 40 s").await.is_some());
+        assert!(bus.alarm("n1.mail start to age out in 40 s").await.is_some());
         bus.wait(100).await;
         if stops {
             bus.start();
@@ -464,7 +465,7 @@ async fn unread_events_are_reported_before_and_after_they_age_out() {
             error.as_str().split(' ').nth(1).unwrap().parse::<u64>().unwrap()
         });
         assert_eq!(Vec::from_iter(counts), if stops { vec![53] } else { vec![50, 3] });
-        assert!(bus.alarm("aged out before consumer EVENTS/n1_mail").await.is_some());
+        assert!(bus.alarm("aged out before consumer n1.mail").await.is_some());
     }
 }
 

@@ -64,8 +64,8 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
         let status = inspect(&bus, None).await;
         let mail = status.consumers.iter().find(|status| status.consumer == mail_consumer())?;
         (mail.in_flight == Some(1)
-            && has_alarm(&status, "n2_log has 1 pending")
-            && !has_alarm(&status, "n1_mail"))
+            && has_alarm(&status, "n2.log has 1 pending")
+            && !has_alarm(&status, "n1.mail"))
         .then_some(())
     })
     .await;
@@ -73,7 +73,7 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
     bus.reconfigure("EVENTS/n1_mail", json!({ "max_ack_pending": 7 }), false).await;
     assert_eq!(bus.genesis(Mode::Reconcile).await.drift.len(), 1);
     let status = inspect(&bus, None).await;
-    assert!(has_alarm(&status, "n1_mail has 1 pending messages and is paused"));
+    assert!(has_alarm(&status, "n1.mail has 1 pending messages and is paused"));
     assert_eq!(status.genesis.drift, []);
 }
 
@@ -127,7 +127,7 @@ async fn dead_letters_are_grouped_by_consumer_and_reason() {
     let groups: Vec<_> = letters
         .groups
         .iter()
-        .map(|group| (&*group.consumer, group.reason, group.count, group.oldest))
+        .map(|group| (&*group.consumer, &*group.reason, group.count, group.oldest))
         .collect();
     assert_eq!(
         groups,

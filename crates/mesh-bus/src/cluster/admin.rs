@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `GET /status` | Returns the file digests, the term, the stamp and the reload report. |
 //! | `PUT /config`, `/certificate`, `/credential`, `/topology` | Replaces the file if `If-Match` is its digest and `Mesh-Term` is not [superseded](super::term), or else returns 412. |
+//! | `GET /monitor/disk` | Returns the space on the disk of the streams. |
 //! | `GET /monitor/…` | Relays the request to the monitoring port. |
 
 use std::collections::VecDeque;
@@ -142,6 +143,10 @@ impl Handler {
         let file = MemberFile::ALL.into_iter().find(|file| file.url_path() == path);
         match (request.method(), file, path.strip_prefix("/monitor")) {
             (&Method::PUT, Some(file), _) => Ok((self.replace(file, request).await?, Bytes::new())),
+            (&Method::GET, _, Some("/disk")) => {
+                let disk = self.monitor.varz().await?.disk(self.dir.path());
+                Ok((StatusCode::OK, serde_json::to_vec(&disk)?.into()))
+            }
             (&Method::GET, _, Some(path)) => Ok(self.monitor.request(path).await?),
             (&Method::GET, ..) if path == "/status" => {
                 // The stamp and the digest come from one reading, so `If-Match` covers both.

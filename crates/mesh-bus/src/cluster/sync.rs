@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, join_all};
 use mesh_core::manifest::ClusterMember;
 use mesh_core::name::InstanceName;
 use mesh_core::text::Printable;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_DELAY: Duration = Duration::from_secs(3);
 
 /// Whether a member runs with the operator's current configuration and certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberState {
     /// The server has loaded both.
@@ -45,7 +45,7 @@ pub enum MemberState {
 }
 
 /// One member's result of [`Cluster::sync`] or [`Cluster::status`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MemberStatus {
     /// The member's name.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use mesh_core::dead_letter::DeadLetter;
 use mesh_core::message::{Message, names};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
@@ -76,6 +75,29 @@ impl<'a> Cursor<'a> {
         Ok(Self { controller, selection, source })
     }
 
+    /// Continues after the sequence number `sequence`. A queue has none, and ignores this.
+    pub(super) fn seek(&mut self, sequence: u64) {
+        if let Source::Log(log) = &mut self.source {
+            log.current = sequence;
+        }
+    }
+
+    /// Returns the sequence number of the last dead letter that was read, unless this is a queue.
+    pub(super) fn sequence(&self) -> Option<u64> {
+        match &self.source {
+            Source::Log(log) => Some(log.current),
+            Source::Queue(_) => None,
+        }
+    }
+
+    /// Returns whether the last dead letter is known to have been read.
+    pub(super) fn is_at_end(&self) -> bool {
+        match &self.source {
+            Source::Log(log) => log.current >= log.last,
+            Source::Queue(queue) => queue.received == queue.expected,
+        }
+    }
+
     /// Returns the next selected dead letter.
     ///
     /// # Errors
@@ -87,7 +109,7 @@ impl<'a> Cursor<'a> {
                 Source::Queue(queue) => queue.next(self.controller).await?,
             };
             let Some((id, message)) = next else { return Ok(None) };
-            let entry = Entry { id, letter: DeadLetter::parse(&message), message };
+            let entry = Entry::new(id, message);
             if self.selection.matches(&entry) {
                 return Ok(Some(entry));
             }

@@ -15,17 +15,18 @@ mod tests;
 use std::collections::BTreeSet;
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, ReplayError};
-use mesh_core::manifest::EventPattern;
-use mesh_core::message::{Message, PublishId};
+use mesh_core::manifest::{EventPattern, Inspect};
+use mesh_core::message::{HeaderValue, Message, PublishId, names};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{AppendOptions, Capability, Connection, DriftMode, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
+use serde::{Deserialize, Serialize};
 
 pub use self::cursor::{Cursor, content_id};
 pub use self::group::{Group, Groups};
-pub use self::preview::{Preview, Sample, preview};
+pub use self::preview::{Page, Preview, Sample, page, preview};
 
 /// A stored dead letter.
 #[derive(Debug, Clone)]
@@ -41,6 +42,44 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Reads the metadata of a stored message.
+    #[must_use]
+    pub fn new(id: String, message: Message) -> Self {
+        Self { id, letter: DeadLetter::parse(&message), message }
+    }
+
+    /// Removes the event's headers and body.
+    fn without_event(self) -> Self {
+        let metadata = [
+            names::DEAD_SUBJECT,
+            names::DEAD_CONSUMER,
+            names::DEAD_SEQUENCE,
+            names::DEAD_DELIVERIES,
+            names::DEAD_ATTEMPTS,
+            names::DEAD_REASON,
+            names::DEAD_ERROR,
+            names::DEAD_TIME,
+        ];
+        let mut headers = self.message.headers().clone();
+        headers.retain(|name, _| metadata.iter().any(|known| known.as_str() == name));
+        Self::new(self.id, Message::new(self.message.subject().clone(), "").with_headers(headers))
+    }
+
+    /// Removes what `grant` does not allow. Do this before filtering or grouping, whose results
+    /// would let the reader guess the error.
+    fn visible_with(self, grant: Inspect) -> Self {
+        if grant == Inspect::Contents {
+            return self;
+        }
+        let Self { id, message, .. } = self.without_event();
+        let mut headers = message.headers().clone();
+        headers.retain(|name, _| name != names::DEAD_ERROR.as_str());
+        if let Ok(placeholder) = HeaderValue::new("(hidden)") {
+            headers.set(names::DEAD_ERROR, placeholder);
+        }
+        Self::new(id, message.with_headers(headers))
+    }
+
     /// Returns the event's name, such as `shop.order.placed`, if it is known.
     #[must_use]
     pub fn event(&self) -> Option<&str> {
@@ -71,7 +110,8 @@ impl Entry {
 /// Selects the dead letters that meet all of its conditions. The default selects all.
 ///
 /// An unreadable dead letter can meet only the conditions on IDs, the group and the error.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Selection {
     /// The [IDs](Entry::id), or an empty set for any ID.
     pub ids: BTreeSet<String>,

@@ -1,9 +1,10 @@
-//! A quick look at the dead letters, which gives way to other readers.
+//! Bounded readings of the dead letters, which give way to other readers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::port::{Connection, timeout};
+use mesh_core::manifest::Inspect;
+use mesh_core::port::{Capability, Connection, timeout};
 use mesh_core::time::Timestamp;
 use serde::Serialize;
 
@@ -14,6 +15,8 @@ use super::{Cursor, Entry, Group, Groups, ScanError, Selection};
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 const SAMPLES_PER_GROUP: usize = 3;
 const MAX_BODY_BYTES: usize = 8 * 1024;
+/// A page ends with the dead letter that takes it beyond this size.
+const PAGE_BYTES: usize = 2 << 20;
 
 /// The result of [`preview`].
 #[derive(Debug, Clone, Default, Serialize)]
@@ -57,17 +60,19 @@ impl Sample {
     }
 }
 
-/// Groups as many dead letters as can be read in 3 s, oldest first, and keeps some of their bodies.
+/// Groups as many dead letters as can be read in 3 s, oldest first, and keeps some of their bodies
+/// if `grant` allows that.
 ///
 /// # Errors
 /// Returns [`ScanError`] if the broker fails, or another client keeps reading RabbitMQ's queue.
-pub async fn preview(controller: &Connection) -> Result<Preview, ScanError> {
+pub async fn preview(controller: &Connection, grant: Inspect) -> Result<Preview, ScanError> {
     let selection = Selection::default();
     let mut cursor = Cursor::open(controller, &selection).await?;
     let mut groups = Groups::default();
     let mut samples = BTreeMap::<String, Vec<Sample>>::new();
     let read = async {
         while let Some(entry) = cursor.next().await? {
+            let entry = entry.visible_with(grant);
             let Some(group) = groups.add(&entry) else { continue };
             let kept = samples.entry(group.id.clone()).or_default();
             if kept.len() < SAMPLES_PER_GROUP {
@@ -81,4 +86,55 @@ pub async fn preview(controller: &Connection) -> Result<Preview, ScanError> {
     let is_partial = finished.is_none() || groups.ungrouped() > 0;
     let groups = groups.largest_first().into_iter().cloned().collect();
     Ok(Preview { groups, samples, is_partial })
+}
+
+/// The result of [`page`].
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Page {
+    /// The selected dead letters, oldest first.
+    pub entries: Vec<Entry>,
+    /// Whether there may be more.
+    pub is_partial: bool,
+    /// The `after` of the next page. RabbitMQ has only one page.
+    pub next: Option<u64>,
+}
+
+/// Reads the dead letters after the sequence number `after` for about 3 s, or until it has selected
+/// about 2 MiB. They have their events' headers and bodies if `with_events` is set and `grant` allows it.
+///
+/// # Errors
+/// The errors of [`preview`].
+pub async fn page(
+    controller: &Connection,
+    selection: &Selection,
+    after: u64,
+    grant: Inspect,
+    with_events: bool,
+) -> Result<Page, ScanError> {
+    // The cursor would skip other dead letters without a time limit, so it gets only the IDs that
+    // it can look up.
+    let mut lookup = Selection::default();
+    if controller.transport().capabilities().has(Capability::Sequences) {
+        lookup.ids.clone_from(&selection.ids);
+    }
+    let mut cursor = Cursor::open(controller, &lookup).await?;
+    cursor.seek(after);
+    let deadline = controller.clock().monotonic() + TIME_LIMIT;
+    let mut page = Page::default();
+    let mut bytes = 0;
+    while let Some(entry) = cursor.next().await? {
+        let entry = if with_events { entry } else { entry.without_event() }.visible_with(grant);
+        if selection.matches(&entry) {
+            bytes += entry.message.headers().wire_bytes() + entry.message.payload().len();
+            page.entries.push(entry);
+        }
+        if bytes >= PAGE_BYTES || controller.clock().monotonic() >= deadline {
+            page.is_partial = !cursor.is_at_end();
+            page.next = cursor.sequence().filter(|_| page.is_partial);
+            break;
+        }
+    }
+    cursor.close().await?;
+    Ok(page)
 }

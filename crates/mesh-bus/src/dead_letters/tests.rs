@@ -194,3 +194,39 @@ async fn dead_letter_stored_during_a_scan_is_not_visited() {
     assert_eq!(cursor.next().await.unwrap().unwrap().id, "1");
     assert!(cursor.next().await.unwrap().is_none());
 }
+
+#[tokio::test]
+async fn pages_are_bounded_and_complete() {
+    let event = message(PLACED, &"x".repeat(800_000));
+    let large = letter("n1_stock", PLACED, 1).to_message(Some(&event), &Limits::default());
+    let controller = start(&Topology::new(), vec![large; 4]).await;
+    for (after, with_events, expected, next) in
+        [(0, true, "123", Some(3)), (3, true, "45", None), (0, false, "12345", None)]
+    {
+        let all = Selection::default();
+        let page = page(&controller, &all, after, Inspect::Contents, with_events).await.unwrap();
+        let ids = String::from_iter(page.entries.into_iter().map(|entry| entry.id));
+        assert_eq!((ids.as_str(), page.next), (expected, next));
+    }
+}
+
+#[tokio::test]
+async fn error_can_be_neither_read_nor_guessed_without_the_grant() {
+    let failed = DeadLetter { error: Some(Reason::new("secret")), ..letter("n1_stock", PLACED, 1) };
+    let controller = start(&Topology::new(), [with_event(&failed)]).await;
+    let group = Some(Group::empty(&Entry::new("1".into(), with_event(&failed))).id);
+    let by_error = Selection { error: Some("secr".into()), ..Selection::default() };
+    let by_group = Selection { group, ..Selection::default() };
+    for (grant, matches) in [(Inspect::Contents, 1), (Inspect::Status, 0)] {
+        for guess in [&by_error, &by_group] {
+            assert_eq!(
+                page(&controller, guess, 0, grant, true).await.unwrap().entries.len(),
+                matches
+            );
+        }
+        let preview = format!("{:?}", preview(&controller, grant).await.unwrap());
+        for content in ["secret", r#"body: "7""#] {
+            assert_eq!(preview.contains(content), matches > 0, "{preview}");
+        }
+    }
+}

@@ -9,9 +9,8 @@ use mesh_core::port::{AckFloor, Administration, Connection, Position, Resource, 
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpArgument, ConsumerConfig, ConsumerRef, StreamName, Topology};
-use serde::Serialize;
 
-use super::drift::DriftReport;
+use super::alarm::{Alarm, AlarmKind as Kind};
 use super::floors::{Floors, Log, event_consumers, oldest_unsettled};
 use super::plan::streams_only;
 use super::resources::{ConsumerStatus, DeadLetters, StreamStatus, percent};
@@ -21,62 +20,16 @@ use super::run::{Genesis, Report, if_supported};
 const ALARM_PERCENT: u64 = 80;
 /// The time within which maintenance normally forwards a failure record.
 const FORWARDING_TIME: Duration = Duration::from_secs(5);
-/// How long a consumer with a backlog may go without an acknowledgement.
+/// How long an event may wait before its consumer is examined.
 const STALL_TIME: Duration = Duration::from_secs(30);
+/// The broker cannot tell a long job from a hung one. These are the times after which it counts as
+/// hung: if other events wait for it, and otherwise.
+const BLOCKING_TIME: Duration = Duration::from_secs(5 * 60);
+const OVERDUE_TIME: Duration = Duration::from_secs(15 * 60);
 /// The number of stored events from which their average size is trusted.
 const MIN_SAMPLE: u64 = 1000;
 const PAUSED: &str = "paused";
 const PAUSED_HINT: &str = "mesh pauses no consumer; resume it with `nats consumer resume`";
-
-/// A condition that needs an operator.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Alarm {
-    /// The condition.
-    pub message: String,
-    /// The operator's next step.
-    pub hint: String,
-}
-
-impl Alarm {
-    /// The alarm about a consumer's queue that depends on a policy, which AMQP cannot read.
-    #[must_use]
-    pub fn no_dead_letter_argument(consumer: &str) -> Self {
-        let hint = "unless `rabbitmqctl list_queues name effective_policy_definition` shows one, \
-                    rejected events are lost: import the composed policies";
-        Self::new(format!("the queue of {consumer} has no dead-letter exchange argument"), hint)
-    }
-
-    pub(crate) fn drift(drift: &DriftReport) -> Self {
-        let DriftReport { object, field, found, expected, .. } = drift;
-        let message = format!("{object}: {field} is {found}, expected {expected}");
-        Self::new(message, drift.hint.clone().unwrap_or_default())
-    }
-
-    /// Replaces a hint that needs a mesh file.
-    pub(crate) fn adapt_to_standalone(&mut self) {
-        let replacements = [
-            (
-                "[bus.events]",
-                "check that the services are running and keeping up, or change the limits with `nats stream edit EVENTS`",
-            ),
-            (
-                "`mesh up`",
-                "at least one service must be running; if EVENTS_DEAD is over half full, make room with `mesh dlq`",
-            ),
-            ("--prune", "delete unused consumers with `mesh consumer remove`"),
-            ("`mesh apply`", "start a service with this URL in MESH_URL, and check its log"),
-        ];
-        if let Some((_, hint)) = replacements.iter().find(|(term, _)| self.hint.contains(term)) {
-            self.hint = (*hint).to_owned();
-        }
-    }
-
-    /// Creates an alarm.
-    #[must_use]
-    pub fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: hint.into() }
-    }
-}
 
 /// Returns an alarm if a stream is near its limit of bytes or consumers.
 pub(super) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
@@ -92,19 +45,39 @@ pub(super) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
             _ => "check that the stream's consumers are running",
         };
         let message = format!("{stream} is {percent}% full; a full stream rejects publishers");
-        return Some(Alarm::new(message, hint));
+        return Some(Alarm::new(Kind::StreamFull, message, hint).about(stream));
     }
     let percent = status.consumers_percent.filter(|percent| *percent >= ALARM_PERCENT)?;
     let message = format!("{stream} is at {percent}% of its consumer limit");
-    Some(Alarm::new(message, "delete undeclared consumers with `mesh apply --prune`"))
+    Some(
+        Alarm::new(
+            Kind::Configuration,
+            message,
+            "delete undeclared consumers with `mesh apply --prune`",
+        )
+        .about(stream),
+    )
+}
+
+pub(super) fn missing(resource: &Resource) -> Alarm {
+    let name = display_name(resource);
+    let noun = if matches!(resource, Resource::Stream(_)) { "stream" } else { "consumer" };
+    Alarm::new(Kind::Missing, format!("{noun} {name} is missing"), "run `mesh apply`").about(name)
+}
+
+fn display_name(resource: &Resource) -> String {
+    match resource {
+        Resource::Consumer(consumer) => consumer.display_name(),
+        other => other.to_string(),
+    }
 }
 
 /// Describes the process that receives from a consumer.
-fn subscriber(ConsumerRef { stream, consumer }: &ConsumerRef) -> String {
-    match stream {
+fn subscriber(reference: &ConsumerRef) -> String {
+    match reference.stream {
         // The name of an event consumer need not be that of its current module or node.
-        StreamName::Events => format!("the module that reads {consumer}"),
-        StreamName::Nodes => format!("the host of {consumer}"),
+        StreamName::Events => format!("the module that reads {}", reference.display_name()),
+        StreamName::Nodes => format!("the host of {}", reference.consumer),
         StreamName::Builds => "a builder".to_owned(),
         _ => "the controller".to_owned(),
     }
@@ -124,68 +97,85 @@ impl Progress<'_> {
         if let Some(event) = &self.status.oldest_event {
             alarm.message += &format!("; the oldest is {event}");
         }
-        Some(alarm)
+        Some(alarm.about(self.status.consumer.display_name()))
     }
 
     fn condition(&self) -> Option<Alarm> {
-        let Self { status, config, since_ack } = self;
-        let consumer = &status.consumer;
+        let status = self.status;
+        let consumer = status.consumer.display_name();
         let subscriber = subscriber(&status.consumer);
         let pending = status.pending.filter(|pending| *pending > 0)?;
         if status.paused {
             return Some(Alarm::new(
+                Kind::NoSubscriber,
                 format!("consumer {consumer} has {pending} pending messages and is {PAUSED}"),
                 PAUSED_HINT,
             ));
         }
-        let in_flight = status.in_flight.unwrap_or(0);
-        let acked_within = |limit| since_ack.is_some_and(|elapsed| elapsed < limit);
         // A host may still be starting. If it stays away, the controller reports a quiet node.
-        if status.has_subscriber == Some(false) && consumer.stream != StreamName::Nodes {
+        if status.has_subscriber == Some(false) && status.consumer.stream != StreamName::Nodes {
             return Some(Alarm::new(
+                Kind::NoSubscriber,
                 format!("consumer {consumer} has {pending} pending messages and no subscriber"),
                 format!(
                     "check that {subscriber} is running and connected, and not paused by a slow broker"
                 ),
             ));
         }
+        let (kind, condition) = self.delay(pending)?;
+        let hint = match kind {
+            Kind::SlowEvent => {
+                format!("unless its jobs take that long, check the log of {subscriber}")
+            }
+            _ => format!(
+                "check the log of {subscriber} for slow, failing or crashing handlers, and that it runs the \
+                 current manifest"
+            ),
+        };
+        Some(Alarm::new(kind, format!("consumer {consumer} {condition}"), hint))
+    }
+
+    /// Describes why a consumer that has a subscriber is late.
+    fn delay(&self, pending: u64) -> Option<(Kind, String)> {
+        let Self { status, config, since_ack } = self;
         let seconds = status.oldest_unsettled_seconds?;
         let age = Duration::from_secs(seconds);
-        let hint = format!(
-            "check the log of {subscriber} for failing, hung or crashing handlers, and that it runs the \
-             current manifest"
-        );
-        let redelivered = status.redelivered.unwrap_or(0);
-        let is_stalled = age >= STALL_TIME && !acked_within(STALL_TIME);
-        // The redeliveries of an ordered consumer come from a takeover, not from retries.
-        let is_mostly_retries = !config.ordered && age >= STALL_TIME && redelivered * 2 > in_flight;
-        let is_full = in_flight >= config.max_ack_pending as u64;
-        // While events are undelivered, an old one may only be the head of a long backlog.
-        let is_left_behind = in_flight == pending && age >= STALL_TIME * 2;
-        let condition = if is_full && (is_stalled || is_mostly_retries) {
-            format!(
-                "is making no progress: {in_flight} unacknowledged events fill its `max_in_flight` window"
-            )
-        } else if is_stalled && (1..pending).contains(&in_flight) {
-            // A process also stops pulling when its handlers are busy, or when it holds 64 MiB.
-            let waiting = pending - in_flight;
-            format!(
-                "is making no progress: {waiting} events wait behind {in_flight} unacknowledged ones"
-            )
-        } else if is_stalled && config.ordered && in_flight > 1 {
-            format!(
-                "is making no progress: {in_flight} events wait for a handler, a retry or a takeover"
-            )
-        } else if is_left_behind && acked_within(age) {
-            format!(
-                "has not acknowledged an event from {seconds} s ago, while later events proceed"
-            )
-        } else if is_left_behind && redelivered > 0 {
-            format!("keeps redelivering {redelivered} events")
-        } else {
+        if age < STALL_TIME {
             return None;
-        };
-        Some(Alarm::new(format!("consumer {consumer} {condition}"), hint))
+        }
+        let in_flight = status.in_flight.unwrap_or(0);
+        let waiting = pending.saturating_sub(in_flight);
+        let stalled_for = since_ack.map_or(age, |elapsed| elapsed.min(age));
+        // The redeliveries of an ordered consumer come from a takeover, not from retries.
+        let retries = status.redelivered.filter(|_| !config.ordered).unwrap_or(0);
+        // A process refills its window in batches, so a full one is rarely at its limit.
+        let is_full = waiting > 0 && percent(in_flight, config.max_ack_pending as u64) >= 50;
+        let full =
+            format!("has a full `max_in_flight` window: {waiting} events wait behind {in_flight}");
+        // The events of an ordered consumer also wait inside its process.
+        let is_blocking = waiting > 0 || config.ordered && in_flight > 1;
+
+        Some(if is_full && config.ordered && stalled_for < STALL_TIME {
+            (Kind::Backlog, format!("{full}, so one busy key can delay all others"))
+        } else if is_full && (config.ordered || retries * 2 > in_flight) {
+            (Kind::Backlog, full)
+        } else if is_blocking && stalled_for >= STALL_TIME {
+            let kind = if stalled_for < BLOCKING_TIME { Kind::SlowEvent } else { Kind::Backlog };
+            (
+                kind,
+                format!(
+                    "has finished none of its {pending} events for {} s",
+                    stalled_for.as_secs()
+                ),
+            )
+        } else if age < STALL_TIME * 2 {
+            return None;
+        } else if waiting == 0 && retries > 0 {
+            (Kind::Backlog, format!("is retrying {retries} events"))
+        } else {
+            let kind = if age < OVERDUE_TIME { Kind::SlowEvent } else { Kind::Backlog };
+            (kind, format!("has not finished an event from {seconds} s ago"))
+        })
     }
 }
 
@@ -196,6 +186,7 @@ fn subject_share(events: &Log) -> Option<Alarm> {
     let safe_limit = events.max_bytes / 2 / average;
     (events.messages >= MIN_SAMPLE && events.max_per_subject > safe_limit).then(|| {
         Alarm::new(
+            Kind::Notice,
             format!("events average {average} bytes, so a stopped consumer's backlog on one subject can take over half of EVENTS"),
             format!("lower `max_messages_per_subject` to {safe_limit} or raise `max_bytes` in `[bus.events]`"),
         )
@@ -207,16 +198,18 @@ pub(super) fn expiry(status: &ConsumerStatus, max_age: Option<Duration>) -> Opti
     let age = status.oldest_unsettled_seconds?;
     let limit = max_age?.as_secs();
     (percent(age, limit) >= ALARM_PERCENT).then(|| {
-        let consumer = &status.consumer;
+        let consumer = status.consumer.display_name();
         let left = limit.saturating_sub(age);
-        let mut hint = format!("let {} catch up", subscriber(consumer));
+        let mut hint = format!("let {} catch up", subscriber(&status.consumer));
         if limit < EventLimits::MAX_AGE.as_secs() {
             hint += ", or raise `max_age` in `[bus.events]` and run `mesh apply`";
         }
         Alarm::new(
+            Kind::DataLoss,
             format!("unacknowledged events of consumer {consumer} start to age out in {left} s"),
             hint,
         )
+        .about(consumer)
     })
 }
 
@@ -235,7 +228,7 @@ pub(super) async fn trimming(
             Ok(recorded) => floors = recorded,
             Err(error) => {
                 let hint = "EVENTS is not trimmed until the floor file can be read";
-                alarms.push(Alarm::new(error.to_string(), hint));
+                alarms.push(Alarm::new(Kind::Controller, error.to_string(), hint));
             }
         }
     }
@@ -249,6 +242,7 @@ pub(super) async fn trimming(
         let percent = percent(*count, events.max_per_subject);
         if percent >= ALARM_PERCENT {
             alarms.push(Alarm::new(
+                Kind::StreamFull,
                 format!("{subject} is at {percent}% of its message limit"),
                 "check that `mesh up` is running; if a backlog cannot drain, stop its publisher, \
                  then raise `max_messages_per_subject` in `[bus.events]`",
@@ -284,15 +278,21 @@ async fn largest_backlog(
                     (None, _) => "the consumer is missing: run `mesh apply`".to_owned(),
                     (_, None) => "delete the undeclared consumer with `mesh apply --prune`".into(),
                     (Some(state), _) if state.paused => format!("it is {PAUSED}: {PAUSED_HINT}"),
-                    _ => format!("check that {} is running and keeping up", subscriber(consumer)),
+                    _ => format!(
+                        "check that {} is running and keeping up; if it is revoked or retired, delete it from \
+                         the mesh file, and discard its backlog with `mesh apply --prune`",
+                        subscriber(consumer)
+                    ),
                 };
                 (state.map_or(stored, |state| state.backlog().min(stored)), hint)
             }
             _ => (stored, "the consumer is not part of the mesh: drain or delete it".to_owned()),
         };
         if backlog > threshold {
-            let message = format!("consumer {} prevents EVENTS from being trimmed", floor.consumer);
-            (threshold, alarm) = (backlog, Some(Alarm::new(message, hint)));
+            let name = display_name(&floor.consumer);
+            let message = format!("consumer {name} prevents EVENTS from being trimmed");
+            (threshold, alarm) =
+                (backlog, Some(Alarm::new(Kind::Backlog, message, hint).about(name)));
         }
     }
     Ok(alarm)
@@ -315,6 +315,7 @@ pub(super) async fn waiting_records(
     let count = state.messages;
     let seconds = age.as_secs();
     Ok(Some(Alarm::new(
+        Kind::DeadLetters,
         format!(
             "{count} failure records are waiting to become dead letters, for up to {seconds} s"
         ),
@@ -330,13 +331,13 @@ pub(super) async fn dead_letter_exchanges(
     topology: &Topology,
     report: &mut Report,
 ) -> Result<Vec<Alarm>, TransportError> {
-    if !report.unsupported.contains(&Report::DRIFT_UNSUPPORTED) {
+    if !report.unsupported.iter().any(|check| check == Report::DRIFT_UNSUPPORTED) {
         return Ok(Vec::new());
     }
     let (legacy, others): (Vec<_>, Vec<_>) =
         event_consumers(topology).cloned().partition(|spec| spec.legacy);
     if !legacy.is_empty() {
-        report.unsupported.push(Report::POLICIES_UNSUPPORTED);
+        report.unsupported.push(Report::POLICIES_UNSUPPORTED.to_owned());
     }
     let queues = streams_only(topology.stream(StreamName::Events)).with_consumers(others);
     let mut drift = admin.reconcile(&queues, &[]).await?;
@@ -350,14 +351,23 @@ pub(super) fn dead_letters(letters: &DeadLetters) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     if letters.new > 0 {
         let hint = "run `mesh dlq list`, fix the cause, then replay or drop them";
-        alarms.push(Alarm::new(format!("{} new dead letters", letters.new), hint));
+        alarms.push(Alarm::new(
+            Kind::DeadLetters,
+            format!("{} new dead letters", letters.new),
+            hint,
+        ));
     }
     for group in &letters.groups {
         if group.reason == DeadLetterReason::AgedOut.as_str() && group.new > 0 {
-            alarms.push(Alarm::new(
-                format!("events aged out before consumer EVENTS/{} handled them", group.consumer),
-                "the events are lost; `mesh dlq list --reason aged-out` shows how many",
-            ));
+            let consumer = group.consumer.replace('_', ".");
+            alarms.push(
+                Alarm::new(
+                    Kind::DataLoss,
+                    format!("events aged out before consumer {consumer} handled them"),
+                    "the events are lost; `mesh dlq list --reason aged-out` shows how many",
+                )
+                .about(consumer),
+            );
         }
     }
     alarms
@@ -368,6 +378,7 @@ mod tests {
     use mesh_testkit::fixtures::consumer;
 
     use super::*;
+    use crate::genesis::Severity::{Critical, Info, Warning};
 
     #[test]
     fn large_events_need_a_lower_limit_per_subject() {
@@ -381,7 +392,7 @@ mod tests {
                 max_bytes: 1 << 30,
                 max_per_subject: 250_000,
             };
-            subject_share(&events).map(|alarm| alarm.hint)
+            subject_share(&events).filter(|alarm| alarm.severity == Info).map(|alarm| alarm.hint)
         };
         assert_eq!([hint(1000, 2048), hint(10, 8192), hint(0, 0)], [None, None, None]);
         assert!(hint(1000, 8192).unwrap().contains("to 65536"));
@@ -389,19 +400,20 @@ mod tests {
 
     #[test]
     fn progress_alarm_distinguishes_stalled_from_busy_consumers() {
-        // Pending, in flight, redelivered, subscribed, oldest event's age, seconds since the last ack.
-        for (pending, in_flight, redelivered, has_subscriber, age, since_ack, expected) in [
-            (900, 0, 0, false, 5, Some(1), Some("no subscriber")),
-            (9000, 4096, 0, true, 500, Some(29), None),
-            (9000, 4096, 4000, true, 500, Some(1), Some("`max_in_flight`")),
-            (9000, 4096, 0, true, 30, None, Some("`max_in_flight`")),
-            (9000, 4096, 0, true, 29, None, None),
-            (9000, 4095, 4000, true, 500, Some(1), None),
-            (900, 70, 0, true, 500, Some(30), Some("830 events wait behind 70")),
-            (3, 3, 0, true, 60, Some(40), Some("later events proceed")),
-            (3, 3, 0, true, 59, Some(40), None),
-            (1, 1, 0, true, 60, Some(600), None),
-            (2, 2, 2, true, 60, None, Some("keeps redelivering 2 events; the oldest is e1")),
+        // Ordered, pending, in flight, redelivered, oldest event's age, seconds since the last ack.
+        for (ordered, pending, in_flight, redelivered, age, since_ack, expected) in [
+            (false, 900, 0, 0, 5, Some(1), Some((Critical, "no subscriber"))),
+            (false, 9000, 4096, 0, 59, Some(1), None),
+            (false, 9000, 4096, 0, 29, None, None),
+            (false, 9000, 4096, 4000, 30, Some(1), Some((Warning, "`max_in_flight`"))),
+            (true, 9000, 4000, 0, 30, Some(0), Some((Warning, "one busy key"))),
+            (true, 9000, 4096, 0, 30, None, Some((Warning, "4904 events wait behind 4096"))),
+            (false, 900, 70, 0, 500, Some(150), Some((Info, "none of its 900 events for 150 s"))),
+            (false, 900, 70, 0, 500, Some(300), Some((Warning, "none of its 900"))),
+            (true, 2, 2, 2, 300, None, Some((Warning, "none of its 2"))),
+            (false, 1, 1, 0, 150, Some(1), Some((Info, "from 150 s ago"))),
+            (false, 1, 1, 0, 900, None, Some((Warning, "from 900 s ago"))),
+            (false, 2, 2, 2, 60, None, Some((Warning, "retrying 2 events; the oldest is e1"))),
         ] {
             let status = ConsumerStatus {
                 consumer: consumer(StreamName::Events, "n1_mail"),
@@ -411,17 +423,19 @@ mod tests {
                 redelivered: Some(redelivered),
                 deliveries: None,
                 oldest_event: Some("e1".to_owned()),
-                has_subscriber: Some(has_subscriber),
+                has_subscriber: Some(in_flight > 0),
                 paused: false,
                 dead_letters: None,
                 oldest_unsettled_seconds: Some(age),
             };
-            let config = ConsumerConfig::for_stream(StreamName::Events);
+            let config =
+                ConsumerConfig { ordered, ..ConsumerConfig::for_stream(StreamName::Events) };
             let since_ack = since_ack.map(Duration::from_secs);
             let alarm = Progress { status: &status, config, since_ack }.alarm();
-            let message = alarm.map(|alarm| alarm.message).unwrap_or_default();
-            let matches = expected.map_or(message.is_empty(), |part| message.contains(part));
-            assert!(matches, "{status:?}, {since_ack:?}: {message:?}");
+            assert_eq!(alarm.as_ref().map(|it| it.severity), expected.map(|it| it.0), "{status:?}");
+            if let Some((alarm, (_, part))) = alarm.zip(expected) {
+                assert!(alarm.message.contains(part), "{alarm:?}");
+            }
         }
     }
 }

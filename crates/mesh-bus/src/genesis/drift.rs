@@ -4,7 +4,7 @@ use mesh_core::port::{Administration, Drift, Position, StreamState, TransportErr
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use self::DriftPolicy::{Immutable, NeedsApproval, NotBelowUsage, Safe};
 use super::floors::{consumer_name, event_consumers};
@@ -233,7 +233,7 @@ impl Approval {
 }
 
 /// The outcome for one drifted setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DriftStatus {
     /// The setting was updated.
@@ -247,13 +247,13 @@ pub enum DriftStatus {
 }
 
 /// A drifted setting and its outcome.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DriftReport {
     /// The stream or consumer.
     pub object: String,
     /// The setting.
-    pub field: &'static str,
+    pub field: String,
     /// The value in the topology.
     pub expected: String,
     /// The value on the broker.
@@ -320,7 +320,7 @@ impl DriftReport {
             },
             Safe(_) | NeedsApproval(..) | NotBelowUsage(_) => safe,
         };
-        Self { object, field, expected, found, status, reason, hint: Some(hint) }
+        Self { object, field: field.to_owned(), expected, found, status, reason, hint: Some(hint) }
     }
 
     /// Records the result of an update, given the drift that the broker reported for it.
@@ -333,7 +333,7 @@ impl DriftReport {
             (self.status, self.hint) = (DriftStatus::Reconciled, None);
             return;
         }
-        let hint = match ResourceKind::from_name(&self.object).policy(self.field) {
+        let hint = match ResourceKind::from_name(&self.object).policy(&self.field) {
             Safe(hint) => hint,
             NotBelowUsage(UsageMetric::Replicas) => {
                 "check that the cluster has enough JetStream servers and storage"

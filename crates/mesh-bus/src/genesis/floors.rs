@@ -15,6 +15,8 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 use serde::{Deserialize, Serialize};
 
+use super::plan::CLOSED_MAX_BYTES;
+
 /// The holder makes several requests to the broker, which may be slow.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 const LOCK_RETRY: Duration = Duration::from_millis(10);
@@ -62,9 +64,17 @@ impl FloorFile {
         // that time proves that the stream is still the same.
         let oldest = admin.read(StreamName::Events, Position::Next { from: 1, filter: None });
         if oldest.await?.is_some_and(|oldest| oldest.time < events.created) {
-            return Ok(Floors { consumers: floors.consumers, ..empty });
+            return Ok(Floors { stream_created: events.created, ..floors });
         }
-        Ok(empty)
+        // Only a stream that genesis has just created is closed.
+        let is_new = events.max_bytes == CLOSED_MAX_BYTES;
+        Ok(Floors { recreated: is_new.then_some(events.created).or(floors.recreated), ..empty })
+    }
+
+    /// Returns when genesis last had to create EVENTS again, because the broker had lost it.
+    #[must_use]
+    pub fn recreated(&self) -> Option<Timestamp> {
+        serde_json::from_slice::<Floors>(&fs::read(&self.path).ok()?).ok()?.recreated
     }
 
     /// Waits for exclusive access. An update must hold the lock from before its first request to
@@ -144,6 +154,8 @@ impl FloorLock<'_> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Floors {
     pub(crate) stream_created: Timestamp,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    recreated: Option<Timestamp>,
     pub(crate) consumers: BTreeMap<ConsumerName, Floor>,
 }
 
@@ -174,7 +186,7 @@ pub struct Unsettled {
 
 impl Floors {
     pub(crate) fn new(stream_created: Timestamp) -> Self {
-        Self { stream_created, consumers: BTreeMap::new() }
+        Self { stream_created, recreated: None, consumers: BTreeMap::new() }
     }
 
     /// Records the floors and filters that the broker has listed.

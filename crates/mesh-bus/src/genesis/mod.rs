@@ -5,6 +5,7 @@
 //! read-only health report. A [`FloorFile`] lets genesis recreate a deleted event consumer where it
 //! left off.
 
+mod alarm;
 mod alarms;
 mod drift;
 mod fence;
@@ -16,7 +17,7 @@ mod run;
 mod serde_text;
 mod status;
 
-pub use alarms::Alarm;
+pub use alarm::{Alarm, AlarmKind, Severity};
 pub use drift::{
     Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
 };

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use mesh_core::port::{Administration, ReplicaGroup, Resource, TransportError};
 use mesh_core::topology::Topology;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::alarms::Alarm;
+use super::alarm::{Alarm, AlarmKind as Kind};
 use super::drift::DriftReport;
 
 /// The state of the replicas of all streams and consumers. Server names are untrusted.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Replication {
     /// The streams that each server leads.
@@ -65,14 +65,20 @@ impl Replication {
     pub(super) fn alarms(&self) -> impl Iterator<Item = Alarm> {
         let lagging = self.lagging.iter().map(|(server, replicas)| {
             Alarm::new(
+                Kind::Server,
                 format!("{} replicas on member {server} are offline or behind", replicas.len()),
                 "check that the member is running; do not stop another one until it has caught up",
             )
+            .about(server)
         });
         let leaderless = self.leaderless.first().map(|first| {
             let count = self.leaderless.len();
             let message = format!("{count} streams or consumers have no leader, including {first}");
-            Alarm::new(message, "check that at least two members are running and connected")
+            Alarm::new(
+                Kind::Server,
+                message,
+                "check that at least two members are running and connected",
+            )
         });
         lagging.chain(leaderless)
     }

@@ -10,7 +10,7 @@ use mesh_core::port::{
 };
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::floors::oldest_unsettled;
 use super::run::if_supported;
@@ -24,16 +24,18 @@ pub(super) fn percent(part: u64, limit: u64) -> u64 {
 }
 
 /// The state of a stream. A value is `None` if the broker does not report it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StreamStatus {
     /// The stream.
-    #[serde(serialize_with = "serde_text::serialize")]
+    #[serde(with = "serde_text")]
     pub stream: StreamName,
     /// Whether the stream exists.
     pub exists: bool,
     /// The number of stored messages.
     pub messages: Option<u64>,
+    /// The number of messages that it has accepted so far. Two readings give a rate.
+    pub published: Option<u64>,
     /// The number of stored bytes.
     pub bytes: Option<u64>,
     /// The stored bytes as a percentage of the limit.
@@ -56,6 +58,7 @@ impl StreamStatus {
             stream: spec.name,
             exists,
             messages: state.map(|state| state.messages),
+            published: state.and_then(|state| state.last_sequence),
             bytes: state.and_then(|state| state.bytes),
             bytes_percent: state.and_then(|state| Some(percent(state.bytes?, state.max_bytes?))),
             consumers,
@@ -67,11 +70,11 @@ impl StreamStatus {
 }
 
 /// The state of a consumer. A value is `None` if the broker does not report it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ConsumerStatus {
     /// The consumer.
-    #[serde(serialize_with = "serde_text::serialize")]
+    #[serde(with = "serde_text")]
     pub consumer: ConsumerRef,
     /// Whether the consumer exists or is not needed on this broker.
     pub exists: bool,
@@ -141,7 +144,7 @@ impl ConsumerStatus {
 }
 
 /// A summary of the newest 10,000 dead letters.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeadLetters {
     /// The total number of dead letters, if the broker reports it.
@@ -157,13 +160,13 @@ pub struct DeadLetters {
 }
 
 /// Dead letters with the same consumer and reason.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DeadLetterGroup {
     /// The consumer's name.
     pub consumer: String,
     /// The reason, such as `max-deliver`.
-    pub reason: &'static str,
+    pub reason: String,
     /// The number of dead letters.
     pub count: u64,
     /// The number that are not old enough to be ignored.
@@ -218,7 +221,7 @@ impl DeadLetters {
             let group = groups.entry((consumer.clone(), reason));
             let group = group.or_insert(DeadLetterGroup {
                 consumer,
-                reason,
+                reason: reason.to_owned(),
                 count: 0,
                 new: 0,
                 oldest: time,

@@ -10,7 +10,7 @@ use mesh_core::port::{
 use mesh_core::topology::{
     ConsumerRef, ConsumerSpec, DeliverFrom, SeatAddress, StreamName, Topology,
 };
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::drift::{Approval, DriftReport, DriftStatus, Usage};
 use super::fence::is_events_subjects;
@@ -31,14 +31,14 @@ pub enum Mode {
 }
 
 /// The result of a run, including the progress made before an error.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Report {
     /// The resources that this run created.
-    #[serde(serialize_with = "serde_text::list")]
+    #[serde(serialize_with = "serde_text::list", deserialize_with = "serde_text::resources")]
     pub created: Vec<Resource>,
     /// The resources that are still missing after a dry run or an error.
-    #[serde(serialize_with = "serde_text::list")]
+    #[serde(serialize_with = "serde_text::list", deserialize_with = "serde_text::resources")]
     pub missing: Vec<Resource>,
     /// The number of resources that already existed.
     pub existing: usize,
@@ -47,9 +47,9 @@ pub struct Report {
     /// The resources that are not in the topology, if the broker can list them.
     pub unmanaged: Vec<Unmanaged>,
     /// The checks that this broker does not support.
-    pub unsupported: Vec<&'static str>,
+    pub unsupported: Vec<String>,
     /// The error that ended the run. Running genesis again continues from where it stopped.
-    #[serde(serialize_with = "serde_text::optional")]
+    #[serde(serialize_with = "serde_text::optional", skip_deserializing)]
     pub error: Option<GenesisError>,
 }
 
@@ -97,11 +97,11 @@ fn during(step: &'static str) -> impl Fn(TransportError) -> GenesisError {
 }
 
 /// A resource that is not in the topology. Genesis reports it and leaves it in place.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Unmanaged {
     /// The resource.
-    #[serde(serialize_with = "serde_text::serialize")]
+    #[serde(with = "serde_text")]
     pub object: Resource,
     /// For a consumer, the number of undelivered or unacknowledged messages.
     pub pending: Option<u64>,
@@ -207,7 +207,7 @@ impl<'a> Genesis<'a> {
         }
 
         if mode == Mode::DryRun && !can_update {
-            report.unsupported.push(Report::DRIFT_UNSUPPORTED);
+            report.unsupported.push(Report::DRIFT_UNSUPPORTED.to_owned());
         } else {
             let part = existing_part(topology, &existing);
             let mut drift = admin.assert(&part, DriftMode::Report).await?;
@@ -274,7 +274,7 @@ impl<'a> Genesis<'a> {
         if let Some(listed) = if_supported(admin.list().await)? {
             return Ok(listed.into_iter().collect());
         }
-        report.unsupported.push(Report::LISTING_UNSUPPORTED);
+        report.unsupported.push(Report::LISTING_UNSUPPORTED.to_owned());
         let mut existing = BTreeSet::new();
         for resource in resources(self.topology) {
             if exists(admin, &resource).await? {

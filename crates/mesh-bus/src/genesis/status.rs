@@ -7,15 +7,16 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{AckFloor, Connection, Resource};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::alarms::{self, Alarm, Progress};
+use super::alarm::Alarm;
+use super::alarms::{self, Progress};
 use super::replication::Replication;
 use super::resources::{CONCURRENT_REQUESTS, ConsumerStatus, DeadLetters, StreamStatus};
 use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
 
 /// The state of a bus. It is gathered by separate requests and is not an atomic snapshot.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
     /// The product and version that the broker reports.
@@ -31,7 +32,7 @@ pub struct Status {
     pub dead_letters: DeadLetters,
     /// The result of a genesis dry run.
     pub genesis: Report,
-    /// The conditions that need an operator. Empty if the bus is healthy.
+    /// The conditions that an operator should know of.
     pub alarms: Vec<Alarm>,
 }
 
@@ -82,9 +83,7 @@ impl Status {
                 status.dead_letters = dead_letters.count_for(&status.consumer);
             }
 
-            let missing_alarm =
-                |resource| Alarm::new(format!("{resource} is missing"), "run `mesh apply`");
-            let mut alarms: Vec<Alarm> = report.missing.iter().map(missing_alarm).collect();
+            let mut alarms: Vec<Alarm> = report.missing.iter().map(alarms::missing).collect();
             let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
             alarms.extend(replication.iter().flat_map(Replication::alarms));
             alarms.extend(streams.iter().filter_map(alarms::stream_usage));

@@ -12,12 +12,14 @@ pub(crate) use contexts::Contexts;
 pub(crate) use credential::CredentialFiles;
 pub(crate) use error::{CallError, CallErrorKind};
 pub(crate) use input::JsonInput;
-use mesh_core::catalog::{self, CatalogEntry, CatalogPage, CatalogRequest};
+use mesh_core::catalog::{
+    self, CatalogEntry, CatalogPage, CatalogRequest, InspectRequest, ReadingPart,
+};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::PersonName;
 use mesh_core::port::Connection;
-use mesh_sdk::{Broker, RequestOnly, ToolRequest};
+use mesh_sdk::{Broker, RequestError, RequestOnly, ToolRequest};
 pub(crate) use select::{ClientArgs, Role};
 use serde_json::value::RawValue;
 
@@ -53,7 +55,7 @@ impl Client {
 
     /// Returns the tools that the person may call, sorted by name. The controller must be running.
     pub(crate) async fn tools(&self) -> Result<Vec<CatalogEntry>, CallError> {
-        let mut query = CatalogRequest { person: self.person.clone(), after: None };
+        let mut query = CatalogRequest { person: self.person.clone(), after: None, inspect: None };
         let mut tools = Vec::new();
         for _ in 0..MAX_PAGES {
             let page = self.broker.request(request(&catalog::tool(), PAGE_TIMEOUT), &query).await;
@@ -67,6 +69,13 @@ impl Client {
         }
         let message = format!("the catalogue has more than {MAX_PAGES} pages");
         Err(CallError::new(CallErrorKind::Invalid, message, "check the controller's log"))
+    }
+
+    /// Asks the controller for one part of a reading.
+    pub(crate) async fn inspect(&self, part: InspectRequest) -> Result<ReadingPart, RequestError> {
+        let query =
+            CatalogRequest { person: self.person.clone(), after: None, inspect: Some(part) };
+        self.broker.request(request(&catalog::tool(), PAGE_TIMEOUT), &query).await
     }
 
     /// Calls a tool once. The text of the input and the output is not reformatted.

@@ -66,6 +66,11 @@ impl ClientArgs {
         credential.or(self.context.as_ref().map(|_| "--context"))
     }
 
+    /// Returns whether an option, the environment or the current context has a person's credential.
+    pub(crate) fn has_person(&self) -> bool {
+        self.select(Role::Person).is_ok()
+    }
+
     /// Selects the files, and checks that they hold a usable credential for `role`.
     pub(crate) fn resolve(&self, role: Role) -> Result<CredentialFiles, Failure> {
         let files = self.select(role)?;

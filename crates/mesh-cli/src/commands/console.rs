@@ -1,18 +1,20 @@
 //! `mesh console`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
-use mesh_bus::dead_letters::{self, Preview};
-use mesh_bus::standalone;
-use mesh_core::port::Capability;
-use mesh_deploy::Project;
+use mesh_bus::{dead_letters, standalone};
+use mesh_core::manifest::Inspect;
+use mesh_core::port::{Capability, Connection};
+use mesh_deploy::inspection::{Overview, Query};
 use mesh_policy::graph::Flows;
+use serde_json::{Value, json};
 
 use crate::console::{Console, Snapshot};
+use crate::remote::{Source, SourceArgs};
 use crate::runtime::until_interrupted;
 use crate::shell::{Exit, Failure, Shell};
-use crate::standalone::{Bus, BusArgs, Standalone};
+use crate::standalone::{Bus, Standalone};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -26,49 +28,48 @@ pub(crate) struct ConsoleArgs {
     #[arg(long)]
     port: Option<u16>,
     #[command(flatten)]
-    bus: BusArgs,
+    source: SourceArgs,
 }
 
 pub(crate) fn run(args: &ConsoleArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let bus = match args.bus.select(shell)? {
-        Bus::Managed(project) => {
+    let source = match args.source.select(shell)? {
+        Source::Direct(Bus::Managed(project)) => {
             // A mistake in the path or the files belongs in the terminal.
             project.files()?;
             // During an outage, every refresh would print the same notes.
-            Bus::Managed(project.with_observer(drop))
+            Source::Direct(Bus::Managed(project.with_observer(drop)))
         }
-        standalone => standalone,
+        other => other,
     };
-    let options = args.bus.to_shell_words(&bus);
-    let start = Instant::now();
-    let snapshot = async || {
-        let reading = match &bus {
-            Bus::Managed(project) => read_project(project).await,
-            Bus::Standalone(bus) => read_standalone(bus).await,
-        };
-        Snapshot { time: start.elapsed().as_millis(), options: options.clone(), ..reading }
+    let options = match &source {
+        Source::Direct(bus) => args.source.bus.to_shell_words(bus),
+        Source::Remote(_) => String::new(),
     };
+    let snapshot = async || Snapshot { options: options.clone(), ..read(&source).await };
     until_interrupted(async {
         let console = Console::listen(args.port.unwrap_or(0), shell).await?;
-        console.serve(snapshot, async || preview(&bus).await).await
+        console.serve(snapshot, async || preview(&source).await).await
     })
 }
 
-async fn read_project(project: &Project) -> Snapshot {
-    // If the journal or the files are unreadable, `status` fails and says why.
-    let phase = project.cutover_phase().unwrap_or_default();
-    // This can wait for processes to answer. It goes first, so that all counters are read just
-    // before the snapshot's time is taken.
-    let mut cutover = None;
-    if phase.is_active() {
-        cutover = Some(project.cutover().status().await.map_err(Failure::from));
+async fn read(source: &Source) -> Snapshot {
+    let Overview { name, time, status, flows, phase, cutover, has_contents } = match source {
+        Source::Direct(Bus::Standalone(bus)) => return read_standalone(bus).await,
+        Source::Direct(Bus::Managed(project)) => Overview::read(project, Inspect::Contents).await,
+        Source::Remote(remote) => match remote.read(Query::Overview).await {
+            Ok(overview) => overview,
+            Err(failure) => {
+                return Snapshot::new("remote", Err::<(), _>(failure), Flows::default());
+            }
+        },
+    };
+    Snapshot {
+        time: time.as_millis(),
+        phase,
+        cutover: cutover.map(|status| status.map_err(Failure::from)),
+        has_contents,
+        ..Snapshot::new(&name, status.map_err(Failure::from), flows)
     }
-    let status = project.live_status().await;
-    let path = project.mesh_file().canonicalize().unwrap_or_default();
-    let directory = path.parent().and_then(|parent| parent.file_name()).unwrap_or_default();
-    let flows = project.files().map(|files| Flows::declared(files.mesh())).unwrap_or_default();
-    let reading = Snapshot::new(&directory.to_string_lossy(), status.map_err(Failure::from), flows);
-    Snapshot { phase, cutover, ..reading }
 }
 
 async fn read_standalone(bus: &Standalone) -> Snapshot {
@@ -86,16 +87,18 @@ async fn read_standalone(bus: &Standalone) -> Snapshot {
     Snapshot::new("standalone bus", status, flows)
 }
 
-async fn preview(bus: &Bus) -> Result<Preview, Failure> {
-    match bus {
-        Bus::Standalone(bus) => {
-            bus.with_controller(async |it| dead_letters::preview(it).await).await
-        }
-        Bus::Managed(project) => {
+async fn preview(source: &Source) -> Result<Value, Failure> {
+    let read = async |controller: &Connection| {
+        Ok(json!(dead_letters::preview(controller, Inspect::Contents).await?))
+    };
+    match source {
+        Source::Remote(remote) => remote.read(Query::Preview).await,
+        Source::Direct(Bus::Standalone(bus)) => bus.with_controller(read).await,
+        Source::Direct(Bus::Managed(project)) => {
             let controller = project.connect().await?;
-            let preview = dead_letters::preview(&controller).await;
+            let preview = read(&controller).await;
             controller.transport().close(CLOSE_TIMEOUT).await;
-            Ok(preview?)
+            preview
         }
     }
 }

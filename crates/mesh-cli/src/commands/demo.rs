@@ -117,9 +117,9 @@ async fn film(
             Status::inspect(&Genesis::new(&topology), broker.controller(), None).await?;
         status.broker = Some("in-memory brokers".to_owned());
         screen.send_replace(Some(Snapshot {
-            time: clock.monotonic().as_millis(),
+            time: clock.monotonic().as_millis().try_into()?,
             phase: cutover.phase,
-            cutover: Some(Ok(cutover)),
+            cutover: Some(Ok(serde_json::json!(cutover))),
             caption: Some(STEPS[step].1.to_owned()),
             ..Snapshot::new("demo", Ok(status), Flows::declared(mesh))
         }));

@@ -15,15 +15,15 @@ use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;
 use mesh_core::time::{Timestamp, parse_duration};
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
-use mesh_deploy::{MeshFiles, error_chain};
+use mesh_deploy::{MeshFiles, error_chain, inspection};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use crate::remote::{Remote, Source, SourceArgs};
 use crate::runtime::until_interrupted;
 use crate::shell::style::{ERROR, GOOD, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
-use crate::standalone::{Bus, BusArgs};
-use crate::view::changes::consumer_name;
+use crate::standalone::Bus;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -94,7 +94,7 @@ struct SelectArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: Option<Timestamp>,
     #[command(flatten)]
-    bus: BusArgs,
+    source: SourceArgs,
 }
 
 #[derive(Debug, Args)]
@@ -111,17 +111,6 @@ fn parse_consumer(text: &str) -> Result<ConsumerName, NameError> {
         Some((node, module)) => Ok(ConsumerName::for_module(&node.parse()?, &module.parse()?)),
         None => text.parse(),
     }
-}
-
-/// Returns the consumer of the module `name`, if that consumer is named after something else.
-fn named_consumer(files: &MeshFiles, name: &ConsumerName) -> Option<ConsumerName> {
-    // The names that `mesh dlq list` prints always mean themselves.
-    if files.mesh().modules().any(|module| module.consumer.as_ref() == Some(name)) {
-        return None;
-    }
-    let module = name.as_str().parse().ok()?;
-    let consumer = files.mesh().module(&module)?.consumer.clone()?;
-    consumer.module().is_none_or(|(_, named_after)| named_after != module).then_some(consumer)
 }
 
 fn parse_reason(name: &str) -> Result<DeadLetterReason, &'static str> {
@@ -153,80 +142,93 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         let hint = "pass IDs from `mesh dlq list`, a filter such as --consumer, or --all";
         return Err(Failure::new("no dead letters selected", hint));
     }
-    let project = match args.bus.select(shell)? {
-        Bus::Managed(project) => project,
-        Bus::Standalone(bus) => {
+    let project = match args.source.select(shell)? {
+        Source::Direct(Bus::Managed(project)) => project,
+        Source::Direct(Bus::Standalone(bus)) => {
             return until_interrupted(bus.with_controller(async |controller| {
                 let topology = standalone::topology(controller).await?;
-                execute(command, Consumers::Observed(&topology), controller, &selection, shell)
-                    .await
+                execute(command, Store::Standalone(controller, &topology), &selection, shell).await
             }));
+        }
+        Source::Remote(remote) => {
+            return until_interrupted(execute(command, Store::Remote(&remote), &selection, shell));
         }
     };
     let files = project.files()?;
-    selection.consumer =
-        selection.consumer.map(|name| named_consumer(&files, &name).unwrap_or(name));
+    selection.consumer = selection.consumer.map(|name| inspection::resolve_consumer(&files, name));
     if matches!(command, Command::Replay(_)) {
         project.check_replay()?;
     }
-    let is_moving = project.cutover_phase()?.is_active();
     until_interrupted(async {
         let controller = project.connect().await?;
-        if is_moving {
-            shell.print_note(&format!(
-                "using the dead letters on {}; until `mesh cutover finish`, each broker has its own",
-                controller.system()
-            ));
+        if let Some(note) = inspection::cutover_note(&project, controller.system()) {
+            shell.print_note(&note);
         }
-        let result =
-            execute(command, Consumers::Declared(&files), &controller, &selection, shell).await;
+        let result = execute(command, Store::Managed(&controller, &files), &selection, shell).await;
         controller.transport().close(CLOSE_TIMEOUT).await;
         result
     })
 }
 
-/// Where the list of consumers comes from.
+/// Where the dead letters and the list of consumers come from.
 #[derive(Clone, Copy)]
-enum Consumers<'a> {
-    Declared(&'a MeshFiles),
-    Observed(&'a Topology),
+enum Store<'a> {
+    Managed(&'a Connection, &'a MeshFiles),
+    Standalone(&'a Connection, &'a Topology),
+    Remote(&'a Remote),
 }
 
-impl<'a> Consumers<'a> {
-    fn topology(self) -> &'a Topology {
+impl<'a> Store<'a> {
+    /// Returns the connection that can change the dead letters.
+    fn direct(self) -> Result<(&'a Connection, &'a Topology), Failure> {
         match self {
-            Self::Declared(files) => files.composition().topology(),
-            Self::Observed(topology) => topology,
+            Self::Managed(controller, files) => Ok((controller, files.composition().topology())),
+            Self::Standalone(controller, topology) => Ok((controller, topology)),
+            Self::Remote(_) => Err(Failure::new(
+                "a person's credential can only read dead letters",
+                "run this command on the controller's machine, with --mesh",
+            )),
         }
+    }
+
+    /// Calls `visit` for each selected dead letter, and returns any notes about them.
+    async fn list(
+        self,
+        command: &Command,
+        selection: &Selection,
+        visit: impl FnMut(Entry) + Send,
+    ) -> Result<Vec<String>, Failure> {
+        if let Self::Remote(remote) = self {
+            let with_events = matches!(command, Command::Show(_));
+            return remote.dead_letters(selection, with_events, visit).await;
+        }
+        dead_letters::list(self.direct()?.0, selection, visit).await?;
+        Ok(Vec::new())
     }
 
     /// Fails unless `name` is a consumer or a module.
     fn check_name(self, name: &ConsumerName) -> Result<(), Failure> {
-        let references = self.topology().consumers().iter().map(|spec| &spec.reference);
-        let is_known = references.filter(|it| it.stream == StreamName::Events).any(|it| {
-            let module = it.consumer.module().map(|(_, module)| module);
-            it.consumer == *name || module.is_some_and(|module| module.as_str() == name.as_str())
-        });
-        let name = name.as_str().replace('_', ".");
         match self {
-            _ if is_known => Ok(()),
-            // This suggests a similar name.
-            Self::Declared(files) => Ok(files.user(&name).map(drop)?),
-            Self::Observed(_) => Err(Failure::new(
-                format!("the bus has no consumer {name}"),
-                "`mesh status` lists them",
-            )),
+            Self::Managed(_, files) => Ok(inspection::check_consumer(files, name)?),
+            Self::Standalone(_, topology) if !inspection::has_consumer(topology, name) => {
+                Err(Failure::new(
+                    format!("the bus has no consumer {}", name.as_str().replace('_', ".")),
+                    "`mesh status` lists them",
+                ))
+            }
+            // The controller has checked it for a remote listing.
+            _ => Ok(()),
         }
     }
 }
 
 async fn execute(
     command: &Command,
-    consumers: Consumers<'_>,
-    controller: &Connection,
+    store: Store<'_>,
     selection: &Selection,
     shell: &mut Shell,
 ) -> Result<Exit, Failure> {
+    let mut notes = Vec::new();
     let mut printer = Printer { shell, unseen: selection.ids.clone(), count: 0, result: Ok(()) };
     let mut exit = Exit::Success;
     match command {
@@ -236,7 +238,7 @@ async fn execute(
                 printer.record(&entry);
                 groups.add(&entry);
             };
-            dead_letters::list(controller, selection, visit).await?;
+            notes = store.list(command, selection, visit).await?;
             if printer.count > 0 || printer.shell.is_json() {
                 printer.print(&Grouping::new(&groups));
             }
@@ -244,18 +246,18 @@ async fn execute(
         Command::List(_) => {
             let mut rows = Vec::new();
             let visit = |entry| rows.push(printer.record(&entry));
-            let result = dead_letters::list(controller, selection, visit).await;
+            let result = store.list(command, selection, visit).await;
             if !rows.is_empty() || result.is_ok() && printer.shell.is_json() {
                 printer.print(&Listing { complete: result.is_ok(), dead_letters: rows });
             }
-            result?;
+            notes = result?;
         }
         Command::Show(_) => {
             let visit = |entry| {
                 let summary = printer.record(&entry);
                 printer.print(&Details::new(summary, &entry));
             };
-            dead_letters::list(controller, selection, visit).await?;
+            notes = store.list(command, selection, visit).await?;
         }
         Command::Replay(_) => {
             let visit = |entry, result: Result<(), Refusal>| {
@@ -265,19 +267,21 @@ async fn execute(
                 let summary = printer.record(&entry);
                 printer.print(&Change { outcome, summary, refusal });
             };
-            dead_letters::replay(controller, consumers.topology(), selection, visit).await?;
+            let (controller, topology) = store.direct()?;
+            dead_letters::replay(controller, topology, selection, visit).await?;
         }
         Command::Drop(_) => {
             let visit = |entry| {
                 let summary = printer.record(&entry);
                 printer.print(&Change { outcome: "dropped", summary, refusal: None });
             };
-            dead_letters::remove(controller, selection, visit).await?;
+            dead_letters::remove(store.direct()?.0, selection, visit).await?;
         }
     }
+    notes.iter().for_each(|note| printer.shell.print_note(note));
     // A removed module may still have dead letters, so the name is checked only if it has none.
     if let Some(name) = selection.consumer.as_ref().filter(|_| printer.count == 0) {
-        consumers.check_name(name)?;
+        store.check_name(name)?;
     }
     printer.finish(selection).map(|()| exit)
 }
@@ -357,7 +361,7 @@ impl Summary {
         Self {
             id: entry.id.clone(),
             time: letter.map(|letter| letter.time.to_string()),
-            consumer: letter.map(|letter| consumer_name(&letter.consumer)),
+            consumer: letter.map(|letter| letter.consumer.display_name()),
             event: entry.event().map(str::to_owned),
             reason: entry.reason(),
             attempts: letter.and_then(|letter| letter.error.as_ref()).and_then(Reason::attempts),
@@ -427,7 +431,7 @@ struct GroupRow {
 
 impl Grouping {
     fn new(groups: &Groups) -> Self {
-        let display_name = |name| consumer_name(&ConsumerRef::new(StreamName::Events, name));
+        let display_name = |name| ConsumerRef::new(StreamName::Events, name).display_name();
         let row = |group: &Group| GroupRow {
             id: group.id.clone(),
             count: group.count,

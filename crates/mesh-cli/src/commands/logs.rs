@@ -39,7 +39,9 @@ pub(crate) fn run(args: &LogsArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let logs = block_on(controller.logs(args.module.clone(), args.node.clone()))?;
     shell.print(&Output(&logs))?;
     for node in &logs.unreachable {
-        shell.print_note(&format!("node {node} is offline or did not answer"));
+        shell.print_note(&format!(
+            "node {node} is offline or did not answer; `mesh status` shows whether the bus is up"
+        ));
     }
     if logs.omitted > 0 {
         shell.print_note(&format!("{} more nodes are not shown; use --node", logs.omitted));

@@ -8,37 +8,41 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::TryFutureExt as _;
 use mesh_bus::cluster::MemberState;
-use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, StreamStatus};
+use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, Severity, StreamStatus};
 use mesh_bus::monitor::Varz;
 use mesh_bus::standalone;
 use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
+use mesh_deploy::inspection::Query;
 use mesh_deploy::{Member, Server};
 use serde::Serialize;
 
+use crate::remote::{Source, SourceArgs};
 use crate::runtime::{block_on, until_interrupted};
 use crate::service::{Service, ServiceArgs};
 use crate::shell::signals::Signals;
 use crate::shell::style::{ERROR, FAINT, GOOD, HINT, STRONG, WARNING};
 use crate::shell::table::cell;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, table};
-use crate::standalone::{Bus, BusArgs};
-use crate::view::changes::{consumer_name, write_change};
+use crate::standalone::Bus;
+use crate::view::changes::write_change;
 use crate::view::nodes::Nodes;
 
 const AFTER_HELP: &str = "\
 A `-` in a table is a value that the broker does not report.
 
 Exit codes:
-  0  the bus is healthy
-  1  there are warnings
+  0  the bus is healthy, although there may be notes
+  1  there are warnings, critical or not
   2  the bus could not be inspected";
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 /// Show nodes, backlogs, dead letters, stream usage and warnings.
+///
+/// Without the state directory, it asks the controller, as a person who has an `inspect` grant.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct StatusArgs {
@@ -46,7 +50,7 @@ pub(crate) struct StatusArgs {
     #[arg(long, short)]
     watch: bool,
     #[command(flatten)]
-    bus: BusArgs,
+    source: SourceArgs,
     /// Do not warn about dead letters from before this RFC 3339 time.
     #[arg(long, value_name = "TIME")]
     ignore_dead_letters_before: Option<Timestamp>,
@@ -57,13 +61,13 @@ pub(crate) struct StatusArgs {
 }
 
 pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let bus = args.bus.select(shell)?;
+    let source = args.source.select(shell)?;
     if args.http.is_some() {
-        return block_on(serve_metrics(&bus, &ServiceArgs { http: args.http }));
+        return block_on(serve_metrics(&source, &ServiceArgs { http: args.http }));
     }
     until_interrupted(async {
         loop {
-            let result = inspect(&bus, args.ignore_dead_letters_before).await.map(Output);
+            let result = inspect(&source, args.ignore_dead_letters_before).await.map(Output);
             if !args.watch {
                 let output = result?;
                 shell.print(&output)?;
@@ -85,16 +89,16 @@ pub(crate) fn run(args: &StatusArgs, shell: &mut Shell) -> Result<Exit, Failure>
     })
 }
 
-async fn serve_metrics(bus: &Bus, args: &ServiceArgs) -> Result<Exit, Failure> {
+async fn serve_metrics(source: &Source, args: &ServiceArgs) -> Result<Exit, Failure> {
     let mut signals = Signals::new()?;
     let service = Service::start(args).await?;
     service.set_ready(true);
     let publish = service.status_publisher();
     let export = async {
-        match bus {
-            Bus::Managed(project) => project.export_status(publish).await,
-            Bus::Standalone(_) => {
-                let status = || inspect(bus, None).map_err(|failure| failure.message());
+        match source {
+            Source::Direct(Bus::Managed(project)) => project.export_status(publish).await,
+            _ => {
+                let status = || inspect(source, None).map_err(|failure| failure.message());
                 mesh_deploy::export_status(status, || None, publish).await
             }
         }
@@ -106,12 +110,15 @@ async fn serve_metrics(bus: &Bus, args: &ServiceArgs) -> Result<Exit, Failure> {
 }
 
 async fn inspect(
-    bus: &Bus,
+    source: &Source,
     ignore_before: Option<Timestamp>,
 ) -> Result<mesh_deploy::Status, Failure> {
-    match bus {
-        Bus::Managed(project) => Ok(project.status(ignore_before).await?),
-        Bus::Standalone(bus) => {
+    match source {
+        Source::Direct(Bus::Managed(project)) => Ok(project.status(ignore_before).await?),
+        Source::Remote(remote) => {
+            remote.read(Query::Status { ignore_dead_letters_before: ignore_before }).await
+        }
+        Source::Direct(Bus::Standalone(bus)) => {
             let status =
                 bus.with_controller(async |it| standalone::status(it, ignore_before).await);
             Ok(status.await?.into())
@@ -159,7 +166,7 @@ impl fmt::Display for Output {
         }
         for group in &letters.groups {
             let consumer = group.consumer.replace('_', ".");
-            let reason = group.reason;
+            let reason = &group.reason;
             writeln!(f, "  {consumer}, {reason}: {} since {}", group.count, group.oldest)?;
         }
         self.write_findings(f)
@@ -182,7 +189,7 @@ impl Output {
             writeln!(f, "{FAINT}not checked{FAINT:#}: {}", Printable(unverified))?;
         }
         for consumer in status.consumers.iter().filter(|it| is_progress_unknown(it)) {
-            let name = consumer_name(&consumer.consumer);
+            let name = consumer.consumer.display_name();
             writeln!(
                 f,
                 "{FAINT}not checked{FAINT:#}: whether {name} is working through its backlog; AMQP \
@@ -194,13 +201,21 @@ impl Output {
         }
         mesh.certificate.iter().try_for_each(|step| writeln!(f, "{HINT}note{HINT:#}: {step}"))?;
         mesh.cutover.iter().try_for_each(|note| writeln!(f, "{HINT}note{HINT:#}: {note}"))?;
-        for Alarm { message, hint } in &status.alarms {
-            writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(message))?;
+        for Alarm { severity, message, hint, .. } in &status.alarms {
+            let (style, label) = match severity {
+                Severity::Info => (HINT, "note"),
+                Severity::Warning => (WARNING, "warning"),
+                Severity::Critical => (ERROR, "critical"),
+            };
+            writeln!(f, "{style}{label}{style:#}: {}", Printable(message))?;
             writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
         }
-        match status.alarms.len() as u64 {
-            0 => writeln!(f, "{GOOD}healthy{GOOD:#}"),
-            alarms => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {}", count(alarms, "warning")),
+        let from = |least| status.alarms.iter().filter(|it| it.severity >= least).count() as u64;
+        let warnings = count(from(Severity::Warning), "warning");
+        match from(Severity::Critical) {
+            _ if mesh.ok => writeln!(f, "{GOOD}healthy{GOOD:#}"),
+            0 => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {warnings}"),
+            critical => writeln!(f, "{ERROR}unhealthy{ERROR:#}: {warnings} ({critical} critical)"),
         }
     }
 }
@@ -212,7 +227,7 @@ fn is_progress_unknown(status: &ConsumerStatus) -> bool {
 }
 
 fn consumer_row(status: &ConsumerStatus) -> [String; 5] {
-    let name = consumer_name(&status.consumer);
+    let name = status.consumer.display_name();
     let backlog = if status.exists { cell(status.pending) } else { "missing".to_owned() };
     let subscriber = status.has_subscriber.map(|subscribed| if subscribed { "yes" } else { "no" });
     let subscriber = if status.paused { Some("paused") } else { subscriber };
@@ -270,7 +285,9 @@ fn write_members(
         writeln!(f)?;
     }
     if replication.is_some_and(Replication::is_current) && members.iter().all(|it| it.healthy) {
-        writeln!(f, "all replicas are current: one member can be restarted\n")?;
+        // The routes of someone else's cluster are not visible.
+        let condition = if members.is_empty() { ", if each has a route to all others" } else { "" };
+        writeln!(f, "all replicas are current: one member can be restarted{condition}\n")?;
     }
     if let Some(streams) = replication.map(|it| &it.unprotected).filter(|it| !it.is_empty()) {
         let risk = "restarting a member stops the streams with fewer than three replicas";

@@ -15,9 +15,11 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{MethodRouter, get};
 use bytes::Bytes;
+use mesh_core::port::Clock as _;
 use mesh_cutover::Phase;
-use mesh_policy::graph::Flows;
+use mesh_transport_util::SystemClock;
 use serde::Serialize;
+use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
@@ -59,30 +61,37 @@ const MAX_WAITING: usize = 64;
 pub(crate) struct Snapshot {
     pub(crate) name: String,
     /// When the reading ended, in milliseconds. The page divides counters by its differences.
-    pub(crate) time: u128,
+    pub(crate) time: i64,
     /// The JSON form of `mesh status`.
     pub(crate) status: Result<Box<RawValue>, Failure>,
-    pub(crate) flows: Flows,
+    pub(crate) flows: Box<RawValue>,
     pub(crate) phase: Phase,
     /// Present while a cutover is under way.
-    pub(crate) cutover: Option<Result<mesh_cutover::Status, Failure>>,
-    /// The options that select this bus in a shell command.
+    pub(crate) cutover: Option<Result<Value, Failure>>,
+    /// The options that select this bus in a shell command. Empty with a person's credential.
     pub(crate) options: String,
+    /// Whether the reader may see the errors and bodies of dead letters.
+    pub(crate) has_contents: bool,
     /// What the demo is doing.
     pub(crate) caption: Option<String>,
 }
 
 impl Snapshot {
     /// Returns a reading without a cutover.
-    pub(crate) fn new(name: &str, status: Result<impl Serialize, Failure>, flows: Flows) -> Self {
+    pub(crate) fn new(
+        name: &str,
+        status: Result<impl Serialize, Failure>,
+        flows: impl Serialize,
+    ) -> Self {
         Self {
             name: name.to_owned(),
-            time: 0,
+            time: SystemClock::new().now().as_millis(),
             status: status.map(|status| to_json(&status)),
-            flows,
+            flows: to_json(&flows),
             phase: Phase::Idle,
             cutover: None,
             options: String::new(),
+            has_contents: true,
             caption: None,
         }
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use mesh_core::text::Printable;
-use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_core::topology::ConsumerRef;
 use mesh_deploy::{
     Activation, Approval, BrokerKind, Change, CredentialReport, IssuedFile, SkippedUser, UserChange,
 };
@@ -12,19 +12,10 @@ use serde::Serialize;
 use crate::shell::style::{ERROR, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit};
 
-/// Returns `n1.shop` or `shop` for an event consumer, and the name on the broker for any other.
-pub(crate) fn consumer_name(consumer: &ConsumerRef) -> String {
-    match consumer.consumer.module().filter(|_| consumer.stream == StreamName::Events) {
-        Some((node, module)) => format!("{node}.{module}"),
-        None if consumer.stream == StreamName::Events => consumer.consumer.to_string(),
-        None => consumer.to_string(),
-    }
-}
-
 /// Describes the consumer of a [`Change::Delete`].
 pub(crate) fn describe_backlog(broker: BrokerKind, consumer: &ConsumerRef, backlog: u64) -> String {
     let kind = if broker == BrokerKind::Amqp { "queue" } else { "consumer" };
-    format!("the {kind} of {} with a backlog of {backlog}", consumer_name(consumer))
+    format!("the {kind} of {} with a backlog of {backlog}", consumer.display_name())
 }
 
 /// Writes what `apply` does with a change, given these approvals.

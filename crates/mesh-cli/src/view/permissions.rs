@@ -173,9 +173,10 @@ impl fmt::Display for Output {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for SettingChange { field, old, new, widens, meaning } in &self.settings {
             let style = if *widens { ERROR } else { STRONG };
+            let table = if field.starts_with("people.") { "" } else { "bus." };
             writeln!(
                 f,
-                "{style}bus.{field}{style:#}: from {} to {}",
+                "{style}{table}{field}{style:#}: from {} to {}",
                 Printable(old),
                 Printable(new)
             )?;

@@ -24,6 +24,8 @@ const MAX_REQUEST_BYTES: usize = 4096;
 const MAX_QUEUED_CALLS: NonZeroUsize = NonZeroUsize::new(256).unwrap();
 /// The delay after each call, which keeps a flood of calls from starving the controller.
 const CALL_INTERVAL: Duration = Duration::from_millis(2);
+/// The rate of replies, which share their connection with provisioning.
+const BYTES_PER_SECOND: f64 = 8e6;
 
 pub(super) async fn serve(link: &Link) -> Result<Calls, PortError> {
     let options = ServeOptions { buffer: MAX_QUEUED_CALLS, ..Default::default() };
@@ -32,43 +34,58 @@ pub(super) async fn serve(link: &Link) -> Result<Calls, PortError> {
 
 impl Controller {
     /// Replies to a call to the catalogue.
-    pub(super) async fn list_tools(&self, link: &Link, call: Call) {
-        let desired = Arc::clone(&self.state.lock().desired);
-        let max_payload = link.requests.transport().capabilities().limits().max_payload;
-        let max_bytes = max_payload.saturating_sub(OVERHEAD_BYTES);
-        let body = read_request(&call, &desired.mesh)
-            .and_then(|(person, after)| page(&desired.mesh, &person, after.as_ref(), max_bytes))
-            .and_then(|page| Ok(serde_json::to_vec(&page)?));
+    pub(super) async fn serve_catalog(&self, link: &Link, call: Call) {
+        let body = self.answer(link, &call);
         let mut headers = Headers::default();
         headers.set(names::CONTENT_TYPE, HeaderValue::json());
         let body = body.map_or_else(
             |error| ToolFailure::new(codes::BAD_REQUEST, error.to_string()).encode(&mut headers),
             Into::into,
         );
+        let pause =
+            CALL_INTERVAL.max(Duration::from_secs_f64(body.len() as f64 / BYTES_PER_SECOND));
         if let Err(error) = call.reply(headers, body).await {
             tracing::debug!(%error, "cannot reply to a catalogue request");
         }
-        self.clock().sleep(CALL_INTERVAL).await;
+        self.clock().sleep(pause).await;
+    }
+
+    fn answer(&self, link: &Link, call: &Call) -> Result<Vec<u8>, PortError> {
+        let desired = Arc::clone(&self.state.lock().desired);
+        let CatalogRequest { person: name, after, inspect } = read_request(call, &desired.mesh)?;
+        if let Some(request) = inspect {
+            let grant = desired.mesh.file().inspect_grant(&name);
+            let grant =
+                grant.ok_or_else(|| format!("{name} has no `inspect` grant in the mesh file"))?;
+            let part =
+                self.readings.lock().request(name, grant, request, self.clock().monotonic())?;
+            return Ok(serde_json::to_vec(&part)?);
+        }
+        let max_payload = link.requests.transport().capabilities().limits().max_payload;
+        let max_bytes = max_payload.saturating_sub(OVERHEAD_BYTES);
+        let after = after.map(|cursor| cursor.parse()).transpose()?;
+        let page = page(&desired.mesh, &Principal::Person { name }, after.as_ref(), max_bytes)?;
+        Ok(serde_json::to_vec(&page)?)
     }
 }
 
-/// Validates a request, and returns its person and cursor.
-fn read_request(call: &Call, mesh: &Mesh) -> Result<(Principal, Option<ToolRef>), PortError> {
+/// Parses a request, and checks that it comes from the person whom it names.
+fn read_request(call: &Call, mesh: &Mesh) -> Result<CatalogRequest, PortError> {
     let message = call.message();
     if message.payload().len() > MAX_REQUEST_BYTES {
         return Err(format!("the request has more than {MAX_REQUEST_BYTES} bytes").into());
     }
-    let CatalogRequest { person, after } = json::from_slice(message.payload())?;
-    let person = Principal::Person { name: person };
+    let request: CatalogRequest = json::from_slice(message.payload())?;
+    let person = Principal::Person { name: request.person.clone() };
     // NATS does not identify the caller, but only the owner of the inbox can read the reply.
     let inbox_owner = || Some(InboxAddress::parse(message.reply()?).ok()?.owner);
     if call.caller().cloned().or_else(inbox_owner).as_ref() != Some(&person) {
-        return Err(format!("only {person} may list the tools of {person}").into());
+        return Err(format!("only {person} may ask in that name").into());
     }
     if !mesh.may_call(&person, &catalog::tool()) {
         return Err(format!("{person} is not in the mesh").into());
     }
-    Ok((person, after.map(|cursor| cursor.parse()).transpose()?))
+    Ok(request)
 }
 
 /// Returns the page of `person`'s tools that follows `after`. Its entries fit in `max_bytes`.

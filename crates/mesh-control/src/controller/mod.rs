@@ -20,6 +20,7 @@ mod api;
 mod catalog;
 mod declare;
 mod drive;
+mod inspect;
 mod logs;
 mod plan;
 mod ports;
@@ -74,6 +75,7 @@ pub struct Controller {
     /// The version of the next declarations.
     version: AtomicU64,
     state: Mutex<State>,
+    readings: Mutex<inspect::Readings>,
     /// Held during a commit. Readers of `state` do not wait for the store.
     committing: tokio::sync::Mutex<()>,
     /// Held while the desired state is read, so that an older one never replaces a newer one.
@@ -116,6 +118,7 @@ impl Controller {
             epoch: own.epoch,
             version: AtomicU64::new(1),
             state: Mutex::new(state),
+            readings: Mutex::default(),
             committing: tokio::sync::Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
         })
@@ -131,6 +134,7 @@ impl Controller {
             () = closed(&target.streams) => {}
             () = closed(&target.requests) => {}
             () = self.drive() => {}
+            () = self.take_readings() => {}
             () = self.receive(target, "broker") => {}
             () = self.receive_source() => {}
         }

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use mesh_bus::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Mesh, Run};
+use mesh_core::manifest::{Inspect, Mesh, Run};
 use mesh_core::name::{ModuleName, TokenId};
 use mesh_core::port::Connection;
 use serde::{Deserialize, Serialize};
@@ -59,6 +59,10 @@ pub trait Deployment: Send + Sync + fmt::Debug {
 
     /// Removes an enrolment token's user from the broker. It is idempotent.
     async fn remove_token(&self, token: &TokenId) -> Result<(), PortError>;
+
+    /// Answers a person's untrusted query with JSON text that has only what `grant` allows. It must
+    /// neither block the thread nor wait for ever.
+    async fn inspect(&self, query: serde_json::Value, grant: Inspect) -> Result<String, PortError>;
 }
 
 /// The state that the controller brings the nodes to.

@@ -57,7 +57,7 @@ impl Controller {
             self.listen("reports", role, consume, |it| self.settle(link, it, &replies)),
             self.listen("heartbeats", role, subscribe, |it| async move { self.heartbeat(&it) }),
             self.listen("requests", role, serve, |it| self.serve_request(it)),
-            self.listen("catalogue calls", role, serve_catalog, |it| self.list_tools(link, it)),
+            self.listen("catalogue calls", role, serve_catalog, |it| self.serve_catalog(link, it)),
             send_replies,
         );
     }

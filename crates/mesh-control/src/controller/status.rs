@@ -58,6 +58,26 @@ pub(super) fn status(state: &State, now: Now) -> Status {
     }
 }
 
+impl Status {
+    /// Removes the text that modules have written: their output, and the errors of providers.
+    #[doc(hidden)]
+    pub fn remove_contents(&mut self) {
+        let details = self.nodes.iter_mut().filter_map(|node| node.detail.as_mut());
+        // This is how `task_error` describes a failed `Task::CallProvider`.
+        for error in details.chain(&mut self.warnings).filter(|it| it.starts_with("cannot call ")) {
+            error.truncate(error.find(':').unwrap_or(0));
+        }
+        for module in self.nodes.iter_mut().flat_map(|node| &mut node.modules) {
+            module.output.clear();
+        }
+        for failure in self.releases.iter_mut().filter_map(|release| release.failure.as_mut()) {
+            failure.output.clear();
+        }
+        // A refusal can quote the message.
+        self.refusals.clear();
+    }
+}
+
 fn task_error(state: &State, task: &Task) -> Option<String> {
     Some(format!("cannot {task}: {}", state.attempts.get(task)?.error.as_ref()?))
 }

@@ -9,6 +9,8 @@
 //!     └───────────────────┴─────────────────────────────────▶ Failed
 //! ```
 //!
+//! A process that has broken a tool fails instead of becoming stable, until a call succeeds.
+//!
 //! A process that exits is restarted with a backoff. Its last error stays in the report until the
 //! release changes, so that the controller also learns of a crash between two reports.
 
@@ -20,7 +22,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mesh_core::manifest::{Readiness, Run};
-use mesh_core::name::ModuleName;
+use mesh_core::name::{ModuleName, ToolName};
 use mesh_core::port::Reason;
 use mesh_core::time::Backoff;
 
@@ -145,6 +147,8 @@ impl Host {
     async fn watch(&self, name: &ModuleName, readiness: Readiness) -> String {
         let mut ready_deadline = Some(self.clock.monotonic().saturating_add(readiness.timeout));
         let mut ready_since = None;
+        let mut checks_tools = !readiness.stable_for.is_zero();
+        let mut reported_tool = None;
         loop {
             self.clock.sleep(POLL_INTERVAL).await;
             let now = self.clock.monotonic();
@@ -163,6 +167,15 @@ impl Host {
                 }
                 Some(ProcessState::Starting | ProcessState::Ready) => {
                     let ready_for = now.saturating_sub(*ready_since.get_or_insert(now));
+                    if checks_tools && ready_for >= readiness.stable_for {
+                        if let Some(tool) = self.runtime.broken_tool(name) {
+                            if reported_tool.replace(tool.clone()).is_none() {
+                                self.fail(name, &broken(&tool), &self.runtime.output(name).latest);
+                            }
+                            continue;
+                        }
+                        checks_tools = false;
+                    }
                     self.update_module(name, |report| {
                         report.stable = ready_for >= readiness.stable_for;
                         // A module that keeps crashing must not look healthy in between.
@@ -195,6 +208,13 @@ impl Host {
             *report != before
         });
     }
+}
+
+fn broken(tool: &ToolName) -> String {
+    format!(
+        "every call of its tool {tool} has failed, although it worked in the previous process; \
+         `stable_for = \"0s\"` under `[run]` skips this check"
+    )
 }
 
 fn not_ready(readiness: Readiness) -> String {

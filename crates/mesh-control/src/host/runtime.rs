@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use mesh_core::credential::Secret;
 use mesh_core::manifest::Run;
-use mesh_core::name::ModuleName;
+use mesh_core::name::{ModuleName, ToolName};
 
 /// The error of a [`Runtime`]. Its text is reported to the controller, so it must hold no secret.
 pub type RuntimeError = Box<dyn std::error::Error + Send + Sync>;
@@ -73,6 +73,12 @@ pub trait Runtime: Send + Sync + fmt::Debug {
 
     /// Returns the state of the module's process, or `None` if it is not [listed](Self::list).
     async fn state(&self, module: &ModuleName) -> Option<ProcessState>;
+
+    /// Returns a tool whose last call succeeded in the module's previous process, and that only
+    /// fails in its current one. Default: none.
+    fn broken_tool(&self, _module: &ModuleName) -> Option<ToolName> {
+        None
+    }
 
     /// Returns the module's recent output, without the values of its secrets. Default: none.
     fn output(&self, _module: &ModuleName) -> Output {

@@ -12,7 +12,8 @@ use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, OptionFuture};
 use mesh_core::credential::redact_url;
 use mesh_core::manifest::Artefact;
-use mesh_core::name::ModuleName;
+use mesh_core::name::{ModuleName, ToolName};
+use mesh_core::tool::ToolHealth;
 use parking_lot::Mutex;
 
 use super::output::{self, RecentOutput};
@@ -58,6 +59,8 @@ struct Module {
     child: tokio::sync::Mutex<Child>,
     artefact: Option<PathBuf>,
     ready_file: PathBuf,
+    /// The tools whose last call succeeded in the previous process.
+    proven_tools: Vec<ToolName>,
     /// Passed on to the module's next process.
     output: Arc<Mutex<RecentOutput>>,
     reader: JoinHandle<()>,
@@ -94,6 +97,16 @@ impl ProcessRuntime {
 }
 
 impl Module {
+    /// Returns the tools for which the process reports `health`.
+    fn tools(&self, health: ToolHealth) -> Vec<ToolName> {
+        let files = fs::read_dir(self.ready_file.with_added_extension(ToolHealth::EXTENSION));
+        let matching = files.into_iter().flatten().flatten().filter(|file| {
+            file.metadata().is_ok_and(|it| it.is_file() && it.len() == 1)
+                && fs::read(file.path()).is_ok_and(|content| content == [health as u8])
+        });
+        matching.filter_map(|file| file.file_name().to_str()?.parse().ok()).collect()
+    }
+
     /// Waits until the output of a process that has exited is complete.
     async fn finish_reading(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
@@ -137,6 +150,9 @@ impl Runtime for ProcessRuntime {
         let mut command = command(process, artefact.as_deref())?;
         let output = self.module(&process.name).map(|old| Arc::clone(&old.output));
         let output = output.unwrap_or_default();
+        // Before the stop, which can make the last calls fail.
+        let proven_tools = self.module(&process.name).map(|old| old.tools(ToolHealth::Succeeded));
+        let proven_tools = proven_tools.unwrap_or_default();
 
         self.stop(&process.name).await;
         // Only now can the old process no longer create the file.
@@ -146,12 +162,18 @@ impl Runtime for ProcessRuntime {
             }
             _ => {}
         }
+        let tools = process.ready_file.with_added_extension(ToolHealth::EXTENSION);
+        drop(fs::remove_dir_all(&tools));
+        if let Err(error) = fs::create_dir(tools) {
+            tracing::warn!(module = %process.name, %error, "cannot watch the module's tools");
+        }
         let (pipe, reader) = output::capture(process, Arc::clone(&output))?;
         command.stdout(pipe.try_clone()?).stderr(pipe);
         let program = command.get_program().display().to_string();
         let child = Child::spawn(command).map_err(|e| format!("cannot start {program}: {e}"))?;
         let ready_file = process.ready_file.clone();
-        let module = Module { child: child.into(), artefact, ready_file, output, reader };
+        let module =
+            Module { child: child.into(), artefact, ready_file, proven_tools, output, reader };
         self.modules.lock().insert(process.name.clone(), Arc::new(module));
         Ok(())
     }
@@ -179,6 +201,15 @@ impl Runtime for ProcessRuntime {
             None if module.ready_file.exists() => ProcessState::Ready,
             None => ProcessState::Starting,
         })
+    }
+
+    fn broken_tool(&self, name: &ModuleName) -> Option<ToolName> {
+        let module = self.module(name)?;
+        module
+            .tools(ToolHealth::Broken)
+            .into_iter()
+            .filter(|it| module.proven_tools.contains(it))
+            .min()
     }
 
     fn output(&self, name: &ModuleName) -> Output {

@@ -76,7 +76,8 @@ pub struct DeadLetter {
 }
 
 /// The reason for dead-lettering.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum DeadLetterReason {
     /// The broker's delivery limit was reached.

@@ -145,10 +145,11 @@ pub struct ServerLimits {
     /// The maximum number of connections to the EDGE account with [`Isolation::Split`]. Always
     /// below `connections`, so that the controller can still connect. Default: 60,000.
     pub edge_connections: u32,
-    /// The maximum number of subscriptions per connection. Default: 2,000,000.
+    /// The maximum number of subscriptions per connection. Default: 20,000, because a gateway
+    /// has one for each call in flight.
     pub subscriptions: u32,
     /// The subscription limit for the EDGE account, always below `subscriptions`. Default:
-    /// 1,000,000.
+    /// 2,000.
     pub edge_subscriptions: u32,
     /// The maximum message size in bytes, including headers. Default and minimum: 1 MiB.
     pub max_payload: u32,
@@ -241,8 +242,8 @@ impl Default for ServerLimits {
         Self {
             connections: 65_536,
             edge_connections: 60_000,
-            subscriptions: 2_000_000,
-            edge_subscriptions: 1_000_000,
+            subscriptions: 20_000,
+            edge_subscriptions: 2_000,
             max_payload: 1024 * 1024,
             file_store: 8 * 1024 * 1024 * 1024,
             memory_store: 64 * 1024 * 1024,

@@ -1,6 +1,7 @@
 //! The mesh file: nodes, assignments and people.
 
 use super::bus::read_bus;
+use super::bus::read_choice;
 use super::field::{
     Field, expect_distinct_when_folded, expect_unique, read_file, strings, strings_at_key,
 };
@@ -69,6 +70,29 @@ pub struct Person {
     pub name: PersonName,
     /// The tools that a person may call.
     pub access: Access,
+    /// `inspect`: what the person may read through the controller. Default: nothing, even for an
+    /// administrator.
+    pub inspect: Option<Inspect>,
+}
+
+/// What a person may read about a running mesh. Each grant includes the previous one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Inspect {
+    /// The status, and which events are dead letters.
+    Status,
+    /// Also the headers and bodies of dead letters, the errors of handlers and the output of modules.
+    Contents,
+}
+
+impl Inspect {
+    /// Returns the value in the mesh file.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Status => "status",
+            Self::Contents => "contents",
+        }
+    }
 }
 
 /// The tools that a person may call.
@@ -93,6 +117,12 @@ impl MeshFile {
     #[must_use]
     pub fn file(&self) -> &str {
         &self.source.file
+    }
+
+    /// Returns what `person` may read through the controller.
+    #[must_use]
+    pub fn inspect_grant(&self, person: &PersonName) -> Option<Inspect> {
+        self.people.iter().find(|entry| entry.name == *person)?.inspect
     }
 
     /// Returns the modules that an assignment or the `[bus]` table marks as legacy.
@@ -136,7 +166,7 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
     let assignments = root
         .get("assignments")
         .tables(&["module", "manifest", "nodes"], &["legacy", "consumer", "shared", "start_from"]);
-    let people = root.get("people").tables(&["name"], &["administrator", "tools"]);
+    let people = root.get("people").tables(&["name"], &["administrator", "tools", "inspect"]);
     for (tables, key) in [(&nodes, "name"), (&assignments, "module"), (&people, "name")] {
         expect_unique(strings_at_key(tables, key));
     }
@@ -206,10 +236,14 @@ fn read_person(table: &Field<'_>) -> Option<Person> {
     table.value?.as_table()?;
     let name = table.get("name").parse();
     let tools = table.get("tools");
+    let grant = table.get("inspect");
+    let inspect =
+        read_choice(&grant, [Inspect::Status, Inspect::Contents].map(|it| (it.as_str(), it)));
     let access = match (table.get("administrator").bool(), tools.value) {
         (Some(true), None) => Access::Administrator,
         (Some(false) | None, Some(_)) => Access::Tools(tools.list(read_tool_ref)),
+        (Some(false) | None, None) if grant.value.is_some() => Access::Tools(Vec::new()),
         _ => return table.check(Err(DiagnosticKind::Access)),
     };
-    Some(Person { name: name?, access })
+    Some(Person { name: name?, access, inspect })
 }

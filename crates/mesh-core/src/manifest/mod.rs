@@ -60,7 +60,7 @@ pub use diagnostic::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 pub use document::{FileKind, from_toml};
 pub use external::{AdoptedServer, AmqpBroker, BrokerTrust};
 pub use mesh::{AssignedModule, Mesh};
-pub use mesh_file::{Access, Assignment, MeshFile, Person};
+pub use mesh_file::{Access, Assignment, Inspect, MeshFile, Person};
 pub use module::{
     DEFAULT_TIMEOUT, MAX_TIMEOUT, ModuleManifest, Provision, Requirement, SchemaError, Tool,
     ToolRef, ToolRefError,

@@ -253,6 +253,16 @@ const REPLY_PREFIX: &str = "reply.";
 const EVENTS_SUFFIX: &str = ".events";
 
 impl ConsumerRef {
+    /// Returns `n1.shop` or `shop` for an event consumer, and the name on the broker for any other.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        match self.consumer.module() {
+            _ if self.stream != StreamName::Events => self.to_string(),
+            Some((node, module)) => format!("{node}.{module}"),
+            None => self.consumer.to_string(),
+        }
+    }
+
     /// Returns the queue names, primary first. CONTROL has three queues and ADVISORIES has none.
     ///
     /// ```

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use mesh_bus::cluster::{Cluster, MemberState};
 use mesh_bus::digest::Digest;
 use mesh_bus::dir::{BusDir, Outcome, ReloadStatus};
+use mesh_bus::monitor::Disk;
 use mesh_bus::secrets::{Overwrite, SecretStore, read_credential};
 use mesh_bus::supervisor::StartError;
 use mesh_core::name::UserName;
@@ -182,8 +183,8 @@ pub(crate) fn check_disk(deployment: &Deployment) -> Option<String> {
     let store = deployment.project.bus_dir().path().join(deployment.bus().store_dir.as_str());
     let store = std::path::absolute(store).ok()?;
     // The directory is missing before the first start.
-    let disk = store.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok())?;
-    let room = disk.f_bavail.saturating_mul(disk.f_frsize).saturating_add(stored_bytes(&store));
+    let disk = store.ancestors().find_map(Disk::of)?;
+    let room = disk.free.saturating_add(stored_bytes(&store));
     let limit = deployment.bus().events.max_bytes;
     (room < limit).then(|| {
         format!(

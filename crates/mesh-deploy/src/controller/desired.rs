@@ -13,16 +13,17 @@ use mesh_control::controller::{self, Desired, PortError, Routing};
 use mesh_control::messages::UserCredentials;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES, Secret};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Mesh;
+use mesh_core::manifest::{Inspect, Mesh};
 use mesh_core::name::TokenId;
 use mesh_cutover::Phase;
-use tokio::task::spawn_blocking;
+use serde_json::Value;
+use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};
 use crate::files::MeshFiles;
 use crate::project::{Project, never_applied};
-use crate::releases;
+use crate::{inspection, releases};
 
 /// The coarsest resolution of file times. A file this recent can change again without a new time.
 const TIME_RESOLUTION: Duration = Duration::from_secs(2);
@@ -64,6 +65,15 @@ impl controller::Deployment for DesiredFiles {
 
     async fn remove_token(&self, token: &TokenId) -> Result<(), PortError> {
         Ok(self.project.remove_token_user(token).await?)
+    }
+
+    async fn inspect(&self, query: Value, grant: Inspect) -> Result<String, PortError> {
+        let unknown = "unknown query; use the same version of mesh as the controller";
+        let query = serde_json::from_value(query).map_err(|_| unknown)?;
+        // In a task of its own, reading and parsing the files does not hold up the controller.
+        let mut task = JoinSet::new();
+        task.spawn(inspection::answer(self.project.clone(), query, grant));
+        Ok(task.join_next().await.ok_or("the inspection was cancelled")??)
     }
 }
 

@@ -4,11 +4,12 @@
 //! therefore never reach the broker, and a series disappears with the first inspection that lacks
 //! it. A `metrics` recorder would keep it for ever.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use mesh_bus::genesis::ConsumerStatus;
+use mesh_bus::genesis::{Alarm, ConsumerStatus};
 use mesh_control::controller::NodeStatus;
 use mesh_core::text::Printable;
 use mesh_core::topology::StreamName;
@@ -23,7 +24,7 @@ use crate::project::Project;
 const INTERVAL: Duration = Duration::from_secs(10);
 /// An inspection that takes longer counts as an outage, which bounds the age of the figures. It needs
 /// two minutes if each reply takes 3 s. A silent broker fails its first request much sooner.
-const TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 
 impl Project {
     /// Runs [`export_status`] with the [live status](Self::live_status) and the cutover's phase.
@@ -36,7 +37,7 @@ impl Project {
 }
 
 /// Calls `inspect` with pauses of 10 s, and passes each result to `publish` in the Prometheus text
-/// format. If it fails or takes 20 s, the text has `mesh_broker_up 0` and no figures of the bus.
+/// format. If it fails or takes 180 s, the text has `mesh_broker_up 0` and no figures of the bus.
 pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
     inspect: impl Fn() -> F,
     cutover_phase: impl Fn() -> Option<Phase>,
@@ -76,8 +77,7 @@ fn render(status: Option<&Status>, phase: Option<Phase>) -> String {
             nodes.clone().map(node_state),
         );
         text.gauge("node_restarts", "Restarts of a node's current releases", nodes.map(restarts));
-        let warnings = [(String::new(), status.bus.alarms.len() as f64)];
-        text.gauge("status_warnings", "Warnings that `mesh status` explains", warnings);
+        text.warnings(&status.bus.alarms);
     }
     text.0
 }
@@ -95,12 +95,25 @@ impl Text {
         }
     }
 
+    fn warnings(&mut self, alarms: &[Alarm]) {
+        let mut counts = BTreeMap::<String, f64>::new();
+        for alarm in alarms {
+            let labels = [
+                label("kind", json_name(alarm.kind)),
+                label("severity", json_name(alarm.severity)),
+                label("object", alarm.object.as_deref().unwrap_or("mesh")),
+            ];
+            *counts.entry(labels.join(",")).or_default() += 1.0;
+        }
+        self.gauge("status_warnings", "Warnings that `mesh status` explains", counts);
+    }
+
     fn consumers(&mut self, consumers: &[ConsumerStatus]) {
         // What the broker does not report has no series, because zero would look healthy.
         let mut gauge = |name: &str, help: &str, value: fn(&ConsumerStatus) -> Option<u64>| {
             let consumers = consumers.iter().filter(|it| it.consumer.stream == StreamName::Events);
             let samples = consumers.filter_map(|it| {
-                Some((label("consumer", &it.consumer.consumer), value(it)? as f64))
+                Some((label("consumer", it.consumer.display_name()), value(it)? as f64))
             });
             self.gauge(name, help, samples);
         };
@@ -143,8 +156,9 @@ fn restarts(node: &NodeStatus) -> (String, f64) {
     (label("node", &node.name), total as f64)
 }
 
-/// Values are validated names or constants, so they need no escaping.
 fn label(name: &str, value: impl Display) -> String {
+    // The names of foreign servers and consumers can contain anything.
+    let value = value.to_string().replace(['"', '\\', '\n'], "?");
     format!("{name}=\"{value}\"")
 }
 

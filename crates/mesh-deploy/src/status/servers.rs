@@ -7,28 +7,60 @@ use futures_util::future::join_all;
 use mesh_bus::cluster::{Cluster, MemberState, MemberStatus};
 use mesh_bus::digest::Digest;
 use mesh_bus::dir::{BusDir, FileError, Outcome, ReloadReport};
-use mesh_bus::genesis::Alarm;
-use mesh_bus::monitor::{Health, Monitor, Varz};
-use serde::Serialize;
+use mesh_bus::genesis::{Alarm, AlarmKind as Kind};
+use mesh_bus::monitor::{Disk, Health, Monitor, Varz};
+use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::broker::activation::Activation;
+use crate::broker::cluster;
 use crate::deployment::Deployment;
 use crate::error::Result;
 use crate::history::OUTDATED_HINT;
+use crate::project::BrokerKind;
 
 pub(super) const START_HINT: &str = "start the bus with `mesh up` or `mesh bus run`";
 /// How long a reload may take without an alarm. The controller reloads after each enrolment.
 const RELOAD_GRACE: Duration = Duration::from_secs(2);
+/// A disk is nearly full if it has less than this and less than a fifth left.
+const LOW_DISK_BYTES: u64 = 1 << 30;
+/// With less than this, it has no room for the largest event. nats-server 2.12 does not report that.
+const FULL_DISK_BYTES: u64 = 1 << 20;
+
+/// Inspects the single server or the members, and the disks. `broker` carries the events.
+pub(super) async fn inspect(
+    deployment: &Deployment,
+    broker: BrokerKind,
+    alarms: &mut Vec<Alarm>,
+) -> Result<(Option<Server>, Vec<Member>)> {
+    let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
+    let (server, members) = match cluster::open(deployment)? {
+        Some(cluster) if broker == BrokerKind::Nats || deployment.has_streams() => {
+            (None, inspect_members(&cluster, alarms).await)
+        }
+        None if broker == BrokerKind::Nats && has_monitor => {
+            (Some(Server::inspect(deployment, alarms).await?), Vec::new())
+        }
+        _ => (None, Vec::new()),
+    };
+    let state = Disk::of(&deployment.project.state_dir());
+    // By default, a single server keeps its streams in the state directory.
+    if server.as_ref().and_then(|server| server.disk) != state {
+        alarms.extend(disk_alarm("the controller's state", state));
+    }
+    Ok((server, members))
+}
 
 /// The state of a single NATS server.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Server {
     /// The address of its monitoring port.
     pub monitor: SocketAddr,
     /// What that port reports.
     pub varz: Option<Varz>,
+    /// The disk of the streams, if mesh runs the server.
+    pub disk: Option<Disk>,
     /// Why `varz` is not available.
     pub error: Option<String>,
     /// The supervisor's last report.
@@ -38,7 +70,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub(super) async fn inspect(deployment: &Deployment, alarms: &mut Vec<Alarm>) -> Result<Self> {
+    async fn inspect(deployment: &Deployment, alarms: &mut Vec<Alarm>) -> Result<Self> {
         let bus = deployment.bus();
         let dir = deployment.runs_nats().then(|| deployment.project.bus_dir());
         if let Some(dir) = dir.clone() {
@@ -57,26 +89,38 @@ impl Server {
         if varz.is_some() {
             alarms.extend(health_alarm(&Monitor::new(monitor)).await);
         }
+        let disk = varz.as_ref().zip(dir.as_ref()).and_then(|(varz, dir)| varz.disk(dir.path()));
+        alarms.extend(disk_alarm("the streams", disk));
         let alarm =
             dir.map(|dir| reload_alarm(&dir, reload.as_ref(), varz.as_ref())).transpose()?;
         let live = alarm.as_ref().map(Option::is_none);
         alarms.extend(alarm.flatten());
-        Ok(Self { monitor, varz, error, reload, live })
+        Ok(Self { monitor, varz, disk, error, reload, live })
     }
+}
+
+fn disk_alarm(content: &str, disk: Option<Disk>) -> Option<Alarm> {
+    let Disk { free, total } =
+        disk.filter(|disk| disk.free < LOW_DISK_BYTES.min(disk.total / 5))?;
+    let kind = if free < FULL_DISK_BYTES { Kind::Server } else { Kind::Disk };
+    let message = format!("the disk of {content} has {} of {} MiB left", free >> 20, total >> 20);
+    Some(Alarm::new(kind, message, "enlarge it, or delete files that do not belong to the mesh"))
 }
 
 async fn health_alarm(monitor: &Monitor) -> Option<Alarm> {
     match monitor.health().await.ok()? {
         Health::Unrecovered(error) => Some(Alarm::new(
+            Kind::Server,
             error,
             "back up the stream's directory if it held data, then run `mesh apply`",
         )),
         Health::Unhealthy(error) if error.contains("write error") => Some(Alarm::new(
+            Kind::Server,
             error,
             "free some space or repair the disk, then restart nats-server (or `mesh up`); \
              the stream accepts nothing until then",
         )),
-        Health::Unhealthy(error) => Some(Alarm::new(error, "check the server's log")),
+        Health::Unhealthy(error) => Some(Alarm::new(Kind::Server, error, "check the server's log")),
         _ => None,
     }
 }
@@ -91,11 +135,18 @@ fn reload_alarm(
     let composed = dir.read()?.map(Digest::compute);
     let supervised = dir.is_supervised()?;
     Ok(Some(match report.filter(|_| supervised) {
-        _ if composed.is_none() => {
-            Alarm::new(format!("{path} has no nats-server.conf"), "run `mesh apply`")
-        }
-        None => Alarm::new(format!("no supervisor is running in {path}"), START_HINT),
+        _ if composed.is_none() => Alarm::new(
+            Kind::Configuration,
+            format!("{path} has no nats-server.conf"),
+            "run `mesh apply`",
+        ),
+        None => Alarm::new(
+            Kind::Configuration,
+            format!("no supervisor is running in {path}"),
+            START_HINT,
+        ),
         Some(report) if report.file != composed => Alarm::new(
+            Kind::Configuration,
             "the latest nats-server.conf has not been processed yet",
             "try again in a few seconds",
         ),
@@ -104,6 +155,7 @@ fn reload_alarm(
                 return Ok(None);
             }
             Alarm::new(
+                Kind::Configuration,
                 "the server's configuration is not the one that its supervisor last applied",
                 "check whether another process reloads the server",
             )
@@ -115,6 +167,7 @@ fn reload_alarm(
                 _ => "check the server's log",
             };
             Alarm::new(
+                Kind::Configuration,
                 format!(
                     "the composed file is not live ({outcome}): {}",
                     error.as_deref().unwrap_or_default()
@@ -126,7 +179,7 @@ fn reload_alarm(
 }
 
 /// The state of a member of a cluster.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Member {
     /// Whether it has loaded the configuration.
@@ -134,41 +187,67 @@ pub struct Member {
     pub status: MemberStatus,
     /// What its monitoring port reports.
     pub varz: Option<Varz>,
-    /// Whether the server responds and has caught up with the cluster's metadata.
+    /// The disk of the streams.
+    pub disk: Option<Disk>,
+    /// Whether the server responds, reaches the others and has caught up with the cluster's metadata.
     pub healthy: bool,
 }
 
 /// Returns the members in the order of the mesh file, and adds their alarms.
-pub(super) async fn inspect_members(cluster: &Cluster, alarms: &mut Vec<Alarm>) -> Vec<Member> {
+async fn inspect_members(cluster: &Cluster, alarms: &mut Vec<Alarm>) -> Vec<Member> {
     let mut statuses = cluster.status().await;
     if statuses.iter().any(|status| status.state == MemberState::Pending) {
         tokio::time::sleep(RELOAD_GRACE).await;
         statuses = cluster.status().await;
     }
     let inspect = |(status, monitor)| Member::inspect(status, monitor);
+    let inspected = join_all(statuses.into_iter().zip(cluster.monitors()).map(inspect)).await;
+    compare_members(inspected, alarms)
+}
+
+/// Checks the routes between the members, and adds each member's alarms under its name.
+fn compare_members(inspected: Vec<(Member, Vec<Alarm>)>, alarms: &mut Vec<Alarm>) -> Vec<Member> {
+    let running = inspected.iter().filter(|(member, _)| member.varz.is_some()).count();
     let mut members = Vec::new();
-    for (member, health) in
-        join_all(statuses.into_iter().zip(cluster.monitors()).map(inspect)).await
-    {
-        alarms.extend(member.reload_alarm().into_iter().chain(health));
+    for (mut member, mut found) in inspected {
+        // If the third member leads everything, every replica is current without this link.
+        if member.varz.as_ref().is_some_and(|varz| varz.remotes + 1 < running) {
+            let hint =
+                "repair the network between the `route` addresses; until then, restart no member";
+            found.push(Alarm::new(Kind::Server, "it has no route to another running member", hint));
+            member.healthy = false;
+        }
+        let name = &member.status.name;
+        for alarm in &mut found {
+            alarm.message = format!("member {name}: {}", alarm.message);
+        }
+        alarms.extend(member.reload_alarm().into_iter().chain(found).map(|it| it.about(name)));
         members.push(member);
     }
     members
 }
 
 impl Member {
-    /// Also returns the alarm about the server's health.
-    async fn inspect(status: MemberStatus, monitor: Monitor) -> (Self, Option<Alarm>) {
-        if status.state == MemberState::Unreachable {
-            return (Self { status, varz: None, healthy: false }, None);
+    /// Also returns the alarms about the server's health and its disk.
+    async fn inspect(status: MemberStatus, monitor: Monitor) -> (Self, Vec<Alarm>) {
+        let mut member = Self { status, varz: None, disk: None, healthy: false };
+        let mut alarms = Vec::new();
+        if member.status.state == MemberState::Unreachable {
+            return (member, alarms);
         }
-        let (varz, alarm) = match monitor.varz().await {
-            Ok(varz) => (Some(varz), health_alarm(&monitor).await),
-            Err(error) => (None, Some(Alarm::new(error.to_string(), "check the server's log"))),
-        };
-        let alarm =
-            alarm.map(|it| Alarm::new(format!("member {}: {}", status.name, it.message), it.hint));
-        (Self { status, varz, healthy: alarm.is_none() }, alarm)
+        match monitor.varz().await {
+            Ok(varz) => {
+                let (health, disk) = tokio::join!(health_alarm(&monitor), monitor.member_disk());
+                alarms.extend(health.into_iter().chain(disk_alarm("the streams", disk)));
+                member.varz = Some(varz);
+                member.disk = disk;
+            }
+            Err(error) => {
+                alarms.push(Alarm::new(Kind::Server, error.to_string(), "check the server's log"));
+            }
+        }
+        member.healthy = alarms.iter().all(|alarm| alarm.kind != Kind::Server);
+        (member, alarms)
     }
 
     fn reload_alarm(&self) -> Option<Alarm> {
@@ -179,9 +258,48 @@ impl Member {
             MemberState::Failed => "fix the mesh files and run `mesh apply`, or restart the member",
             MemberState::Unreachable => "check that `mesh bus run` is running on its machine",
             MemberState::Superseded | MemberState::Diverged => {
-                return Some(Alarm::new(self.status.to_string(), OUTDATED_HINT));
+                return Some(Alarm::new(
+                    Kind::Configuration,
+                    self.status.to_string(),
+                    OUTDATED_HINT,
+                ));
             }
         };
-        Some(Alarm::new(format!("{}; it may admit revoked users", self.status), hint))
+        let is_down = self.status.state == MemberState::Unreachable;
+        let kind = if is_down { Kind::Server } else { Kind::Configuration };
+        Some(Alarm::new(kind, format!("{}; it may admit revoked users", self.status), hint))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_without_a_route_between_them_are_unhealthy() {
+        let members = [("a", 2), ("b", 1), ("c", 1)].map(|(name, remotes)| {
+            let member = serde_json::json!({
+                "name": name, "state": "confirmed", "healthy": true, "varz": { "remotes": remotes },
+            });
+            (serde_json::from_value(member).unwrap(), Vec::new())
+        });
+        let mut alarms = Vec::new();
+        let members = compare_members(members.into(), &mut alarms);
+        assert_eq!(Vec::from_iter(members.iter().map(|it| it.healthy)), [true, false, false]);
+        assert_eq!(Vec::from_iter(alarms.into_iter().filter_map(|it| it.object)), ["b", "c"]);
+    }
+
+    #[test]
+    fn disk_is_a_warning_before_it_is_full() {
+        for (free_mib, total_mib, expected) in [
+            (1024, 1_000_000, None),
+            (1023, 1_000_000, Some(Kind::Disk)),
+            (200, 1000, None),
+            (199, 1000, Some(Kind::Disk)),
+            (0, 1000, Some(Kind::Server)),
+        ] {
+            let disk = Disk { free: free_mib << 20, total: total_mib << 20 };
+            assert_eq!(disk_alarm("x", Some(disk)).map(|alarm| alarm.kind), expected, "{disk:?}");
+        }
     }
 }

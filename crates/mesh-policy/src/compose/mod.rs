@@ -23,7 +23,8 @@ pub use model::{
     User,
 };
 pub use nats::{
-    Accounts, ComposeError, ROUTE_DENY, ServerOverrides, UnsafeConfig, max_control_line,
+    Accounts, ComposeError, MAX_SUB_TOKENS, ROUTE_DENY, ServerOverrides, UnsafeConfig,
+    max_control_line,
 };
 pub use users::{REALM_SUFFIX, STATE_KIND, realm_user_names, user_names};
 pub use verifier::{Verifier, VerifierError, Verifiers};

@@ -68,6 +68,10 @@ pub enum UnsafeConfig {
     Monitoring(SocketAddr),
 }
 
+/// The most tokens that a valid subject can have. Each token of a subscription costs the server
+/// about 400 bytes.
+pub const MAX_SUB_TOKENS: usize = mesh_core::subject::MAX_SUBJECT_BYTES.div_ceil(2);
+
 /// The subjects that a member of a cluster does not import from routes: the stream and consumer
 /// APIs, except for `CONSUMER.MSG.NEXT`, because a pull must reach the consumer's leader.
 pub const ROUTE_DENY: [&str; 7] = [
@@ -173,6 +177,7 @@ fn render_server_settings(
     );
     _ = writeln!(text, "max_connections: {}", limits.connections);
     _ = writeln!(text, "max_subscriptions: {}", limits.subscriptions);
+    _ = writeln!(text, "max_sub_tokens: {MAX_SUB_TOKENS}");
     _ = writeln!(text, "max_payload: {}", limits.max_payload);
     // A silent client gets its share of the calls until it has missed two pings. A cluster is meant
     // to survive the loss of a machine, together with the modules on it.

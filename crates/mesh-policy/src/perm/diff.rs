@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 
 use mesh_core::manifest::{
-    Assignment, Bus, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SyncInterval,
+    Assignment, Bus, Inspect, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SyncInterval,
 };
 use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
 use mesh_core::subject::Filter;
@@ -255,7 +255,7 @@ fn grant_diffs<'c>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SettingDiff {
-    /// The field's path within `[bus]`.
+    /// The field's path within `[bus]`, or `people.inspect`.
     pub field: &'static str,
     /// The old value.
     pub old: String,
@@ -277,6 +277,7 @@ impl fmt::Display for SettingDiff {
 /// affected user, in [`UserDiff`].
 fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
     let legacy = legacy_diff(old.mesh().file(), new.mesh().file());
+    let inspect = inspect_diffs(old.mesh().file(), new.mesh().file());
     let old = old.bus();
     let new = new.bus();
     let changed = setting_values(old)
@@ -303,7 +304,26 @@ fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
         }
     }
     settings.extend(legacy);
+    settings.extend(inspect);
     settings
+}
+
+/// The controller enforces these grants, so they are not among the broker's permissions.
+fn inspect_diffs(old: &MeshFile, new: &MeshFile) -> Vec<SettingDiff> {
+    let text = |grant: Option<Inspect>| grant.map_or("nothing", Inspect::as_str);
+    let changes = new.people.iter().filter_map(|person| {
+        let before = old.inspect_grant(&person.name);
+        (before != person.inspect).then(|| SettingDiff {
+            field: "people.inspect",
+            old: text(before).to_owned(),
+            new: format!("{} for {}", text(person.inspect), person.name),
+            widens: person.inspect > before,
+            explanation: (person.inspect == Some(Inspect::Contents)).then_some(
+                "shows the bodies of all dead letters, handlers' errors and modules' output",
+            ),
+        })
+    });
+    changes.collect()
 }
 
 /// Reports the marks of the assignments and of `[bus]` as one setting.

@@ -144,6 +144,15 @@ impl ManagementApi {
         Ok(queues.iter().filter_map(count).collect())
     }
 
+    /// Returns how many messages were published to `exchange`, if the broker has counted any.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn published(&self, exchange: &str) -> Result<Option<u64>, TransportError> {
+        let exchange: Value = self.http.get(&["exchanges", &self.vhost, exchange], None).await?;
+        Ok(exchange["message_stats"]["publish_in"].as_u64())
+    }
+
     /// Deletes a queue with its messages, if it exists.
     ///
     /// # Errors

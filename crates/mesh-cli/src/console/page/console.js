@@ -2,7 +2,7 @@
 
 import { badge, h, sum, update } from "./dom.js";
 import { graph } from "./graph.js";
-import { alarms, consumers, cutover, deadLetters, nodes, notice, tiles } from "./panels.js";
+import { alarms, consumers, cutover, deadLetters, nodes, notice, servers, tiles, traffic } from "./panels.js";
 
 const PAUSE_MS = 1000;
 /** How late a reading may be before its predecessor's figures are hidden. */
@@ -17,7 +17,7 @@ const state = {
   /** Why there is no current snapshot, as the arguments of `notice`. */
   problem: ["", "Connecting", "Reading the bus…"],
   consumers: [],
-  /** The recent totals of each broker, for the charts. */
+  /** The totals since the page was opened, for the charts. */
   history: [],
   hasSeenCutover: false,
   /** The last reading of the dead letters, which are read only on request. */
@@ -57,11 +57,12 @@ async function poll() {
 function lose(...problem) {
   Object.assign(state, { snapshot: null, letters: null, problem });
   counters = new Map();
+  record({ phase: state.history.at(-1)?.phase });
   render();
 }
 
 function accept(snapshot) {
-  // The demo repeats its last frame.
+  // The demo repeats its last frame, and the controller a recent reading.
   const isRepeated = snapshot.time === state.snapshot?.time;
   Object.assign(state, { snapshot, problem: null });
   if (isRepeated) return;
@@ -89,9 +90,20 @@ function accept(snapshot) {
   const loads = snapshot.cutover?.Ok ?? { [side]: own };
   const point = (key, lag) => loads[key] && { ...loads[key], rate: rate(key, loads[key].deliveries, lag) };
   const sourceLag = snapshot.caption ? 0 : RABBITMQ_LAG_MS;
-  state.history.push({ time, phase, source: point("source", sourceLag), target: point("target", 0) });
-  state.history.splice(0, state.history.length - MAX_HISTORY);
+  const [source, target] = [point("source", sourceLag), point("target", 0)];
+  const published = status?.streams.find((it) => it.stream === "EVENTS")?.published;
+  const bus = status && { rate: rate(`${side} published`, published, lag), backlog: sum([source?.backlog, target?.backlog]) };
+  record({ phase, source, target, bus });
   state.hasSeenCutover ||= snapshot.cutover != null;
+}
+
+/** Adds a point to the history. If that is full, the point with the closest neighbours makes room. */
+function record(point) {
+  const { history } = state;
+  history.push({ ...point, time: performance.now() });
+  if (history.length <= MAX_HISTORY) return;
+  const gaps = history.slice(2).map((next, index) => next.time - history[index].time);
+  history.splice(gaps.indexOf(Math.min(...gaps)) + 1, 1);
 }
 
 /** Returns a counter's next state. Its rate is measured from one change to the next. */
@@ -109,7 +121,7 @@ function render() {
   const { snapshot, problem } = state;
   const status = snapshot?.status.Ok;
   const failure = snapshot?.status.Err;
-  const trouble = failure ? ["bad", "Bus unavailable", failure.error, failure.hints] : problem;
+  const trouble = failure ? ["bad", snapshot.options ? "Bus unavailable" : "No status", failure.error, failure.hints] : problem;
   if (snapshot) {
     document.title = `${snapshot.name} · mesh`;
     update(document.querySelector("#name"), h("b", snapshot.name), h("span.muted", status?.broker));
@@ -124,10 +136,12 @@ function render() {
     status && tiles(state, status),
     status && alarms(state, status),
     snapshot && state.hasSeenCutover && cutover(state),
+    status && traffic(state),
     status && graph(state),
     status && consumers(state),
     status && deadLetters(state, status),
     status?.controller && nodes(state, status.controller),
+    status && servers(status),
   ];
   update(document.querySelector("main"), panels.map((panel) => h("div", panel)));
 }

@@ -4,6 +4,7 @@ import { badge, card, count, duration, empty, h, number, sum, table } from "./do
 import { byUrgency, health } from "./graph.js";
 
 const PHASES = ["idle", "arming", "armed", "switching", "switched", "finishing", "finished"];
+const TONES = { critical: "bad", warning: "warn", info: "idle" };
 const CHART = { width: 560, height: 96, minSpanMs: 35000 };
 
 const action = (name, value) => ({ "data-action": name, "data-value": value });
@@ -50,10 +51,44 @@ export function tiles(state, status) {
 export function alarms(state, status) {
   const notes = [status.warning, status.unenforced, status.unverified, status.certificate];
   if (status.unapplied) notes.push("the mesh files have changed; run `mesh apply`");
-  const all = [...status.alarms, ...notes.filter(Boolean).map((message) => ({ message }))];
+  const all = [...status.alarms, ...notes.filter(Boolean).map((message) => ({ severity: "info", message }))];
+  if (all.length === 0) return null;
   const [shown, more] = fold(state, "alarms", all, 3);
-  const row = ({ message, hint }) => h("p", prose(message), hint && h("span.muted", " — ", prose(hint)));
-  return all.length > 0 && h("section.notice.warn", h("h2", count(all.length, "warning")), shown.map(row), more);
+  const row = ({ severity, message, hint }) =>
+    h("p", badge(TONES[severity], severity), " ", prose(message), hint && h("span.muted", " — ", prose(hint)));
+  const warnings = all.filter((it) => it.severity !== "info").length;
+  const title = warnings > 0 ? count(warnings, "warning") : count(all.length, "note");
+  // The most severe one comes first.
+  return h(`section.notice.${TONES[all[0].severity]}`, h("h2", title), shown.map(row), more);
+}
+
+export function traffic({ history }) {
+  const now = history.at(-1).bus;
+  const figure = (key, title, unit) => h("figure.bus",
+    h("figcaption", h("b", title), h("span.legend", h("b", number(now[key])), unit)),
+    plot(history, "bus", ["bus"], key));
+  return card("traffic", "Traffic", h("span.muted", "since this page was opened"),
+    h("div.charts", figure("rate", "Published", "events/s"), figure("backlog", "Backlog", "events")));
+}
+
+export function servers({ server, members, replication, broker, alarms }) {
+  // Someone else's cluster reveals its members only as leaders and lagging replicas.
+  const names = Object.keys({ ...replication?.leaders, ...replication?.lagging });
+  const all = members ?? (names.length > 0 ? names.map((name) => ({ name })) : [server ?? {}]);
+  const row = ({ name, state, varz, disk }) => {
+    const isFailing = alarms.some((it) => it.kind === "server" && (!name || it.object === name));
+    return [
+      name ?? varz?.server_name ?? broker,
+      isFailing ? badge("bad", state === "unreachable" ? state : "unhealthy") : badge("good", "up"),
+      varz?.version ?? "–",
+      replication?.leaders[name]?.join(", ") ?? "–",
+      varz?.uptime ?? "–",
+      number(varz?.connections),
+      disk ? `${number(disk.free / 2 ** 30)} GiB` : "–",
+    ];
+  };
+  const columns = { Server: "", State: "", Version: "", "Leader of": "", Uptime: "number", Connections: "number", "Free disk": "number" };
+  return card("servers", "Servers", null, table(columns, all.map(row)));
 }
 
 export function cutover(state) {
@@ -84,16 +119,26 @@ export function cutover(state) {
       ]));
 }
 
-/** Draws a broker's deliveries and backlog. A time without a reading is a gap. */
+/** Draws a broker's deliveries and backlog. Both brokers have the same scale. */
 function chart(history, side, name, isDown) {
+  const now = history.at(-1)[side];
+  const figures = now
+    ? h("span.legend", h("i.rate"), h("b", number(now.rate)), "deliveries/s", h("i.backlog"), h("b", number(now.backlog)), "backlog")
+    : h("span.legend", isDown ? badge("bad", "unreachable") : "not in use");
+  return h(`figure.${side}`,
+    h("figcaption", h("b", name), h("span.muted", side), figures),
+    plot(history, side, ["source", "target"], "rate", "backlog"));
+}
+
+/** Draws the figure `main` of `side`, and any `dotted` one, scaled to fit `sides`. A time without a reading is a gap. */
+function plot(history, side, sides, main, dotted) {
   const { width, height } = CHART;
   const start = history[0].time;
   const span = Math.max(CHART.minSpanMs, history.at(-1).time - start);
   const x = (point) => (((point.time - start) / span) * width).toFixed(1);
-  // Both brokers have the same scale, so that their charts can be compared.
-  const peak = (key) => Math.max(10, ...history.flatMap((it) => [it.source?.[key] ?? 0, it.target?.[key] ?? 0]));
+  const peak = (key) => Math.max(0, ...history.flatMap((it) => sides.map((name) => it[name]?.[key] ?? 0)));
   const series = (key) => {
-    const scale = (height - 8) / peak(key);
+    const scale = (height - 8) / Math.max(10, peak(key));
     const runs = [[]];
     for (const point of history) {
       if (point[side]?.[key] == null) runs.push([]);
@@ -104,18 +149,14 @@ function chart(history, side, name, isDown) {
   const line = (run) => `M${run.join("L")}`;
   const area = (run) => `${line(run)}V${height}H${run[0][0]}z`;
   const changes = history.filter((point, index) => index > 0 && point.phase !== history[index - 1].phase);
-  const now = history.at(-1)[side];
-  const figures = now
-    ? h("span.legend", h("i.rate"), h("b", number(now.rate)), "deliveries/s", h("i.backlog"), h("b", number(now.backlog)), "backlog")
-    : h("span.legend", isDown ? badge("bad", "unreachable") : "not in use");
-  return h(`figure.${side}`,
-    h("figcaption", h("b", name), h("span.muted", side), figures),
+  return [
     h("svg", { viewBox: `0 0 ${width} ${height}`, preserveAspectRatio: "none" },
       h("path.grid", { d: changes.map((it) => `M${x(it)} 0V${height}`).join("") }),
-      h("path.area", { d: series("rate").map(area).join("") }),
-      h("path.backlog", { d: series("backlog").map(line).join("") }),
-      h("path.rate", { d: series("rate").map(line).join("") })),
-    h("div.axis", h("span", `peak ${number(peak("rate"))}/s`), h("span", `over ${duration(span / 1000)}`)));
+      h("path.area", { d: series(main).map(area).join("") }),
+      h("path.backlog", { d: series(dotted).map(line).join("") }),
+      h("path.rate", { d: series(main).map(line).join("") })),
+    h("div.axis", h("span", `peak ${number(peak(main))}${main === "rate" ? "/s" : ""}`), h("span", `over ${duration(span / 1000)}`)),
+  ];
 }
 
 export function consumers(state) {
@@ -180,7 +221,7 @@ export function deadLetters(state, status) {
   return panel(
     isPartial && h("p.empty.warn", prose(partial)),
     found.length === 0 && !isPartial && empty("No dead letters."),
-    shown.map((it) => group(state, it, samples[it.id])),
+    shown.map((it) => group(state, it, samples[it.id] ?? [])),
     more);
 }
 
@@ -192,6 +233,10 @@ function group(state, { id, count: size, consumer, event, reason, error, last },
     badge("bad", reason),
     h("span.error", error),
     h("span.muted", dateTime(last)));
+  if (!state.snapshot.has_contents) {
+    const hidden = 'Errors and bodies are hidden without `inspect = "contents"` in the mesh file.';
+    return h("div.group", summary, isOpen && h("div.details", h("p.muted", prose(hidden))));
+  }
   // The ID is hexadecimal, so no text from a message reaches the operator's shell.
   const command = `mesh dlq replay --group ${id} ${state.snapshot.options}`;
   const sample = (it) => [
@@ -199,6 +244,7 @@ function group(state, { id, count: size, consumer, event, reason, error, last },
     h("pre", it.body, it.omitted_bytes > 0 && h("span.muted", `… and ${count(it.omitted_bytes, "more byte")}`)),
   ];
   return h("div.group", summary, isOpen && h("div.details",
+    !state.snapshot.options && h("p.muted", "To replay them, run this on the controller's machine:"),
     h("div.command", h("code", command), h("button", action("copy", command), "Copy")),
     samples.map(sample)));
 }

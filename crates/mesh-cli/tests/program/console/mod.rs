@@ -20,7 +20,7 @@ use crate::{TestDir, program, text};
 const HOSTILE: &str = "<img src=x onerror=alert()>'; touch pwned #\u{202e}";
 
 /// A running console, which is killed on drop.
-struct Console {
+pub(crate) struct Console {
     child: Child,
     address: String,
     token: String,
@@ -29,7 +29,12 @@ struct Console {
 impl Console {
     fn start(dir: &TestDir, arguments: &[&str]) -> Self {
         let mut command = program();
-        command.current_dir(&dir.0).args(arguments).arg("--json").stdout(Stdio::piped());
+        command.current_dir(&dir.0).args(arguments);
+        Self::spawn(command)
+    }
+
+    pub(crate) fn spawn(mut command: Command) -> Self {
+        command.arg("--json").stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let line = BufReader::new(child.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
         let output: Value = serde_json::from_str(&line).unwrap();
@@ -51,7 +56,7 @@ impl Console {
     }
 
     /// Requests `/api/<name>` until the answer meets `condition`, and returns that answer.
-    fn wait_for(&self, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn wait_for(&self, name: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let headers = ["Host: localhost", &format!("Authorization: Bearer {}", self.token)];
         block_until(|| {
             let response = self.send(&format!("GET /api/{name}"), &headers);
@@ -126,7 +131,10 @@ async fn inspect_and_replay(project: &Project) -> Console {
     let snapshot = console.wait_for("snapshot", |snapshot| {
         let status = &snapshot["status"]["Ok"];
         let mut consumers = status["consumers"].as_array().into_iter().flatten();
-        status["dead_letters"]["count"] == 2 && consumers.any(|it| it["deliveries"] == 2)
+        let mut streams = status["streams"].as_array().into_iter().flatten();
+        streams.any(|it| it["stream"] == "EVENTS" && it["published"] == 2)
+            && status["dead_letters"]["count"] == 2
+            && consumers.any(|it| it["deliveries"] == 2)
     });
     let placed = json!({ "name": "shop.placed", "provider": "shop", "users": ["audit", "stock"] });
     assert_eq!(snapshot["flows"]["events"][0], placed);

@@ -13,6 +13,7 @@ async function demoShowsTheTrafficMoving(page) {
   await see(page, "#graph .module", "billing");
   await see(page, "figure.source .legend", /^1\d\ddeliveries/);
   await see(page, "figure.target .legend", /^1\d\ddeliveries/);
+  await see(page, "#traffic .legend", /^[1-9]\d+events\/s/);
   await see(page, "#cutover", /ended: published \d+, lost 0, duplicated 0, reordered 0/);
   await see(page, ".steps .current", "finished");
 }
@@ -22,6 +23,8 @@ async function deadLettersAreText(page) {
   page.on("request", (request) => (readings += request.url().endsWith("/dead-letters")));
   await page.goto(settings.url);
   await see(page, "#consumers tr", /console\.audit\s*no subscriber/);
+  await see(page, ".notice.bad p", /^critical/);
+  await see(page, "#servers td", "nats-server");
   await page.getByText("Read dead letters").click();
   await page.locator(".summary").click();
   await see(page, ".summary", "<img src=x onerror=alert()>");

@@ -158,7 +158,9 @@ async fn shared_server_is_adopted_without_touching_other_accounts() {
 
     let up = project.up();
     assert_contains!(project.ok(&["status"]), "healthy");
-    assert_contains!(project.metrics(), "backlog{consumer=\"n1_mail\"} 0", "warnings 0");
+    let metrics = project.metrics();
+    assert_contains!(&metrics, "backlog{consumer=\"n1.mail\"} 0");
+    assert!(!metrics.contains("severity="), "{metrics}");
     project.ok(&["dlq list"]);
     assert_delivers(project, MAIL_FILE, "n1_mail").await;
     drop(up);
@@ -352,7 +354,7 @@ async fn adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
     project.ok(&["cutover arm --restart-only mail"]);
     // Only the target's list of clients shows that such a module has been restarted.
     assert_contains!(project.run(1, &["cutover switch --timeout 5s"]), "adopt.mail is stopped");
-    assert_contains!(project.metrics(), "mesh_cutover_phase{phase=\"", "consumer=\"adopt_mail\"");
+    assert_contains!(project.metrics(), "mesh_cutover_phase{phase=\"", "consumer=\"adopt.mail\"");
     let _mail = project.connect("creds/adopt.mail.json").await.unwrap();
     for step in ["switch", "finish", "finish"] {
         project.ok(&["cutover", step]);

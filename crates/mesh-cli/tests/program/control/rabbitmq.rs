@@ -76,7 +76,9 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
     );
     assert_contains!(project.ok(&[INSTALL]), "issued prune.mail", "the bus matches");
     assert_contains!(project.ok(&["status"]), "prune.mail  0", "healthy");
-    assert_contains!(project.metrics(), "backlog{consumer=\"prune_mail\"} 0", "warnings 0");
+    let metrics = project.metrics();
+    assert_contains!(&metrics, "backlog{consumer=\"prune.mail\"} 0");
+    assert!(!metrics.contains("severity="), "{metrics}");
 
     project.write("mail.toml", MAIL);
     assert_contains!(project.ok(&["apply"]), "unbind prune.mail.events from", "mail.lost");

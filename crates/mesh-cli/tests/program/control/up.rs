@@ -460,7 +460,7 @@ fn controller_waits_for_the_broker_and_stops_on_sigterm() {
     project.ok(&[APPLY]);
     block_until(|| is_ready(&http));
     assert!(project.path(".mesh/floors.json").exists());
-    scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1_mail\"} 0");
+    scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1.mail\"} 0");
     drop(supervisor);
     assert!(!scrape_until(&http, "mesh_broker_up 0").contains("mesh_consumer"));
     signal(controller.child.id(), Signal::TERM);
@@ -489,23 +489,44 @@ async fn full_tier_alert_rules_match_a_real_scrape() {
     let mut up = Supervisor::spawn(project.up_command(&format!("--http {}", http.address())));
     up.wait_for_line("ready");
     project.place_order().await;
-    scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1_stock\"} 1");
+    scrape_until(&http, "mesh_consumer_backlog{consumer=\"n1.stock\"} 1");
     let metrics = scrape_until(&http, "mesh_node_state{node=\"n1\",state=\"complete\"} 1");
-    assert_contains!(&metrics, "subscribed{consumer=\"n1_stock\"} 0", "mesh_status_warnings 1");
+    let warning = r#"warnings{kind="no-subscriber",severity="critical",object="n1.stock"} 1"#;
+    assert_contains!(&metrics, "subscribed{consumer=\"n1.stock\"} 0", warning);
 
     // Every rule fires on these series in promtool's test, so each must have a real counterpart.
     let real = Vec::from_iter(metrics.lines().map(series_shape));
     let tests = fs::read_to_string(format!("{rules}/alerts.test.yml")).unwrap();
     let inputs = tests.split("series: '").skip(1).map(|rest| rest.split('\'').next().unwrap());
     let inputs = Vec::from_iter(inputs.filter(|series| series.starts_with("mesh_")));
-    assert!(inputs.len() > 10);
+    assert!(inputs.len() >= 10);
     for series in inputs {
         assert!(real.contains(&series_shape(series)), "no {series} in:\n{metrics}");
     }
 
     project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     project.ok(&["apply --yes --prune"]);
-    assert!(!scrape_until(&http, "mesh_status_warnings 0").contains("n1_stock"));
+    block_until(|| !scrape_until(&http, "mesh_broker_up 1").contains("n1.stock"));
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn wiped_storage_is_critical_and_later_a_note() {
+    let project = Project::initialised();
+    drop(project.up_without_host());
+    fs::remove_dir_all(project.path(".mesh/bus/jetstream")).unwrap();
+    // The alarm outlasts a restart.
+    drop(project.up_without_host());
+    let up = project.up_without_host();
+    assert_contains!(project.run(1, &["status"]), "critical: NATS had lost its data");
+
+    drop(up);
+    let mut floors: Value = serde_json::from_str(&project.read(".mesh/floors.json")).unwrap();
+    let time: mesh_core::time::Timestamp = floors["recreated"].as_str().unwrap().parse().unwrap();
+    floors["recreated"] = time.saturating_sub(Duration::from_secs(3600)).to_string().into();
+    project.write(".mesh/floors.json", floors.to_string());
+    let _up = project.up_without_host();
+    assert_contains!(project.ok(&["status"]), "note: NATS had lost its data");
 }
 
 #[test]

@@ -1,13 +1,17 @@
-use mesh_core::catalog::{CatalogPage, MODULE, SUBJECT};
+use mesh_core::catalog::{CatalogPage, MODULE, ReadingPart, SUBJECT};
 use mesh_core::manifest::{MeshFile, ModuleManifest};
 use mesh_testkit::fixtures::{module_name, person};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::controller::records::GrantKey;
+use crate::controller::state::Task;
 
 const PEOPLE: &str = "nodes = [{ name = 'n1' }]
     assignments = [{ module = 'web', manifest = 'web', nodes = ['n1'] }]
-    people = [{ name = 'ada', administrator = true }, { name = 'bob', tools = ['web.b'] }]";
+    people = [{ name = 'ada', administrator = true }, { name = 'bob', tools = ['web.b'] },
+        { name = 'sam', inspect = 'status' }, { name = 'cat', inspect = 'contents' }]";
 
 /// Starts a controller whose tools `c`, `b` and `a` have descriptions of `length` bytes.
 async fn start(length: usize) -> Fixture {
@@ -25,6 +29,18 @@ async fn start(length: usize) -> Fixture {
 }
 
 async fn call(f: &Fixture, caller: &str, input: Value) -> Result<CatalogPage, ToolFailure> {
+    request(f, caller, input).await
+}
+
+async fn inspect(f: &Fixture, person: &str, inspect: Value) -> Result<ReadingPart, ToolFailure> {
+    request(f, person, json!({ "person": person, "inspect": inspect })).await
+}
+
+async fn request<T: DeserializeOwned>(
+    f: &Fixture,
+    caller: &str,
+    input: Value,
+) -> Result<T, ToolFailure> {
     let connection = f.bus.broker().connect(person(caller), Permissions::allow_all()).unwrap();
     let catalog = module_name(MODULE);
     let request = message(SUBJECT, &input.to_string());
@@ -67,7 +83,9 @@ async fn oversized_tool_is_listed_without_schemas() {
 async fn invalid_request_is_a_tool_failure() {
     let f = start(1).await;
     for (caller, input, expected) in [
-        ("bob", json!({ "person": "ada" }), "only person ada may list"),
+        ("bob", json!({ "person": "ada" }), "only person ada may ask"),
+        ("bob", json!({ "person": "cat", "inspect": { "query": 1 } }), "only person cat may ask"),
+        ("ada", json!({ "person": "ada", "inspect": { "query": 1 } }), "no `inspect` grant"),
         ("eve", json!({ "person": "eve" }), "person eve is not in the mesh"),
         ("bob", json!({ "after": "web.a" }), "missing field `person`"),
         ("bob", json!({ "person": "bob", "after": "x".repeat(5000) }), "more than 4096 bytes"),
@@ -90,4 +108,47 @@ async fn backlog_of_calls_does_not_delay_node_requests() {
         _ = futures_util::future::join_all(calls) => panic!("the backlog was handled first"),
         reply = ask => assert!(reply.is_ok(), "{reply:?}"),
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reading_comes_in_parts_and_only_with_its_grant() {
+    let f = start(1).await;
+    let reading = inspect(&f, "cat", json!({ "query": 40_000 })).await.unwrap().reading;
+    sleep(Duration::from_millis(1500)).await;
+    let from = |offset| json!({ "query": 40_000, "reading": reading, "offset": offset });
+    let first = inspect(&f, "cat", from(0)).await.unwrap();
+    let last = inspect(&f, "cat", from(first.text.len())).await.unwrap();
+    assert_eq!((first.done, last.done), (false, true));
+    assert_eq!(first.text + &last.text, format!("contents {}", "é".repeat(40_000)));
+
+    assert_eq!(inspect(&f, "sam", json!({ "query": 40_000 })).await.unwrap().text, "");
+    for (person, offset) in [("sam", 0), ("cat", 10), ("cat", usize::MAX)] {
+        inspect(&f, person, from(offset)).await.unwrap_err();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn flood_of_queries_causes_few_readings_and_lets_others_through() {
+    let f = start(1).await;
+    for query in [1; 100].into_iter().chain(2..100) {
+        inspect(&f, "sam", json!({ "query": query })).await.unwrap();
+    }
+    let reading = inspect(&f, "cat", json!({ "query": 5_000_000 })).await.unwrap().reading;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(*f.ports.calls.lock(), ["inspect 1", "inspect 5000000"]);
+    let oversized = inspect(&f, "cat", json!({ "query": 5_000_000, "reading": reading })).await;
+    assert_eq!(oversized.unwrap_err().message, "the answer exceeds 8 MiB");
+}
+
+#[test]
+fn error_of_a_provider_counts_as_contents() {
+    let key = GrantKey {
+        module: module_name("web"),
+        provision: "account".parse().unwrap(),
+        provider: module_name("db"),
+    };
+    let failure = format!("cannot {}", Task::CallProvider("n1".parse().unwrap(), key));
+    let mut status = Status { warnings: vec![format!("{failure}: secret")], ..Status::default() };
+    status.remove_contents();
+    assert_eq!(status.warnings, [failure]);
 }

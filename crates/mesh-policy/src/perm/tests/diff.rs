@@ -232,3 +232,11 @@ fn setting_changes_are_reported_and_public_listener_widens() {
     );
     assert!(widens && !summarize(&limited, &limited).1);
 }
+
+#[test]
+fn inspect_grant_widens_the_permissions() {
+    let tools = "tools = ['vault.open']";
+    let [forward, reverse] = diff_both_ways(&[(tools, &format!("{tools}\ninspect = 'status'"))]);
+    assert_eq!(forward, ("people.inspect: from nothing to status for bob".to_owned(), true));
+    assert!(!reverse.1);
+}

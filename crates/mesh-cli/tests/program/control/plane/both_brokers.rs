@@ -4,6 +4,7 @@ use mesh_control::messages::Digest;
 use mesh_tests::servers::rabbit::RabbitConfig;
 
 use super::*;
+use crate::console::Console;
 
 macro_rules! on_both_brokers {
     ($($body:ident => $rabbitmq:ident),+) => {$(
@@ -28,6 +29,7 @@ macro_rules! on_both_brokers {
 // Starting RabbitMQ is slow, and the cutover test also has declarations and reports on it.
 on_both_brokers!(
     source_change_is_built_as_requested => rabbitmq,
+    person_on_call_sees_only_what_is_granted => full_tier_rabbitmq,
     no_call_fails_during_a_good_or_a_stuck_rollout => full_tier_rabbitmq,
     installation_completes_only_with_the_right_digest => full_tier_rabbitmq,
     unreachable_node_keeps_its_modules_and_catches_up_on_its_reports => full_tier_rabbitmq,
@@ -193,4 +195,57 @@ async fn no_call_fails_during_a_good_or_a_stuck_rollout(mut plane: Plane) {
     callers.join_all().await;
     assert_eq!(plane.starts("n1.web"), ["1", "2", "stuck", "2"]);
     assert_eq!(plane.starts("n3.web"), ["1", "2"]);
+}
+
+async fn person_on_call_sees_only_what_is_granted(mut plane: Plane) {
+    plane.assign("shop", "1", &["n1"], "emits = ['poison']");
+    plane.assign("stock", "1", &["n2"], "consumes = ['shop.poison']\ndelivery.max_attempts = 1");
+    plane.start();
+    plane.assign(
+        "stock",
+        "stuck",
+        &["n2"],
+        "consumes = ['shop.poison']\ndelivery.max_attempts = 1",
+    );
+    let project = &plane.project;
+    block_until(|| project.ok(&["dlq list"]).contains("shop.poison"));
+    project.edit("stock.toml", "[run]", "[run]\nready_timeout = '2s'");
+    let people = "people = [{ name = 'root', administrator = true },
+        { name = 'sam', inspect = 'status' }, { name = 'cat', inspect = 'contents' }]\n[bus]";
+    project.edit("mesh.toml", "[bus]", people);
+    assert_contains!(project.run(1, &["apply --yes"]), "contents for cat", "rolled back");
+    let laptop = Project::empty();
+    for name in ["root", "sam", "cat"] {
+        project.ok(&["operator issue --plain", name]);
+        laptop.write(name, project.read(&format!(".mesh/credentials/person.{name}.json")));
+        laptop.chmod(name, 0o600);
+    }
+
+    assert_contains!(laptop.fails(&["status --credential root"]), "no `inspect` grant");
+    for command in ["dlq list", "dlq show", "dlq groups --consumer stock"] {
+        assert_eq!(laptop.ok(&[command, "--credential cat"]), project.ok(&[command]));
+    }
+    laptop.ok(&["context add prod --credential sam"]);
+    assert_contains!(
+        laptop.run(1, &["status"]),
+        "n2.stock",
+        "1 new dead letters",
+        "rollout of stock"
+    );
+    for (code, command, content) in
+        [(0, "dlq show", "hemlock"), (1, "status --json", "this is version")]
+    {
+        assert_contains!(laptop.run(code, &[command, "--credential cat"]), content);
+        let output = laptop.run(code, &[command]);
+        assert!(!output.contains(content) && !output.contains("always fails"), "{output}");
+    }
+    assert_contains!(laptop.fails(&["dlq list --consumer stok"]), "stock");
+    assert_contains!(laptop.fails(&["dlq drop --all"]), "can only read");
+
+    let console = Console::spawn(laptop.command(&["console"]));
+    console.wait_for("snapshot", |it| it["status"]["Ok"]["dead_letters"]["count"] == 1);
+    console.wait_for("dead-letters", |it| it["Ok"]["groups"][0]["error"] == "(hidden)");
+    plane.stop("up", Signal::TERM);
+    console.wait_for("snapshot", |it| it["status"]["Err"].is_object());
+    laptop.fails(&["status"]);
 }

@@ -21,7 +21,7 @@ use std::path::Path;
 
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::provision::ProvisionKey;
-use mesh_core::tool::ToolFailure;
+use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
 use serde_json::json;
@@ -124,8 +124,11 @@ async fn start(manifest: &ModuleManifest, node: &str, log: &Log) -> Broker {
     };
     let broker = Broker::builder(connection).manifest(manifest).build().unwrap();
     if !manifest.tools.is_empty() {
-        let node = node.to_owned();
-        let reply = move |_| std::future::ready(Ok::<_, ToolFailure>(node.clone()));
+        let result = match manifest.version.as_str() {
+            "throwing" => Err(ToolFailure::new(codes::FAILED, "a bug")),
+            _ => Ok(node.to_owned()),
+        };
+        let reply = move |_| std::future::ready(result.clone());
         broker.handle("node", reply).await.unwrap();
     }
     for pattern in &manifest.consumes {
@@ -145,7 +148,7 @@ async fn start(manifest: &ModuleManifest, node: &str, log: &Log) -> Broker {
         log.write(&format!("account {}", account["user"].as_str().unwrap()));
     }
     if emits(manifest, "poison") {
-        broker.publish("poison", &()).await.unwrap();
+        broker.publish("poison", &"hemlock").await.unwrap();
     }
     broker
 }

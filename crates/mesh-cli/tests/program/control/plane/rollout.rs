@@ -280,3 +280,24 @@ async fn replies_that_a_module_redirects_to_a_host_are_ignored() {
     let log = plane.log("n1");
     assert!(log.lines().count() < 50 && !log.contains("Unverifiable"), "{log}");
 }
+
+#[test]
+#[ignore = "requires a broker"]
+fn release_that_breaks_a_tool_halts_on_the_first_node() {
+    let mut plane = Plane::on_nats();
+    plane.assign("web", "1", NODES, WEB);
+    plane.assign("caller", "1", &["n2"], "calls = ['web.node']");
+    plane.start();
+    plane.expect("n2.caller", "called n1");
+
+    plane.assign("web", "throwing", NODES, WEB);
+    plane.project.edit("web.toml", "'0s'", "'10s'");
+    let output = plane.project.run(1, &["apply"]);
+    assert_contains!(output, "every call of its tool node", r#"stable_for = "0s""#, "rolled back");
+    assert_eq!(plane.starts("n1.web"), ["1", "throwing", "1"]);
+    assert_eq!(plane.starts("n2.web"), ["1"]);
+
+    plane.expect_next("n2.caller", "called n1");
+    plane.assign("web", "throwing", NODES, WEB);
+    plane.apply();
+}

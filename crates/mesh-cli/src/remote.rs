@@ -1,0 +1,167 @@
+//! Inspects a mesh through its controller, with only a person's credential.
+
+use std::env;
+use std::time::Duration;
+
+use clap::Args;
+use mesh_bus::dead_letters::{Entry, Selection};
+use mesh_core::catalog::InspectRequest;
+use mesh_core::credential::ServerAddress;
+use mesh_deploy::error_chain;
+use mesh_deploy::inspection::{LetterQuery, Letters, Query};
+use mesh_sdk::RequestError;
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tokio::sync::OnceCell;
+use tokio::time::{sleep, timeout};
+
+use crate::client::{Client, ClientArgs, CredentialFiles, Role};
+use crate::shell::{Failure, Shell};
+use crate::standalone::{Bus, BusArgs};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Longer than the controller waits for a slow broker. A silent controller fails one call much sooner.
+const TIMEOUT: Duration = Duration::from_secs(240);
+const ON_SITE: &str = "run this command on the controller's machine";
+
+// The options of a command that only reads, and so also works with a person's credential.
+#[derive(Debug, Args)]
+pub(crate) struct SourceArgs {
+    #[command(flatten)]
+    pub(crate) bus: BusArgs,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) enum Source {
+    Direct(Bus),
+    Remote(Remote),
+}
+
+impl SourceArgs {
+    /// Prefers an option, then `MESH_CONTEXT`, then the state directory or `MESH_URL`, and last the
+    /// default credential.
+    pub(crate) fn select(&self, shell: &mut Shell) -> Result<Source, Failure> {
+        match (self.bus.given(), self.client.given()) {
+            (Some(bus), Some(client)) => {
+                return Err(Failure::new(
+                    format!("{bus} conflicts with {client}"),
+                    "pass only one",
+                ));
+            }
+            (Some(_), None) => return self.bus.select(shell).map(Source::Direct),
+            (None, None) if env::var_os("MESH_CONTEXT").is_none_or(|name| name.is_empty()) => {
+                let bus = self.bus.select(shell);
+                let is_usable = match &bus {
+                    Ok(Bus::Managed(project)) => project.has_state(),
+                    Ok(Bus::Standalone(_)) => true,
+                    Err(_) => env::var_os("MESH_URL").is_some_and(|url| !url.is_empty()),
+                };
+                if is_usable || !self.client.has_person() {
+                    return bus.map(Source::Direct);
+                }
+            }
+            (None, _) => {}
+        }
+        let files = self.client.resolve(Role::Person)?;
+        let credential = files.read()?;
+        // A default may belong to another mesh than the checkout in the current directory.
+        if let Some(server) = credential.url().server().filter(|_| self.client.given().is_none()) {
+            let address = ServerAddress::from(server);
+            shell.print_note(&format!("using the mesh at {address} as {}", credential.principal()));
+        }
+        Ok(Source::Remote(Remote { files, client: OnceCell::new() }))
+    }
+}
+
+/// The controller of a mesh. The first query connects, so a console can start during an outage.
+pub(crate) struct Remote {
+    files: CredentialFiles,
+    client: OnceCell<Client>,
+}
+
+impl Remote {
+    pub(crate) async fn read<T: DeserializeOwned>(&self, query: Query) -> Result<T, Failure> {
+        let text = timeout(TIMEOUT, self.read_text(query)).await.map_err(|_| {
+            Failure::new(format!("the controller has no answer after {TIMEOUT:?}"), ON_SITE)
+        })??;
+        let answer: mesh_deploy::Result<T> =
+            serde_json::from_str(&text).map_err(|_| malformed())?;
+        Ok(answer?)
+    }
+
+    async fn read_text(&self, query: Query) -> Result<String, Failure> {
+        let client = self.client.get_or_try_init(|| Client::connect(&self.files)).await?;
+        let mut text = String::new();
+        let mut reading = None;
+        loop {
+            let request = InspectRequest { query: json!(query), reading, offset: text.len() };
+            let part = client.inspect(request).await.map_err(explain)?;
+            text += &part.text;
+            reading = part.reading;
+            if part.done {
+                return Ok(text);
+            }
+            if part.text.is_empty() {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Calls `visit` for each selected dead letter, and returns the controller's notes.
+    pub(crate) async fn dead_letters(
+        &self,
+        selection: &Selection,
+        with_events: bool,
+        mut visit: impl FnMut(Entry),
+    ) -> Result<Vec<String>, Failure> {
+        let mut query = LetterQuery { selection: selection.clone(), after: 0, with_events };
+        let mut is_empty = true;
+        loop {
+            let page: Letters = self.read(Query::DeadLetters(query.clone().into())).await?;
+            is_empty &= page.entries.is_empty();
+            for letter in page.entries {
+                visit(letter.into_entry().ok_or_else(malformed)?);
+            }
+            match (page.next, page.unknown_consumer) {
+                (Some(next), _) => query.after = next,
+                _ if page.is_partial => {
+                    let message = "on RabbitMQ, the controller reads only the oldest dead letters";
+                    return Err(Failure::new(message, format!("add a filter, or {ON_SITE}")));
+                }
+                (None, Some(error)) if is_empty => return Err(error.into()),
+                (None, _) => return Ok(page.notes),
+            }
+        }
+    }
+}
+
+fn explain(error: RequestError) -> Failure {
+    let hint = format!("check the broker and `mesh up`, or {ON_SITE}");
+    match error {
+        RequestError::Tool(failure) => Failure::new(
+            format!("the controller refused: {}", failure.message),
+            format!("ask an operator to check your entry under `people`, or {ON_SITE}"),
+        ),
+        RequestError::Unavailable(_) => {
+            Failure::new("the bus is reachable, but the controller is not connected to it", hint)
+        }
+        RequestError::TimedOut(_) => {
+            Failure::new("the controller or the bus does not answer", hint)
+        }
+        RequestError::Transport(_) | RequestError::Denied(_) | RequestError::TooLarge(_) => {
+            Failure::new(
+                format!("cannot ask the controller: {}", error_chain(&error)),
+                "check that the broker is running and that the credential was not revoked",
+            )
+        }
+        _ => malformed(),
+    }
+}
+
+fn malformed() -> Failure {
+    Failure::new(
+        "cannot read the controller's answer",
+        "use the same version of mesh as the controller",
+    )
+}
