@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{Client, ClientArgs, CredentialFiles, Role};
+use crate::client::{CallError, Client, ClientArgs, CredentialFiles, Role};
 use crate::shell::{Failure, Shell};
 use crate::standalone::{Bus, BusArgs};
 
@@ -87,11 +87,17 @@ impl Remote {
         })??;
         let answer: mesh_deploy::Result<T> =
             serde_json::from_str(&text).map_err(|_| malformed())?;
-        Ok(answer?)
+        answer.map_err(|error| Failure::from(error).with_location("the controller"))
     }
 
     async fn read_text(&self, query: Query) -> Result<String, Failure> {
-        let client = self.client.get_or_try_init(|| Client::connect(&self.files)).await?;
+        let client = self.client.get_or_try_init(|| Client::connect(&self.files)).await;
+        let client = client.map_err(|CallError { message, hint, .. }| {
+            Failure::new(
+                format!("cannot connect to the bus with {message}"),
+                format!("{hint}; or {ON_SITE}"),
+            )
+        })?;
         let mut text = String::new();
         let mut reading = None;
         loop {
@@ -125,10 +131,6 @@ impl Remote {
             }
             match (page.next, page.unknown_consumer) {
                 (Some(next), _) => query.after = next,
-                _ if page.is_partial => {
-                    let message = "on RabbitMQ, the controller reads only the oldest dead letters";
-                    return Err(Failure::new(message, format!("add a filter, or {ON_SITE}")));
-                }
                 (None, Some(error)) if is_empty => return Err(error.into()),
                 (None, _) => return Ok(page.notes),
             }
@@ -141,10 +143,10 @@ fn explain(error: RequestError) -> Failure {
     match error {
         RequestError::Tool(failure) => Failure::new(
             format!("the controller refused: {}", failure.message),
-            format!("ask an operator to check your entry under `people`, or {ON_SITE}"),
+            format!("see docs/guides/on-call.md, or {ON_SITE}"),
         ),
         RequestError::Unavailable(_) => {
-            Failure::new("the bus is reachable, but the controller is not connected to it", hint)
+            Failure::new("the controller is not running, or is not connected to the bus", hint)
         }
         RequestError::TimedOut(_) => {
             Failure::new("the controller or the bus does not answer", hint)

@@ -64,8 +64,6 @@ pub struct LetterQuery {
 pub struct Letters {
     /// The dead letters.
     pub entries: Vec<Letter>,
-    /// Whether there may be more.
-    pub is_partial: bool,
     /// Where the next page starts.
     pub next: Option<u64>,
     /// Why the selection's consumer is unknown. A removed module may still have dead letters.
@@ -224,7 +222,6 @@ async fn letters(project: &Project, query: LetterQuery, grant: Inspect) -> Resul
     }
     Ok(Letters {
         entries: page.entries.into_iter().map(Letter::new).collect(),
-        is_partial: page.is_partial,
         next: page.next,
         unknown_consumer: selection.consumer.and_then(|name| check_consumer(&files, &name).err()),
         notes,

@@ -170,15 +170,17 @@ impl Project {
 
         let inspected = inspect_broker(&deployment, broker, scope, ignore_before).await;
         let (mut bus, leftovers) = inspected.map_err(|mut error| {
-            if let Some(note) = self.cutover_note() {
-                error.hint += &format!("; {note}");
-            }
             let is_own = server.is_some() && deployment.runs_nats();
             if is_own && self.bus_dir().has_server().is_ok_and(|runs| !runs) {
-                let message = "the bus is not running";
-                return Error::new(ErrorKind::NotRunning, message, servers::START_HINT);
+                error = Error::new(
+                    ErrorKind::NotRunning,
+                    "the bus is not running",
+                    servers::START_HINT,
+                );
+            } else {
+                alarms.iter().for_each(|it| self.note(format!("{}; {}", it.message, it.hint)));
             }
-            alarms.iter().for_each(|alarm| self.note(format!("{}; {}", alarm.message, alarm.hint)));
+            error.hint.extend(self.cutover_note().map(|note| format!("; {note}")));
             error
         })?;
 
@@ -246,11 +248,8 @@ async fn other_broker_alarm(
     scope: Scope,
 ) -> Option<Alarm> {
     let kind = match deployment.project.cutover_phase().ok()? {
-        Phase::Idle
-            if scope == Scope::Audit && deployment.is_on_amqp() && deployment.has_nats() =>
-        {
-            Kind::Notice
-        }
+        _ if !deployment.is_on_amqp() || !deployment.has_nats() => return None,
+        Phase::Idle if scope == Scope::Audit => Kind::Notice,
         Phase::Idle | Phase::Finishing | Phase::Finished => return None,
         _ => Kind::Cutover,
     };

@@ -75,26 +75,18 @@ impl<'a> Cursor<'a> {
         Ok(Self { controller, selection, source })
     }
 
-    /// Continues after the sequence number `sequence`. A queue has none, and ignores this.
-    pub(super) fn seek(&mut self, sequence: u64) {
+    /// Skips to a [position](Self::position). A queue cannot, and ignores this.
+    pub(super) fn seek(&mut self, position: u64) {
         if let Source::Log(log) = &mut self.source {
-            log.current = sequence;
+            log.current = position;
         }
     }
 
-    /// Returns the sequence number of the last dead letter that was read, unless this is a queue.
-    pub(super) fn sequence(&self) -> Option<u64> {
+    /// Returns the sequence number of the last dead letter that was read, or its place in the queue.
+    pub(super) fn position(&self) -> u64 {
         match &self.source {
-            Source::Log(log) => Some(log.current),
-            Source::Queue(_) => None,
-        }
-    }
-
-    /// Returns whether the last dead letter is known to have been read.
-    pub(super) fn is_at_end(&self) -> bool {
-        match &self.source {
-            Source::Log(log) => log.current >= log.last,
-            Source::Queue(queue) => queue.received == queue.expected,
+            Source::Log(log) => log.current,
+            Source::Queue(queue) => queue.received,
         }
     }
 

@@ -145,11 +145,16 @@ impl Selection {
                 Some(Ok(MeshSubject::Event { module, event })) if pattern.matches(&module, &event)
             )
         };
+        // An operator may have the ID from a person who sees no errors, and thus larger groups.
+        let is_group = |id: &String| {
+            *id == Group::empty(entry).id
+                || *id == Group::empty(&entry.clone().visible_with(Inspect::Status)).id
+        };
         let has_error = |part: &str| {
             entry.error().is_some_and(|it| it.contains(part) || group::mask_ids(&it).contains(part))
         };
         (self.ids.is_empty() || self.ids.contains(&entry.id))
-            && self.group.as_ref().is_none_or(|id| *id == Group::empty(entry).id)
+            && self.group.as_ref().is_none_or(is_group)
             && self.event.as_ref().is_none_or(is_event)
             && self.error.as_deref().is_none_or(has_error)
             && self.consumer.as_ref().is_none_or(|name| {

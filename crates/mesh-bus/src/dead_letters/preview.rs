@@ -1,4 +1,4 @@
-//! Bounded readings of the dead letters, which give way to other readers.
+//! Bounded readings of the dead letters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -94,14 +94,12 @@ pub async fn preview(controller: &Connection, grant: Inspect) -> Result<Preview,
 pub struct Page {
     /// The selected dead letters, oldest first.
     pub entries: Vec<Entry>,
-    /// Whether there may be more.
-    pub is_partial: bool,
-    /// The `after` of the next page. RabbitMQ has only one page.
+    /// The `after` of the next page, if there may be one.
     pub next: Option<u64>,
 }
 
-/// Reads the dead letters after the sequence number `after` for about 3 s, or until it has selected
-/// about 2 MiB. They have their events' headers and bodies if `with_events` is set and `grant` allows it.
+/// Reads the dead letters after the position `after` until it has selected about 2 MiB, or on NATS
+/// for 3 s. They have their events' headers and bodies if `with_events` is set and `grant` allows it.
 ///
 /// # Errors
 /// The errors of [`preview`].
@@ -112,27 +110,29 @@ pub async fn page(
     grant: Inspect,
     with_events: bool,
 ) -> Result<Page, ScanError> {
-    // The cursor would skip other dead letters without a time limit, so it gets only the IDs that
-    // it can look up.
-    let mut lookup = Selection::default();
-    if controller.transport().capabilities().has(Capability::Sequences) {
-        lookup.ids.clone_from(&selection.ids);
-    }
+    // The cursor would skip other dead letters without a time limit, so it gets only the IDs.
+    let lookup = Selection { ids: selection.ids.clone(), ..Selection::default() };
     let mut cursor = Cursor::open(controller, &lookup).await?;
     cursor.seek(after);
+    // A queue is always read to its end. RabbitMQ would put a part of it back behind the rest.
+    let can_stop = controller.transport().capabilities().has(Capability::Sequences);
     let deadline = controller.clock().monotonic() + TIME_LIMIT;
     let mut page = Page::default();
     let mut bytes = 0;
     while let Some(entry) = cursor.next().await? {
+        if cursor.position() <= after || page.next.is_some() {
+            continue;
+        }
         let entry = if with_events { entry } else { entry.without_event() }.visible_with(grant);
         if selection.matches(&entry) {
             bytes += entry.message.headers().wire_bytes() + entry.message.payload().len();
             page.entries.push(entry);
         }
-        if bytes >= PAGE_BYTES || controller.clock().monotonic() >= deadline {
-            page.is_partial = !cursor.is_at_end();
-            page.next = cursor.sequence().filter(|_| page.is_partial);
-            break;
+        if bytes >= PAGE_BYTES || can_stop && controller.clock().monotonic() >= deadline {
+            page.next = Some(cursor.position());
+            if can_stop {
+                break;
+            }
         }
     }
     cursor.close().await?;

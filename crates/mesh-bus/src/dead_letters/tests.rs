@@ -224,7 +224,10 @@ async fn error_can_be_neither_read_nor_guessed_without_the_grant() {
                 matches
             );
         }
-        let preview = format!("{:?}", preview(&controller, grant).await.unwrap());
+        let preview = preview(&controller, grant).await.unwrap();
+        let group = preview.groups.iter().find(|it| it.event.is_some()).map(|it| it.id.clone());
+        assert_eq!(ids(&controller, &Selection { group, ..Selection::default() }).await, "1");
+        let preview = format!("{preview:?}");
         for content in ["secret", r#"body: "7""#] {
             assert_eq!(preview.contains(content), matches > 0, "{preview}");
         }

@@ -38,7 +38,7 @@ pub(super) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
         let hint = match stream {
             StreamName::Events => {
                 "check that `mesh up` is running; if a backlog cannot drain, stop its publisher, \
-                 then raise `max_bytes` in `[bus.events]`"
+                 then raise `max_bytes` in `[bus.events]` and run `mesh apply`"
             }
             StreamName::EventsDead => "run `mesh dlq list`, then replay or drop dead letters",
             StreamName::Advisories => "check that `mesh up` is running",
@@ -127,6 +127,10 @@ impl Progress<'_> {
             Kind::SlowEvent => {
                 format!("unless its jobs take that long, check the log of {subscriber}")
             }
+            _ if self.config.ordered => format!(
+                "check the log of {subscriber} for a slow or failing key; a larger `max_in_flight` \
+                 lets other keys pass a longer burst"
+            ),
             _ => format!(
                 "check the log of {subscriber} for slow, failing or crashing handlers, and that it runs the \
                  current manifest"
@@ -146,18 +150,18 @@ impl Progress<'_> {
         let in_flight = status.in_flight.unwrap_or(0);
         let waiting = pending.saturating_sub(in_flight);
         let stalled_for = since_ack.map_or(age, |elapsed| elapsed.min(age));
-        // The redeliveries of an ordered consumer come from a takeover, not from retries.
-        let retries = status.redelivered.filter(|_| !config.ordered).unwrap_or(0);
+        // This alone proves no failure, because a busy process hands back events that it cannot start.
+        let redelivered = status.redelivered.unwrap_or(0);
         // A process refills its window in batches, so a full one is rarely at its limit.
         let is_full = waiting > 0 && percent(in_flight, config.max_ack_pending as u64) >= 50;
         let full =
             format!("has a full `max_in_flight` window: {waiting} events wait behind {in_flight}");
-        // The events of an ordered consumer also wait inside its process.
-        let is_blocking = waiting > 0 || config.ordered && in_flight > 1;
+        // Events in flight can be waiting too: for their key, for a handler or for a retry.
+        let is_blocking = waiting > 0 || in_flight > 1 && (config.ordered || redelivered > 0);
 
         Some(if is_full && config.ordered && stalled_for < STALL_TIME {
             (Kind::Backlog, format!("{full}, so one busy key can delay all others"))
-        } else if is_full && (config.ordered || retries * 2 > in_flight) {
+        } else if is_full && (config.ordered || redelivered * 2 > in_flight) {
             (Kind::Backlog, full)
         } else if is_blocking && stalled_for >= STALL_TIME {
             let kind = if stalled_for < BLOCKING_TIME { Kind::SlowEvent } else { Kind::Backlog };
@@ -170,8 +174,6 @@ impl Progress<'_> {
             )
         } else if age < STALL_TIME * 2 {
             return None;
-        } else if waiting == 0 && retries > 0 {
-            (Kind::Backlog, format!("is retrying {retries} events"))
         } else {
             let kind = if age < OVERDUE_TIME { Kind::SlowEvent } else { Kind::Backlog };
             (kind, format!("has not finished an event from {seconds} s ago"))
@@ -413,7 +415,8 @@ mod tests {
             (true, 2, 2, 2, 300, None, Some((Warning, "none of its 2"))),
             (false, 1, 1, 0, 150, Some(1), Some((Info, "from 150 s ago"))),
             (false, 1, 1, 0, 900, None, Some((Warning, "from 900 s ago"))),
-            (false, 2, 2, 2, 60, None, Some((Warning, "retrying 2 events; the oldest is e1"))),
+            (false, 18, 18, 14, 400, Some(100), Some((Info, "none of its 18"))),
+            (false, 2, 2, 2, 300, None, Some((Warning, "for 300 s; the oldest is e1"))),
         ] {
             let status = ConsumerStatus {
                 consumer: consumer(StreamName::Events, "n1_mail"),

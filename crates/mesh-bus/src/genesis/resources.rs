@@ -191,7 +191,8 @@ impl DeadLetters {
         let Some(state) = state else { return Ok(Self::default()) };
         let mut summary = Self { count: Some(state.messages), ..Self::default() };
         let (Some(first), Some(last)) = (state.first_sequence, state.last_sequence) else {
-            return Ok(Self { new: state.messages, ..summary });
+            let count = state.messages.max(queued_dead_letters(admin).await?);
+            return Ok(Self { count: Some(count), new: count, ..summary });
         };
         let mut messages =
             stream::iter(first.max((last + 1).saturating_sub(MAX_DEAD_LETTERS))..=last)
@@ -235,4 +236,13 @@ impl DeadLetters {
         }
         Ok(Self { read: Some(read), groups: groups.into_values().collect(), ..summary })
     }
+}
+
+/// Returns a lower bound for the dead letters on AMQP. A queue's length omits what a reader holds,
+/// but a reader subscribes only if there is something to read.
+async fn queued_dead_letters(admin: &dyn Administration) -> Result<u64, TransportError> {
+    let Ok(reader) = "controller".parse() else { return Ok(0) };
+    let queue = admin.inspect_consumer(&ConsumerRef::new(StreamName::EventsDead, reader)).await;
+    let queue = if_supported(queue)?.flatten();
+    Ok(queue.map_or(0, |queue| queue.pending.max((queue.has_subscriber == Some(true)).into())))
 }

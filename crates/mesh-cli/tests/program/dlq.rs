@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mesh_bus::dead_letters::{Cursor, Selection, page};
 use mesh_bus::maintenance::Maintenance;
 use mesh_core::identity::Principal;
+use mesh_core::manifest::Inspect;
 use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::name::NodeName;
@@ -257,8 +259,14 @@ async fn commands_work_on_rabbitmq() {
     project
         .dir
         .write(".mesh/management.json", json!({ "url": host.management().url() }).to_string());
+    let reader = project.connect("substrate").await;
+    let all = Selection::default();
+    let mut cursor = Cursor::open(&reader, &all).await.unwrap();
+    cursor.next().await.unwrap().unwrap();
     let (_, status, errors) = project.dir.run("status");
-    assert!(status.contains("dlq_audit has no dead-letter exchange"), "{status}{errors}");
+    cursor.close().await.unwrap();
+    assert!(status.contains("1 new dead letters"), "a reader has hidden it: {status}");
+    assert!(status.contains("dlq.audit has no dead-letter exchange"), "{status}{errors}");
     assert_eq!(project.list("").len(), 1);
 }
 
@@ -272,7 +280,7 @@ async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
     let streams = controller.streams().unwrap();
     let mut appends = tokio::task::JoinSet::new();
     for number in 0..COUNT {
-        let letter = Message::new("mesh.events.dead".parse().unwrap(), number.to_string());
+        let letter = Message::new("mesh.events.dead".parse().unwrap(), format!("{number:600}"));
         let options = AppendOptions { timeout: TIMEOUT, ..AppendOptions::default() };
         let streams = streams.clone();
         appends.spawn(async move { streams.append(letter, options).await.unwrap() });
@@ -283,6 +291,13 @@ async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
     };
     let mut expected = ids();
     assert_eq!(expected.len(), COUNT);
+    // If a page changed the order of the queue, the next would repeat some and omit others.
+    let all = Selection::default();
+    let read = async |after| page(&controller, &all, after, Inspect::Contents, true).await.unwrap();
+    let first = read(0).await;
+    let second = read(first.next.unwrap()).await;
+    let paged = first.entries.into_iter().chain(second.entries).map(|entry| entry.id);
+    assert!(second.next.is_none() && BTreeSet::from_iter(paged) == expected);
     // By default, RabbitMQ 4 discards a message after 20 redeliveries.
     for _ in 0..22 {
         project.dlq(0, &format!("drop {}", expected.pop_first().unwrap()));

@@ -57,8 +57,9 @@ impl Controller {
             let grant = desired.mesh.file().inspect_grant(&name);
             let grant =
                 grant.ok_or_else(|| format!("{name} has no `inspect` grant in the mesh file"))?;
-            let part =
-                self.readings.lock().request(name, grant, request, self.clock().monotonic())?;
+            let is_scan = self.ports.deployment.is_scan(&request.query);
+            let readings = if is_scan { &self.scans } else { &self.readings };
+            let part = readings.lock().request(name, grant, request, self.clock().monotonic())?;
             return Ok(serde_json::to_vec(&part)?);
         }
         let max_payload = link.requests.transport().capabilities().limits().max_payload;

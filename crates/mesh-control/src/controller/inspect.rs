@@ -8,13 +8,14 @@
 //! ```
 //!
 //! The load on the broker therefore does not depend on the number of calls. Each person can queue
-//! one reading, so that the queue is bounded and nobody's queries starve another's.
+//! one reading, so the queue is bounded, and people take turns.
 
 use std::time::Duration;
 
 use mesh_core::catalog::{InspectRequest, ReadingPart};
 use mesh_core::manifest::Inspect;
 use mesh_core::name::PersonName;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::{Controller, PortError};
@@ -23,7 +24,7 @@ use super::{Controller, PortError};
 const FRESH: Duration = Duration::from_secs(1);
 /// How long a reading is kept after the last request for it.
 const RETENTION: Duration = Duration::from_secs(30);
-const MAX_TAKEN: usize = 16;
+const MAX_TAKEN: usize = 12;
 const MAX_READING_BYTES: usize = 8 << 20;
 const PART_BYTES: usize = 64 << 10;
 /// The pause after a reading is as long as the reading took, within these bounds.
@@ -111,11 +112,11 @@ impl Reading {
 
 impl Controller {
     /// Takes the queued readings. It never returns.
-    pub(super) async fn take_readings(&self) {
+    pub(super) async fn take_readings(&self, readings: &Mutex<Readings>) {
         loop {
             let start = self.clock().monotonic();
-            self.readings.lock().evict(start);
-            let next = self.readings.lock().next_queued().map(|it| (it.query.clone(), it.grant));
+            readings.lock().evict(start);
+            let next = readings.lock().next_queued().map(|it| (it.query.clone(), it.grant));
             if let Some((query, grant)) = next {
                 let text = match self.ports.deployment.inspect(query, grant).await {
                     Ok(text) if text.len() > MAX_READING_BYTES => {
@@ -124,7 +125,7 @@ impl Controller {
                     result => result.map_err(|error| error.to_string()),
                 };
                 // Calls only append to the queue, so its head is still the same.
-                if let Some(reading) = self.readings.lock().next_queued() {
+                if let Some(reading) = readings.lock().next_queued() {
                     reading.taken = Some(Taken { time: self.clock().monotonic(), text });
                 }
             }

@@ -76,6 +76,8 @@ pub struct Controller {
     version: AtomicU64,
     state: Mutex<State>,
     readings: Mutex<inspect::Readings>,
+    /// The readings of the dead letters, which can take long.
+    scans: Mutex<inspect::Readings>,
     /// Held during a commit. Readers of `state` do not wait for the store.
     committing: tokio::sync::Mutex<()>,
     /// Held while the desired state is read, so that an older one never replaces a newer one.
@@ -119,6 +121,7 @@ impl Controller {
             version: AtomicU64::new(1),
             state: Mutex::new(state),
             readings: Mutex::default(),
+            scans: Mutex::default(),
             committing: tokio::sync::Mutex::default(),
             refreshing: tokio::sync::Mutex::default(),
         })
@@ -134,7 +137,8 @@ impl Controller {
             () = closed(&target.streams) => {}
             () = closed(&target.requests) => {}
             () = self.drive() => {}
-            () = self.take_readings() => {}
+            () = self.take_readings(&self.readings) => {}
+            () = self.take_readings(&self.scans) => {}
             () = self.receive(target, "broker") => {}
             () = self.receive_source() => {}
         }

@@ -63,6 +63,12 @@ pub trait Deployment: Send + Sync + fmt::Debug {
     /// Answers a person's untrusted query with JSON text that has only what `grant` allows. It must
     /// neither block the thread nor wait for ever.
     async fn inspect(&self, query: serde_json::Value, grant: Inspect) -> Result<String, PortError>;
+
+    /// Returns whether a query reads the dead letters. Such queries and the others do not wait for
+    /// each other. Default: `false`.
+    fn is_scan(&self, _query: &serde_json::Value) -> bool {
+        false
+    }
 }
 
 /// The state that the controller brings the nodes to.

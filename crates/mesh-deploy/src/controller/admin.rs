@@ -143,6 +143,13 @@ impl ControllerClient {
     }
 
     async fn call<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
+        // In a fresh checkout, the controller is most likely running elsewhere.
+        if !self.dir.parent().is_some_and(Path::exists) {
+            let hint =
+                "run this command on the controller's machine; only for a new mesh, run `mesh up`";
+            let message = "the controller is not running in this directory, which has no state";
+            return Err(Error::new(error::ErrorKind::NotRunning, message, hint));
+        }
         let client = self.clone();
         Ok(spawn_blocking(move || client.call_blocking(&request)).await??)
     }

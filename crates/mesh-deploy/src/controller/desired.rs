@@ -16,14 +16,16 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{Inspect, Mesh};
 use mesh_core::name::TokenId;
 use mesh_cutover::Phase;
+use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};
 use crate::files::MeshFiles;
+use crate::inspection::{self, Query};
 use crate::project::{Project, never_applied};
-use crate::{inspection, releases};
+use crate::releases;
 
 /// The coarsest resolution of file times. A file this recent can change again without a new time.
 const TIME_RESOLUTION: Duration = Duration::from_secs(2);
@@ -74,6 +76,10 @@ impl controller::Deployment for DesiredFiles {
         let mut task = JoinSet::new();
         task.spawn(inspection::answer(self.project.clone(), query, grant));
         Ok(task.join_next().await.ok_or("the inspection was cancelled")??)
+    }
+
+    fn is_scan(&self, query: &Value) -> bool {
+        matches!(Query::deserialize(query), Ok(Query::Preview | Query::DeadLetters(_)))
     }
 }
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mesh_core::catalog::CatalogEntry;
+use mesh_core::catalog::{self, CatalogEntry};
 use mesh_core::manifest::ToolRef;
 use mesh_core::text::Printable;
 use serde_json::value::RawValue;
@@ -109,7 +109,9 @@ impl MeshTools {
             return Ok(found);
         }
         let listed = self.list().await.map(|entries| find(&entries));
-        match (listed, convert::parse_mcp_name(name)) {
+        // The catalogue would give an agent whatever the person may inspect.
+        let unlisted = convert::parse_mcp_name(name).filter(|tool| *tool != catalog::tool());
+        match (listed, unlisted) {
             (Ok(Some(found)), _) => Ok(found),
             (_, Some(tool)) => Ok((tool, DEFAULT_TIMEOUT)),
             (Err(error), None) => Err(error),

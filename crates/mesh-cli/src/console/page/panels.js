@@ -233,10 +233,7 @@ function group(state, { id, count: size, consumer, event, reason, error, last },
     badge("bad", reason),
     h("span.error", error),
     h("span.muted", dateTime(last)));
-  if (!state.snapshot.has_contents) {
-    const hidden = 'Errors and bodies are hidden without `inspect = "contents"` in the mesh file.';
-    return h("div.group", summary, isOpen && h("div.details", h("p.muted", prose(hidden))));
-  }
+  const hidden = 'Errors and bodies are hidden without `inspect = "contents"` in the mesh file.';
   // The ID is hexadecimal, so no text from a message reaches the operator's shell.
   const command = `mesh dlq replay --group ${id} ${state.snapshot.options}`;
   const sample = (it) => [
@@ -246,5 +243,5 @@ function group(state, { id, count: size, consumer, event, reason, error, last },
   return h("div.group", summary, isOpen && h("div.details",
     !state.snapshot.options && h("p.muted", "To replay them, run this on the controller's machine:"),
     h("div.command", h("code", command), h("button", action("copy", command), "Copy")),
-    samples.map(sample)));
+    state.snapshot.has_contents ? samples.map(sample) : h("p.muted", prose(hidden))));
 }

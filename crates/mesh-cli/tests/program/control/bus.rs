@@ -37,7 +37,7 @@ async fn apply_and_status_work_with_a_separate_supervisor() {
     let supervisor = project.start();
     assert_contains!(
         project.run(1, &["status"]),
-        "n1_mail is missing",
+        "n1.mail is missing",
         "controller is not running"
     );
     assert_contains!(project.ok(&[APPLY]), "create EVENTS\n", "the bus matches");

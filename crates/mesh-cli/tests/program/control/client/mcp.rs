@@ -60,6 +60,8 @@ async fn session_outlasts_outages_and_writes_only_protocol_messages() {
     assert_eq!(session.receive()["method"], "notifications/tools/list_changed");
     let tools = session.request("tools/list", &none);
     assert_eq!(tools["result"]["tools"][0]["name"], "stock_count");
+    let catalog = json!({ "name": "mesh-catalog_catalog_tools", "arguments": { "person": "bob" } });
+    assert_contains!(session.request("tools/call", &catalog).to_string(), "unknown tool");
     assert!(project.read("mcp.log").contains("TRACE"));
     assert!(!project.read("mcp.log").contains(project.login("bob.json").password().expose()));
 

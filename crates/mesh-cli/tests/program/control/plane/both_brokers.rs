@@ -201,19 +201,14 @@ async fn person_on_call_sees_only_what_is_granted(mut plane: Plane) {
     plane.assign("shop", "1", &["n1"], "emits = ['poison']");
     plane.assign("stock", "1", &["n2"], "consumes = ['shop.poison']\ndelivery.max_attempts = 1");
     plane.start();
-    plane.assign(
-        "stock",
-        "stuck",
-        &["n2"],
-        "consumes = ['shop.poison']\ndelivery.max_attempts = 1",
-    );
+    plane.assign("late", "stuck", &["n2"], "");
     let project = &plane.project;
     block_until(|| project.ok(&["dlq list"]).contains("shop.poison"));
-    project.edit("stock.toml", "[run]", "[run]\nready_timeout = '2s'");
+    project.edit("late.toml", "[run]", "[run]\nready_timeout = '2s'");
     let people = "people = [{ name = 'root', administrator = true },
         { name = 'sam', inspect = 'status' }, { name = 'cat', inspect = 'contents' }]\n[bus]";
     project.edit("mesh.toml", "[bus]", people);
-    assert_contains!(project.run(1, &["apply --yes"]), "contents for cat", "rolled back");
+    assert_contains!(project.run(1, &["apply --yes"]), "contents for cat", "not ready");
     let laptop = Project::empty();
     for name in ["root", "sam", "cat"] {
         project.ok(&["operator issue --plain", name]);
@@ -230,7 +225,7 @@ async fn person_on_call_sees_only_what_is_granted(mut plane: Plane) {
         laptop.run(1, &["status"]),
         "n2.stock",
         "1 new dead letters",
-        "rollout of stock"
+        "module late failed"
     );
     for (code, command, content) in
         [(0, "dlq show", "hemlock"), (1, "status --json", "this is version")]
