@@ -234,7 +234,7 @@ async fn person_on_call_sees_only_what_is_granted(mut plane: Plane) {
         let output = laptop.run(code, &[command]);
         assert!(!output.contains(content) && !output.contains("always fails"), "{output}");
     }
-    assert_contains!(laptop.fails(&["dlq list --consumer stok"]), "stock");
+    assert_contains!(laptop.fails(&["dlq list --consumer stok"]), "no user stok");
     assert_contains!(laptop.fails(&["dlq drop --all"]), "can only read");
 
     let console = Console::spawn(laptop.command(&["console"]));
