@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use crate::Result;
 use crate::usage::Process;
 
-/// The number of operations in flight while throughput is measured.
-const IN_FLIGHT: usize = 64;
+/// The usual number of operations in flight while throughput is measured.
+pub(crate) const IN_FLIGHT: usize = 64;
 const WARM_UP: Duration = Duration::from_millis(500);
 /// How long an operation may take before it fails the benchmark.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,10 +27,26 @@ static UNHANDLED: Mutex<BTreeMap<u64, oneshot::Sender<()>>> = Mutex::new(BTreeMa
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     number: u64,
-    note: String,
+    customer: String,
+    lines: Vec<Line>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Line {
+    article: String,
+    quantity: u32,
+    price: f64,
+    gift: bool,
 }
 
 impl Order {
+    fn random() -> Self {
+        let line =
+            |quantity| Line { article: "lamp-0012345".into(), quantity, price: 19.99, gift: false };
+        let lines = (0..15).map(line).collect();
+        Self { number: rand::random(), customer: "Ada Smith".into(), lines }
+    }
+
     /// Completes the operation that published this order. Event handlers call this.
     pub(crate) fn handled(&self) {
         if let Some(publisher) = UNHANDLED.lock().remove(&self.number) {
@@ -60,7 +76,7 @@ pub(crate) enum Workload {
 impl Workload {
     /// Publishes one event and waits for its handler, or makes one call.
     async fn run_once(self, client: &dyn Client) -> Result {
-        let order = Order { number: rand::random(), note: "x".repeat(980) };
+        let order = Order::random();
         match self {
             Self::Events => {
                 let (sender, handled) = oneshot::channel();
@@ -103,22 +119,23 @@ impl Workload {
         Ok(latencies)
     }
 
-    /// Measures sequential operations, and then concurrent ones for `duration`.
+    /// Measures sequential operations, and then `in_flight` concurrent ones for `duration`.
     pub(crate) async fn measure(
         self,
         client: &Arc<dyn Client>,
         brokers: &[Process],
+        in_flight: usize,
         duration: Duration,
     ) -> Result<Sample> {
         let cpu_times = || -> Result<_> {
             let brokers = brokers.iter().map(|broker| broker.cpu_time());
             Ok((Process::current().cpu_time()?, brokers.sum::<Result<Duration>>()?))
         };
-        self.run_for(client, IN_FLIGHT, WARM_UP).await?;
+        self.run_for(client, in_flight, WARM_UP).await?;
         let sequential = self.run_for(client, 1, WARM_UP).await?;
         let before = cpu_times()?;
         let start = Instant::now();
-        let latencies = self.run_for(client, IN_FLIGHT, duration).await?;
+        let latencies = self.run_for(client, in_flight, duration).await?;
         let elapsed = start.elapsed();
         let after = cpu_times()?;
         let count = latencies.len() as f64;

@@ -29,7 +29,7 @@ type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + 
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask bench", args_conflicts_with_subcommands = true)]
 struct Arguments {
-    /// Measure only the rows that contain all of these words, such as `NATS calls`.
+    /// Measure only the rows that contain all of these words, such as `NATS 'hand-written|SQLite'`.
     filters: Vec<String>,
     /// The number of samples for each row.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u8).range(1..))]

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
+use mesh_core::credential::Credential;
 use mesh_core::port::DriftMode;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_tests::amqp::{account, credential, definitions_for, password};
@@ -21,32 +22,38 @@ use serde_json::json;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
-use crate::clients::sdk::{Connector, Ring, pair};
+use crate::clients::sdk::{Connector, Ring, fill_store, pair};
 use crate::clients::service::Services;
 use crate::clients::{amqp, nats, postgres};
-use crate::load::{Client, Sample, Workload};
+use crate::load::{Client, IN_FLIGHT, Sample, Workload};
 use crate::project::{Bus, Project, manifest, mesh_binary};
 use crate::usage::Process;
 use crate::{Result, plot};
 
 const SAMPLE_DURATION: Duration = Duration::from_secs(2);
 
-/// The rows of the table. The first client of each group is the reference for its ratios.
-const GROUPS: [(Backend, Workload, &[Variant]); 9] = {
+/// The rows of the table, with the number of operations in flight. The first client of each group is
+/// the reference for its ratios.
+const GROUPS: [(Backend, Workload, usize, &[Variant]); 13] = {
     use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript};
     const EVENTS: &[Variant] =
         &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript];
     const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service, TypeScript];
+    const LIGHT_LOAD: &[Variant] = &[HandWritten, SdkSqlite];
     [
-        (Backend::MeshUp, Workload::Events, &[SdkSqlite, Service, TypeScript]),
-        (Backend::MeshUp, Workload::Calls, &[SdkSqlite, Service, TypeScript]),
-        (Backend::Nats { fsync: true }, Workload::Events, EVENTS),
-        (Backend::Nats { fsync: false }, Workload::Events, EVENTS),
-        (Backend::Nats { fsync: true }, Workload::Calls, CALLS),
-        (Backend::RabbitMq, Workload::Events, EVENTS),
-        (Backend::RabbitMq, Workload::Calls, CALLS),
-        (Backend::Postgres, Workload::Events, &[HandWritten, Service]),
-        (Backend::Memory, Workload::Events, &[SdkMemory, SdkSqlite, Service]),
+        (Backend::MeshUp, Workload::Events, IN_FLIGHT, &[SdkSqlite, Service, TypeScript]),
+        (Backend::MeshUp, Workload::Calls, IN_FLIGHT, &[SdkSqlite, Service, TypeScript]),
+        (Backend::Nats { fsync: true }, Workload::Events, IN_FLIGHT, EVENTS),
+        (Backend::Nats { fsync: true }, Workload::Events, 16, LIGHT_LOAD),
+        (Backend::Nats { fsync: true }, Workload::Events, 1, LIGHT_LOAD),
+        (Backend::Nats { fsync: false }, Workload::Events, IN_FLIGHT, EVENTS),
+        (Backend::Nats { fsync: true }, Workload::Calls, IN_FLIGHT, CALLS),
+        (Backend::Nats { fsync: true }, Workload::Calls, 16, LIGHT_LOAD),
+        (Backend::Nats { fsync: true }, Workload::Calls, 1, LIGHT_LOAD),
+        (Backend::RabbitMq, Workload::Events, IN_FLIGHT, EVENTS),
+        (Backend::RabbitMq, Workload::Calls, IN_FLIGHT, CALLS),
+        (Backend::Postgres, Workload::Events, IN_FLIGHT, &[HandWritten, Service]),
+        (Backend::Memory, Workload::Events, IN_FLIGHT, &[SdkMemory, SdkSqlite, Service]),
     ]
 };
 
@@ -74,7 +81,7 @@ enum Variant {
     TypeScript,
 }
 
-fn group_name(backend: Backend, workload: Workload) -> String {
+fn group_name(backend: Backend, workload: Workload, in_flight: usize) -> String {
     let broker = match backend {
         Backend::MeshUp => "mesh up (NATS, fsync)",
         Backend::Nats { fsync: true } => "NATS, fsync",
@@ -83,7 +90,11 @@ fn group_name(backend: Backend, workload: Workload) -> String {
         Backend::Postgres => "PostgreSQL",
         Backend::Memory => "In memory",
     };
-    format!("{broker}: {}", if workload == Workload::Events { "events" } else { "calls" })
+    let workload = if workload == Workload::Events { "events" } else { "calls" };
+    match in_flight {
+        IN_FLIGHT => format!("{broker}: {workload}"),
+        _ => format!("{broker}: {workload}, {in_flight} in flight"),
+    }
 }
 
 fn client_name(variant: Variant, workload: Workload) -> &'static str {
@@ -103,7 +114,10 @@ fn client_name(variant: Variant, workload: Workload) -> &'static str {
 pub(crate) struct Job {
     backend: Backend,
     workload: Workload,
+    in_flight: usize,
     variant: Variant,
+    /// The file that the receiver's store starts as.
+    full_store: PathBuf,
     /// The directory for credentials and stores.
     dir: PathBuf,
     /// The broker's URL, for clients other than the SDK.
@@ -117,23 +131,38 @@ pub(crate) struct Job {
 pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>) -> Result {
     install::ensure_nats_server()?;
     let rabbitmq = OnceCell::new();
+    let shared = tempfile::tempdir()?;
+    let full_store = shared.path().join("full.db");
+    fill_store(&full_store).await?;
     let mut bars = Vec::new();
     println!(
         "| Broker and workload | Client | Per second | Ratio (range) | p50 ms | p99 ms | Sequential ms \
          | Client CPU µs | Broker CPU µs | Client MB |\n|---|---|{}",
         "--:|".repeat(8)
     );
-    for (backend, workload, variants) in GROUPS {
-        let group = group_name(backend, workload);
+    for (backend, workload, in_flight, variants) in GROUPS {
+        let group = group_name(backend, workload, in_flight);
         let selected = variants.iter().copied().filter(|variant| {
             let row = format!("{group} {}", client_name(*variant, workload));
             (cfg!(feature = "ruststream") || *variant != Variant::RustStream)
-                && filters.iter().all(|filter| row.contains(filter))
+                && filters.iter().all(|filter| filter.split('|').any(|word| row.contains(word)))
         });
         let mut rows: Vec<_> = selected.map(|variant| (variant, Vec::new())).collect();
         for _ in 0..rounds {
             for (variant, samples) in &mut rows {
-                samples.push(sample_in_child(backend, workload, *variant, &rabbitmq).await?);
+                let dir = tempfile::tempdir()?;
+                let job = Job {
+                    backend,
+                    workload,
+                    in_flight,
+                    variant: *variant,
+                    full_store: full_store.clone(),
+                    dir: dir.path().to_owned(),
+                    url: String::new(),
+                    database: String::new(),
+                    broker: None,
+                };
+                samples.push(sample_in_child(job, &rabbitmq).await?);
             }
         }
         for (index, (variant, samples)) in rows.iter().enumerate() {
@@ -181,18 +210,8 @@ fn print_row(group: &str, client: &str, samples: &[Sample], reference: Option<&[
 }
 
 /// Prepares a broker and takes a sample. RabbitMQ starts slowly, so its node is reused.
-async fn sample_in_child(
-    backend: Backend,
-    workload: Workload,
-    variant: Variant,
-    rabbitmq: &OnceCell<RabbitServer>,
-) -> Result<Sample> {
-    let dir = tempfile::tempdir()?;
-    let path = dir.path().to_owned();
-    let url = String::new();
-    let mut job =
-        Job { backend, workload, variant, dir: path, url, database: String::new(), broker: None };
-    match backend {
+async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Result<Sample> {
+    match job.backend {
         Backend::MeshUp => {
             let project = Project::ring(2, Bus::Default)?;
             job.dir = project.credentials();
@@ -262,6 +281,15 @@ impl Job {
         Ok(fs::write(self.dir.join("server.pem"), certificate.cert_pem())?)
     }
 
+    /// Returns the directory in which the SDK keeps its stores if `MESH_STATE` is `dir`.
+    fn stores(&self) -> Result<PathBuf> {
+        if matches!(self.backend, Backend::Memory) {
+            return Ok(self.dir.clone());
+        }
+        let credential = Credential::parse(fs::read(self.dir.join("n1.m1.json"))?)?;
+        Ok(self.dir.join(credential.mesh_id().ok_or("the credential names no mesh")?.as_str()))
+    }
+
     /// Returns the program that takes the sample.
     fn command(&self) -> Result<Command> {
         if self.variant != Variant::TypeScript {
@@ -281,6 +309,11 @@ impl Job {
     }
 
     async fn spawn(&self) -> Result<Sample> {
+        let store = self.stores()?.join("n1.m1.db");
+        fs::create_dir_all(self.stores()?)?;
+        fs::copy(&self.full_store, &store)?;
+        // Otherwise the kernel would write the copy to disk during the sample.
+        fs::File::open(store)?.sync_all()?;
         let mut command = self.command()?;
         command.env("SSL_CERT_FILE", self.dir.join("server.pem")).env_remove("SSL_CERT_DIR");
         let output = command.stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
@@ -318,14 +351,18 @@ pub(crate) async fn sample(job: Job) -> Result {
             } else {
                 Connector::Credentials(&job.dir)
             };
-            let stores = (variant != Variant::SdkMemory).then_some(job.dir.as_path());
+            let stores = job.stores()?;
+            let stores = (variant != Variant::SdkMemory).then_some(stores.as_path());
             match variant {
                 Variant::Service => Arc::new(Services::start(&connector, stores).await?),
                 _ => Arc::new(Ring::start(&connector, stores, 2).await?.with_one_sender()),
             }
         }
     };
-    let sample = job.workload.measure(&client, job.broker.as_slice(), SAMPLE_DURATION).await?;
+    let sample = job
+        .workload
+        .measure(&client, job.broker.as_slice(), job.in_flight, SAMPLE_DURATION)
+        .await?;
     println!("{}", serde_json::to_string(&sample)?);
     Ok(())
 }

@@ -15,7 +15,7 @@ const SAMPLE_MS = 2000;
 const [workload, dir, brokerId] = process.argv.slice(2);
 const [sender, receiver] = await Promise.all(
   ["m0", "m1"].map((name) => {
-    const env = { MESH_CREDENTIAL: `${dir}/n1.${name}.json`, MESH_STATE: `${dir}/state` };
+    const env = { MESH_CREDENTIAL: `${dir}/n1.${name}.json`, MESH_STATE: dir };
     return connect(`${dir}/${name}.toml`, { env });
   }),
 );
@@ -27,7 +27,8 @@ await receiver.handle("echo", ({ input }) => input);
 await receiver.subscribe("m0.placed", ({ data }) => unhandled.get(data.number)());
 
 async function runOnce() {
-  const order = { number: nextNumber++, note: "x".repeat(980) };
+  const line = (_, quantity) => ({ article: "lamp-0012345", quantity, price: 19.99, gift: false });
+  const order = { number: nextNumber++, customer: "Ada Smith", lines: Array.from({ length: 15 }, line) };
   if (workload === "Calls") return sender.request("m1.echo", order);
   const handled = new Promise((resolve) => unhandled.set(order.number, resolve));
   await sender.publish("placed", order);

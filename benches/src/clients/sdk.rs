@@ -6,11 +6,15 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::event::EventId;
 use mesh_core::manifest::{Mesh, ModuleManifest};
-use mesh_core::port::Connection;
+use mesh_core::port::{Clock as _, Connection};
+use mesh_core::store::{DedupKey, DedupStore as _, RunKey, RunOutcome};
+use mesh_core::time::Timestamp;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_sdk::store::{Store, StoreOptions};
 use mesh_sdk::{Broker, ToolCall};
+use mesh_transport_util::SystemClock;
 
 use crate::Result;
 use crate::load::{Client, Order, TIMEOUT};
@@ -20,6 +24,26 @@ use crate::project::manifest;
 pub(crate) fn pair() -> Result<Mesh> {
     let parse = |index| ModuleManifest::parse("module.toml", &manifest(index, 2));
     Ok(Mesh::on_one_node(&"n1".parse()?, [parse(0)?, parse(1)?])?)
+}
+
+/// Creates a store that has reached its capacity, so that each further event evicts an entry.
+pub(crate) async fn fill_store(file: &Path) -> Result {
+    let options = StoreOptions::default();
+    let store = &Store::open(file, Arc::new(SystemClock::new()), options).await?;
+    let record = async |millis| -> Result {
+        let key = DedupKey {
+            consumer: "n1_m1".parse()?,
+            handler: "m0.placed".parse()?,
+            module: "m0".parse()?,
+            event: EventId::v7(Timestamp::from_millis(millis), rand::random()),
+        };
+        Ok(store.finish(&RunKey { key, replay: None }, RunOutcome::Succeeded).await?)
+    };
+    let now = SystemClock::new().now().as_millis();
+    let times = now - i64::try_from(options.dedup.capacity)?..now;
+    stream::iter(times).map(Ok).try_for_each_concurrent(256, record).await?;
+    store.close().await;
+    Ok(())
 }
 
 /// How modules reach their broker.
@@ -38,7 +62,7 @@ impl Connector<'_> {
             }
         };
         if let Some(dir) = stores {
-            let file = dir.join(format!("{name}.db"));
+            let file = dir.join(format!("n1.{name}.db"));
             let clock = Arc::clone(connection.clock());
             let store = Store::open(file, clock, StoreOptions::default()).await?;
             connection = connection.with_dedup_store(Arc::new(store));
