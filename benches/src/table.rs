@@ -256,7 +256,8 @@ async fn start_nats(job: &Job, fsync: bool) -> Result<NatsServer> {
     let server = NatsServer::launch(config).await?;
     job.write_credentials(&certificate, |_| server.url_for("open", "open"))?;
     let controller = mesh_sdk::connect(job.dir.join("controller.json")).await?;
-    controller.administration()?.assert(&pair()?.topology()?, DriftMode::Reconcile).await?;
+    let topology = pair()?.topology()?.with_event_batches(fsync);
+    controller.administration()?.assert(&topology, DriftMode::Reconcile).await?;
     Ok(server)
 }
 

@@ -571,7 +571,5 @@ async fn find_floor(
     if !is_nats(controller) {
         return Ok(None);
     }
-    let floors = controller.administration()?.ack_floors(StreamName::Events).await?;
-    let resource = Resource::Consumer(consumer.clone());
-    Ok(floors.into_iter().find(|floor| floor.consumer == resource))
+    controller.administration()?.ack_floor(consumer).await
 }

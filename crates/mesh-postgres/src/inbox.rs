@@ -12,12 +12,13 @@ use mesh_core::store::DedupKey;
 use mesh_core::subject::Filter;
 use mesh_service::{Context, Event, Failure, Handler, Result};
 use serde::Serialize;
-use sqlx::{AssertSqlSafe, PgConnection, Postgres};
+use sqlx::PgConnection;
 use tokio::time::sleep;
 
 use crate::database::column;
 use crate::outbox::NewEvent;
 use crate::store::{Digest, UPKEEP_INTERVAL, digest};
+use crate::transactions::Lease;
 use crate::{Database, Error, Outbox};
 
 /// How long the store may take to notice an outage that has hit a handler.
@@ -25,7 +26,7 @@ const NOTICE_TIME: Duration = UPKEEP_INTERVAL.saturating_mul(2);
 
 /// The transaction of an [`inbox`] handler. `S` is the service's state.
 pub struct Transaction<S = ()> {
-    transaction: sqlx::Transaction<'static, Postgres>,
+    lease: Lease,
     context: Context<S>,
     outbox: Outbox,
     events: Vec<NewEvent>,
@@ -34,7 +35,7 @@ pub struct Transaction<S = ()> {
 impl<S: Send + Sync> Transaction<S> {
     /// Returns the connection on which to run statements. See [`inbox`] for an example.
     pub fn connection(&mut self) -> &mut PgConnection {
-        &mut self.transaction
+        &mut self.lease.transaction
     }
 
     /// Adds an event that is published if the transaction commits, after earlier events with the same
@@ -173,23 +174,20 @@ impl<H> Inbox<H> {
     where
         H: for<'a> InboxHandler<'a, S, E>,
     {
-        let _permit = database.transactions.acquire().await?;
-        // The name identifies the transaction to `Session::upkeep` in other processes.
-        let owner = database.store.shared.owner;
-        let begin = format!("BEGIN; SET LOCAL application_name = 'mesh inbox {owner}'");
-        let transaction =
-            database.pool.begin_with(AssertSqlSafe(begin)).await.map_err(unavailable)?;
+        let lease = database.transactions.begin().await.map_err(unavailable)?;
         let outbox = database.outbox.clone();
-        let mut tx = Transaction { transaction, context, outbox, events: Vec::new() };
+        let mut tx = Transaction { lease, context, outbox, events: Vec::new() };
         let result = self.handler.call(&mut tx, event).await;
-        let Transaction { mut transaction, events, .. } = tx;
+        let Transaction { mut lease, events, .. } = tx;
 
         let recorded = match result {
-            Ok(()) => record(&mut transaction, database, key, &events).await.map_err(Into::into),
+            Ok(()) => {
+                record(&mut lease.transaction, database, key, &events).await.map_err(Into::into)
+            }
             Err(error) => Err(error),
         };
         let (error, is_connected) = match recorded {
-            Ok(Record::First) => match transaction.commit().await {
+            Ok(Record::First) => match database.transactions.commit(lease).await {
                 Ok(()) => {
                     if !events.is_empty() {
                         database.outbox.wake_relay();
@@ -203,7 +201,7 @@ impl<H> Inbox<H> {
             },
             // Dropping the transaction rolls it back.
             Ok(Record::Duplicate) => return Ok(()),
-            Err(error) => (error, transaction.rollback().await.is_ok()),
+            Err(error) => (error, lease.transaction.rollback().await.is_ok()),
         };
         if !is_connected {
             // In an outage, the caller cancels this wait. If only this connection was lost, the

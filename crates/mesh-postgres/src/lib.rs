@@ -5,6 +5,7 @@ mod inbox;
 mod outbox;
 mod relay;
 mod store;
+mod transactions;
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,9 +20,9 @@ pub use outbox::{Backlog, Outbox, RefusedEvent};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
 pub use store::PostgresStore;
-use tokio::sync::Semaphore;
 
 use crate::database::Connector;
+use crate::transactions::Transactions;
 
 /// How long the bus keeps a dead letter.
 const DEAD_LETTER_AGE: Duration = Duration::from_hours(30 * 24);
@@ -128,14 +129,12 @@ pub async fn attach_with<S: Send + Sync + 'static>(
         return Ok((service, outbox));
     }
     let store = Arc::new(PostgresStore::open(pool, &options).await?);
-    // If transactions took every connection, a handler that also uses the pool would wait forever.
-    let transactions = pool.options().get_max_connections().saturating_sub(1).max(1);
     let database = Database {
         pool: pool.clone(),
         connector: Connector::new(pool, &options),
         store: Arc::clone(&store),
         outbox: outbox.clone(),
-        transactions: Semaphore::new(transactions as usize),
+        transactions: Transactions::new(pool, store.shared.owner),
     };
     Ok((service.dedup_store(store).extension(database), outbox))
 }
@@ -147,7 +146,7 @@ struct Database {
     connector: Connector,
     store: Arc<PostgresStore>,
     outbox: Outbox,
-    transactions: Semaphore,
+    transactions: Transactions,
 }
 
 impl Extension for Database {

@@ -49,6 +49,8 @@ const BATCH_ROWS: i64 = 512;
 /// serialise the commits of all transactions that add events.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Lets the commits and confirmations of a busy relay accumulate, so that they share statements.
+const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// How long an idle relay keeps the lock, which saves two statements for each event of a steady flow.
 const LINGER: Duration = Duration::from_millis(20);
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
@@ -110,12 +112,15 @@ async fn serve(
     loop {
         let found_rows = with_timeout(relay.step(std::mem::take(&mut ended))).await?;
         interval = if found_rows { MIN_POLL_INTERVAL } else { MAX_POLL_INTERVAL.min(interval * 2) };
-        // The pause lets commits and confirmations accumulate, so that they share statements.
-        sleep(MIN_POLL_INTERVAL).await;
+        let next_poll = sleep(interval);
+        // Without the lock, each local commit would otherwise cause an attempt to take it.
+        if relay.rows_in_flight() > 1 || !relay.has_lock {
+            sleep(BUSY_PAUSE).await;
+        }
         tokio::select! {
             Some(outcome) = relay.lanes.join_next() => ended.push(outcome),
             () = outbox.0.activity.notified() => interval = MIN_POLL_INTERVAL,
-            () = sleep(interval - MIN_POLL_INTERVAL) => {}
+            () = next_poll => {}
         }
         ended.extend(std::iter::from_fn(|| relay.lanes.try_join_next()));
     }
@@ -202,6 +207,10 @@ impl Relay<'_> {
         Ok(rows > 0)
     }
 
+    fn rows_in_flight(&self) -> i64 {
+        self.in_flight.values().map(|load| load.rows).sum()
+    }
+
     async fn try_lock(&mut self) -> sqlx::Result<bool> {
         if !self.has_lock {
             let lock = sqlx::query_scalar("SELECT pg_try_advisory_lock($1)").bind(self.lock);
@@ -218,7 +227,7 @@ impl Relay<'_> {
 
     /// Reads the oldest ready rows whose keys are not in flight, and returns their number.
     async fn start_lanes(&mut self) -> sqlx::Result<i64> {
-        let free_rows = MAX_ROWS - self.in_flight.values().map(|load| load.rows).sum::<i64>();
+        let free_rows = MAX_ROWS - self.rows_in_flight();
         let free_bytes = MAX_BYTES - self.in_flight.values().map(|load| load.bytes).sum::<i64>();
         let sql =
             "SELECT number, key, waits_for, name, id, cause, traceparent, tracestate, baggage,

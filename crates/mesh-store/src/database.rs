@@ -11,8 +11,13 @@ use crate::{dedup, kv};
 
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
-/// The schema version. Files of any other version are rejected.
-const SCHEMA_VERSION: i64 = 5;
+/// The schema version. Files of the previous version are upgraded, and others are rejected.
+const SCHEMA_VERSION: i64 = 6;
+/// The length of the write-ahead log at which it is copied to the database. Each such checkpoint
+/// makes the handlers wait for the disk.
+const CHECKPOINT_BYTES: i64 = 4_000_000;
+/// A commit changes a few bytes, but logs whole pages. Small pages therefore mean fewer checkpoints.
+const PAGE_BYTES: i64 = 1024;
 /// The size of the largest file whose integrity is checked on every open. The check reads the whole
 /// file, and a store is opened whenever a process starts.
 const MAX_CHECKED_BYTES: i64 = 16 << 20;
@@ -42,7 +47,7 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
         _ => return Err(OpenError::NotAStore { path: path.to_owned() }),
     };
     let version = pragma("user_version").map_err(open_error)?;
-    if !is_new && version != SCHEMA_VERSION {
+    if !is_new && ![SCHEMA_VERSION - 1, SCHEMA_VERSION].contains(&version) {
         return Err(OpenError::UnsupportedVersion {
             path: path.to_owned(),
             found: version,
@@ -52,10 +57,16 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     if used_bytes(&db).map_err(open_error)? <= MAX_CHECKED_BYTES {
         check_integrity(path, &db)?;
     }
+    // This has no effect on an existing file.
+    db.pragma_update(None, "page_size", PAGE_BYTES).map_err(open_error)?;
     db.pragma_update(None, "journal_mode", "wal").map_err(open_error)?;
     db.pragma_update(None, "cache_size", -8192).map_err(open_error)?;
+    let log_pages = CHECKPOINT_BYTES / pragma("page_size").map_err(open_error)?;
+    db.pragma_update(None, "wal_autocheckpoint", log_pages).map_err(open_error)?;
     if is_new {
-        create_schema(&db).map_err(open_error)?;
+        change_schema(&db, &[dedup::SCHEMA, kv::SCHEMA]).map_err(open_error)?;
+    } else if version < SCHEMA_VERSION {
+        change_schema(&db, &[dedup::UPGRADE]).map_err(open_error)?;
     }
     Ok(db)
 }
@@ -87,10 +98,9 @@ fn is_empty(db: &Connection) -> rusqlite::Result<bool> {
     db.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0))
 }
 
-fn create_schema(db: &Connection) -> rusqlite::Result<()> {
+fn change_schema(db: &Connection, scripts: &[&str]) -> rusqlite::Result<()> {
     db.execute_batch("BEGIN IMMEDIATE")?;
-    db.execute_batch(dedup::SCHEMA)?;
-    db.execute_batch(kv::SCHEMA)?;
+    scripts.iter().try_for_each(|script| db.execute_batch(script))?;
     db.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     db.pragma_update(None, "application_id", APPLICATION_ID)?;
     db.execute_batch("COMMIT")

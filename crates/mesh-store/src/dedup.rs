@@ -1,4 +1,15 @@
 //! The deduplication tables.
+//!
+//! Nearly every event succeeds quickly in its *first run*, which takes one row of `events`: starting
+//! inserts it with an `owner`, and succeeding clears the owner. Every other operation begins by
+//! moving all first runs to `runs`, and so finds only successes in `events`.
+//!
+//! ```text
+//!         begin                          success
+//!   new ────────▶ events, with owner ──────────────▶ events, without owner
+//!                         │ anything else                    ▲
+//!                         └───────────────▶ runs ────────────┘ success
+//! ```
 
 use mesh_core::store::{DedupStatus, RunFailure, RunHistory, RunOutcome};
 use mesh_core::time::Timestamp;
@@ -10,14 +21,14 @@ use crate::options::DedupLimits;
 use crate::store::DedupStats;
 use crate::time::millis;
 
-/// `processed` holds the successes. `runs` holds the runs in progress, which have an `owner`, and
-/// the history of unsuccessful runs. A write replaces the row, so `position` sorts the rows by
-/// `written_at`. The single row of `totals` avoids counting rows, and holds the time of the last
-/// write to any table.
-pub(crate) const SCHEMA: &str = "CREATE TABLE processed (
+/// `runs` holds the runs in progress, which have an `owner`, and the history of unsuccessful runs.
+/// `position` sorts the rows by `written_at`, to within the interval between evictions. The single
+/// row of `totals` avoids counting rows, and holds the time of the last write to any table.
+pub(crate) const SCHEMA: &str = "CREATE TABLE events (
     position INTEGER PRIMARY KEY,
     key BLOB NOT NULL UNIQUE,
-    written_at INTEGER NOT NULL
+    written_at INTEGER NOT NULL,
+    owner INTEGER
 );
 CREATE TABLE runs (
     position INTEGER PRIMARY KEY,
@@ -36,9 +47,16 @@ CREATE TABLE totals (
     processed INTEGER NOT NULL,
     runs INTEGER NOT NULL,
     evicted INTEGER NOT NULL,
-    written_at INTEGER NOT NULL
+    written_at INTEGER NOT NULL,
+    first_runs INTEGER NOT NULL DEFAULT 0
 );
-INSERT INTO totals VALUES (0, 0, 0, 0)";
+INSERT INTO totals VALUES (0, 0, 0, 0, 0)";
+
+/// Converts the previous schema. The new name stops a running process of the previous version from
+/// taking a first run for a success.
+pub(crate) const UPGRADE: &str = "ALTER TABLE processed RENAME TO events;
+ALTER TABLE events ADD owner INTEGER;
+ALTER TABLE totals ADD first_runs INTEGER NOT NULL DEFAULT 0";
 
 /// The maximum number of rows in `runs`. With the longest error messages, these take about 60 MB.
 const MAX_RUNS: i64 = 100_000;
@@ -47,7 +65,10 @@ const MAX_RUNS: i64 = 100_000;
 /// nothing is cached between transactions.
 pub(crate) struct DedupTables<'a> {
     db: &'a Connection,
+    /// The rows of `events` without an owner.
     processed: Table,
+    /// The number of its other rows.
+    first_runs: i64,
     runs: Table,
     evicted: i64,
     /// The retention time, in milliseconds.
@@ -79,11 +100,12 @@ impl<'a> DedupTables<'a> {
         now: impl FnOnce(i64) -> i64,
     ) -> Result<Self> {
         let capacity = i64::try_from(limits.capacity.max(1)).unwrap_or(i64::MAX);
-        let sql = "SELECT processed, runs, evicted, written_at FROM totals";
+        let sql = "SELECT processed, runs, evicted, written_at, first_runs FROM totals";
         db.prepare_cached(sql)?.query_row([], |row| {
             Ok(Self {
                 db,
-                processed: Table { name: "processed", rows: row.get(0)?, capacity },
+                processed: Table { name: "events", rows: row.get(0)?, capacity },
+                first_runs: row.get(4)?,
                 runs: Table { name: "runs", rows: row.get(1)?, capacity: capacity.min(MAX_RUNS) },
                 evicted: row.get(2)?,
                 window: millis(limits.window),
@@ -94,8 +116,9 @@ impl<'a> DedupTables<'a> {
 
     /// Writes the totals. Call this at the end of every transaction that has changed a table.
     pub(crate) fn save(&self) -> Result<()> {
-        let sql = "UPDATE totals SET processed = ?1, runs = ?2, evicted = ?3, written_at = ?4";
-        let totals = (self.processed.rows, self.runs.rows, self.evicted, self.now);
+        let sql = "UPDATE totals
+            SET processed = ?1, runs = ?2, evicted = ?3, written_at = ?4, first_runs = ?5";
+        let totals = (self.processed.rows, self.runs.rows, self.evicted, self.now, self.first_runs);
         self.db.prepare_cached(sql)?.execute(totals).map(drop)
     }
 
@@ -110,7 +133,7 @@ impl<'a> DedupTables<'a> {
     pub(crate) fn stats(&self) -> DedupStats {
         DedupStats {
             entries: self.processed.rows.unsigned_abs(),
-            runs: self.runs.rows.unsigned_abs(),
+            runs: (self.runs.rows + self.first_runs).unsigned_abs(),
             evicted: self.evicted.unsigned_abs(),
         }
     }
@@ -121,7 +144,17 @@ impl<'a> DedupTables<'a> {
         key: &RunDigest,
         expected: &RunHistory,
     ) -> Result<DedupStatus> {
-        let sql = "SELECT 1 FROM processed WHERE key = ?1 AND written_at > ?2";
+        if !key.is_replay() && *expected == RunHistory::default() {
+            let sql = "INSERT OR IGNORE INTO events (key, written_at, owner)
+                SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM runs WHERE key = ?4)";
+            let row = (&key.success, self.now, locks.owner(), &key.run);
+            if self.db.prepare_cached(sql)?.execute(row)? == 1 {
+                self.first_runs += 1;
+                return Ok(DedupStatus::Started);
+            }
+        }
+        self.move_first_runs()?;
+        let sql = "SELECT 1 FROM events WHERE key = ?1 AND written_at > ?2";
         if self.db.prepare_cached(sql)?.exists((&key.success, self.expiry_cutoff()))? {
             return Ok(DedupStatus::Processed);
         }
@@ -150,6 +183,16 @@ impl<'a> DedupTables<'a> {
         key: &RunDigest,
         outcome: RunOutcome,
     ) -> Result<()> {
+        if !key.is_replay() && outcome == RunOutcome::Succeeded {
+            let sql = "UPDATE events SET owner = NULL, written_at = ?2
+                WHERE key = ?1 AND owner IS NOT NULL";
+            if self.db.prepare_cached(sql)?.execute((&key.success, self.now))? == 1 {
+                self.first_runs -= 1;
+                self.processed.rows += 1;
+                return Ok(());
+            }
+        }
+        self.move_first_runs()?;
         let Run { owner, history, .. } = self.read_run(&key.run)?;
         let is_own = owner == Some(locks.owner());
         if outcome == RunOutcome::Cancelled && !is_own {
@@ -161,27 +204,30 @@ impl<'a> DedupTables<'a> {
         }
         self.runs.delete(self.db, &key.run)?;
         self.processed.delete(self.db, &key.success)?;
-        let sql = "INSERT INTO processed (key, written_at) VALUES (?1, ?2)";
+        let sql = "INSERT INTO events (key, written_at) VALUES (?1, ?2)";
         self.db.prepare_cached(sql)?.execute((&key.success, self.now))?;
         self.processed.rows += 1;
         Ok(())
     }
 
-    pub(crate) fn mark_stopping(&self, locks: &Locks, key: &RunDigest) -> Result<()> {
+    pub(crate) fn mark_stopping(&mut self, locks: &Locks, key: &RunDigest) -> Result<()> {
+        self.move_first_runs()?;
         let sql = "UPDATE runs SET stopping = 1 WHERE key = ?1 AND owner = ?2";
         self.db.execute(sql, (&key.run, locks.owner())).map(drop)
     }
 
     /// Ends all runs of `owner` as cancelled.
-    pub(crate) fn cancel_runs(db: &Connection, owner: OwnerId) -> Result<()> {
-        db.execute("UPDATE runs SET owner = NULL, cancelled = 1 WHERE owner = ?1", [owner])
-            .map(drop)
+    pub(crate) fn cancel_runs(&mut self, owner: OwnerId) -> Result<()> {
+        self.move_first_runs()?;
+        let sql = "UPDATE runs SET owner = NULL, cancelled = 1 WHERE owner = ?1";
+        self.db.execute(sql, [owner]).map(drop)
     }
 
     /// Deletes expired rows, and the oldest rows if a table exceeds its capacity or the file exceeds
     /// its size limit. At most `max_rows` are deleted from each table, to keep the transaction
     /// short. Returns the number of deleted rows that had not expired.
     pub(crate) fn evict(&mut self, over_size_limit: bool, max_rows: i64) -> Result<i64> {
+        self.move_first_runs()?;
         let cutoff = self.expiry_cutoff();
         // Successes are evicted first, so that heavy traffic cannot reset a failure count.
         let shrink_runs = over_size_limit && self.processed.rows == 0;
@@ -189,6 +235,25 @@ impl<'a> DedupTables<'a> {
             + self.runs.evict(self.db, cutoff, shrink_runs, max_rows)?;
         self.evicted += evicted;
         Ok(evicted)
+    }
+
+    /// The first runs need no index. They are among the newest rows, because each eviction moves them.
+    fn move_first_runs(&mut self) -> Result<()> {
+        if self.first_runs == 0 {
+            return Ok(());
+        }
+        let count = std::mem::take(&mut self.first_runs);
+        let rows = "FROM events WHERE position IN (
+            SELECT position FROM events WHERE owner IS NOT NULL ORDER BY position DESC LIMIT ?1)";
+        // The key of a run is the key of its success without the timestamp.
+        let copy = format!(
+            "INSERT INTO runs (key, written_at, owner, failures, interruptions, cancelled, delay_ms)
+            SELECT substr(key, -16), written_at, owner, 0, 0, 0, 0 {rows}"
+        );
+        self.db.prepare_cached(&copy)?.execute([count])?;
+        self.db.prepare_cached(&format!("DELETE {rows}"))?.execute([count])?;
+        self.runs.rows += count;
+        Ok(())
     }
 
     /// Returns the default value if the row is missing or has expired.

@@ -26,6 +26,10 @@ impl RunDigest {
         let replay = |id: u64| digest_parts(parts.into_iter().chain([id.to_string().as_str()]));
         Self { event, success, run: run.replay.map_or(event, replay) }
     }
+
+    pub(crate) fn is_replay(&self) -> bool {
+        self.run != self.event
+    }
 }
 
 /// Returns the big-endian timestamp of an ID that starts like a hyphenated UUIDv7.

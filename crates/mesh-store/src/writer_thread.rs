@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mesh_core::port::Clock;
-use rusqlite::{Connection, Result};
+use rusqlite::{Connection, Result, TransactionBehavior};
 use tokio::sync::mpsc;
 
 use crate::database;
@@ -98,7 +98,7 @@ impl WriterThread {
             };
             self.commit_batch(next_job);
         }
-        let cancelled = DedupTables::cancel_runs(&self.db, self.locks.owner());
+        let cancelled = self.cancel_runs();
         if let Err(error) = cancelled.and(self.db.close().map_err(|(_, error)| error)) {
             tracing::warn!(path = %self.path.display(), %error, "failed to close the store");
         }
@@ -113,6 +113,14 @@ impl WriterThread {
             // The caller may have stopped waiting.
             let _ = reply.send(());
         }
+    }
+
+    fn cancel_runs(&mut self) -> Result<()> {
+        let transaction = self.db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        let mut tables = DedupTables::load(&transaction, self.limits, |last_write| last_write)?;
+        tables.cancel_runs(self.locks.owner())?;
+        tables.save()?;
+        transaction.commit()
     }
 
     /// Commits the jobs from `next_job` in at most two transactions.
@@ -186,20 +194,11 @@ impl WriterThread {
         let dedup = DedupTables::load(db, self.limits, |last_write| self.time.now(last_write))?;
         let now = dedup.now();
         let mut tables = Tables { db, dedup, kv: &mut self.kv, locks: &mut self.locks, now };
-        let mut done = 0;
-        while done < jobs.len() {
-            // A job must not see a time earlier than its call.
-            tables.now = self.time.now(tables.now);
-            tables.dedup.set_now(tables.now);
-            jobs.iter_mut().skip(done).try_for_each(|job| job.run(&mut tables))?;
-            done = jobs.len();
-            jobs.extend(std::iter::from_fn(&mut more));
-        }
         let max_rows = |jobs: usize| i64::try_from(CLEANUP_ROWS + 2 * jobs).unwrap_or(i64::MAX);
-        self.jobs_since_eviction += jobs.len();
+        // After the jobs, an eviction would move the run that a quiet module has just started.
         let mut evicted = 0;
-        if tables.now >= self.evict_at {
-            self.evict_at = tables.now.saturating_add(EVICTION_INTERVAL);
+        if now >= self.evict_at {
+            self.evict_at = now.saturating_add(EVICTION_INTERVAL);
             let over_size_limit = database::used_bytes(db)? > self.max_bytes;
             let jobs = std::mem::take(&mut self.jobs_since_eviction);
             evicted = tables.dedup.evict(over_size_limit, max_rows(jobs))?;
@@ -210,6 +209,16 @@ impl WriterThread {
                 "store is at capacity; evicting the oldest deduplication entries before they expire"
             );
         }
+        let mut done = 0;
+        while done < jobs.len() {
+            // A job must not see a time earlier than its call.
+            tables.now = self.time.now(tables.now);
+            tables.dedup.set_now(tables.now);
+            jobs.iter_mut().skip(done).try_for_each(|job| job.run(&mut tables))?;
+            done = jobs.len();
+            jobs.extend(std::iter::from_fn(&mut more));
+        }
+        self.jobs_since_eviction += jobs.len();
         if tables.kv.has_open_buckets() {
             tables.kv.expire(db, tables.now, max_rows(jobs.len()))?;
             tables.kv.save_sequence(db)?;

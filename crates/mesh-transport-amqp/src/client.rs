@@ -120,7 +120,11 @@ impl Drop for Handle {
         if !slot.in_flight().is_idle() {
             tracing::warn!("connection dropped without close while publishes were in flight");
         }
-        slot.runtime().spawn(async move { session.close(deadline(DROP_TIMEOUT)).await });
+        slot.runtime().spawn(async move {
+            let deadline = deadline(DROP_TIMEOUT);
+            let _ = session.flush_replies(Operation::Close, deadline).await;
+            session.close(deadline).await;
+        });
     }
 }
 

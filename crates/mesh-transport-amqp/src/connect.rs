@@ -207,6 +207,9 @@ impl Ports {
         for consumer in self.consumers.active() {
             consumer.flush(Operation::Flush, deadline).await?;
         }
+        if let Some(session) = slot.current_session() {
+            session.flush_replies(Operation::Flush, deadline).await?;
+        }
         Ok(())
     }
 
@@ -313,6 +316,9 @@ async fn close(
     for consumer in &consumers {
         complete &= consumer.flush(Operation::Close, deadline).await.is_ok();
         unconfirmed_acks += consumer.unconfirmed_acks();
+    }
+    if let Some(session) = slot.current_session() {
+        complete &= session.flush_replies(Operation::Close, deadline).await.is_ok();
     }
     slot.drain(deadline).await;
     if let Some(session) = slot.close() {

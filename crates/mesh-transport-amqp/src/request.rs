@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -37,9 +38,17 @@ const REQUEST: Operation = Operation::Request;
 /// The longest message expiration that RabbitMQ accepts, in milliseconds.
 const MAX_EXPIRATION: u128 = u32::MAX as u128 - 1;
 
+/// For how long an answered request replaces the check that its tool has a responder.
+const RESPONDER_TTL: Duration = Duration::from_millis(250);
+
 /// Sends requests. The reply queue is opened by the first request of each session.
 #[derive(Default)]
-pub(crate) struct Requester(Cached<ReplyQueue>);
+pub(crate) struct Requester {
+    replies: Cached<ReplyQueue>,
+    /// When the latest answered request on each subject began. The time of the reply would not do,
+    /// because a responder finishes its calls after it has left.
+    answered: Mutex<HashMap<Subject, Instant>>,
+}
 
 impl Requester {
     /// Sends a request at most once and waits for the first reply from `responder`.
@@ -60,9 +69,13 @@ impl Requester {
             let no_responders = || TransportError::new(ErrorKind::NoResponders, REQUEST);
             let route = AmqpRoute::for_subject(message.subject());
             let publication = publication(REQUEST, &session, &route, message)?;
+            let started = Instant::now();
+            let is_recent = |time: &Instant| started.duration_since(*time) < RESPONDER_TTL;
+            let has_responder = self.answered.lock().get(message.subject()).is_some_and(is_recent);
             // A tool's queue would hold the request until a consumer appears. If the queue does not
             // exist, the broker returns the request instead.
-            if is_tool(message.subject())
+            if !has_responder
+                && is_tool(message.subject())
                 && let Some(queue) = session.queue_info_fast(REQUEST, deadline, &route.key).await?
                 && queue.consumer_count() == 0
             {
@@ -70,7 +83,7 @@ impl Requester {
                 return Err(no_responders());
             }
             let open = || ReplyQueue::open(client, &session, deadline);
-            let replies = self.0.get_or_create(REQUEST, deadline, open).await?;
+            let replies = self.replies.get_or_create(REQUEST, deadline, open).await?;
             let mut pending = replies.register(message.subject().clone(), responder)?;
             let remaining = deadline.saturating_duration_since(Instant::now()).as_millis();
             let mut publication = publication.mandatory(pending.id.clone());
@@ -87,6 +100,11 @@ impl Requester {
                 }
             }
             let reply = pending.reply().await?;
+            let mut answered = self.answered.lock();
+            if answered.insert(message.subject().clone(), started).is_none() {
+                answered.retain(|_, time| is_recent(time));
+            }
+            drop(answered);
             let subject = Subject::new(replies.name.as_str()).ok();
             let message = subject.and_then(|subject| {
                 convert::decode_message(subject, &reply.properties, reply.data, false)

@@ -53,6 +53,10 @@ impl RecentAcks {
         self.sent.drain(..self.sent.len().saturating_sub(window));
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.sent.is_empty() && self.possibly_lost.is_empty()
+    }
+
     pub(crate) fn assume_lost(&mut self, window: usize) {
         self.possibly_lost.append(&mut self.sent);
         self.possibly_lost.drain(..self.possibly_lost.len().saturating_sub(window));

@@ -3,6 +3,7 @@
 #[cfg(feature = "admin")]
 mod admin;
 mod auth;
+mod batch;
 mod client;
 mod close;
 mod connect;

@@ -18,10 +18,10 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::Shared;
-use crate::convert;
 use crate::error::{error, invalid_response};
 use crate::jetstream::{self, NotFoundTimer};
 use crate::session::{RESEND_INTERVAL, Session};
+use crate::{batch, convert};
 
 const APPEND: Operation = Operation::Append;
 /// Delay before retrying a stream that is unavailable, for example during a leader election.
@@ -89,6 +89,10 @@ pub(crate) async fn append(
     };
 
     let mut publish = StreamPublish::new(options.timeout);
+    // A cutover does not wait for the stream, and needs a definite outcome for each event.
+    publish.may_batch = stream == Some(StreamName::Events)
+        && options.expected_last.is_none()
+        && options.wait_for_stream;
     let ack = publish.run(shared, subject, &build, no_responders).await.map_err(|error| {
         match jetstream::error_code(&error) {
             Some(ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM) => {
@@ -172,16 +176,28 @@ pub(crate) fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
+/// Makes one attempt to store a message outside a batch.
+pub(crate) async fn send_single(
+    session: &Session,
+    build: impl Fn() -> OutboundMessage + Send + Sync,
+    subject: &str,
+    deadline: Instant,
+) -> Result<PublishAck, TransportError> {
+    let response = session.request_with_resends(APPEND, build, RESEND_INTERVAL, deadline).await?;
+    jetstream::parse_ack(subject, &response.payload)
+}
+
 /// A JetStream publish that is retried until it is acknowledged or its deadline passes.
 pub(crate) struct StreamPublish {
     pub(crate) deadline: Instant,
     /// Whether an attempt ended without a response, so the server may have stored the message.
     pub(crate) maybe_stored: bool,
+    may_batch: bool,
 }
 
 impl StreamPublish {
     pub(crate) fn new(timeout: Duration) -> Self {
-        Self { deadline: deadline(timeout), maybe_stored: false }
+        Self { deadline: deadline(timeout), maybe_stored: false, may_batch: false }
     }
 
     /// Publishes the message returned by `build`, which must use the same ID each time.
@@ -204,9 +220,13 @@ impl StreamPublish {
                 let session =
                     shared.slot.session_for_subject(APPEND, subject, self.deadline).await?;
                 let started = Instant::now();
-                let response =
-                    session.request_with_resends(APPEND, &build, RESEND_INTERVAL, self.deadline);
-                let result = response.await.and_then(|r| jetstream::parse_ack(subject, &r.payload));
+                let result = if self.may_batch {
+                    let runtime = shared.slot.runtime();
+                    let stored = &mut self.maybe_stored;
+                    batch::send(&session, runtime, &build, subject, self.deadline, stored).await
+                } else {
+                    send_single(&session, &build, subject, self.deadline).await
+                };
                 // The response may be to a later copy.
                 self.maybe_stored |= started.elapsed() >= RESEND_INTERVAL;
                 session.record_outcome(APPEND, &result);

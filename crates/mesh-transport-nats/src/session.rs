@@ -41,6 +41,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::batch::Batcher;
 use crate::convert::is_ack_subject;
 use crate::dial::Dialer;
 use crate::error::{error, publish_error, sanitize, subscribe_error};
@@ -85,6 +86,7 @@ pub(crate) struct Session {
     pub(crate) info: ServerInfo,
     pub(crate) inbox: Inbox,
     pub(crate) pending: Arc<Pending>,
+    pub(crate) batcher: Batcher,
     events: Arc<Events>,
     barrier_permits: Arc<Semaphore>,
     /// Set if the user may not subscribe to its inbox. Such a session cannot send requests.
@@ -126,6 +128,7 @@ impl Session {
             id,
             server,
             info: client.server_info(),
+            batcher: Batcher::new(&client.server_info()),
             client: client.clone(),
             pending: Arc::clone(&events.pending),
             events: Arc::clone(&events),

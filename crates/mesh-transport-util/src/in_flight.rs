@@ -45,7 +45,12 @@ impl InFlight {
 
     /// Returns whether no operation is in flight.
     pub fn is_idle(&self) -> bool {
-        self.active.load(Relaxed) == 0
+        self.active() == 0
+    }
+
+    /// Returns the number of operations in progress.
+    pub fn active(&self) -> usize {
+        usize::try_from(self.active.load(Relaxed)).unwrap_or(usize::MAX)
     }
 
     /// Waits until no operation is in flight.

@@ -7,5 +7,6 @@ mod from_rabbitmq;
 mod output;
 mod postgres;
 mod routing;
+mod sizing;
 mod snippets;
 mod testing;

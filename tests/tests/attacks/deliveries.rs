@@ -1,13 +1,12 @@
 //! Forged deliveries to durable consumers, and events with malicious headers.
 
-use mesh_core::message::PublishId;
-use mesh_core::port::{AppendOptions, ConsumeOptions, Deliveries, ReceiveError, RefusalReason};
+use mesh_core::port::{ConsumeOptions, Deliveries, ReceiveError, RefusalReason};
 use mesh_core::topology::StreamName;
-use mesh_testkit::fixtures::{consumer, message};
+use mesh_testkit::fixtures::consumer;
 use serde_json::json;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
-use crate::helpers::{Inspector, poll_until, redirect_puback, wait_for};
+use crate::helpers::{Inspector, append_burst, poll_until, redirect_puback, wait_for};
 use crate::split::{FixtureResult, MeshFixture, Mode, TAP};
 use crate::victim::{emit, next_event_id, start_victim, stored_headers};
 
@@ -251,18 +250,17 @@ async fn inject_dead_letter_headers(mode: Mode) -> AttackResult {
 async fn suppress_event_with_known_id(mode: Mode) -> AttackResult {
     let fixture = start_fixture(mode).await?;
     let mut client = fixture.raw("evil.n1").await?;
-    let id = "n1.svc.0194f2d4-0000-7000-8000-000000000000";
-    emit(&mut client, "evil", "a", &[("Nats-Msg-Id", id)]).await?;
-    let svc = fixture.connect("svc.n1").await?;
-    let options = AppendOptions { id: Some(PublishId::new(id)?), ..AppendOptions::default() };
-    let event = message("mesh.events.svc.made", "{}");
-    let appended = svc.streams()?.append(event, options).await?;
-    let mut inspector = Inspector::connect(&fixture).await?;
-    let stored = inspector.last_message("EVENTS", "mesh.events.svc.made").await?.is_some();
+    // The victim sends the first of these events singly, and the second in a batch.
+    for id in ["0", "70"] {
+        emit(&mut client, "evil", "a", &[("Nats-Msg-Id", id)]).await?;
+    }
+    let appended = append_burst(&fixture).await?;
+    let duplicates = Vec::from_iter((0..100).filter(|id| appended[*id].duplicate));
+    let stored = Inspector::connect(&fixture).await?.message_count("EVENTS").await?;
     // `Broker::publish` returns an error if its first attempt is reported as a duplicate.
-    match (appended.duplicate, stored) {
-        (true, false) => Ok(Outcome::Recovered),
-        (false, true) => Ok(Outcome::Ignored),
+    match (duplicates.as_slice(), stored) {
+        ([0, 70], Some(100)) => Ok(Outcome::Recovered),
+        ([], Some(102)) => Ok(Outcome::Ignored),
         other => Err(format!("{other:?}").into()),
     }
 }

@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
+use mesh_core::message::PublishId;
+use mesh_core::port::{AppendAck, AppendOptions};
 use mesh_core::topology::Topology;
+use mesh_testkit::fixtures::message;
 use mesh_tests::servers::nats::{MeshCluster, RawMessage, RawNats, User};
 use mesh_tests::wait::poll_every;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
+use tokio::task::coop::unconstrained;
 
 use crate::attack::{AttackResult, Outcome, start_fixture};
 use crate::split::{FixtureResult, MeshFixture, Mode, ReplyPolicy, STEP_TIMEOUT, Setup, layout};
@@ -268,4 +273,17 @@ pub async fn poll_until<T>(
 pub async fn wait_for<F: Future>(description: &str, future: F) -> FixtureResult<F::Output> {
     let result = tokio::time::timeout(STEP_TIMEOUT, future).await;
     result.map_err(|_| format!("timed out after {STEP_TIMEOUT:?} waiting for {description}").into())
+}
+
+/// Appends enough events of `svc` at once that the adapter sends those with higher numbers as a batch.
+/// Their message IDs are `0` to `99`.
+pub async fn append_burst(fixture: &MeshFixture) -> FixtureResult<Vec<AppendAck>> {
+    let svc = fixture.connect("svc.n1").await?;
+    let append = async |id: u32| -> FixtureResult<_> {
+        let options = AppendOptions { id: Some(PublishId::new(id.to_string())?), ..<_>::default() };
+        Ok(svc.streams()?.append(message("mesh.events.svc.made", "{}"), options).await?)
+    };
+    let first = append(0).await?;
+    let others = unconstrained(try_join_all((1..100).map(append))).await?;
+    Ok([vec![first], others].concat())
 }

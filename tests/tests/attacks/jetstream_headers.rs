@@ -5,7 +5,7 @@ use mesh_testkit::fixtures::filter;
 use serde_json::Value;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
-use crate::helpers::{Inspector, append, publish_violation};
+use crate::helpers::{Inspector, append, append_burst, publish_violation};
 use crate::split::{FixtureResult, MeshFixture, Mode};
 
 pub const ATTACKS: &[Attack] = &[
@@ -20,7 +20,9 @@ pub const ATTACKS: &[Attack] = &[
     attack!(request_schedule, by "module",
         "schedules its event for another module's subject"),
     attack!(request_atomic_batch, by "module",
-        "publishes an atomic batch"),
+        "puts a forbidden subject, a roll-up or too many messages into an atomic batch"),
+    attack!(abandon_batches, by "module",
+        "leaves so many atomic batches unfinished that the server refuses those of others"),
     attack!(request_counter, by "module",
         "turns its event into a counter with `Nats-Incr`",
         |mode| expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168])),
@@ -130,9 +132,47 @@ async fn request_schedule(mode: Mode) -> AttackResult {
 }
 
 async fn request_atomic_batch(mode: Mode) -> AttackResult {
-    let header_sets: [&[_]; 1] =
-        [&[("Nats-Batch-Id", "1"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")]];
-    expect_rejected(mode, EVIL, "EVENTS", &header_sets, &[10174]).await
+    let fixture = start_fixture(mode).await?;
+    let mut client = fixture.raw(EVIL.0).await?;
+    let harmless = ("x-note", "none");
+    for (id, count, subject, header, code) in [
+        ("forbidden", 1, "mesh.events.svc.made", harmless, 10176),
+        ("roll-up", 1, EVIL.1, ("Nats-Rollup", "all"), 10111),
+        ("large", 100, EVIL.1, harmless, 10199),
+    ] {
+        let id = ("Nats-Batch-Id", id);
+        for sequence in 1..=count {
+            let headers = [id, ("Nats-Batch-Sequence", &sequence.to_string()), header];
+            client.publish(subject, None, &headers, b"{}").await?;
+        }
+        client.flush().await?;
+        let last = (count + 1).to_string();
+        let headers = [id, ("Nats-Batch-Sequence", &last), ("Nats-Batch-Commit", "1")];
+        let response = append(&fixture, &mut client, EVIL.0, EVIL.1, &headers, b"{}").await?;
+        // A cluster allows no batches.
+        if response["error"]["err_code"] != if mode.member.is_some() { 10174 } else { code } {
+            return Err(format!("{id:?}: {response}").into());
+        }
+    }
+    let stored = Inspector::connect(&fixture).await?.message_count("EVENTS").await?;
+    Ok(if stored == Some(0) { Outcome::Rejected } else { Outcome::Succeeds })
+}
+
+async fn abandon_batches(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut client = fixture.raw(EVIL.0).await?;
+    let start = |id| [("Nats-Batch-Id", id), ("Nats-Batch-Sequence", "1")];
+    for id in ["1", "2", "3", "4", "5", "6", "7", "8"] {
+        client.publish(EVIL.1, None, &start(id), b"{}").await?;
+    }
+    let response = append(&fixture, &mut client, EVIL.0, EVIL.1, &start("9"), b"{}").await?;
+    append_burst(&fixture).await?;
+    let stored = Inspector::connect(&fixture).await?.message_count("EVENTS").await?;
+    match (response["error"]["err_code"].as_u64(), stored) {
+        (Some(10210), Some(100)) => Ok(Outcome::Recovered),
+        (Some(10174), Some(100)) => Ok(Outcome::Rejected),
+        other => Err(format!("{other:?}").into()),
+    }
 }
 
 /// The server only sends a trace to a subject that the sender may publish to.

@@ -199,3 +199,25 @@ async fn events_that_a_stalled_subscriber_read_ahead_go_to_its_replica() {
     }
     assert_eq!(fixture.backlog(&client).await, 0);
 }
+
+#[tokio::test]
+async fn idle_subscriber_sends_only_long_pulls_and_still_notices_a_deletion() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let mut events = client.consume(fixture.consumer_config, 10).await;
+    client.append("first").await;
+    next(&mut events).await.ack().await.unwrap();
+    let observe = async {
+        let mut observer = fixture.raw(USER).await;
+        observer.subscribe("$JS.>", None).await.unwrap();
+        let mut consecutive = 0;
+        while consecutive < 3 {
+            let request = String::from_utf8(observer.next().await.unwrap().body.to_vec()).unwrap();
+            let is_long_pull = request.contains(r#""expires":4000000000"#);
+            consecutive = if is_long_pull { consecutive + 1 } else { 0 };
+        }
+        drop(observer);
+        delete_consumer(&fixture).await;
+    };
+    tokio::join!(observe, assert_ends(&mut events, ErrorKind::NotFound));
+}

@@ -39,12 +39,19 @@ async fn run_with_faults(fixture: &Fixture, events: u64, faults: u64, fault: imp
 }
 
 async fn kill_repeatedly(events: u64, kills: u64) {
-    let fixture = Fixture::with_config(config(), consumer_config(ACK_WAIT)).await;
+    let fixture = Fixture::with_config(config().sync_always(), consumer_config(ACK_WAIT)).await;
     let kill = async || {
         fixture.server.kill().unwrap();
         fixture.server.start().await.unwrap();
     };
     run_with_faults(&fixture, events, kills, kill).await;
+
+    let stored = jetstream(fixture.address()).await.get_stream("EVENTS").await.unwrap();
+    let is_batched = async |sequence| {
+        stored.get_raw_message(sequence).await.unwrap().headers.get("Nats-Batch-Id").is_some()
+    };
+    let has_batches = stream::iter((1..events).step_by(20)).any(is_batched).await;
+    assert_eq!(has_batches, supports_batches(&fixture.server).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -112,7 +112,7 @@ pub(crate) fn consumer_config(ack_wait: Duration) -> ConsumerConfig {
 pub(crate) async fn provision(address: SocketAddr, config: ConsumerConfig) {
     let others = StreamName::ALL.into_iter().filter(|name| *name != StreamName::Events);
     let spec = fixtures::consumer_spec(consumer(), &["mesh.events.>"], config.ack_wait);
-    let topology = others.fold(Topology::new(), Topology::without_stream);
+    let topology = others.fold(Topology::new(), Topology::without_stream).with_event_batches(true);
     let topology = topology.with_consumer(ConsumerSpec { config, ..spec });
     let endpoint = login(address, fixtures::controller(), USER, PASSWORD);
     let controller = Client::new(endpoint, options()).await;
@@ -139,6 +139,11 @@ pub(crate) async fn stored_count(address: SocketAddr) -> u64 {
 pub(crate) async fn jetstream(address: SocketAddr) -> async_nats::jetstream::Context {
     let options = async_nats::ConnectOptions::with_user_and_password(USER.into(), PASSWORD.into());
     async_nats::jetstream::new(options.connect(address.to_string()).await.unwrap())
+}
+
+/// Returns whether the adapter sends batches to this version of the server.
+pub(crate) async fn supports_batches(server: &NatsServer) -> bool {
+    !server.varz().await.unwrap()["version"].as_str().unwrap().starts_with("2.12.")
 }
 
 /// Waits until the server's connections have exactly these numbers of subscriptions.

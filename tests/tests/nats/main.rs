@@ -7,6 +7,7 @@
 )]
 #![allow(clippy::future_not_send, reason = "polling closures stay on the test's task")]
 
+mod batches;
 mod calls;
 mod close;
 mod consumer;

@@ -191,6 +191,27 @@ async fn outage_uses_no_attempt_and_shows_in_health() {
 }
 
 #[tokio::test]
+async fn events_that_share_a_connection_keep_separate_transactions() {
+    async fn reject_some(tx: &mut Transaction, Placed(number): Placed) -> Result {
+        reserve(tx, Placed(number)).await?;
+        // This must be a savepoint, or it would commit the insert.
+        sqlx::Connection::begin(tx.connection()).await?.commit().await?;
+        if number % 4 == 0 { Err(Failure::reject("sold out").into()) } else { Ok(()) }
+    }
+    let fixture = Fixture::start().await;
+    for number in 0..100 {
+        fixture.place(number).await;
+    }
+    let pool = sqlx::postgres::PgPoolOptions::new().max_connections(2);
+    let pool = pool.connect(&fixture.server.url()).await.unwrap();
+    let (service, _) = mesh_postgres::attach(stock().on(inbox(reject_some)), &pool).await.unwrap();
+    let _stock = service.start_on(fixture.connect("stock")).await.unwrap();
+    assert_eq!(fixture.settle().await, (75, 1));
+    let open = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'";
+    wait_for_count(&fixture.pool, open, 0).await;
+}
+
+#[tokio::test]
 async fn handlers_that_also_use_the_pool_do_not_deadlock() {
     async fn use_both(tx: &mut Transaction<PgPool>, order: Placed) -> Result {
         reserve(tx, order).await?;

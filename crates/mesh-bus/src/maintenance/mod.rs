@@ -9,6 +9,7 @@ mod survey;
 mod sweep;
 mod trim;
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,8 @@ const USAGE: &str = "mesh.stream.usage";
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause between rounds while there is more work.
 const BUSY_INTERVAL: Duration = Duration::from_millis(1);
+/// The time without a new message after which the streams are idle.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Turns the failure records in ADVISORIES into dead letters, and removes settled events from
 /// EVENTS once the stream or a subject has reached half of its limit. At 80%, it dead-letters the
@@ -67,6 +70,8 @@ pub struct Maintenance {
     interval: Duration,
     grace: Duration,
     last_error: Mutex<Option<String>>,
+    /// The last sequence number of each stream, and the monotonic time when it was first seen.
+    last_messages: Mutex<BTreeMap<StreamName, (u64, Duration)>>,
 }
 
 impl Maintenance {
@@ -92,6 +97,7 @@ impl Maintenance {
             interval: Duration::from_millis(500),
             grace: Duration::from_secs(2),
             last_error: Mutex::new(None),
+            last_messages: Mutex::default(),
         })
     }
 
@@ -172,8 +178,17 @@ impl Maintenance {
                 next_log = now + ERROR_LOG_INTERVAL;
             }
             *self.last_error.lock() = error;
-            self.clock().sleep(if is_busy { BUSY_INTERVAL } else { self.interval }).await;
+            self.clock().sleep(if is_busy { BUSY_INTERVAL } else { self.pause() }).await;
         }
+    }
+
+    /// Without a control plane, every replica of every service runs this task, so it slows down while
+    /// the streams are idle.
+    fn pause(&self) -> Duration {
+        let now = self.clock().monotonic();
+        let is_idle = self.last_messages.lock().values().all(|(_, seen)| now >= *seen + IDLE_AFTER);
+        let is_standalone = self.topology().stream(StreamName::Control).is_none();
+        if is_idle && is_standalone { self.interval.saturating_mul(4) } else { self.interval }
     }
 
     fn clock(&self) -> &dyn Clock {
@@ -189,6 +204,10 @@ impl Maintenance {
         let log = Log::inspect(&*self.admin, stream).await?;
         let usage = log.bytes as f64 / log.max_bytes.max(1) as f64;
         gauge!(USAGE, "mesh.stream" => stream.as_str()).set(usage);
+        let mut last_messages = self.last_messages.lock();
+        if last_messages.get(&stream).is_none_or(|(last, _)| *last != log.last) {
+            last_messages.insert(stream, (log.last, self.clock().monotonic()));
+        }
         Ok(log)
     }
 

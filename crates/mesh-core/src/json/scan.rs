@@ -297,7 +297,19 @@ impl<'a> Scanner<'a> {
 
 /// Returns the offset of the first `"`, `\` or control character at or after `position`, or the
 /// length if there is none.
-fn plain_end(bytes: &[u8], position: usize) -> usize {
+fn plain_end(bytes: &[u8], mut position: usize) -> usize {
+    let repeat = |byte| u64::from_le_bytes([byte; 8]);
+    // Sets the high bit of the first byte that is less than `limit`, and of no earlier byte.
+    let below = |word: u64, limit| word.wrapping_sub(repeat(limit)) & !word & repeat(0x80);
+    let equal = |word, byte| below(word ^ repeat(byte), 1);
+    while let Some(chunk) = bytes[position..].first_chunk() {
+        let word = u64::from_le_bytes(*chunk);
+        let found = equal(word, b'"') | equal(word, b'\\') | below(word, 0x20);
+        if found != 0 {
+            return position + found.trailing_zeros() as usize / 8;
+        }
+        position += 8;
+    }
     let special = bytes[position..].iter().position(|byte| matches!(byte, b'"' | b'\\' | ..0x20));
     special.map_or(bytes.len(), |length| position + length)
 }
@@ -419,4 +431,19 @@ pub(super) fn write_string(out: &mut Vec<u8>, text: &str) {
         start = end + 1;
     }
     out.push(b'"');
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn plain_end_finds_every_special_byte_at_every_offset() {
+        for byte in 0..=u8::MAX {
+            let is_special = byte == b'"' || byte == b'\\' || byte < b' ';
+            for offset in 0..20 {
+                let mut text = [b' '; 20];
+                text[offset] = byte;
+                assert_eq!(super::plain_end(&text, 0), if is_special { offset } else { 20 });
+            }
+        }
+    }
 }

@@ -235,6 +235,17 @@ mod tests {
     }
 
     #[test]
+    fn serializing_refuses_what_a_receiver_refuses() {
+        let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
+        for (text, is_valid) in
+            [(nested(126), true), (nested(127), false), (r#""\ud800""#.to_owned(), false)]
+        {
+            let raw = serde_json::value::RawValue::from_string(text).unwrap();
+            assert_eq!(JsonText::from_value(&raw).is_ok(), is_valid, "{raw}");
+        }
+    }
+
+    #[test]
     fn private_serde_prefix_is_allowed_outside_keys() {
         let value = json!({ "a": KEY, "b": format!(r#"{{"{KEY}":1}}"#), format!("\"{KEY}"): 1 });
         assert_eq!(from_slice::<Value>(value.to_string().as_bytes()).unwrap(), value);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::scan::{unescape, write_string};
 use super::typed::check_finite;
-use super::{JsonError, Scanner, SerializeError};
+use super::{JsonError, MAX_DEPTH, Scanner, SerializeError};
 
 /// A validated JSON value as its exact text, borrowed where possible.
 ///
@@ -204,7 +204,15 @@ impl JsonText {
     /// Returns [`SerializeError`] for a non-finite float, excessive nesting or a failing `Serialize`.
     pub fn from_value<T: Serialize + ?Sized>(value: &T) -> Result<Self, SerializeError> {
         check_finite(value)?;
-        Ok(Self::new(serde_json::to_vec(value).map_err(SerializeError::Serialize)?)?)
+        let text = serde_json::to_vec(value).map_err(SerializeError::Serialize)?;
+        // serde_json writes valid JSON, which a receiver refuses only if it is too deep or if a raw
+        // value escapes a lone surrogate. Ruling those out is much faster than a scan.
+        let count = |byte| memchr::memchr_iter(byte, &text).count();
+        let is_shallow = count(b'{') + count(b'[') <= MAX_DEPTH - Self::ENVELOPE_DEPTH;
+        if is_shallow && count(b'\\') == 0 {
+            return Ok(Self(text.into()));
+        }
+        Ok(Self::new(text)?)
     }
 
     /// Wraps the output of [`ObjectWriter`](super::ObjectWriter).

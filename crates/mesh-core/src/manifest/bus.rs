@@ -160,6 +160,15 @@ pub struct ServerLimits {
 }
 
 impl Bus {
+    /// Returns whether busy publishers send their events in batches. That is faster only on a single
+    /// server that syncs every event, and safe only with the limits that mesh configures.
+    #[must_use]
+    pub fn allows_batches(&self) -> bool {
+        self.adopted.is_none()
+            && self.servers.is_empty()
+            && self.sync_interval == SyncInterval::Always
+    }
+
     /// Returns the controller's NATS user in the account of the streams. Default: `controller`.
     #[must_use]
     pub fn controller_user(&self) -> String {

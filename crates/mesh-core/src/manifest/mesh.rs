@@ -233,7 +233,7 @@ impl Mesh {
     /// Returns `TooLong` if a filter exceeds the maximum subject length once `mesh.events` is
     /// prepended.
     pub fn topology(&self) -> Result<Topology, SubjectError> {
-        let topology = Topology::for_mesh(self)?;
+        let topology = Topology::for_mesh(self)?.with_event_batches(self.bus().allows_batches());
         let replicas = match &self.bus().adopted {
             // Whether it is a cluster shows only on a connection. A single server keeps one replica.
             Some(server) => server.replicas.unwrap_or(3),

@@ -161,6 +161,13 @@ pub trait Administration: Send + Sync + fmt::Debug {
         Err(TransportError::new(ErrorKind::Unsupported, Operation::Inspect))
     }
 
+    /// Returns one of the [`ack_floors`](Self::ack_floors), or `None` if the consumer is missing.
+    async fn ack_floor(&self, consumer: &ConsumerRef) -> Result<Option<AckFloor>, TransportError> {
+        let resource = Resource::Consumer(consumer.clone());
+        let floors = self.ack_floors(consumer.stream).await?;
+        Ok(floors.into_iter().find(|floor| floor.consumer == resource))
+    }
+
     /// Acknowledges a delivered message on behalf of a consumer's subscriber, and returns the new
     /// [ack floor](AckFloor::sequence). Fails with `NotFound` if the consumer does not exist.
     ///

@@ -104,7 +104,8 @@ pub struct AppendOptions {
     /// Default: no check.
     pub expected_last: Option<u64>,
     /// Whether to wait if no stream receives the message, as happens during a restart or a leader
-    /// election on NATS. Otherwise the append fails at once with `NotFound`. Default: `true`.
+    /// election on NATS. Otherwise the append fails at once with `NotFound`, and is never part of a
+    /// batch. Default: `true`.
     pub wait_for_stream: bool,
     /// How long to wait for the broker to confirm the append. Default: 20 s.
     pub timeout: Duration,

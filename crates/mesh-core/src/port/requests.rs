@@ -59,7 +59,7 @@ pub trait Requests: Send + Sync + fmt::Debug {
     /// - `serve_reports_denied_reply`: either `reply` fails, or the stream of calls yields
     ///   `ReplyFailed` no later than the next flush. Other replies are unaffected. \[`Permissions`]
     /// - `serve_without_permission_is_denied`. \[`Permissions`]
-    /// - `serve_ends_when_dropped`: later requests fail with `NoResponders`.
+    /// - `serve_ends_when_dropped`: after at most 250 ms, requests fail with `NoResponders`.
     /// - `serve_is_cancel_safe`: if the future is dropped, no subscription remains after a flush
     ///   and the connection remains usable.
     /// - `serve_after_close_is_closed`.

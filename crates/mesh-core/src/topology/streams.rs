@@ -168,6 +168,15 @@ impl Topology {
         self
     }
 
+    /// Sets whether the EVENTS stream [allows batches](StreamSpec::allow_batches).
+    #[must_use]
+    pub fn with_event_batches(mut self, allow: bool) -> Self {
+        for stream in &mut self.streams {
+            stream.allow_batches = allow && stream.name == StreamName::Events;
+        }
+        self
+    }
+
     /// Sets the number of [replicas](StreamSpec::replicas) of every stream.
     #[must_use]
     pub fn with_replicas(mut self, replicas: u8) -> Self {
@@ -177,7 +186,7 @@ impl Topology {
         self
     }
 
-    /// Lengthens the default ack wait of event consumers, as a cluster needs. The adapter does this,
+    /// Lengthens the default ack wait of event consumers and forbids batches. The adapter does this,
     /// because only a connection shows whether the server is a cluster.
     #[doc(hidden)]
     #[must_use]
@@ -187,7 +196,7 @@ impl Topology {
                 config.ack_wait = CLUSTER_ACK_WAIT;
             }
         }
-        self
+        self.with_event_batches(false)
     }
 
     /// Returns the highest number of [replicas](StreamSpec::replicas) among the streams.
@@ -248,6 +257,7 @@ fn default_stream(name: StreamName) -> StreamSpec {
         max_consumers: 1,
         deduplication_window: DEDUPLICATION_WINDOW,
         replicas: 1,
+        allow_batches: false,
     };
     match name {
         // The per-subject limits keep one node or token from filling more than half the queue.
@@ -426,6 +436,8 @@ pub struct StreamSpec {
     /// The number of NATS servers that store the stream and its consumers, 1 to 5. A server that is
     /// not part of a cluster keeps one replica, whatever this says. Default: 1.
     pub replicas: u8,
+    /// Whether a busy publisher may store several messages with one sync to disk. Default: `false`.
+    pub allow_batches: bool,
 }
 
 impl StreamSpec {

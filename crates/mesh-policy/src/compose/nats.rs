@@ -188,10 +188,16 @@ fn render_server_settings(
         SyncInterval::Always => "always".to_owned(),
         SyncInterval::Every(interval) => format!("{}s", interval.as_secs_f64()),
     };
+    // The server stages unfinished batches on disk, outside the limits of their stream.
+    let batch_limits = if bus.allows_batches() {
+        ", limits { batch { max_inflight_per_stream: 8, max_msgs: 100 } }"
+    } else {
+        ""
+    };
     _ = writeln!(
         text,
         "jetstream {{ store_dir: {}, max_memory_store: {}, max_file_store: {}, \
-         sync_interval: \"{sync_interval}\", strict: true }}",
+         sync_interval: \"{sync_interval}\", strict: true{batch_limits} }}",
         resolve_path("bus.store_dir", overrides.store_dir.as_deref(), bus.store_dir.as_str())?,
         limits.memory_store,
         limits.file_store,

@@ -2,10 +2,9 @@
 
 use super::*;
 
-/// Returns the statistics after the next eviction, which runs at the end of a transaction.
+/// Returns the statistics after the next eviction, which runs at the start of a transaction.
 async fn after_eviction(fixture: &Fixture, store: &Store) -> crate::DedupStats {
     fixture.clock.advance(SECOND).await;
-    store.dedup_stats().await.unwrap();
     store.dedup_stats().await.unwrap()
 }
 
@@ -30,6 +29,20 @@ async fn capacity_evicts_and_counts_oldest_entries() {
     let stats = after_eviction(&fixture, &store).await;
     assert_eq!((stats.entries, stats.runs, stats.evicted), (100, 100, 51));
     assert_eq!(status(&store, "failing").await, unknown());
+}
+
+#[tokio::test]
+async fn successes_do_not_evict_a_running_handler() {
+    let fixture = Fixture::new();
+    let store = fixture.open_with_limits(1000 * SECOND, 2).await;
+    let slow = "019b76da-a801-7000-8000-000000000002";
+    begin(&store, slow).await.unwrap();
+    for number in 0..5 {
+        handle(&store, number).await;
+    }
+    let stats = after_eviction(&fixture, &store).await;
+    assert_eq!((stats.entries, stats.runs, stats.evicted), (2, 1, 3));
+    assert_eq!(status(&fixture.open().await, slow).await, DedupStatus::Running);
 }
 
 #[tokio::test]

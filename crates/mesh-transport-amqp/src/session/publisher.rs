@@ -5,15 +5,19 @@
 //! are pipelined on a *shared* channel. If the shared channel is closed anyway, its unconfirmed
 //! messages are resent individually on trial channels, where each gets its own result. Requests
 //! must never be sent twice, so they have a separate shared channel and are not resent.
+//!
+//! A reply needs no confirm if the broker has already accepted its route and its size, because the
+//! responder can do nothing about any other failure. Such replies have a third shared channel.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
+use lapin::options::{BasicPublishOptions, BasicQosOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
 use lapin::{BasicProperties, Channel};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
@@ -76,6 +80,11 @@ pub(super) struct Publisher {
     accepted_routes: RwLock<HashSet<Route>>,
     shared: Cached<Channel>,
     requests: Cached<Channel>,
+    replies: Cached<Channel>,
+    /// Whether `replies` has been used, and has not been found closed since.
+    has_replied: AtomicBool,
+    /// The size of the largest payload that the broker has confirmed.
+    accepted_size: AtomicUsize,
     /// One lock for each route that is being tried on a trial channel, so that a stalled queue does
     /// not delay other routes.
     route_locks: Mutex<HashMap<Route, Arc<tokio::sync::Mutex<()>>>>,
@@ -95,6 +104,9 @@ impl Publisher {
             accepted_routes: RwLock::default(),
             shared: Cached::default(),
             requests: Cached::default(),
+            replies: Cached::default(),
+            has_replied: AtomicBool::new(false),
+            accepted_size: AtomicUsize::new(0),
             route_locks: Mutex::default(),
             trials: Semaphore::new(MAX_TRIALS),
             idle_trial_channels: Mutex::default(),
@@ -156,7 +168,20 @@ impl Session {
                 reason = self.status.closed() => Err(session_lost(operation, reason)),
             }
         };
-        self.with_deadline(operation, deadline, publishing).await
+        let confirmation = self.with_deadline(operation, deadline, publishing).await?;
+        self.publisher.accepted_size.fetch_max(publication.payload.len(), Ordering::Relaxed);
+        Ok(confirmation)
+    }
+
+    /// Waits until the broker has processed the replies that it does not confirm.
+    pub(crate) async fn flush_replies(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let Some(channel) = self.publisher.replies.get() else { return Ok(()) };
+        // A channel answers in order, and this method changes nothing.
+        self.call(operation, deadline, channel.basic_qos(0, BasicQosOptions::default())).await
     }
 
     async fn publish_on_any_channel(
@@ -166,6 +191,17 @@ impl Session {
         publication: &Publication,
     ) -> Result<Confirmation, TransportError> {
         let publisher = &self.publisher;
+        let is_small_reply = operation == Operation::Reply
+            && publication.payload.len() <= publisher.accepted_size.load(Ordering::Relaxed);
+        if is_small_reply
+            && publisher.replies.get().is_none()
+            && publisher.has_replied.swap(false, Ordering::Relaxed)
+        {
+            tracing::warn!("the broker closed the channel of replies; some callers may time out");
+            // The next replies are confirmed, and so report the cause.
+            publisher.accepted_routes.write().retain(|route| route.0 != AmqpExchange::Rpc);
+            publisher.accepted_size.store(0, Ordering::Relaxed);
+        }
         if !publisher.is_accepted(&publication.route) {
             let _guard = publisher.lock_route(&publication.route).await;
             // An earlier trial may have used the same route.
@@ -184,7 +220,14 @@ impl Session {
             let channel = self.publishing.channel(operation, deadline).await?;
             self.enable_confirms(channel, operation, deadline).await
         };
-        let channel = shared.get_or_create(operation, deadline, open).await?;
+        let channel = if is_small_reply {
+            let open = || self.publishing.channel(operation, deadline);
+            let channel = publisher.replies.get_or_create(operation, deadline, open).await?;
+            publisher.has_replied.store(true, Ordering::Relaxed);
+            channel
+        } else {
+            shared.get_or_create(operation, deadline, open).await?
+        };
         let error = match self.send(channel, operation, publication).await? {
             Ok(confirmation) => return Ok(confirmation),
             Err(error) => error,
@@ -335,10 +378,10 @@ impl Session {
             };
             let confirm = confirm.await;
             let returned = watched.is_some_and(|id| returns.take(id.as_str()));
-            Ok(match confirm?.is_ack() {
+            Ok(match confirm?.is_nack() {
                 _ if returned => Confirmation::Unroutable,
-                true => Confirmation::Ack,
-                false => Confirmation::Nack,
+                true => Confirmation::Nack,
+                false => Confirmation::Ack,
             })
         };
         Ok(PendingConfirm { future: Some(Box::pin(future)), runtime: &self.publisher.runtime }

@@ -1,4 +1,5 @@
 use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
 use lapin::options::BasicConsumeOptions;
 use lapin::types::ShortString;
 use mesh_core::identity::Principal;
@@ -168,6 +169,42 @@ async fn request_is_not_left_in_a_queue_without_consumers() {
         expect_error(request(&crm, TOOL).await, ErrorKind::NoResponders);
     }
     assert_eq!(fixture.drain(QUEUE).await, [""; 0]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn closing_loses_no_unconfirmed_reply() {
+    let (_fixture, mail, crm) = set_up().await;
+    let mut calls = serve(&mail, TOOL).await.unwrap();
+    round_trip(&crm, TOOL, &mut calls).await;
+    let respond = async {
+        let calls: Vec<_> = (&mut calls).take(200).collect().await;
+        let replies = calls.into_iter().map(|call| call.unwrap().reply(<_>::default(), "".into()));
+        try_join_all(replies).await.unwrap();
+        mail.transport().close(TIMEOUT).await
+    };
+    let requests = try_join_all((0..200).map(|_| request(&crm, TOOL)));
+    let (replies, report) = tokio::join!(requests, respond);
+    assert_eq!((replies.unwrap().len(), report.lost), (200, 0));
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn replies_fail_soon_after_their_permission_is_revoked() {
+    let (fixture, mail, crm) = set_up().await;
+    let mut calls = serve(&mail, TOOL).await.unwrap();
+    round_trip(&crm, TOOL, &mut calls).await;
+    fixture.add(account("n1.mail").resource_permissions("", "", ".*")).await;
+    let mut respond = async || {
+        receive(&mut calls).await.reply(<_>::default(), "".into()).await?;
+        // The flush ends when the broker has closed the channel.
+        let _ = mail.transport().flush(TIMEOUT).await;
+        receive(&mut calls).await.reply(<_>::default(), "".into()).await
+    };
+    tokio::select! {
+        replies = try_join_all([request(&crm, TOOL), request(&crm, TOOL)]) => panic!("{replies:?}"),
+        result = respond() => drop(expect_error(result, ErrorKind::Denied)),
+    }
 }
 
 #[tokio::test]

@@ -258,6 +258,11 @@ impl<R: Requester> Administration for Admin<R> {
         consumers.iter().map(|info| ack_floor(stream, info)).collect()
     }
 
+    async fn ack_floor(&self, consumer: &ConsumerRef) -> Result<Option<AckFloor>, TransportError> {
+        let info = self.api.consumer_info(Operation::Inspect, consumer).await?;
+        info.map(|info| ack_floor(consumer.stream, &info)).transpose()
+    }
+
     async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64, TransportError> {
         let operation = Operation::Settle;
         // An empty body is an acknowledgement.

@@ -92,7 +92,7 @@ pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> 
         Setting::flag("allow_direct", false),
         Setting::flag("allow_msg_ttl", false),
         Setting::unset("subject_delete_marker_ttl"),
-        Setting::flag("allow_atomic", false),
+        Setting::flag("allow_atomic", spec.allow_batches),
         Setting::flag("allow_batched", false),
         Setting::flag("allow_msg_counter", false),
         Setting::flag("allow_msg_schedules", false),

@@ -35,6 +35,7 @@ use mesh_core::port::{
     ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
     ReceiveError, RefusalReason, SubscriberState, TransportError,
 };
+use mesh_core::subject::Filter;
 use mesh_core::topology::{
     AckMetadata, AckPrefix, ConsumerConfig, ConsumerRef, DeliverySubject, Inbox, PullSubjects,
 };
@@ -65,7 +66,7 @@ const IN_PROGRESS: Bytes = Bytes::from_static(b"+WPI");
 const TERM_INVALID_SUBJECT: Bytes = Bytes::from_static(b"+TERM undecodable: invalid subject");
 /// Maximum time that an acknowledgement waits for a session or for buffer space.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum interval between checks that the consumer still exists.
+/// The interval between pings, while they are [needed](Consumer::needs_ping).
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed existence check is repeated.
 const PING_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -145,6 +146,9 @@ pub(crate) struct Consumer {
 
     // The remaining fields are used only by pull consumers.
     pull_subjects: PullSubjects,
+    /// What the application expects of the consumer's settings.
+    patterns: Vec<Filter>,
+    expects_order: bool,
     /// The start of each pull's reply address. An address in the inbox would reach every replica.
     reply_prefix: String,
     pull_due: Notify,
@@ -194,6 +198,8 @@ struct State {
     session: Option<Arc<Session>>,
     puller: Puller,
     info: Info,
+    /// Whether the application has requeued a delivery since `info` was read.
+    has_requeued: bool,
     /// The status of the latest pull, if the server refused it.
     refusal: Option<String>,
     /// When unsubscribing stops waiting for the last pull.
@@ -223,6 +229,7 @@ impl State {
             session: None,
             puller: Puller::new(Instant::now()),
             info: Info::default(),
+            has_requeued: false,
             refusal: None,
             stop_at: None,
         }
@@ -267,6 +274,8 @@ impl Consumer {
             state: Mutex::new(State::new(config)),
             unsubscribing: tokio::sync::Mutex::default(),
             pull_subjects: PullSubjects::new(&reference.consumer),
+            patterns: options.patterns.clone(),
+            expects_order: config.ordered,
             reply_prefix: format!("{delivery_subject}.{:032x}.", rand::random::<u128>()),
             pull_due: Notify::new(),
             info_due: Notify::new(),
@@ -349,6 +358,14 @@ impl Consumer {
             }
             tokio::time::sleep(PING_RETRY_DELAY).await;
         }
+    }
+
+    /// Returns whether a ping has a purpose: to confirm or repeat acknowledgements, to measure an
+    /// ordered consumer's latency, or to find a consumer that serves no pulls.
+    fn needs_ping(&self) -> bool {
+        let state = self.state.lock();
+        let has_acks = state.acks_confirmed < state.acks_sent || !state.recent_acks.is_empty();
+        has_acks || state.config.ordered || state.session.is_none() || !state.puller.is_served()
     }
 
     /// Makes a round trip to the consumer without using the JetStream API.
@@ -561,6 +578,7 @@ impl Consumer {
             return Ok(None);
         }
         state.acks_sent += 1;
+        state.has_requeued |= payload.starts_with(&NAK);
         // A change of leader can lose an acknowledgement. Those of ordered events are confirmed.
         if self.shared.is_clustered && !state.config.ordered && payload == ACK {
             state.recent_acks.record(subject.clone(), state.config.max_ack_pending);
@@ -651,7 +669,7 @@ impl Consumer {
         {
             let mut state = self.state.lock();
             state.start_unsubscribing();
-            let limit = deadline(max_wait.min(pull::EXPIRY + pull::PACE));
+            let limit = deadline(max_wait.min(state.puller.expiry() + pull::PACE));
             state.stop_at = Some(state.stop_at.map_or(limit, |earlier| earlier.min(limit)));
         }
         let _guard = self.unsubscribing.lock().await;

@@ -2,7 +2,8 @@
 //!
 //! One pull is outstanding at a time. Events are pulled only while the application is waiting for
 //! one, so a busy process leaves the backlog to its replicas. Such a process sends a *keep-alive*
-//! instead: a pull too small for any event.
+//! instead: a pull too small for any event. After a pull without events, an unordered subscriber is
+//! *idle*, and its pulls wait longer.
 //!
 //! # Ordered consumers (protocol §3)
 //!
@@ -38,11 +39,13 @@ use tokio::time::Instant;
 
 /// How long a pull waits on the server, and the interval between keep-alives.
 pub(super) const EXPIRY: Duration = Duration::from_secs(1);
+/// How long an idle subscriber's pull waits. Until it expires, it can take an event for a dead client.
+pub(super) const IDLE_EXPIRY: Duration = Duration::from_secs(4);
 /// How long the server keeps a pin without a pull.
 pub(crate) const PIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after a refused pull, and between pulls that collect only new events.
 pub(super) const PACE: Duration = Duration::from_millis(250);
-/// An idle pull is answered after [`EXPIRY`] plus a round trip, which must stay within the pin.
+/// An empty pull is answered after [`EXPIRY`] plus a round trip, which must stay within the pin.
 const MAX_ROUND_TRIP: Duration = PIN_TIMEOUT.saturating_sub(EXPIRY).saturating_sub(PROMPT);
 const MAX_BATCH: usize = 256;
 /// Keeps a batch of large events from outlasting its pull.
@@ -100,6 +103,16 @@ enum Phase {
     Active,
 }
 
+/// What the server did with the latest pull that has an outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    /// It refused or lost the pull, or the session is new.
+    Unserved,
+    Served,
+    /// The pull asked for events, and expired without any.
+    Empty,
+}
+
 /// Tracks whether every buffered event is certain to be unacknowledged.
 #[derive(Debug, Default)]
 struct Tally {
@@ -127,8 +140,11 @@ pub(super) struct Puller {
     /// The number of the latest pull, and the time at which it was sent.
     number: u64,
     sent_at: Instant,
-    /// The number of events that the latest pull may still deliver.
+    expiry: Duration,
+    /// The number of events that the latest pull asked for, and how many it may still deliver.
+    requested: usize,
     remaining: usize,
+    outcome: Outcome,
     paused_until: Instant,
     answered_at: Instant,
 }
@@ -182,7 +198,10 @@ impl Puller {
             last_delivery: None,
             number: 0,
             sent_at: now,
+            expiry: EXPIRY,
+            requested: 0,
             remaining: 0,
+            outcome: Outcome::Unserved,
             paused_until: now,
             answered_at: now,
         }
@@ -201,6 +220,16 @@ impl Puller {
     /// Returns whether the latest pull is part of a steady flow of events.
     pub(super) fn is_receiving(&self, now: Instant) -> bool {
         self.batch > 1 && self.silence(now) < PROMPT
+    }
+
+    /// Returns whether the latest answer shows that the consumer exists and has a leader.
+    pub(super) fn is_served(&self) -> bool {
+        self.outcome != Outcome::Unserved
+    }
+
+    /// Returns how long the latest pull waits on the server.
+    pub(super) fn expiry(&self) -> Duration {
+        self.expiry
     }
 
     pub(super) fn pin(&self) -> Option<&str> {
@@ -248,6 +277,7 @@ impl Puller {
     /// Returns the keep-alive with which a session starts. Earlier pulls ended with their session.
     pub(super) fn restart(&mut self, now: Instant) -> Pull {
         self.answered_at = now;
+        self.outcome = Outcome::Unserved;
         self.pull(0, now)
     }
 
@@ -256,6 +286,10 @@ impl Puller {
         let is_awaiting_answer = self.is_outstanding() && now < self.lost_at();
         if is_awaiting_answer || now < self.paused_until {
             return None;
+        }
+        // A lost keep-alive shows only in the silence.
+        if self.is_outstanding() || self.silence(now) > PIN_TIMEOUT {
+            self.outcome = Outcome::Unserved;
         }
         let batch = match self.phase {
             Phase::Active if held.buffered == 0 => self.batch.min(held.wanted),
@@ -290,18 +324,22 @@ impl Puller {
 
     /// Returns when an unfinished pull counts as lost, as it is after a change of leader.
     fn lost_at(&self) -> Instant {
-        (self.sent_at + EXPIRY).max(self.answered_at) + EXPIRY
+        (self.sent_at + self.expiry).max(self.answered_at) + EXPIRY
     }
 
     /// Records a pull for `batch` events, or a keep-alive for 0.
     fn pull(&mut self, batch: usize, now: Instant) -> Pull {
         self.number += 1;
         self.sent_at = now;
+        self.requested = batch;
         self.remaining = batch;
+        // An ordered subscriber would lose its pin.
+        let is_idle = self.outcome == Outcome::Empty && batch > 0 && self.group.is_none();
+        self.expiry = if is_idle { IDLE_EXPIRY } else { EXPIRY };
         Pull {
             number: self.number,
             batch: batch.max(1),
-            expires: EXPIRY.as_nanos(),
+            expires: self.expiry.as_nanos(),
             max_bytes: match batch {
                 0 => Some(1),
                 1 => None,
@@ -320,6 +358,7 @@ impl Puller {
         now: Instant,
     ) -> Option<Action> {
         self.answered_at = now;
+        self.outcome = Outcome::Served;
         self.remaining = self.remaining.saturating_sub(1);
         let previous = self.last_delivery.replace(metadata);
         self.group.as_ref()?;
@@ -370,6 +409,11 @@ impl Puller {
         if is_superseded || is_filled {
             return None;
         }
+        self.outcome = match status {
+            EXPIRED if self.is_outstanding() && self.remaining == self.requested => Outcome::Empty,
+            _ if was_served => Outcome::Served,
+            _ => Outcome::Unserved,
+        };
         // The batch was not filled, so the next one starts small.
         if std::mem::take(&mut self.remaining) > 0 {
             self.batch = 1;
@@ -455,6 +499,35 @@ mod tests {
         assert!(puller.next_pull(Held::default(), now).is_none());
         assert_eq!(puller.next_pull(Held::default(), now + EXPIRY).unwrap().max_bytes, Some(1));
         assert_eq!(puller.next_pull(buffered(0), now + EXPIRY).unwrap().batch, 1);
+    }
+
+    #[test]
+    fn only_an_unordered_pull_that_follows_an_empty_one_waits_longer() {
+        let now = Instant::now();
+        let expiry = |puller: &mut Puller, at| {
+            puller.next_pull(buffered(0), at).map(|pull| pull.expires / 1_000_000_000)
+        };
+        let after_empty_pull = |group| {
+            let mut puller = Puller::new(now);
+            puller.set_group(group);
+            assert_eq!(expiry(&mut puller, now), Some(1));
+            puller.ended(1, EXPIRED, "", now);
+            puller
+        };
+        assert_eq!(expiry(&mut after_empty_pull(Some("ordered".into())), now), Some(1));
+
+        let mut puller = after_empty_pull(None);
+        assert_eq!(expiry(&mut puller, now), Some(4));
+        puller.delivered(delivery(1, 1), None, now);
+        assert_eq!(expiry(&mut puller, now), Some(1));
+
+        // A pull is lost one second after its expiry.
+        let mut puller = after_empty_pull(None);
+        assert_eq!(expiry(&mut puller, now), Some(4));
+        assert_eq!(expiry(&mut puller, now + IDLE_EXPIRY + PACE), None);
+        assert!(puller.is_served());
+        assert_eq!(expiry(&mut puller, now + IDLE_EXPIRY + EXPIRY), Some(1));
+        assert!(!puller.is_served());
     }
 
     #[test]

@@ -14,7 +14,7 @@ use mesh_transport_util::deadline;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::pull::{Action, PACE, PIN_TIMEOUT, Pull};
+use super::pull::{Action, EXPIRY, IDLE_EXPIRY, PACE, PIN_TIMEOUT, Pull};
 use super::{CONSUME, Consumer, Consumers, NAK, State, ack_message};
 use crate::client::Shared;
 use crate::error::{error, sanitize};
@@ -23,8 +23,10 @@ use crate::session::{RESEND_INTERVAL, Session};
 
 /// How often the consumer's settings and state are read, outside a takeover.
 const INFO_INTERVAL: Duration = Duration::from_secs(5);
-/// How long pulls may go unserved before that is reported. An election takes up to 9 s.
-const MAX_SILENCE: Duration = Duration::from_secs(10);
+/// The same while they are [unlikely to matter](Consumer::needs_info).
+const IDLE_INFO_INTERVAL: Duration = Duration::from_secs(60);
+/// How long an election takes at most. Pulls that go unserved for longer are reported.
+const MAX_ELECTION: Duration = Duration::from_secs(9);
 /// How long a takeover may last before that is reported.
 const MAX_TAKEOVER: Duration = Duration::from_secs(30);
 
@@ -169,19 +171,37 @@ impl Consumer {
 
     /// Keeps the settings current, and counts the unacknowledged events during a takeover.
     pub(super) async fn watch_info(self: &Arc<Self>) -> Infallible {
+        let mut fresh_until = deadline(IDLE_INFO_INTERVAL);
         loop {
             let is_collecting = {
                 let state = self.state.lock();
                 !state.puller.is_active() && !state.buffered.is_empty()
             };
             let interval = if is_collecting { PACE } else { INFO_INTERVAL };
-            let _ = timeout(interval, self.info_due.notified()).await;
+            let is_requested = timeout(interval, self.info_due.notified()).await.is_ok();
+            if !is_requested && Instant::now() < fresh_until && !self.needs_info() {
+                continue;
+            }
+            fresh_until = deadline(IDLE_INFO_INTERVAL);
             let Some(session) = self.state.lock().session.clone() else { continue };
             // The existence check reports a deleted consumer or a revoked permission.
             if let Err(error) = self.refresh(&session, deadline(DEFAULT_TIMEOUT)).await {
                 tracing::debug!(%error, "failed to read the consumer's state");
+                fresh_until = Instant::now();
             }
         }
+    }
+
+    /// Returns whether the consumer is ordered, may be filling up, or has a problem whose end health
+    /// should report.
+    fn needs_info(&self) -> bool {
+        let SubscriberState { ordered, filters, error, .. } = self.subscriber_state();
+        let is_missing = |pattern| !filters.iter().flatten().any(|filter| filter.contains(pattern));
+        let has_problem = error.is_some() || self.patterns.iter().any(is_missing);
+        let state = self.state.lock();
+        let has_unsettled =
+            !state.unacked.is_empty() || state.has_requeued || state.info.num_ack_pending > 0;
+        ordered || self.expects_order || has_unsettled || has_problem
     }
 
     async fn refresh(
@@ -212,6 +232,7 @@ impl Consumer {
             action = state.puller.counted(info.num_ack_pending, self.held(state));
         }
         state.info = info;
+        state.has_requeued = false;
         self.perform(action, state);
         self.pull_due.notify_one();
         Ok(())
@@ -301,8 +322,9 @@ impl Consumer {
         let filters = info.config.filter_subjects.iter().chain(&info.config.filter_subject);
         let filters: Vec<_> =
             filters.filter_map(|filter| Filter::new(filter.as_str()).ok()).collect();
+        let max_silence = MAX_ELECTION + if config.ordered { EXPIRY } else { IDLE_EXPIRY };
         let is_unserved =
-            self.reference.stream.is_pulled() && puller.silence(Instant::now()) >= MAX_SILENCE;
+            self.reference.stream.is_pulled() && puller.silence(Instant::now()) >= max_silence;
         let is_held_back = !puller.is_active()
             && buffered.front().is_some_and(|first| first.received_at.elapsed() >= MAX_TAKEOVER);
         let problem = if is_unserved {

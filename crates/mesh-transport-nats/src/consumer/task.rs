@@ -79,6 +79,7 @@ impl Task {
             (consumer.config().ack_wait / 3).clamp(Duration::from_millis(10), PING_INTERVAL);
         let mut interval = tokio::time::interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_failed = false;
         loop {
             let session = Arc::clone(&self.session);
             tokio::select! {
@@ -89,7 +90,12 @@ impl Task {
                     } else if self.is_settled() {
                         return Ok(());
                     }
-                    self.check(consumer.ping(&session, CONSUME, deadline).await)?;
+                    // Only a successful ping resets the timers that a failed one has started.
+                    if has_failed || consumer.needs_ping() {
+                        let result = consumer.ping(&session, CONSUME, deadline).await;
+                        has_failed = result.is_err();
+                        self.check(result)?;
+                    }
                 }
                 _ = session.pending.ended() => {
                     if !self.resubscribe().await? {
@@ -146,6 +152,7 @@ impl Task {
             match subscribe.await {
                 Ok(ended) => {
                     slot.register_subscription(consumer.id, &self.session);
+                    consumer.info_due.notify_one();
                     self.ended = ended;
                     self.not_found = NotFoundTimer::default();
                     return Ok(true);

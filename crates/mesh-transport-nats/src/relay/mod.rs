@@ -131,6 +131,11 @@ impl<F: FnMut(&[u8]) + Send> Relay<F> {
                 buffer.clear();
                 // After an error the buffer is empty, as it is at the end of the stream.
                 let _ = from_client.read_buf(&mut buffer).await;
+                if buffer.len() < BUFFER_BYTES {
+                    // Tasks that are ready to run can add their messages to the same write.
+                    tokio::task::yield_now().await;
+                    let _ = from_client.try_read_buf(&mut buffer);
+                }
             }
             let _ = timeout(self.write_timeout, to_server.shutdown()).await;
         };

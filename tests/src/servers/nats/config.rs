@@ -29,6 +29,7 @@ pub struct NatsConfig {
     handshake_first: HandshakeFirst,
     jetstream: bool,
     lenient: bool,
+    sync_always: bool,
     max_payload: Option<u64>,
     lines: String,
     compose: Option<Compose>,
@@ -77,6 +78,13 @@ impl NatsConfig {
     #[must_use]
     pub fn lenient(mut self) -> Self {
         self.lenient = true;
+        self
+    }
+
+    /// Syncs every message to disk. Has no effect without [`jetstream`](Self::jetstream).
+    #[must_use]
+    pub fn sync_always(mut self) -> Self {
+        self.sync_always = true;
         self
     }
 
@@ -135,9 +143,11 @@ impl NatsConfig {
         if self.jetstream {
             _ = writeln!(
                 text,
-                "jetstream {{ store_dir: {}, max_memory_store: 64MB, max_file_store: 8GB{} }}",
+                "jetstream {{ store_dir: {}, max_memory_store: 64MB, max_file_store: 8GB{}{}, \
+                 limits {{ batch {{ max_inflight_per_stream: 8, max_msgs: 100 }} }} }}",
                 quoted_path(&paths.store),
-                if self.lenient { ", strict: false" } else { "" }
+                if self.lenient { ", strict: false" } else { "" },
+                if self.sync_always { ", sync_interval: always" } else { "" },
             );
         }
         if !paths.routes.is_empty() {

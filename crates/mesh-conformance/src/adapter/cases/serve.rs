@@ -365,6 +365,8 @@ async fn serve_ends_when_dropped(context: &Context<'_>) -> CaseResult {
     drop(setup.calls);
     let fixture = &setup.fixture;
     fixture.flush(&setup.mail).await?;
+    // A caller may remember a responder for this long.
+    tokio::time::sleep(std::time::Duration::from_millis(250)).await;
     let long_timeout = fixture.timeout * 10;
     let result = fixture.request(&setup.crm, send_request("2"), long_timeout).await?;
     ensure_error(result, ErrorKind::NoResponders, "a request after the responder was dropped")

@@ -53,6 +53,7 @@ fn sync_interval_can_be_relaxed() {
     let composed = compose("nodes = []\n[bus]\nsync_interval = '1m 30s'", &[]);
     let text = composed.render_nats(&hashes(&composed), &ServerOverrides::default()).unwrap();
     assert!(text.contains(r#"sync_interval: "90s""#), "{text}");
+    assert!(composed.topology().streams().iter().all(|stream| !stream.allow_batches));
 }
 
 #[test]

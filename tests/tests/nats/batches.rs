@@ -1,0 +1,121 @@
+//! Group commit. `durability` kills the server during batches.
+
+use std::ops::Range;
+
+use futures_util::future::join_all;
+use mesh_core::port::AppendAck;
+use mesh_tests::servers::Direction;
+use mesh_tests::servers::nats::RawNats;
+use serde_json::{Value, json};
+use tokio::task::coop::unconstrained;
+
+use crate::fixture::*;
+
+/// Stores the event `1`, and returns a subscriber that sees all later attempts.
+async fn start_observing(fixture: &Fixture, client: &Client) -> RawNats {
+    client.append(1).await;
+    let mut observer = fixture.raw(USER).await;
+    observer.subscribe(EVENT, None).await.unwrap();
+    observer.flush().await.unwrap();
+    observer
+}
+
+async fn saw_batch(observer: &mut RawNats) -> bool {
+    let messages = observer.flush().await.unwrap().messages;
+    messages.iter().any(|message| message.header("Nats-Batch-Commit").is_some())
+}
+
+/// Starts all appends before any other task runs.
+async fn burst(client: &Client, ids: Range<u64>) -> Vec<Result<AppendAck, TransportError>> {
+    let append = async |id: u64| client.try_append(EVENT, &id.to_string(), TIMEOUT).await;
+    unconstrained(join_all(ids.map(append))).await
+}
+
+/// Asserts that each event is new, and has its ID as its sequence number.
+async fn store_in_order(client: &Client, ids: Range<u64>) {
+    for (id, ack) in ids.clone().zip(burst(client, ids).await) {
+        assert_eq!(ack.map(|ack| (ack.sequence, ack.duplicate)).unwrap(), (Some(id), false));
+    }
+}
+
+async fn change_stream(fixture: &Fixture, setting: &str, value: Value) {
+    let api = jetstream(fixture.address()).await;
+    let mut info: Value = api.request("STREAM.INFO.EVENTS", &json!({})).await.unwrap();
+    info["config"][setting] = value;
+    let updated: Value = api.request("STREAM.UPDATE.EVENTS", &info["config"]).await.unwrap();
+    assert!(updated["error"].is_null(), "{updated}");
+}
+
+#[tokio::test]
+async fn only_a_large_burst_is_batched_and_each_event_keeps_its_position() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let mut observer = start_observing(&fixture, &client).await;
+    store_in_order(&client, 2..20).await;
+    assert!(!saw_batch(&mut observer).await);
+    store_in_order(&client, 20..250).await;
+    assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
+
+    let mut events = client.consume(fixture.consumer_config, 1000).await;
+    for id in 1..250 {
+        let delivery = next(&mut events).await;
+        assert_eq!(payload_text(delivery.message()), id.to_string());
+        assert!(delivery.message().headers().is_empty());
+        delivery.ack().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn batch_without_room_stores_the_events_that_fit() {
+    let fixture = Fixture::start().await;
+    change_stream(&fixture, "max_msgs_per_subject", 60.into()).await;
+    let client = fixture.connect("mail").await;
+    let mut observer = start_observing(&fixture, &client).await;
+    for (id, result) in (2..).zip(burst(&client, 2..100).await) {
+        let expected = if id <= 60 { Ok(Some(id)) } else { Err(ErrorKind::Full) };
+        assert_eq!(result.map(|ack| ack.sequence).map_err(|error| error.kind()), expected);
+    }
+    assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
+}
+
+#[tokio::test]
+async fn stream_that_forbids_batches_is_sent_only_one() {
+    let fixture = Fixture::start().await;
+    change_stream(&fixture, "allow_atomic", false.into()).await;
+    let client = fixture.connect("mail").await;
+    let mut observer = start_observing(&fixture, &client).await;
+    store_in_order(&client, 2..250).await;
+    assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
+    // Other refusals are remembered for this long.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    store_in_order(&client, 250..350).await;
+    assert!(!saw_batch(&mut observer).await);
+}
+
+#[tokio::test]
+async fn batch_whose_confirmation_is_lost_is_stored_once() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    let mut observer = start_observing(&fixture, &client).await;
+    proxy.stall(Direction::ToClient);
+    let disconnect = async {
+        wait_until(async || stored_count(fixture.address()).await == 99).await;
+        proxy.cut().await;
+        proxy.resume();
+    };
+    tokio::join!(store_in_order(&client, 2..100), disconnect);
+    assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
+    assert_eq!(stored_count(fixture.address()).await, 99);
+}
+
+#[tokio::test]
+async fn events_for_a_distant_server_wait_for_no_batch() {
+    let fixture = Fixture::start().await;
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    let mut observer = start_observing(&fixture, &client).await;
+    proxy.delay(Duration::from_millis(200));
+    store_in_order(&client, 2..100).await;
+    observer.flush().await.unwrap();
+    store_in_order(&client, 100..200).await;
+    assert!(!saw_batch(&mut observer).await);
+}
