@@ -1,7 +1,7 @@
 //! The deduplication tables.
 //!
 //! Nearly every event succeeds quickly in its *first run*, which takes one row of `events`: starting
-//! inserts it with an `owner`, and succeeding clears the owner. Every other operation begins by
+//! inserts it with an `owner`, and succeeding clears the owner. Every other change begins by
 //! moving all first runs to `runs`, and so finds only successes in `events`.
 //!
 //! ```text
@@ -153,11 +153,11 @@ impl<'a> DedupTables<'a> {
                 return Ok(DedupStatus::Started);
             }
         }
-        self.move_first_runs()?;
-        let sql = "SELECT 1 FROM events WHERE key = ?1 AND written_at > ?2";
+        let sql = "SELECT 1 FROM events WHERE key = ?1 AND owner IS NULL AND written_at > ?2";
         if self.db.prepare_cached(sql)?.exists((&key.success, self.expiry_cutoff()))? {
             return Ok(DedupStatus::Processed);
         }
+        self.move_first_runs()?;
         let Run { owner, is_stopping, mut history } = self.read_run(&key.run)?;
         if let Some(other) = owner.filter(|owner| *owner != locks.owner()) {
             if locks.is_alive(other) {

@@ -48,6 +48,8 @@ const MAX_BYTES: usize = 1 << 20;
 const BUSY_TIME: Duration = Duration::from_millis(100);
 /// The server idles for a round trip between rounds, so a more distant one gets events directly.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(10);
+/// How many round trips in a row must be slower. Fewer only show that a machine is busy.
+const DISTANT_AFTER: u8 = 10;
 /// The time without batches after a failed one, whose events were all sent twice.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// The error code of a stream that allows no batches.
@@ -70,8 +72,8 @@ struct State {
     busy_until: Instant,
     /// When batches may be sent, or `None` for never.
     allowed_from: Option<Instant>,
-    /// The result of the latest round trip, and when to measure the next.
-    is_near: bool,
+    /// The number of consecutive slow round trips, and when to measure the next.
+    slow_round_trips: u8,
     measure_at: Instant,
 }
 
@@ -98,7 +100,7 @@ impl Batcher {
             has_task: false,
             busy_until: now,
             allowed_from: (is_safe && server.cluster.is_none()).then_some(now),
-            is_near: true,
+            slow_round_trips: 0,
             measure_at: now,
         };
         Self { state: Mutex::new(state), singles: Arc::default() }
@@ -121,10 +123,11 @@ impl State {
             runtime.spawn(async move {
                 // A barrier does not wait for the server's disk.
                 let is_near = session.barrier(APPEND, deadline(MAX_ROUND_TRIP)).await.is_ok();
-                session.batcher.state.lock().is_near = is_near;
+                let slow = &mut session.batcher.state.lock().slow_round_trips;
+                *slow = if is_near { 0 } else { slow.saturating_add(1) };
             });
         }
-        self.is_near
+        self.slow_round_trips < DISTANT_AFTER
     }
 
     /// Returns how many of the waiting events fit into a batch.

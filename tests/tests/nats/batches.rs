@@ -113,9 +113,10 @@ async fn events_for_a_distant_server_wait_for_no_batch() {
     let fixture = Fixture::start().await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
     let mut observer = start_observing(&fixture, &client).await;
-    proxy.delay(Duration::from_millis(200));
-    store_in_order(&client, 2..100).await;
-    observer.flush().await.unwrap();
-    store_in_order(&client, 100..200).await;
+    proxy.delay(Duration::from_millis(100));
+    for round in 0..11 {
+        observer.flush().await.unwrap();
+        store_in_order(&client, 2 + round * 60..62 + round * 60).await;
+    }
     assert!(!saw_batch(&mut observer).await);
 }

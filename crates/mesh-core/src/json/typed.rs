@@ -236,6 +236,16 @@ mod tests {
 
     #[test]
     fn serializing_refuses_what_a_receiver_refuses() {
+        struct WrongLength;
+        impl Serialize for WrongLength {
+            fn serialize<S: ser::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let mut sequence = serializer.serialize_seq(Some(0))?;
+                ser::SerializeSeq::serialize_element(&mut sequence, &1)?;
+                ser::SerializeSeq::end(sequence)
+            }
+        }
+        assert!(JsonText::from_value(&WrongLength).is_err());
+
         let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
         for (text, is_valid) in
             [(nested(126), true), (nested(127), false), (r#""\ud800""#.to_owned(), false)]

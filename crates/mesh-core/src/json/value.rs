@@ -205,11 +205,13 @@ impl JsonText {
     pub fn from_value<T: Serialize + ?Sized>(value: &T) -> Result<Self, SerializeError> {
         check_finite(value)?;
         let text = serde_json::to_vec(value).map_err(SerializeError::Serialize)?;
-        // serde_json writes valid JSON, which a receiver refuses only if it is too deep or if a raw
-        // value escapes a lone surrogate. Ruling those out is much faster than a scan.
+        // A receiver refuses serde_json's output only if it is too deep, if a wrong length hint has
+        // closed a container twice, or if a raw value escapes a lone surrogate. Ruling those out is
+        // much faster than a scan.
         let count = |byte| memchr::memchr_iter(byte, &text).count();
-        let is_shallow = count(b'{') + count(b'[') <= MAX_DEPTH - Self::ENVELOPE_DEPTH;
-        if is_shallow && count(b'\\') == 0 {
+        let containers = count(b'{') + count(b'[');
+        let is_shallow = containers <= MAX_DEPTH - Self::ENVELOPE_DEPTH;
+        if is_shallow && count(b'}') + count(b']') == containers && count(b'\\') == 0 {
             return Ok(Self(text.into()));
         }
         Ok(Self::new(text)?)

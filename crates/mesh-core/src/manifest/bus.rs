@@ -162,8 +162,7 @@ pub struct ServerLimits {
 impl Bus {
     /// Returns whether busy publishers send their events in batches. That is faster only on a single
     /// server that syncs every event, and safe only with the limits that mesh configures.
-    #[must_use]
-    pub fn allows_batches(&self) -> bool {
+    pub(crate) fn allows_batches(&self) -> bool {
         self.adopted.is_none()
             && self.servers.is_empty()
             && self.sync_interval == SyncInterval::Always

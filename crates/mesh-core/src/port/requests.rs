@@ -57,7 +57,8 @@ pub trait Requests: Send + Sync + fmt::Debug {
     /// - `serve_records_receive_time`: `Call::received_at` is recorded before the call is buffered.
     /// - `serve_reply_over_limit_is_too_large`: the error is returned to the responder.
     /// - `serve_reports_denied_reply`: either `reply` fails, or the stream of calls yields
-    ///   `ReplyFailed` no later than the next flush. Other replies are unaffected. \[`Permissions`]
+    ///   `ReplyFailed` no later than the next flush. Other replies are unaffected. On AMQP, revoking
+    ///   a permission in use can drop the replies in transit, which is only logged. \[`Permissions`]
     /// - `serve_without_permission_is_denied`. \[`Permissions`]
     /// - `serve_ends_when_dropped`: after at most 250 ms, requests fail with `NoResponders`.
     /// - `serve_is_cancel_safe`: if the future is dropped, no subscription remains after a flush

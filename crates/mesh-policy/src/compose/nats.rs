@@ -188,8 +188,9 @@ fn render_server_settings(
         SyncInterval::Always => "always".to_owned(),
         SyncInterval::Every(interval) => format!("{}s", interval.as_secs_f64()),
     };
-    // The server stages unfinished batches on disk, outside the limits of their stream.
-    let batch_limits = if bus.allows_batches() {
+    // The server stages unfinished batches on disk, outside the limits of their stream. The limits
+    // need a restart, so they are in place before a change of `sync_interval` allows batches.
+    let batch_limits = if bus.servers.is_empty() {
         ", limits { batch { max_inflight_per_stream: 8, max_msgs: 100 } }"
     } else {
         ""

@@ -127,9 +127,11 @@ async fn previous_schema_is_upgraded_with_its_entries() {
 async fn corrupt_file_is_rejected() {
     let fixture = Fixture::new();
     fixture.populate(2000).await;
+    // Damage to a free page would be harmless.
+    fixture.execute_sql("VACUUM");
     let intact = read_file(&fixture.path());
-    let page = 4096;
-    let pages = intact.len() / 4096;
+    let page = 1024;
+    let pages = intact.len() / page;
     assert!(pages > 20, "{pages}");
 
     let mut overwritten = intact.clone();

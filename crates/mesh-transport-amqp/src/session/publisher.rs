@@ -7,15 +7,17 @@
 //! must never be sent twice, so they have a separate shared channel and are not resent.
 //!
 //! A reply needs no confirm if the broker has already accepted its route and its size, because the
-//! responder can do nothing about any other failure. Such replies have a third shared channel.
+//! responder can do nothing about any other failure. Such replies have a third shared channel. If the
+//! broker closes it, the session confirms all later replies, which reports the cause.
 
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use lapin::options::{BasicPublishOptions, BasicQosOptions, ConfirmSelectOptions};
 use lapin::types::ShortString;
@@ -25,7 +27,7 @@ use mesh_core::topology::AmqpExchange;
 use mesh_transport_util::closed_error;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedMutexGuard, Semaphore};
+use tokio::sync::{OnceCell, OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 
 use super::Session;
@@ -80,9 +82,8 @@ pub(super) struct Publisher {
     accepted_routes: RwLock<HashSet<Route>>,
     shared: Cached<Channel>,
     requests: Cached<Channel>,
-    replies: Cached<Channel>,
-    /// Whether `replies` has been used, and has not been found closed since.
-    has_replied: AtomicBool,
+    replies: OnceCell<Arc<Channel>>,
+    warn_about_replies: Once,
     /// The size of the largest payload that the broker has confirmed.
     accepted_size: AtomicUsize,
     /// One lock for each route that is being tried on a trial channel, so that a stalled queue does
@@ -104,8 +105,8 @@ impl Publisher {
             accepted_routes: RwLock::default(),
             shared: Cached::default(),
             requests: Cached::default(),
-            replies: Cached::default(),
-            has_replied: AtomicBool::new(false),
+            replies: OnceCell::new(),
+            warn_about_replies: Once::new(),
             accepted_size: AtomicUsize::new(0),
             route_locks: Mutex::default(),
             trials: Semaphore::new(MAX_TRIALS),
@@ -130,6 +131,16 @@ impl Publisher {
             Arc::clone(locks.entry(route.clone()).or_default())
         };
         lock.lock_owned().await
+    }
+
+    fn may_omit_confirm(&self, reply: &Publication) -> bool {
+        if self.replies.get().is_some_and(|channel| !channel.is_open()) {
+            self.warn_about_replies.call_once(|| {
+                tracing::warn!("the broker has rejected a reply; some callers may time out");
+            });
+            return false;
+        }
+        reply.payload.len() <= self.accepted_size.load(Ordering::Relaxed)
     }
 
     fn is_accepted(&self, route: &Route) -> bool {
@@ -179,7 +190,9 @@ impl Session {
         operation: Operation,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let Some(channel) = self.publisher.replies.get() else { return Ok(()) };
+        let Some(channel) = self.publisher.replies.get().filter(|it| it.is_open()) else {
+            return Ok(());
+        };
         // A channel answers in order, and this method changes nothing.
         self.call(operation, deadline, channel.basic_qos(0, BasicQosOptions::default())).await
     }
@@ -191,17 +204,6 @@ impl Session {
         publication: &Publication,
     ) -> Result<Confirmation, TransportError> {
         let publisher = &self.publisher;
-        let is_small_reply = operation == Operation::Reply
-            && publication.payload.len() <= publisher.accepted_size.load(Ordering::Relaxed);
-        if is_small_reply
-            && publisher.replies.get().is_none()
-            && publisher.has_replied.swap(false, Ordering::Relaxed)
-        {
-            tracing::warn!("the broker closed the channel of replies; some callers may time out");
-            // The next replies are confirmed, and so report the cause.
-            publisher.accepted_routes.write().retain(|route| route.0 != AmqpExchange::Rpc);
-            publisher.accepted_size.store(0, Ordering::Relaxed);
-        }
         if !publisher.is_accepted(&publication.route) {
             let _guard = publisher.lock_route(&publication.route).await;
             // An earlier trial may have used the same route.
@@ -220,11 +222,9 @@ impl Session {
             let channel = self.publishing.channel(operation, deadline).await?;
             self.enable_confirms(channel, operation, deadline).await
         };
-        let channel = if is_small_reply {
-            let open = || self.publishing.channel(operation, deadline);
-            let channel = publisher.replies.get_or_create(operation, deadline, open).await?;
-            publisher.has_replied.store(true, Ordering::Relaxed);
-            channel
+        let channel = if operation == Operation::Reply && publisher.may_omit_confirm(publication) {
+            let open = || Box::pin(self.publishing.channel(operation, deadline).map_ok(Arc::new));
+            Arc::clone(publisher.replies.get_or_try_init(open).await?)
         } else {
             shared.get_or_create(operation, deadline, open).await?
         };

@@ -190,20 +190,23 @@ async fn closing_loses_no_unconfirmed_reply() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn replies_fail_soon_after_their_permission_is_revoked() {
+async fn replies_are_confirmed_after_one_was_rejected() {
     let (fixture, mail, crm) = set_up().await;
     let mut calls = serve(&mail, TOOL).await.unwrap();
     round_trip(&crm, TOOL, &mut calls).await;
-    fixture.add(account("n1.mail").resource_permissions("", "", ".*")).await;
-    let mut respond = async || {
-        receive(&mut calls).await.reply(<_>::default(), "".into()).await?;
+    let respond = async {
+        let rejected = receive(&mut calls).await;
+        let next = receive(&mut calls).await;
+        fixture.delete("exchanges", "mesh.rpc").await;
+        fixture.add(account("n1.mail").resource_permissions("", "", ".*")).await;
+        rejected.reply(<_>::default(), "".into()).await.unwrap();
         // The flush ends when the broker has closed the channel.
         let _ = mail.transport().flush(TIMEOUT).await;
-        receive(&mut calls).await.reply(<_>::default(), "".into()).await
+        next.reply(<_>::default(), "".into()).await
     };
     tokio::select! {
         replies = try_join_all([request(&crm, TOOL), request(&crm, TOOL)]) => panic!("{replies:?}"),
-        result = respond() => drop(expect_error(result, ErrorKind::Denied)),
+        result = respond => drop(expect_error(result, ErrorKind::Denied)),
     }
 }
 

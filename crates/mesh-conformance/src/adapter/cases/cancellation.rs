@@ -70,8 +70,9 @@ async fn subscribe_is_cancel_safe(context: &Context<'_>) -> CaseResult {
 async fn serve_is_cancel_safe(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_core().await?;
     let mail = fixture.connect_module("mail").await?;
-    let crm = fixture.connect_module("crm").await?;
     for polls in POLLS {
+        // An earlier caller may remember the responder.
+        let crm = fixture.connect_module("crm").await?;
         let destination = tool("mail", "send").into();
         let serving = mail.requests()?.serve(destination, ServeOptions::default());
         drop(cancel_after(serving, polls).await.transpose()?);
