@@ -22,7 +22,7 @@ pub const ATTACKS: &[Attack] = &[
     attack!(request_atomic_batch, by "module",
         "puts a forbidden subject, a roll-up or too many messages into an atomic batch"),
     attack!(abandon_batches, by "module",
-        "leaves so many atomic batches unfinished that the server refuses those of others"),
+        "opens ever more atomic batches, to fill the disk or stop other publishers"),
     attack!(request_counter, by "module",
         "turns its event into a counter with `Nats-Incr`",
         |mode| expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168])),
@@ -169,8 +169,8 @@ async fn abandon_batches(mode: Mode) -> AttackResult {
     append_burst(&fixture).await?;
     let stored = Inspector::connect(&fixture).await?.message_count("EVENTS").await?;
     match (response["error"]["err_code"].as_u64(), stored) {
-        (Some(10210), Some(100)) => Ok(Outcome::Recovered),
-        (Some(10174), Some(100)) => Ok(Outcome::Rejected),
+        // The victim's batch is refused too, and its events are stored singly.
+        (Some(10210 | 10174), Some(100)) => Ok(Outcome::Rejected),
         other => Err(format!("{other:?}").into()),
     }
 }
