@@ -1,7 +1,7 @@
 //! Hand-written code on lapin, which uses the same exchanges and quorum queue as the SDK.
 //!
-//! Like the SDK, it acknowledges up to 16 events together, has requests and replies confirmed, and
-//! checks before each request that the tool has a consumer.
+//! Like the SDK, it acknowledges up to 16 events together. Unlike it, it has every reply confirmed, and
+//! checks before every request that the tool has a consumer.
 
 use std::collections::HashMap;
 use std::sync::Arc;
