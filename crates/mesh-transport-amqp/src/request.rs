@@ -39,7 +39,7 @@ const REQUEST: Operation = Operation::Request;
 const MAX_EXPIRATION: u128 = u32::MAX as u128 - 1;
 
 /// For how long an answered request replaces the check that its tool has a responder.
-const RESPONDER_TTL: Duration = Duration::from_millis(250);
+pub(crate) const RESPONDER_TTL: Duration = Duration::from_millis(250);
 
 /// Sends requests. The reply queue is opened by the first request of each session.
 #[derive(Default)]

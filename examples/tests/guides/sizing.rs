@@ -1,6 +1,6 @@
 //! The service in `docs/guides/sizing.md`.
 
-use mesh_sdk::core::identity::Principal;
+use mesh_service::sdk::core::identity::Principal;
 use mesh_service::{Context, Event, Result, Service};
 use serde::{Deserialize, Serialize};
 

@@ -593,6 +593,24 @@ async fn interrupted_maintenance_loses_no_event_or_dead_letter() {
 }
 
 #[tokio::test]
+async fn standalone_maintenance_slows_down_until_the_next_event() {
+    let mut bus = Bus::with(topology(|_| ()).without_stream(StreamName::Control)).await;
+    let (counter, controller) = Faulty::wrap(&bus.controller, None, Fault::Pause, usize::MAX);
+    bus.start_on(controller);
+    let count_requests = async || {
+        let before = counter.calls();
+        bus.wait(8).await;
+        counter.calls() - before
+    };
+    bus.wait(20).await;
+    let idle = count_requests().await;
+    bus.publish(SOLD, 1).await;
+    bus.wait(2).await;
+    let active = count_requests().await;
+    assert!((1..active / 2).contains(&idle), "{idle} requests while idle, and then {active}");
+}
+
+#[tokio::test]
 async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
     schedule::declare(Weight::Normal);
     let (mebibytes, count, grace) = mesh_tests::by_tier((8, 30, 100), (64, 300, 2000));

@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use futures_util::future::join_all;
-use mesh_core::port::AppendAck;
+use futures_util::future::{join_all, try_join_all};
+use mesh_core::port::{AppendAck, AppendOptions};
+use mesh_testkit::fixtures::message;
 use mesh_tests::servers::Direction;
 use mesh_tests::servers::nats::RawNats;
 use serde_json::{Value, json};
@@ -118,5 +119,18 @@ async fn events_for_a_distant_server_wait_for_no_batch() {
         observer.flush().await.unwrap();
         store_in_order(&client, 2 + round * 60..62 + round * 60).await;
     }
+    assert!(!saw_batch(&mut observer).await);
+}
+
+/// A module publishes in this way while it is armed for a cutover.
+#[tokio::test]
+async fn events_that_do_not_wait_for_the_stream_are_sent_singly() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let mut observer = start_observing(&fixture, &client).await;
+    let options =
+        AppendOptions { wait_for_stream: false, timeout: TIMEOUT, ..AppendOptions::default() };
+    let append = |_| client.streams().unwrap().append(message(EVENT, ""), options.clone());
+    unconstrained(try_join_all((0..100).map(append))).await.unwrap();
     assert!(!saw_batch(&mut observer).await);
 }

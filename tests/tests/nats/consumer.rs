@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
-use mesh_core::port::{Deliveries, Delivery};
+use mesh_core::port::{ConsumeOptions, Deliveries, Delivery};
 use mesh_core::topology::{AckAddress, ConsumerConfig};
-use mesh_testkit::fixtures::subject;
+use mesh_testkit::fixtures::{filter, subject};
 use mesh_tests::servers::Direction;
+use serde_json::{Value, json};
 
 use crate::fixture::*;
 
@@ -220,4 +221,28 @@ async fn idle_subscriber_sends_only_long_pulls_and_still_notices_a_deletion() {
         delete_consumer(&fixture).await;
     };
     tokio::join!(observe, assert_ends(&mut events, ErrorKind::NotFound));
+}
+
+#[tokio::test]
+async fn full_tier_idle_subscriber_notices_a_removed_pattern_and_watches_for_its_return() {
+    let fixture = Fixture::start().await;
+    let client = fixture.connect("mail").await;
+    let streams = client.streams().unwrap();
+    let options = ConsumeOptions { patterns: vec![filter(EVENT)], ..ConsumeOptions::default() };
+    let _events = streams.consume(consumer(), options).await.unwrap();
+    let api = jetstream(fixture.address()).await;
+    let change_filter = async |pattern: &str| {
+        let mut info: Value =
+            api.request("CONSUMER.INFO.EVENTS.n1_mail", &json!({})).await.unwrap();
+        info["config"]["filter_subject"] = pattern.into();
+        info["config"]["filter_subjects"] = Value::Null;
+        let update = json!({ "stream_name": "EVENTS", "config": info["config"] });
+        let updated: Value = api.request("CONSUMER.CREATE.EVENTS.n1_mail", &update).await.unwrap();
+        assert!(updated["error"].is_null(), "{updated}");
+        let filters = || streams.subscriber_state(&consumer()).unwrap().filters;
+        wait_until(async || filters() == Some(vec![filter(pattern)])).await;
+    };
+    change_filter("mesh.events.other.>").await;
+    // The next routine read is a minute away.
+    tokio::time::timeout(Duration::from_secs(45), change_filter(EVENT)).await.unwrap();
 }

@@ -202,13 +202,19 @@ async fn events_that_share_a_connection_keep_separate_transactions() {
     for number in 0..100 {
         fixture.place(number).await;
     }
-    let pool = sqlx::postgres::PgPoolOptions::new().max_connections(2);
+    let (released, releases) = watch::channel(0);
+    let pool =
+        sqlx::postgres::PgPoolOptions::new().max_connections(2).after_release(move |_, _| {
+            released.send_modify(|count| *count += 1);
+            Box::pin(async { Ok(true) })
+        });
     let pool = pool.connect(&fixture.server.url()).await.unwrap();
     let (service, _) = mesh_postgres::attach(stock().on(inbox(reject_some)), &pool).await.unwrap();
     let _stock = service.start_on(fixture.connect("stock")).await.unwrap();
     assert_eq!(fixture.settle().await, (75, 1));
     let open = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction'";
     wait_for_count(&fixture.pool, open, 0).await;
+    assert!(*releases.borrow() < 100, "no connection was handed over");
 }
 
 #[tokio::test]

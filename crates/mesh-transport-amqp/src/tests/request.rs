@@ -6,6 +6,7 @@ use mesh_core::identity::Principal;
 use mesh_core::port::{Calls, Connection};
 
 use super::*;
+use crate::request::RESPONDER_TTL;
 
 const TOOL: &str = "mesh.tools.mail.send";
 const QUEUE: &str = "serve.mail.send";
@@ -169,6 +170,22 @@ async fn request_is_not_left_in_a_queue_without_consumers() {
         expect_error(request(&crm, TOOL).await, ErrorKind::NoResponders);
     }
     assert_eq!(fixture.drain(QUEUE).await, [""; 0]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn late_reply_does_not_hide_that_its_responder_has_left() {
+    let (_fixture, mail, crm) = set_up().await;
+    let mut calls = serve(&mail, TOOL).await.unwrap();
+    let leave_and_reply = async {
+        let call = receive(&mut calls).await;
+        drop(calls);
+        flush(&mail).await;
+        tokio::time::sleep(RESPONDER_TTL).await;
+        call.reply(<_>::default(), "".into()).await
+    };
+    tokio::try_join!(request(&crm, TOOL), leave_and_reply).unwrap();
+    expect_error(request(&crm, TOOL).await, ErrorKind::NoResponders);
 }
 
 #[tokio::test]
