@@ -23,6 +23,8 @@ use crate::sdk::wire::{Message, Mode, POLL_INTERVAL, Sender, Source, Wire, WireE
 
 /// Replaces the library's timeouts of 5 to 10 s, so that only the runner's limit ends a slow step.
 const LIBRARY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Outlasts a step, so that a redelivery cannot make up for an event that the driver has dropped.
+const ACK_WAIT: Duration = Duration::from_secs(120);
 
 /// The runner's connections to nats-server.
 #[derive(Debug)]
@@ -127,6 +129,9 @@ impl Wire for NatsWire {
     fn reset(&mut self) -> BoxFuture<'_, Result<(), WireError>> {
         Box::pin(async move {
             self.set_mode(Mode::Normal).await?;
+            let mut consumer = self.read_config(Resource::Consumer).await?;
+            merge(&mut consumer, &json!({ "ack_wait": ACK_WAIT.as_nanos() }));
+            self.write_config(Resource::Consumer, consumer).await?;
             self.events.purge().await?;
             // This stream does not allow purging.
             while take_stored(&self.advisories, ">").await?.is_some() {}

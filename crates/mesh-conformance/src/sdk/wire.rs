@@ -58,7 +58,7 @@ pub enum Source {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// The configuration of the test mesh.
+    /// The configuration of the test mesh, on NATS with an ack wait of two minutes.
     Normal,
     /// The broker refuses the events that `sample` publishes.
     RefusesEvents,
