@@ -109,7 +109,8 @@ const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
         Reconciled,
         r#"{"allow_msg_ttl": true, "subject_delete_marker_ttl": 2000000000, "allow_rollup_hdrs": true, "deny_purge": false}"#,
     ),
-    ("EVENTS", "allow_atomic", Update, Reconciled, r#"{"allow_atomic": true}"#),
+    ("EVENTS", "allow_atomic", Update, Reconciled, r#"{"allow_atomic": false}"#),
+    ("CONTROL", "allow_atomic", Update, Reconciled, r#"{"allow_atomic": true}"#),
     ("EVENTS", "allow_batched", Update, Reconciled, r#"{"allow_batched": true}"#),
     (
         "EVENTS",
