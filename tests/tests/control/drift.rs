@@ -126,13 +126,19 @@ const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
         Blocked,
         r#"{"discard": "old", "discard_new_per_subject": false, "allow_msg_schedules": true}"#,
     ),
-    ("EVENTS", "persist_mode", Recreate, Blocked, r#"{"persist_mode": "async"}"#),
+    (
+        "EVENTS",
+        "persist_mode",
+        Recreate,
+        Blocked,
+        r#"{"persist_mode": "async", "allow_atomic": false}"#,
+    ),
     (
         "EVENTS",
         "mirror",
         Recreate,
         Blocked,
-        r#"{"subjects": null, "mirror": {"name": "NODES"}, "discard": "old", "discard_new_per_subject": false, "duplicate_window": null}"#,
+        r#"{"subjects": null, "mirror": {"name": "NODES"}, "allow_atomic": false, "discard": "old", "discard_new_per_subject": false, "duplicate_window": null}"#,
     ),
     ("EVENTS", "sources", Update, Reconciled, r#"{"sources": [{"name": "ELSEWHERE"}]}"#),
     (
