@@ -118,6 +118,7 @@ class Broker:
             inbox_prefix=f"_INBOX.{self.module}.{self.node}.ack",
             connect_timeout=10,
             max_reconnect_attempts=-1,
+            reconnect_time_wait=0.1,
             error_cb=self.on_error,
         )
         self.started = True

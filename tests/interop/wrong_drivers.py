@@ -1,6 +1,6 @@
 """Runs a conformance driver with one fault: wrong_drivers.py FAULT. `--list` prints them as JSON.
 
-A fault replaces text in mesh.py, or in amqp_driver.py if its rule applies only to AMQP. It names
+A fault replaces text in mesh.py, or in amqp_driver.py if it is tested on AMQP. It names
 the case that it must fail, and a part of that failure. Every case needs at least one fault.
 """
 
@@ -42,6 +42,8 @@ fault("reads-first-pin-only", "connection/accepts-fingerprint-list", "step 1: wr
 fault("ignores-pin", "connection/refuses-wrong-fingerprint", "step 2: wrong line", (CHECK_PIN, "pass"))
 fault("checks-pin-after-login", "connection/checks-fingerprint-before-login", "sent its password",
       (CHECK_PIN, "pass"), (CONNECTED, f"{CHECK_PIN}; {CONNECTED}"))
+fault("checks-pin-once", "connection/checks-fingerprint-on-reconnection", "step 2: the driver sent its password",
+      (CHECK_PIN, f"self.started or {CHECK_PIN}"))
 fault("falls-back-to-plain-text", "connection/refuses-server-without-tls", "sent its password",
       (NO_TLS, "return"))
 fault("takes-tls-from-url", "connection/requires-tls-for-every-url", "sent its password",
@@ -65,6 +67,8 @@ fault("denied-publish-succeeds", "events/publish-waits-for-confirmation", "step 
       (f"await {APPEND}", f"with contextlib.suppress(Denied): await {APPEND}"))
 fault("refused-publish-succeeds", "events/reports-refused-publish", "step 4: wrong line",
       ('"error" in confirmation or ', ""))
+fault("timed-out-publish-succeeds", "events/stores-unconfirmed-event-once", "step 5: wrong line",
+      ("raise nats.errors.TimeoutError", "return"))
 fault("retries-with-new-message-id", "events/stores-unconfirmed-event-once", "step 9: the message differs",
       ('"Nats-Msg-Id": message_id', f'"Nats-Msg-Id": {MESSAGE_ID}'))
 fault("repairs-event-name", "events/refuses-invalid-event-name", "step 3: wrong line",
@@ -126,7 +130,11 @@ KEY = "(pattern, event.module, event.id)"
 NEW_REPLAY = "progress.replay_id != replay_id"
 
 fault("does-not-deduplicate", "events/handles-duplicate-once", "step 8: the line differs", (KEY, "object()"))
-fault("dead-letters-duplicate", "events/handles-duplicate-once", "step 10: the message differs",
+fault("remembers-last-id-only", "events/handles-duplicate-once", "step 12: the line differs",
+      ("progress.handled = True",
+       "progress.handled = True; self.store = {key: it for key, it in self.store.items() "
+       "if key[2] == event.id or not it.handled}"))
+fault("dead-letters-duplicate", "events/handles-duplicate-once", "step 14: the message differs",
       ("causation_id.set(event.id)",
        'if any(event.id in key for key in self.store): return await self.dead_letter(message, "duplicate")'))
 fault("deduplicates-without-handler", "events/runs-matching-handlers", "step 9: timed out",
@@ -269,6 +277,12 @@ fault("reads-grant-of-other-provision", "provisioning/refuses-grant-of-other-pro
 
 IGNORE_DEATH = ('"x-death" in (properties.headers or {})', "False")
 
+fault("amqp-checks-pin-once", "connection/checks-fingerprint-on-reconnection", "step 2: the driver sent its password",
+      ("= Pinned", "= ssl.SSLSocket if self.connection else Pinned"), broker="amqp")
+fault("amqp-timed-out-publish-succeeds", "events/reports-unconfirmed-publish", "step 6: wrong line",
+      ('write("error", kind="timed-out",', 'write("ok",'), broker="amqp")
+fault("amqp-remembers-last-id-only", "events/handles-duplicate-once", "step 12: the line differs",
+      ("self.handled.add(key)", "self.handled = {key}"), broker="amqp")
 fault("nack-succeeds", "events/retries-refused-publish", "step 5: timed out",
       ("self.connection.sleep(0.1)", 'return write("ok")'), broker="amqp")
 fault("accepts-anonymous-event", "events/refuses-unverified-event", "step 7: the line differs",

@@ -39,6 +39,8 @@ pub(crate) struct Case {
     pub(crate) grants: BTreeMap<String, Value>,
     /// The server to which the credential's URL leads instead of the broker.
     pub(crate) impostor: Option<Impostor>,
+    /// Whether the credential's URL leads to a proxy, which `stall` and `impersonate` need.
+    pub(crate) proxy: bool,
     /// Added to each step's limit, for a driver that may wait for a timeout of its own.
     pub(crate) extra_seconds: u64,
     /// The number of final steps that need the broker to deny a subject or routing key.
@@ -53,7 +55,7 @@ pub(crate) enum Step {
     Connect,
     /// Sends a command to the driver.
     Send(Value),
-    /// Compares the driver's next line. A list matches in any order, and `{}` matches any line.
+    /// Compares the driver's next line. A list matches in any order.
     Expect(Value),
     /// Publishes a message `from` the module `peer` or the `controller`.
     Inject(Value),
@@ -65,6 +67,10 @@ pub(crate) enum Step {
     Backlog(u64),
     /// Reconfigures the broker until the next `mode` or the end of the case.
     Mode(Mode),
+    /// Stops all traffic between the driver and the broker, without closing a connection.
+    Stall,
+    /// Disconnects the driver, which must reconnect and refuse a server with another certificate.
+    Impersonate,
     /// Ends the driver's input.
     Stop,
     /// Kills the driver.

@@ -15,6 +15,9 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use crate::sdk::test_mesh::BrokerKind;
 use crate::sdk::wire::WireError;
 
+/// The failure of a driver that has logged in to an impostor.
+pub(crate) const PASSWORD_SENT: &str =
+    "the driver sent its password to a server without the pinned certificate";
 const PASSWORD: &str = "password-for-the-impostor";
 const NATS_INFO: &str = "\"server_id\":\"impostor\",\"version\":\"2.15.0\",\"proto\":1,\
     \"headers\":true,\"max_payload\":1048576,\"auth_required\":true";
@@ -41,14 +44,7 @@ impl Impostor {
         broker: BrokerKind,
         user: &str,
     ) -> Result<(String, impl Future<Output = ()> + use<>), WireError> {
-        let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
-        let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
-        let config = ServerConfig::builder_with_provider(ring::default_provider().into())
-            .with_safe_default_protocol_versions()?
-            .with_no_client_auth()
-            .with_single_cert(vec![identity.cert.der().clone()], key)?;
-        let tls = (self == Self::WrongCertificate).then(|| TlsAcceptor::from(Arc::new(config)));
+        let tls = (self == Self::WrongCertificate).then(wrong_certificate).transpose()?;
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let scheme = match (broker, self) {
             (BrokerKind::Nats, Self::PlainUrl) => "nats",
@@ -59,7 +55,8 @@ impl Impostor {
         let url = format!("{scheme}://{user}:{PASSWORD}@{}", listener.local_addr()?);
         let serve = async move {
             let clients = stream::poll_fn(|context| listener.poll_accept(context).map(Result::ok));
-            let logins = clients.map(|(client, _)| read_password(client, tls.clone(), broker));
+            let logins =
+                clients.map(|(client, _)| read_password(client, tls.clone(), broker, PASSWORD));
             if !logins.buffer_unordered(16).any(|login| ready(login.is_some())).await {
                 pending::<()>().await;
             }
@@ -68,11 +65,24 @@ impl Impostor {
     }
 }
 
+/// Returns a TLS server with a new certificate, which no credential pins.
+pub(crate) fn wrong_certificate() -> Result<TlsAcceptor, WireError> {
+    let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+    #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
+    let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.cert.der().clone()], key)?;
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
 /// Returns `None` if the client disconnects without sending the password.
-async fn read_password(
+pub(crate) async fn read_password(
     mut tcp: TcpStream,
     tls: Option<TlsAcceptor>,
     broker: BrokerKind,
+    password: &str,
 ) -> Option<()> {
     if broker == BrokerKind::Nats {
         let info = format!("INFO {{{NATS_INFO},\"tls_required\":{}}}\r\n", tls.is_some());
@@ -88,7 +98,7 @@ async fn read_password(
     }
     let mut client = client.take(64 * 1024);
     let mut received = Vec::new();
-    while !String::from_utf8_lossy(&received).contains(PASSWORD) {
+    while !String::from_utf8_lossy(&received).contains(password) {
         client.read_buf(&mut received).await.ok().filter(|count| *count > 0)?;
         // Like a real server without TLS, disconnect a client that starts a handshake anyway.
         if received.first() == Some(&TLS_HANDSHAKE) {

@@ -7,6 +7,7 @@ mod fixture;
 mod impostor;
 pub mod nats;
 mod protocol;
+mod proxy;
 pub mod reference;
 mod report;
 mod runner;

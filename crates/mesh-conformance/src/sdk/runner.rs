@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{fs, future, io};
 
 use futures_util::FutureExt as _;
-use mesh_core::credential::{Credential, Login};
+use mesh_core::credential::{Credential, Login, ServerAddress};
 use mesh_core::event::Event;
 use mesh_core::manifest::SdkCapability;
 use mesh_core::name::SdkName;
@@ -17,7 +17,9 @@ use tokio::time::timeout;
 use crate::sdk::compare::{Comparer, show};
 use crate::sdk::driver::Driver;
 use crate::sdk::fixture::{Case, Fixture, Variables, remove_nulls, substitute};
+use crate::sdk::impostor::PASSWORD_SENT;
 use crate::sdk::protocol::{MANIFEST_ENV_VAR, Output, VERSION};
+use crate::sdk::proxy::Proxy;
 use crate::sdk::report::{CapabilityReport, CaseReport, Report, Status};
 use crate::sdk::steps::Interpreter;
 use crate::sdk::test_mesh::{Environment, SAMPLE_MANIFEST};
@@ -97,9 +99,10 @@ struct Runner<'a> {
     command: &'a [OsString],
     environment: &'a Environment,
     timeout: Duration,
-    /// The driver's credential document, and the login in its URL.
+    /// The driver's credential document, and the login and the address in its URL.
     credential: Value,
     login: Login,
+    address: ServerAddress,
     variables: Variables,
 }
 
@@ -117,6 +120,7 @@ impl<'a> Runner<'a> {
         let document = fs::read(&environment.sample)?;
         let login = read_login(&environment.sample)?;
         let sample = Credential::parse(&document)?;
+        let address = sample.url().server().ok_or("the sample credential has no server")?.into();
         let pins = sample.trust().pins().ok_or("the sample credential has no fingerprint")?;
         let pin = pins.iter().take(1).flat_map(|pin| pin.as_bytes());
         let pin: Vec<_> = pin.map(|byte| format!("{byte:02X}")).collect();
@@ -133,7 +137,7 @@ impl<'a> Runner<'a> {
         ]
         .map(|(name, value)| (name.to_owned(), value.into()))
         .into();
-        Ok(Self { command, environment, timeout, credential, login, variables })
+        Ok(Self { command, environment, timeout, credential, login, address, variables })
     }
 
     /// Returns the cases of each capability that apply to the broker and are `selected`.
@@ -201,11 +205,14 @@ impl<'a> Runner<'a> {
         } else {
             (None, future::pending().right_future())
         };
-        let (_files, mut driver) = self.start(case, url)?;
+        let proxied = if case.proxy { Some(self.start_proxy().await?) } else { None };
+        let (proxy_url, proxy) = proxied.unzip();
+        let (_files, mut driver) = self.start(case, url.or(proxy_url))?;
         let password = self.login.password().expose();
         let mut interpreter = Interpreter {
             driver: &mut driver,
             wire,
+            proxy,
             fixture,
             broker,
             timeout: self.timeout.saturating_add(Duration::from_secs(case.extra_seconds)),
@@ -217,9 +224,7 @@ impl<'a> Runner<'a> {
         let supported = case.steps.len().saturating_sub(self.unsupported_steps(case));
         let result = tokio::select! {
             biased;
-            () = password_received => {
-                Err("the driver sent its password to a server without the pinned certificate".to_owned())
-            }
+            () = password_received => Err(PASSWORD_SENT.to_owned()),
             result = interpreter.run(&case.steps[..supported]) => result,
         };
         if let Err(failure) = result {
@@ -228,6 +233,15 @@ impl<'a> Runner<'a> {
         // This text includes the end of stderr.
         let leak = driver.explain("the driver logged its password".to_owned()).await;
         Ok(if leak.contains(password) { Err(leak.replace(password, REDACTED)) } else { Ok(()) })
+    }
+
+    /// Starts a proxy for the broker, and returns the credential's URL with the proxy's address.
+    async fn start_proxy(&self) -> Result<(String, Proxy), WireError> {
+        let proxy = Proxy::start(self.address.clone()).await?;
+        let url = self.credential["url"].as_str().and_then(|url| url.split_once('@'));
+        let (login, location) = url.ok_or("the sample credential has no login")?;
+        let path = location.find('/').map_or("", |start| &location[start..]);
+        Ok((format!("{login}@{}{path}", proxy.address()?), proxy))
     }
 
     /// Starts a driver with its own directory. `url` replaces the credential's. The caller must drop

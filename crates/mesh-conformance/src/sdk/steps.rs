@@ -8,12 +8,16 @@ use serde_json::{Value, json};
 use crate::sdk::compare::{Comparer, show};
 use crate::sdk::driver::Driver;
 use crate::sdk::fixture::{Fixture, Step, Variables, remove_nulls, substitute};
+use crate::sdk::proxy::Proxy;
 use crate::sdk::test_mesh::BrokerKind;
 use crate::sdk::wire::{Message, POLL_INTERVAL, Sender, Source, Wire, WireError};
+
+const NO_PROXY: &str = "this step needs a case with `proxy`";
 
 pub(crate) struct Interpreter<'a> {
     pub(crate) driver: &'a mut Driver,
     pub(crate) wire: &'a mut dyn Wire,
+    pub(crate) proxy: Option<Proxy>,
     pub(crate) fixture: &'a Fixture,
     pub(crate) broker: BrokerKind,
     pub(crate) timeout: Duration,
@@ -65,6 +69,12 @@ impl Interpreter<'_> {
             Step::Observe(message) => self.observe(self.message(message)).await?,
             Step::Backlog(count) => self.await_backlog(*count).await?,
             Step::Mode(mode) => self.wire.set_mode(*mode).await?,
+            Step::Stall => self.proxy.as_ref().ok_or(NO_PROXY)?.stall(),
+            Step::Impersonate => {
+                self.awaited = "the driver to reconnect and refuse the certificate".to_owned();
+                let proxy = self.proxy.as_mut().ok_or(NO_PROXY)?;
+                proxy.impersonate(self.broker, self.password).await?;
+            }
             Step::Stop => {
                 self.awaited = "the driver to exit at the end of its input".to_owned();
                 self.driver.stop().await?;
@@ -87,7 +97,7 @@ impl Interpreter<'_> {
             if actual.to_string().contains(self.password) {
                 return Err(format!("the driver printed its password: {actual}"));
             }
-            let has_type = |line: &&Value| line.get("type").is_none_or(|it| *it == actual["type"]);
+            let has_type = |line: &&Value| line["type"] == actual["type"];
             let Some(closest) = lines.iter().find(has_type) else {
                 let expected = show(first);
                 let actual = show(&actual);
