@@ -78,5 +78,5 @@ fn testing_your_mesh() {
 
 #[test]
 fn federation() {
-    assert_snippets("federation.md", &["examples/two_realms.rs"]);
+    assert_snippets("federation.md", &["examples/realm_bridge.rs", "examples/two_realms.rs"]);
 }

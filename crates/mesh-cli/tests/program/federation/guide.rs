@@ -99,14 +99,17 @@ async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
     }
 }
 
-fn section(title: &str) -> &'static str {
+pub(super) fn section(title: &str) -> &'static str {
     GUIDE.split("\n## ").find(|section| section.starts_with(title)).unwrap()
+}
+
+pub(super) fn shell_blocks(section: &str) -> impl Iterator<Item = &str> {
+    section.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap())
 }
 
 /// Runs the shell blocks of a section. The broker is running, and `stock` is connected to it.
 async fn follow(dir: &TestDir, section: &str, stock: Connection) {
-    let blocks = section.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap());
-    let (programs, setup): (Vec<_>, Vec<_>) = blocks
+    let (programs, setup): (Vec<_>, Vec<_>) = shell_blocks(section)
         .flat_map(str::lines)
         .map(|line| line.split(" #").next().unwrap().trim())
         .partition(|line| line.starts_with("mesh ") || line.starts_with("nats-server"));

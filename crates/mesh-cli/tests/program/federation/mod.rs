@@ -1,5 +1,6 @@
 //! `mesh federation` with gateway processes on real brokers.
 
+mod bridge;
 mod fixture;
 mod guide;
 mod offline;
