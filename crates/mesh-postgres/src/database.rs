@@ -17,7 +17,8 @@ pub(crate) const RECONNECT_BACKOFF: Backoff =
 /// How long to wait for the server before giving up a connection.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// These are sent at login, where a pooler refuses them. `SET` would leak to its other clients.
+/// These are sent at login, where a pooler refuses or drops them. `SET` would leak to its other
+/// clients.
 const SESSION_SETTINGS: [(&str, &str); 9] = [
     // Releases the locks of a process that is frozen or cut off.
     ("idle_session_timeout", "15s"),
@@ -90,8 +91,20 @@ impl Connector {
         // The application may have given the pool a new password.
         let options = self.direct.clone().unwrap_or_else(|| (*self.pool.connect_options()).clone());
         let options = options.application_name(name).options(SESSION_SETTINGS);
-        with_timeout(options.disable_statement_logging().connect()).await
+        let mut connection = with_timeout(options.disable_statement_logging().connect()).await?;
+        with_timeout(check_settings(&mut connection)).await?;
+        Ok(connection)
     }
+}
+
+/// Fails if a pooler has dropped the [`SESSION_SETTINGS`]. Behind it, session locks would stay with
+/// whichever connection to the server has taken them.
+async fn check_settings(connection: &mut PgConnection) -> sqlx::Result<()> {
+    // The value alone could also come from the role or the server's configuration.
+    let sql = "SELECT FROM pg_settings WHERE name = 'idle_session_timeout' AND source = 'client'";
+    let missing =
+        || sqlx::Error::Configuration("the server did not receive the login's settings".into());
+    connection.fetch_optional(sql).await?.map(drop).ok_or_else(missing)
 }
 
 impl fmt::Debug for Connector {

@@ -9,6 +9,7 @@ mod transactions;
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use database::migrate;
@@ -47,10 +48,10 @@ pub enum Error {
     /// The tables cannot be created or updated.
     #[error("cannot migrate the schema `_mesh`: {0}")]
     Migrate(#[source] sqlx::Error),
-    /// The store cannot open its own connection.
+    /// The store cannot open its own connection, or that connection leads to a pooler.
     #[error(
         "cannot open a session: {0}; behind a connection pooler, set `Options::direct` to the \
-         address of the server"
+         same database without the pooler"
     )]
     Connect(#[source] sqlx::Error),
     /// A statement failed.
@@ -164,6 +165,13 @@ impl Extension for Database {
     }
 
     fn is_healthy(&self) -> bool {
-        self.store.is_connected()
+        self.store.is_connected() && !self.outbox.0.is_stalled.load(Ordering::Relaxed)
+    }
+
+    fn is_idle(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            self.outbox.wake_relay();
+            self.store.is_idle() && matches!(self.outbox.next_position().await, Ok(None))
+        })
     }
 }

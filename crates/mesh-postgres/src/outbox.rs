@@ -3,6 +3,7 @@
 use std::any::type_name;
 use std::collections::HashSet;
 use std::fmt::Display;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -36,6 +37,8 @@ pub(crate) struct Inner {
     /// Set when the service starts.
     pub(crate) broker: OnceLock<Broker>,
     pub(crate) activity: Notify,
+    /// Whether no relay, in this process or another, is publishing the waiting events.
+    pub(crate) is_stalled: AtomicBool,
 }
 
 /// An event that is not in the table yet.
@@ -81,6 +84,7 @@ impl Outbox {
             emits: manifest.emits.iter().map(ToString::to_string).collect(),
             broker: OnceLock::new(),
             activity: Notify::new(),
+            is_stalled: AtomicBool::new(false),
         }))
     }
 
@@ -225,6 +229,13 @@ impl Outbox {
             newest = query.fetch_one(&self.0.pool).await?;
         }
         Ok(())
+    }
+
+    /// Returns the position of the oldest event that no relay has published or parked yet.
+    pub(crate) async fn next_position(&self) -> sqlx::Result<Option<i64>> {
+        let sql = "SELECT min(position) FROM _mesh.outbox
+            WHERE module = $1 AND NOT parked AND waits_for IS NULL";
+        sqlx::query_scalar(sql).bind(&self.0.module).fetch_one(&self.0.pool).await
     }
 
     /// Tells the relay that a commit has happened, or is about to.

@@ -25,6 +25,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::event::{EventId, TraceContext};
@@ -55,10 +56,37 @@ const BUSY_PAUSE: Duration = Duration::from_millis(5);
 const LINGER: Duration = Duration::from_millis(20);
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Well above the 15 s in which a frozen relay loses its lock, and the time that a lane takes to
+/// publish [`BATCH_ROWS`].
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the relay until the future is dropped.
 pub(crate) async fn run(outbox: Outbox, connector: Connector, broker: Broker) {
-    tokio::join!(keep_serving(&outbox, &connector, &broker), report(&outbox));
+    tokio::join!(
+        keep_serving(&outbox, &connector, &broker),
+        report(&outbox),
+        detect_stalls(&outbox)
+    );
+}
+
+/// Updates the health. It watches the table, because the relay that stalls may be another replica's.
+async fn detect_stalls(outbox: &Outbox) {
+    let mut last_position = None;
+    let mut last_change = Instant::now();
+    loop {
+        sleep(REPORT_INTERVAL).await;
+        // The store reports an outage.
+        let Ok(position) = outbox.next_position().await else { continue };
+        if position.is_none() || position != last_position {
+            last_position = position;
+            last_change = Instant::now();
+        }
+        let is_stalled = last_change.elapsed() >= STALL_TIMEOUT;
+        let was_stalled = outbox.0.is_stalled.swap(is_stalled, Ordering::Relaxed);
+        if is_stalled && !was_stalled {
+            tracing::error!(waited = ?last_change.elapsed(), "no relay is publishing the outbox");
+        }
+    }
 }
 
 /// Updates the metrics.

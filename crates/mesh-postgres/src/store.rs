@@ -52,6 +52,8 @@ pub(crate) fn digest(key: &DedupKey) -> Digest {
 #[derive(Debug)]
 pub struct PostgresStore {
     calls: mpsc::Sender<Call>,
+    /// Each call in progress holds a clone, so a cancelled one is no longer counted.
+    call_counter: Arc<()>,
     pub(crate) shared: Arc<Shared>,
 }
 
@@ -121,7 +123,7 @@ impl PostgresStore {
         let session = Session::open(&connector, &shared).await.map_err(Error::Connect)?;
         let (calls, receiver) = mpsc::channel(MAX_BATCH);
         tokio::spawn(run(session, connector, receiver));
-        Ok(Self { calls, shared })
+        Ok(Self { calls, call_counter: Arc::default(), shared })
     }
 
     /// Returns whether the store has a connection. A closed one is noticed within a second, and an
@@ -129,6 +131,11 @@ impl PostgresStore {
     #[must_use]
     pub fn is_connected(&self) -> bool {
         *self.shared.connected.borrow()
+    }
+
+    /// Returns whether no call is in progress.
+    pub(crate) fn is_idle(&self) -> bool {
+        Arc::strong_count(&self.call_counter) == 1
     }
 
     /// Saves `finish` from recording a success again.
@@ -156,6 +163,7 @@ impl PostgresStore {
         let unavailable =
             || StoreError::new(StoreErrorKind::Unavailable, "no connection to PostgreSQL");
         let replay = |id: u64| hash(&[&format!("{event:x?}"), &id.to_string()]);
+        let _in_progress = Arc::clone(&self.call_counter);
         let (reply, status) = oneshot::channel();
         let call = Call { action, event, run: key.replay.map_or(event, replay), history, reply };
         // During an outage, the call waits in the queue, so it continues as soon as possible.

@@ -110,7 +110,9 @@ impl Client {
         self.extensions().find_map(|extension| <dyn Any>::downcast_ref(extension))
     }
 
-    pub(crate) fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
+    /// Returns all extensions, for the test kit.
+    #[doc(hidden)]
+    pub fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
         self.0.extensions.iter().map(Arc::as_ref)
     }
 

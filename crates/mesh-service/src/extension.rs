@@ -20,4 +20,10 @@ pub trait Extension: Any + Debug + Send + Sync {
 
     /// Returns whether the component works. The service is [healthy](Client::is_healthy) only then.
     fn is_healthy(&self) -> bool;
+
+    /// Returns whether the component has no work in progress. A test mesh waits for this before it
+    /// advances its clock or settles. Default: `true`.
+    fn is_idle(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
 }

@@ -55,6 +55,25 @@ async fn retry_refused(outbox: &Outbox) -> Result {
     Ok(())
 }
 
+#[tokio::test]
+async fn order_takes_one_from_the_shelf() -> Result {
+    // The test at the end of this file starts this one with a database.
+    let Ok(_) = std::env::var("MESH_TEST_GUIDE_DATABASE") else { return Ok(()) };
+    let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+    sqlx::raw_sql("DELETE FROM shelf; INSERT INTO shelf VALUES ('lamp', 3)").execute(&pool).await?;
+    let stock = Service::new("stock").on(inbox(reserve)).emits::<Reserved>();
+    let (stock, _outbox) = mesh_postgres::attach(stock, &pool).await?;
+    let mesh = mesh_testkit::mesh::TestMesh::run([stock]).await?;
+
+    mesh.publish(&OrderPlaced { id: 7, article: "lamp".into() }).await?;
+    let history = mesh.settle().await;
+
+    assert_eq!(history.single_event("stock.reserved").payload::<Reserved>().order, 7);
+    let left = sqlx::query_scalar::<_, i32>("SELECT count FROM shelf");
+    assert_eq!(left.fetch_one(&pool).await?, 2);
+    Ok(())
+}
+
 /// Places an order if the test below has started this process.
 #[tokio::test]
 async fn shop_process() -> Result {
@@ -111,5 +130,11 @@ async fn order_is_reserved_on_a_stock_broker() -> Result {
     let sql = "SELECT count = 2 AND NOT EXISTS (SELECT FROM _mesh.outbox) FROM shelf";
     let is_done = async || sqlx::query_scalar::<_, bool>(sql).fetch_one(&pool).await.unwrap();
     mesh_tests::wait::wait_until(is_done).await;
+
+    // The guide's test can be repeated on one database, where no other relay may run.
+    stock.kill().await?;
+    for _ in 0..2 {
+        assert!(process("postgres::order_takes_one_from_the_shelf").status().await?.success());
+    }
     Ok(())
 }

@@ -86,11 +86,10 @@ async fn warehouse_counts_articles() {
 
 #[tokio::test]
 async fn orders_survive_a_cutover() -> Result<(), Box<dyn std::error::Error>> {
-    let services = [Service::new("shop").emits::<OrderPlaced>(), stock()];
-    let mesh = TestMesh::from_services(&services).await?.with_cutover().await?;
-    for service in services {
-        mesh.start(service).await?;
-    }
+    let shop = Service::new("shop").emits::<OrderPlaced>();
+    let mesh = TestMesh::from_services(&[&shop, &stock()]).await?.with_cutover().await?;
+    mesh.start(shop).await?;
+    mesh.start(stock()).await?;
     for step in [CutoverStep::Arm, CutoverStep::Switch, CutoverStep::Finish] {
         mesh.cutover(step).await?;
         mesh.publish(&OrderPlaced { article: "tea".into() }).await?;
@@ -105,7 +104,7 @@ proptest! {
     #[test]
     fn faults_never_duplicate_a_reservation(plan in fault_plan(4)) {
         run_case(async {
-            let mesh = TestMesh::from_services(&[stock()]).await?.with_faults(plan);
+            let mesh = TestMesh::from_services(&[&stock()]).await?.with_faults(plan);
             // Injected faults may fail these calls. The property must hold regardless.
             let _ = mesh.start(stock()).await;
             let _ = mesh.publish(&OrderPlaced { article: "tea".into() }).await;

@@ -5,6 +5,7 @@ mod error;
 pub(crate) mod http;
 pub mod install;
 pub mod nats;
+mod pgbouncer;
 mod port;
 mod postgres;
 pub(crate) mod process;
@@ -14,6 +15,7 @@ mod tls;
 
 pub use certificate::{Authority, Certificate, Validity};
 pub use error::ServerError;
+pub use pgbouncer::PgBouncer;
 pub use port::Port;
 pub use postgres::PostgresServer;
 pub use proxy::{Direction, Proxy};

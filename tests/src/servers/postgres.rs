@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt as _;
@@ -18,9 +19,9 @@ use super::process::ChildProcess;
 use super::{Port, ServerError, install};
 
 /// PostgreSQL refuses to run as root, so root runs it as `nobody`.
-const NOBODY: u32 = 65_534;
-const START_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const NOBODY: u32 = 65_534;
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A server with default settings, whose user `postgres` needs no password.
 #[derive(Debug)]
@@ -40,11 +41,8 @@ impl PostgresServer {
             process: None,
             bin: install::find_postgres()?,
             port: Port::reserve().map_err(failed())?,
-            dir: tempfile::Builder::new().prefix("mesh-postgres-").tempdir().map_err(failed())?,
+            dir: temporary_directory("mesh-postgres-").map_err(failed())?,
         };
-        if geteuid().is_root() {
-            chown(&server.dir, Some(NOBODY), Some(NOBODY)).map_err(failed())?;
-        }
         let arguments = "-D data -U postgres -A trust -E UTF8 --no-locale --no-sync";
         let mut initdb = server.spawn("initdb", arguments)?;
         while initdb.try_wait().map_err(failed())?.is_none() {
@@ -124,4 +122,13 @@ impl Drop for PostgresServer {
     fn drop(&mut self) {
         self.kill();
     }
+}
+
+/// Creates a directory for the user who runs the server.
+pub(super) fn temporary_directory(prefix: &str) -> io::Result<TempDir> {
+    let dir = tempfile::Builder::new().prefix(prefix).tempdir()?;
+    if geteuid().is_root() {
+        chown(&dir, Some(NOBODY), Some(NOBODY))?;
+    }
+    Ok(dir)
 }

@@ -66,7 +66,7 @@ impl Fixture {
     }
 
     /// Waits until `stock` has settled every event, and returns its effects and its failed events.
-    async fn settle(&self) -> (i64, u64) {
+    pub(super) async fn settle(&self) -> (i64, u64) {
         let admin = self.mesh.controller().administration().unwrap();
         let consumer = events_of("n1_stock");
         let state = async || admin.inspect_consumer(&consumer).await.unwrap().unwrap();

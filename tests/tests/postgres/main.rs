@@ -4,7 +4,9 @@
 
 mod inbox;
 mod outbox;
+mod pgbouncer;
 mod store;
+mod test_mesh;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -7,6 +7,7 @@ use mesh_core::topology::{Account, StreamName};
 use mesh_postgres::{Error, Transaction, inbox};
 use mesh_sdk::memory::User;
 use mesh_testkit::fixtures::module;
+use mesh_tests::schedule::{self, Weight};
 use tokio::runtime::{Builder, Runtime};
 
 use super::*;
@@ -169,6 +170,31 @@ fn full_tier_frozen_relay_makes_way_for_another() {
         assert!(fixture.published(5000).await.into_iter().eq(0..5000));
         wait_for_count(&fixture.pool, ROWS, 0).await;
     });
+}
+
+#[tokio::test]
+async fn full_tier_stalled_relay_shows_in_health() {
+    schedule::declare(Weight::Light);
+    let fixture = Fixture::start().await;
+    let (stock, outbox) = fixture.run(stock()).await;
+    // Another session takes the relay's lock and keeps it, as one of a pooler would.
+    let relay_lock = "SELECT classid::bigint << 32 | objid::bigint
+        FROM pg_locks JOIN pg_stat_activity USING (pid)
+        WHERE locktype = 'advisory' AND application_name = 'mesh relay'";
+    let lock: i64 = wait_until(async || {
+        fixture.commit(&outbox, "key", Reserved(0)).await;
+        sqlx::query_scalar(relay_lock).fetch_optional(&fixture.pool).await.unwrap()
+    })
+    .await;
+    let mut holder = fixture.pool.acquire().await.unwrap().detach();
+    sqlx::query("SELECT pg_advisory_lock($1)").bind(lock).execute(&mut holder).await.unwrap();
+
+    fixture.commit(&outbox, "key", Reserved(1)).await;
+    assert!(stock.client().is_healthy());
+    wait_until(async || !stock.client().is_healthy()).await;
+    drop(holder);
+    wait_until(async || stock.client().is_healthy()).await;
+    assert_eq!(count(&fixture.pool, ROWS).await, 0);
 }
 
 #[tokio::test]

@@ -5,7 +5,9 @@
 //! then makes assertions on the returned [`History`].
 //!
 //! Time is virtual, so retries with backoff complete immediately. That needs tokio's
-//! current-thread runtime, which is the default of `#[tokio::test]`.
+//! current-thread runtime, which is the default of `#[tokio::test]`. Event IDs are random, as in
+//! production, because a database may remember those of an earlier test. They do not affect the
+//! order or the timing of a run.
 //!
 //! ```
 //! use mesh_service::{Context, Event, Service};
@@ -50,7 +52,7 @@
 //!
 //! [`settle`](TestMesh::settle) runs all ready tasks and advances the [clock](TestMesh::clock) to
 //! the next timer. It returns when no running module has pending events, active handlers or open
-//! requests.
+//! requests, and every [extension](mesh_service::Extension::is_idle), such as an outbox, is idle.
 //!
 //! The clock stands still while a handler waits for a socket, a thread or one of tokio's timers, up to
 //! the [I/O timeout](TestMesh::with_io_timeout). Concurrent handlers complete such I/O in any order.
@@ -71,6 +73,7 @@ pub use mesh_core::dead_letter::DeadLetterReason;
 pub use mesh_cutover::{CutoverError, Phase, Status as CutoverStatus};
 pub use mesh_policy::compose::Source;
 pub use property::run_case;
+pub use services::AnyService;
 pub use test_mesh::TestMesh;
 
 /// Unwraps the result of a step that fails only if the test itself is wrong.

@@ -1,5 +1,6 @@
 //! Runs typed services, and publishes and calls on behalf of the test.
 
+use futures_util::future::join_all;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::manifest::{DiagnosticKind, Diagnostics, Mesh, ModuleManifest};
 use mesh_core::name::ModuleName;
@@ -8,7 +9,7 @@ use mesh_core::port::Connection;
 use mesh_cutover::Phase;
 use mesh_policy::compose::{ComposeOptions, Composition};
 use mesh_sdk::{Broker, PublishError, Published, RequestError, RequestOnly, ToolRequest};
-use mesh_service::{Client, Event, Service, Tool};
+use mesh_service::{Client, Event, Extension, Service, Tool};
 use mesh_transport_mem::InMemoryMesh;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -20,6 +21,21 @@ use crate::fixtures::node;
 /// The only node of a mesh without a mesh file.
 const NODE: &str = "n1";
 
+/// A [`Service`] with any type of state, for [`TestMesh::from_services`].
+pub trait AnyService: Sync {
+    /// Returns the manifest that the code declares.
+    ///
+    /// # Errors
+    /// Fails like [`Service::manifest`].
+    fn manifest(&self) -> Result<ModuleManifest, mesh_service::Error>;
+}
+
+impl<S: Send + Sync + 'static> AnyService for Service<S> {
+    fn manifest(&self) -> Result<ModuleManifest, mesh_service::Error> {
+        Self::manifest(self)
+    }
+}
+
 impl TestMesh {
     /// Creates a mesh of `services` and starts them. The [module documentation](super) has an example.
     ///
@@ -27,7 +43,8 @@ impl TestMesh {
     /// Fails like [`from_services`](Self::from_services) and [`start`](Self::start).
     pub async fn run(services: impl Into<Vec<Service>>) -> Result<Self, SetupError> {
         let services = services.into();
-        let mesh = Self::from_services(&services).await?;
+        let declared = Vec::from_iter(services.iter().map(|it| -> &dyn AnyService { it }));
+        let mesh = Self::from_services(&declared).await?;
         for service in services {
             mesh.start(service).await?;
         }
@@ -35,25 +52,19 @@ impl TestMesh {
     }
 
     /// Creates a mesh from the manifests of `services`, on the node `n1`, without starting them.
+    /// They need no [state](Service::with_state).
     ///
     /// # Errors
     /// Fails if a service is invalid, or calls a tool that none of them serves.
     pub fn from_services(
-        services: &[Service],
+        services: &[&dyn AnyService],
     ) -> impl Future<Output = Result<Self, SetupError>> + use<> {
-        let manifests: Result<Vec<_>, _> = services.iter().map(Service::manifest).collect();
-        async move { Self::from_manifests(manifests?).await }
-    }
-
-    /// Like [`from_services`](Self::from_services), for services whose state the test does not
-    /// need: pass each one's [`manifest`](Service::manifest).
-    ///
-    /// # Errors
-    /// Fails if a module calls a tool that none of them serves.
-    pub async fn from_manifests(manifests: Vec<ModuleManifest>) -> Result<Self, SetupError> {
-        let mesh = Mesh::on_one_node(&node(NODE), manifests).map_err(explain)?;
-        let composition = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default());
-        Self::from_composition(or_fail("compose the mesh", composition)).await
+        let manifests: Result<Vec<_>, _> = services.iter().map(|it| it.manifest()).collect();
+        async move {
+            let mesh = Mesh::on_one_node(&node(NODE), manifests?).map_err(explain)?;
+            let composition = Composition::from_mesh(&mesh, mesh.bus(), &ComposeOptions::default());
+            Self::from_composition(or_fail("compose the mesh", composition)).await
+        }
     }
 
     /// Starts `service` with the permissions that the mesh gives its module, and returns its client.
@@ -81,6 +92,20 @@ impl TestMesh {
             .map(|node| Instance { node: node.clone(), module: module.clone() })
             .find(|instance| !self.services.lock().contains_key(instance))
             .unwrap_or_else(|| fail(&format!("{module} already runs on all of its nodes")))
+    }
+
+    /// Returns a service with an extension that has work in progress, such as an outbox.
+    pub(super) async fn busy_service(&self) -> Option<Instance> {
+        let clients: Vec<_> = (self.services.lock().iter())
+            .map(|(instance, handle)| (instance.clone(), handle.client().clone()))
+            .collect();
+        for (instance, client) in clients {
+            let checks = join_all(client.extensions().map(Extension::is_idle));
+            if checks.await.contains(&false) {
+                return Some(instance);
+            }
+        }
+        None
     }
 
     /// Publishes `event` on behalf of its emitter, which need not be part of the mesh.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, join_all, select};
@@ -51,8 +50,6 @@ pub struct TestMesh {
     pub(super) brokers: Mutex<BTreeMap<Instance, Broker>>,
     /// Keeps the services running.
     pub(super) services: Mutex<BTreeMap<Instance, Handle>>,
-    /// Each broker needs its own seed, or two would generate the same event IDs.
-    next_seed: AtomicU64,
     handlers: Arc<RunningHandlers>,
     io_timeout: Duration,
     /// For each broker, the sequence number of the last dead letter in the log.
@@ -106,7 +103,6 @@ impl TestMesh {
             faults: Faults::new(Plan::default()),
             brokers: Mutex::default(),
             services: Mutex::default(),
-            next_seed: AtomicU64::new(0),
             handlers: Arc::default(),
             io_timeout: DEFAULT_IO_TIMEOUT,
             dead_letters: Mutex::default(),
@@ -282,15 +278,14 @@ impl TestMesh {
         }
     }
 
-    /// Returns a function that seeds a broker's IDs and tracks its handlers.
+    /// Returns a function that tracks a broker's handlers.
     pub(super) fn instrument(
         &self,
         instance: Instance,
     ) -> impl FnOnce(BrokerBuilder) -> BrokerBuilder + use<> {
-        let seed = self.next_seed.fetch_add(1, Ordering::Relaxed);
         let handlers = Arc::clone(&self.handlers);
         move |builder| {
-            builder.seed(seed).wrap_handlers(Arc::new(move |run| {
+            builder.wrap_handlers(Arc::new(move |run| {
                 Box::pin(Arc::clone(&handlers).track(instance.clone(), run))
             }))
         }
@@ -328,8 +323,8 @@ impl TestMesh {
     ///
     /// # Panics
     /// Panics if work is pending but no timer is set, or if the mesh is still busy after a day of
-    /// virtual time. The message lists the pending work. Also panics if a handler exceeds the
-    /// [I/O timeout](Self::with_io_timeout).
+    /// virtual time. The message lists the pending work. Also panics if a handler or an extension
+    /// exceeds the [I/O timeout](Self::with_io_timeout).
     pub async fn settle(&self) -> History {
         let deadline = self.clock.monotonic().saturating_add(MAX_VIRTUAL_TIME);
         loop {
@@ -388,18 +383,36 @@ impl TestMesh {
         self.clock.next_deadline().is_some_and(|due| due <= deadline) && self.clock.jump()
     }
 
-    /// Runs tasks, and waits for the I/O of handlers, until only advancing time can make progress.
+    /// Runs tasks, and waits for the I/O of handlers and extensions, until only advancing time can
+    /// make progress.
     async fn run_until_idle(&self) {
         let start = Instant::now();
+        let virtual_start = self.clock.monotonic();
+        let mut last_progress = start;
         let progress = || (self.log.read(<[_]>::len), self.handlers.progress());
         loop {
             let before = progress();
             run_ready_tasks().await;
+            // Tasks also run during this check, so its result counts only if they made no progress.
+            let busy = self.busy_service().await;
             if progress() != before {
+                last_progress = Instant::now();
                 continue;
             }
             let limit = self.io_timeout;
-            if limit.is_zero() || self.handlers.may_advance(&self.clock, start.elapsed(), limit) {
+            if let Some(instance) = busy {
+                // A limit of zero is for handlers that hang, which still need their store.
+                let limit = limit.max(DEFAULT_IO_TIMEOUT);
+                assert!(
+                    last_progress.elapsed() < limit,
+                    "an extension of {instance}, such as its outbox, has made no progress for \
+                     {limit:?} of real time; check that its database is available"
+                );
+                // The extension may be waiting for a timer, so the clock follows real time.
+                self.fire_next_timer(virtual_start + start.elapsed());
+            } else if limit.is_zero()
+                || self.handlers.may_advance(&self.clock, start.elapsed(), limit)
+            {
                 return;
             }
             tokio::time::sleep(IO_POLL_INTERVAL).await;
