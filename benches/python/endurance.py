@@ -6,7 +6,7 @@ import json
 import os
 import time
 
-from mesh_sdk import Broker, Event, MeshError, Reject, connect
+from meshbus import Broker, Event, MeshError, Reject, connect
 
 KEYS = 8
 INTERVAL = 0.09

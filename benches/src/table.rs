@@ -35,14 +35,16 @@ const SAMPLE_DURATION: Duration = Duration::from_secs(2);
 /// The rows of the table, with the number of operations in flight. The first client of each group is
 /// the reference for its ratios.
 const GROUPS: [(Backend, Workload, usize, &[Variant]); 13] = {
-    use Variant::{HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript};
+    use Variant::{
+        FastStream, HandWritten, Python, RustStream, SdkMemory, SdkSqlite, Service, TypeScript,
+    };
     const EVENTS: &[Variant] =
-        &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript];
-    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service, TypeScript];
+        &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript, FastStream, Python];
+    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service, TypeScript, Python];
     const LIGHT_LOAD: &[Variant] = &[HandWritten, SdkSqlite];
     [
-        (Backend::MeshUp, Workload::Events, IN_FLIGHT, &[SdkSqlite, Service, TypeScript]),
-        (Backend::MeshUp, Workload::Calls, IN_FLIGHT, &[SdkSqlite, Service, TypeScript]),
+        (Backend::MeshUp, Workload::Events, IN_FLIGHT, &[SdkSqlite, Service, TypeScript, Python]),
+        (Backend::MeshUp, Workload::Calls, IN_FLIGHT, &[SdkSqlite, Service, TypeScript, Python]),
         (Backend::Nats { fsync: true }, Workload::Events, IN_FLIGHT, EVENTS),
         (Backend::Nats { fsync: true }, Workload::Events, 16, LIGHT_LOAD),
         (Backend::Nats { fsync: true }, Workload::Events, 1, LIGHT_LOAD),
@@ -79,6 +81,8 @@ enum Variant {
     SdkSqlite,
     Service,
     TypeScript,
+    FastStream,
+    Python,
 }
 
 fn group_name(backend: Backend, workload: Workload, in_flight: usize) -> String {
@@ -103,6 +107,8 @@ fn client_name(variant: Variant, workload: Workload) -> &'static str {
         Variant::RustStream => "RustStream",
         Variant::Service => "SDK as a Service (default)",
         Variant::TypeScript => "SDK in TypeScript (default)",
+        Variant::FastStream => "FastStream",
+        Variant::Python => "SDK in Python (default)",
         _ if workload == Workload::Calls => "SDK (default)",
         Variant::SdkMemory => "SDK, memory store",
         Variant::SdkSqlite => "SDK, SQLite store (default)",
@@ -293,18 +299,31 @@ impl Job {
 
     /// Returns the program that takes the sample.
     fn command(&self) -> Result<Command> {
-        if self.variant != Variant::TypeScript {
-            let mut command = Command::new(env::current_exe()?);
-            command.arg("sample").arg(serde_json::to_string(self)?);
-            return Ok(command);
-        }
-        for index in 0..2 {
-            fs::write(self.dir.join(format!("m{index}.toml")), manifest(index, 2))?;
-        }
+        let mut command = match self.variant {
+            Variant::TypeScript => {
+                for index in 0..2 {
+                    fs::write(self.dir.join(format!("m{index}.toml")), manifest(index, 2))?;
+                }
+                let mut node = Command::new(install::find_node()?.join("node"));
+                node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/typescript/sample.mjs"));
+                node
+            }
+            Variant::FastStream | Variant::Python => {
+                let mut python = Command::new(install::install_faststream()?);
+                python.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../sdks/python"));
+                python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/python/sample.py"));
+                python.arg(format!("{:?}", self.variant));
+                python
+            }
+            _ => {
+                let mut command = Command::new(env::current_exe()?);
+                command.arg("sample").arg(serde_json::to_string(self)?);
+                return Ok(command);
+            }
+        };
         let Process(broker) = self.broker.ok_or("the broker's process is unknown")?;
-        let mut command = Command::new(install::find_node()?.join("node"));
-        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/typescript/sample.mjs"));
         command.arg(format!("{:?}", self.workload)).arg(&self.dir).arg(broker.to_string());
+        command.arg(&self.url);
         command.env("MESH_BIN", mesh_binary()?).env("MESH_LOG", "error");
         Ok(command)
     }

@@ -4,7 +4,7 @@ import { existsSync, openSync, writeSync } from "node:fs";
 import { basename } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect, Reject } from "../../sdks/typescript/src/broker.js";
+import { connect, Reject } from "../../sdks/typescript/src/index.js";
 
 const KEYS = 8;
 const INTERVAL_MS = 90;

@@ -4,7 +4,7 @@
 
 import { readFileSync } from "node:fs";
 
-import { connect } from "../../sdks/typescript/src/broker.js";
+import { connect } from "../../sdks/typescript/src/index.js";
 
 const IN_FLIGHT = 64;
 const WARM_UP_MS = 500;

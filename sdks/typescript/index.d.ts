@@ -5,6 +5,166 @@
  */
 
 /**
+ * A module's handlers, and the events and tools that it uses. It needs no manifest file.
+ *
+ * ```ts
+ * const stock = new Service("stock", { emits: ["reserved"] });
+ * stock.on("shop.order.placed", z.object({ id: z.number() }), async (order) => {
+ *   await stock.publish("reserved", { order: order.id });
+ * });
+ * await stock.run();
+ * ```
+ */
+export class Service {
+  /** @param name The module's name, which consists of lowercase letters, digits and `-`. */
+  constructor(name: string, options?: ServiceOptions);
+
+  readonly name: string;
+
+  /**
+   * The connection.
+   *
+   * @throws {MeshError} If the service is not running.
+   */
+  readonly broker: Broker;
+
+  /**
+   * Registers an event handler, as {@link Broker.subscribe} does. An event whose data does not match
+   * the schema is an `undecodable` dead letter. `orderedBy` makes the module ordered.
+   */
+  on<T>(pattern: string, schema: Schema<T>, handler: Handler<T, ReceivedEvent>, options?: SubscribeOptions): this;
+  on(pattern: string, handler: Handler<unknown, ReceivedEvent>, options?: SubscribeOptions): this;
+
+  /**
+   * Registers a tool, as {@link Broker.handle} does. Input that does not match the schema fails the
+   * call with `MESH.BAD_REQUEST`.
+   */
+  serve<T>(tool: string, schema: Schema<T>, handler: Handler<T, ToolCall>, options?: ServeOptions): this;
+  serve(tool: string, handler: Handler<unknown, ToolCall>, options?: ServeOptions): this;
+
+  /** Publishes one of `emits`. See {@link Broker.publish}. */
+  publish(event: string, data: unknown, options?: PublishOptions): Promise<Published>;
+
+  /** Calls one of `calls`. See {@link Broker.request}. */
+  request<T = unknown>(tool: string, input: unknown, options?: RequestOptions): Promise<T>;
+
+  /**
+   * Returns the text of the manifest file.
+   *
+   * @throws {MeshError} If a name or a setting is invalid.
+   */
+  manifest(): Promise<string>;
+
+  /**
+   * Connects and registers the handlers, for an application with its own lifecycle. It fails like
+   * {@link connect}. With `MESH_PRINT_MANIFEST=1`, it prints the manifest and ends the process.
+   */
+  start(): Promise<void>;
+
+  /** Starts the service, and closes it at SIGTERM or Ctrl-C. */
+  run(options?: CloseOptions): Promise<void>;
+
+  /** See {@link Broker.close}. The service can then be started again. */
+  close(options?: CloseOptions): Promise<void>;
+}
+
+export interface ServiceOptions extends ConnectOptions {
+  /** The events that the service publishes, such as `reserved`. */
+  emits?: readonly string[];
+  /** The tools that it calls, such as `shop.price`. */
+  calls?: readonly string[];
+  /** The settings of a manifest's `[delivery]` table. Durations are text, such as `30s`. */
+  delivery?: {
+    ordered?: boolean;
+    handler_timeout?: string;
+    max_attempts?: number;
+    initial_delay?: string;
+    max_delay?: string;
+    max_in_flight?: number;
+  };
+}
+
+export interface ServeOptions {
+  /** The description in the manifest, which people and AI agents see. Default: the name. */
+  description?: string;
+}
+
+/** Takes the checked payload, and the event or call that carried it. */
+export type Handler<T, R> = (payload: T, received: R) => unknown;
+
+/** Any [Standard Schema](https://standardschema.dev), such as one of zod, Valibot or ArkType. */
+export interface Schema<T> {
+  readonly "~standard": {
+    readonly validate: (value: unknown) => Validation | Promise<Validation>;
+    readonly types?: { readonly output: T } | undefined;
+  };
+}
+
+interface Validation {
+  readonly value?: unknown;
+  readonly issues?: readonly SchemaIssue[] | undefined;
+}
+
+interface SchemaIssue {
+  readonly message: string;
+  readonly path?: readonly (PropertyKey | { readonly key: PropertyKey })[] | undefined;
+}
+
+/**
+ * Runs a service on an in-memory broker of its own, with the retries and dead letters of production.
+ * The test acts as every other module.
+ *
+ * ```ts
+ * const mesh = await TestMesh.start(stock);
+ * await mesh.publish("shop.order.placed", { id: 7 });
+ * const { published } = await mesh.settle();
+ * await mesh.close();
+ * assert.deepEqual(published["stock.reserved"], [{ order: 7 }]);
+ * ```
+ */
+export class TestMesh {
+  private constructor();
+
+  static start(service: Service): Promise<TestMesh>;
+
+  /** Publishes an event that the service handles, as the module in its name. */
+  publish(event: string, data: unknown, options?: { id?: string }): Promise<Published>;
+
+  /** Calls one of the service's tools. It fails like {@link Broker.request}. */
+  request<T = unknown>(tool: string, input: unknown, options?: { timeoutMs?: number }): Promise<T>;
+
+  /** Serves one of the service's `calls`, such as `shop.price`. It replaces an earlier fake. */
+  fake<T>(tool: string, schema: Schema<T>, handler: Handler<T, ToolCall>): Promise<void>;
+  fake(tool: string, handler: Handler<any, ToolCall>): Promise<void>;
+
+  /**
+   * Waits until every event has been handled or dead-lettered, and skips the delays between retries.
+   *
+   * @throws {MeshError} `timed_out` if handlers are still busy after `timeoutMs`. Default: 30 s.
+   */
+  settle(options?: { timeoutMs?: number }): Promise<History>;
+
+  /** Cancels the running handlers, and stops the service. */
+  close(): Promise<void>;
+}
+
+/** What has happened since a {@link TestMesh} started. */
+export interface History {
+  /** The data of each event in `emits`, by its full name, in order. A repeated ID counts once. */
+  published: Record<string, unknown[]>;
+  deadLetters: DeadLetter[];
+}
+
+export interface DeadLetter {
+  /** The event's full name, such as `shop.order.placed`. */
+  name: string;
+  data: unknown;
+  /** `undecodable`, `rejected` or `max-attempts`. */
+  reason: string;
+  error: string;
+}
+
+/**
  * Starts `mesh runtime`, and connects as the module that `manifest` describes.
  *
  * The broker comes from `MESH_CREDENTIAL`, or else from `MESH_URL`. The open connection keeps the
@@ -30,6 +190,8 @@ export interface ConnectOptions {
   publishTimeoutMs?: number;
   /** How long a cancelled handler may keep running before this process is ended. Default: 10 s. */
   graceMs?: number;
+  /** The address at which to serve `/livez`, `/readyz` and `/metrics`, such as `0.0.0.0:9464`. */
+  endpoints?: string;
   /** Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`. */
   env?: Record<string, string | undefined>;
 }
@@ -63,7 +225,7 @@ export interface Broker {
 
   /**
    * Handles the events that match a pattern, such as `shop.order.placed`, `shop.order.*` or `shop.>`.
-   * `T` is not checked at run time.
+   * `T` is not checked at run time; {@link Service.on} does that.
    *
    * If the handler throws or times out, the event is retried with backoff and finally dead-lettered.
    * {@link Reject} and {@link Retry} change that.
@@ -132,11 +294,14 @@ export interface Broker {
 }
 
 export interface PublishOptions {
-  /** The event's ID. Consumers handle each ID of a module once. Default: derived or random. */
+  /**
+   * The event's ID. Consumers handle each ID of a module once, so it must be unique among all of the
+   * module's events, whatever their names. Default: derived or random.
+   */
   id?: string;
   /** The version of the data's schema. */
   schema?: string;
-  /** Overrides what is inherited from the running handler. */
+  /** Overrides the active trace, and what is inherited from the running handler. */
   context?: Context;
 }
 
@@ -162,7 +327,7 @@ export interface Subscription extends SubscribeOptions {
 export interface RequestOptions {
   /** Default: 30 s. */
   timeoutMs?: number;
-  /** Overrides what is inherited from the running handler. */
+  /** Overrides the active trace, and what is inherited from the running handler. */
   context?: Context;
 }
 

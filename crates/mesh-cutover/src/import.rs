@@ -97,7 +97,7 @@ impl Cutover {
             consumer: consumer.clone(),
             sequence: None,
             deliveries: None,
-            reason: DeadLetterReason::Terminated,
+            reason: DeadLetterReason::Rejected,
             error: Some(Reason::new("abandoned in a cutover")),
             time: self.ports.clock.now(),
         }

@@ -57,6 +57,12 @@ impl Error {
     }
 }
 
+impl From<TransportError> for Error {
+    fn from(error: TransportError) -> Self {
+        Self::new(error.kind(), error_chain(&error))
+    }
+}
+
 impl From<PublishError> for Error {
     fn from(error: PublishError) -> Self {
         match &error {

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use mesh_core::event::EventId;
+use mesh_core::port::Reason;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::{HandlerError, ReceivedEvent, ToolCall};
 use mesh_service::internal::EventIds;
@@ -135,8 +136,10 @@ impl RemoteHandlers {
         };
         let failed = |message: String| ToolFailure::new(codes::FAILED, message);
         // A call is never retried, so a handler that ignores this cancellation does no harm.
+        let mut has_expired = false;
         let cancel_when_expired = async {
             sleep_for(call.timeout).await;
+            has_expired = true;
             self.cancel(id).await;
             pending().await
         };
@@ -146,6 +149,10 @@ impl RemoteHandlers {
             never = cancel_when_expired => never,
         };
         match result {
+            // This reply can overtake the caller's own timer, and is not the handler's fault.
+            Ok(CallResult { failure: Some(_), .. }) if has_expired => {
+                Err(ToolFailure::new(codes::TIMED_OUT, "the handler was cancelled at the timeout"))
+            }
             Ok(CallResult { failure: Some(failure), .. }) => Err(failure.into()),
             Ok(CallResult { body, .. }) => RawValue::from_string(body.unwrap_or_default())
                 .map_err(|error| failed(format!("output: {error}"))),
@@ -159,6 +166,10 @@ impl RemoteHandlers {
     /// Returns the source of event IDs of an event handler that is still running.
     pub(crate) fn event_ids(&self, run: u64) -> Option<Arc<EventIds>> {
         self.event_ids.lock().get(&run).cloned()
+    }
+
+    pub(crate) fn running(&self) -> usize {
+        self.cancel_all.receiver_count()
     }
 
     /// Cancels the running handlers, waits until they have stopped, and starts no others.
@@ -213,6 +224,7 @@ fn to_handler_result(result: EventResult) -> Result<(), HandlerError> {
     Err(match (outcome.as_str(), delay_ms) {
         ("succeeded", _) => return Ok(()),
         ("rejected", _) => HandlerError::reject(message),
+        ("undecodable", _) => HandlerError::reject(Reason::undecodable(message).as_str()),
         ("failed", Some(delay)) => HandlerError::retry_after(message, Duration::from_millis(delay)),
         ("failed", None) => HandlerError::retry(message),
         _ => HandlerError::retry(format!("invalid response to `event`: outcome {outcome:?}")),

@@ -1,11 +1,13 @@
 #![doc = include_str!("../README.md")]
 
+mod declaration;
 mod error;
 mod handlers;
 mod peer;
 mod process;
 mod protocol;
 mod session;
+mod test_mesh;
 
 #[cfg(test)]
 mod tests;

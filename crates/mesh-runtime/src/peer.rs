@@ -32,6 +32,14 @@ struct Incoming {
     error: Option<Box<RawValue>>,
 }
 
+enum Accepted {
+    Request(Request),
+    /// The end of the input. A process that the module has forked can keep the pipe itself open.
+    End,
+    /// A response, or an unknown notification.
+    Other,
+}
+
 /// A request from the module.
 pub(crate) struct Request {
     pub(crate) id: Box<RawValue>,
@@ -116,22 +124,26 @@ impl Peer {
                 false => Err(format!("the line is longer than {MAX_LINE_BYTES} bytes")),
             };
             match message {
-                Ok(Some(request)) => return Some(request),
-                Ok(None) => {}
+                Ok(Accepted::Request(request)) => return Some(request),
+                Ok(Accepted::End) => return None,
+                Ok(Accepted::Other) => {}
                 // The line may have been a response, whose handler would now seem to run forever.
                 Err(error) => self.fail(&format!("it sent an invalid message: {error}")).await,
             }
         }
     }
 
-    fn accept(&self, line: &[u8]) -> Result<Option<Request>, String> {
+    fn accept(&self, line: &[u8]) -> Result<Accepted, String> {
         let Incoming { jsonrpc, id, method, params, result, error } = parse_object(line)?;
         if jsonrpc != "2.0" {
             return Err("`jsonrpc` is not \"2.0\"".to_owned());
         }
         if let Some(method) = method {
-            // This version of the protocol has no notifications from the module.
-            return Ok(id.map(|id| Request { id, method, params }));
+            return Ok(match id {
+                Some(id) => Accepted::Request(Request { id, method, params }),
+                None if method == "end" => Accepted::End,
+                None => Accepted::Other,
+            });
         }
         let id = id.and_then(|id| id.get().parse().ok());
         let caller = id.and_then(|id| self.unanswered.lock().remove(&id));
@@ -141,7 +153,7 @@ impl Peer {
             (_, Some(error)) => Err(error.get().to_owned()),
             (None, None) => Err("no result".to_owned()),
         }));
-        Ok(None)
+        Ok(Accepted::Other)
     }
 
     pub(crate) fn next_id(&self) -> u64 {

@@ -9,7 +9,9 @@ use mesh_sdk::HandlerContext;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-pub(crate) const VERSION: u64 = 1;
+use crate::declaration::Declaration;
+
+pub(crate) const VERSION: u64 = 2;
 
 /// The one parameter of `initialize` that every version of the protocol has.
 #[derive(Deserialize)]
@@ -20,12 +22,20 @@ pub(crate) struct Version {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Initialize {
-    pub(crate) manifest: String,
+    pub(crate) manifest: Option<String>,
+    pub(crate) service: Option<Declaration>,
     pub(crate) process_id: Option<u32>,
     pub(crate) wait: Option<bool>,
     pub(crate) concurrency: Option<usize>,
     pub(crate) publish_timeout_ms: Option<u32>,
     pub(crate) grace_ms: Option<u32>,
+    pub(crate) endpoints: Option<String>,
+    pub(crate) in_memory: Option<bool>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Manifest {
+    pub(crate) service: Declaration,
 }
 
 #[derive(Deserialize)]
@@ -65,9 +75,10 @@ pub(crate) struct Handle {
     pub(crate) tool: String,
 }
 
+/// The parameters of `close` and `test.settle`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Close {
+pub(crate) struct Timeout {
     pub(crate) timeout_ms: Option<u32>,
 }
 

@@ -1,17 +1,19 @@
 //! The methods that the module calls.
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{env, fs};
 
 use futures_util::future::BoxFuture;
 use mesh_core::event::EventId;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, ModuleManifest};
+use mesh_core::manifest::{EventPattern, ModuleManifest, ToolRef};
+use mesh_core::name::{EventName, ToolName};
 use mesh_core::port::{Connection, ErrorKind};
 use mesh_sdk::{Broker, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState, ToolRequest};
+use mesh_service::Endpoints;
 use mesh_service::internal::{EventIds, IfUnavailable};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
@@ -24,11 +26,13 @@ use crate::error::Error;
 use crate::handlers::RemoteHandlers;
 use crate::peer::{Peer, Request};
 use crate::protocol::{self, VERSION};
+use crate::test_mesh::TestMesh;
 
 /// The number of unanswered requests at which the runtime stops reading.
 pub(crate) const MAX_REQUESTS: usize = 1024;
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
+const DEFAULT_SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after the last handler has stopped, for acknowledgements to reach the broker.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Disables the SDK's handler timeout, which would release an event while its handler is running.
@@ -54,9 +58,11 @@ pub(crate) struct Session {
 struct Module {
     broker: Broker,
     manifest: ModuleManifest,
-    manifest_path: String,
+    /// Where the user changes the manifest: its file, or the service's code.
+    manifest_source: String,
     if_unavailable: IfUnavailable,
     handlers: Arc<RemoteHandlers>,
+    test_mesh: Option<TestMesh>,
     _tasks: JoinSet<()>,
 }
 
@@ -90,6 +96,10 @@ impl Session {
         match request.method.as_str() {
             // Boxed, because this future is much larger than those of the frequent methods.
             "initialize" => Box::pin(self.initialize(request)).await,
+            "manifest" => {
+                let protocol::Manifest { service } = request.params()?;
+                Ok(json!({ "text": service.into_manifest()?.1 }))
+            }
             "publish" => module()?.publish(request.params()?).await,
             "request" => module()?.request(request.params()?).await,
             "subscribe" => Box::pin(module()?.subscribe(request.params()?)).await,
@@ -100,6 +110,10 @@ impl Session {
                 self.is_closed.store(true, Ordering::Relaxed);
                 Ok(report)
             }
+            "test.publish" => Box::pin(module()?.publish_as_emitter(request.params()?)).await,
+            "test.request" => Box::pin(module()?.request_as_person(request.params()?)).await,
+            "test.handle" => Box::pin(module()?.fake_tool(request.params()?)).await,
+            "test.settle" => Box::pin(module()?.settle(request.params()?)).await,
             method => Err(Error::unknown_method(method)),
         }
     }
@@ -127,19 +141,34 @@ impl Session {
 
     async fn start(&self, params: protocol::Initialize) -> Result<Module, Error> {
         *self.peer.process_id.lock() = params.process_id;
-        // A host provides the manifest as it was applied. The module's own copy may be missing on
-        // this node, or belong to another release.
-        let path = env::var("MESH_MANIFEST").unwrap_or(params.manifest);
-        let text = fs::read_to_string(&path)
-            .map_err(|error| Error::invalid(format!("cannot read the manifest {path}: {error}")))?;
-        let manifest = ModuleManifest::parse(&path, &text).map_err(Error::invalid)?;
+        let (manifest, manifest_source) = match (params.manifest, params.service) {
+            (Some(path), None) => read_manifest(path)?,
+            (None, Some(service)) => (service.into_manifest()?.0, "the `Service`".to_owned()),
+            _ => return Err(Error::invalid_params("expected either `manifest` or `service`")),
+        };
+
+        // The endpoints answer while the module waits for the broker, and report it as unready.
+        let mut tasks = JoinSet::new();
+        let started = Arc::new(OnceLock::new());
+        if let Some(address) = &params.endpoints {
+            let started = Arc::clone(&started);
+            let manifest = manifest.clone();
+            let is_ready = move || started.get().is_some_and(|broker| is_ready(broker, &manifest));
+            tasks.spawn(Endpoints::bind(address).await?.serve(is_ready));
+        }
 
         let if_unavailable = match params.wait {
             Some(false) => IfUnavailable::Fail,
             Some(true) | None => IfUnavailable::Wait,
         };
-        let mut tasks = JoinSet::new();
-        let connection = (self.connect)(&manifest, if_unavailable, &mut tasks).await?;
+        let test_mesh = match params.in_memory {
+            Some(true) => Some(TestMesh::start(&manifest, &mut tasks).await?),
+            Some(false) | None => None,
+        };
+        let connection = match &test_mesh {
+            Some(mesh) => mesh.connect(&manifest.name)?,
+            None => (self.connect)(&manifest, if_unavailable, &mut tasks).await?,
+        };
         let mut builder = Broker::builder(connection)
             .manifest(&manifest)
             .handler_timeout(NEVER)
@@ -148,14 +177,18 @@ impl Session {
             builder = builder.publish_timeout(millis(timeout));
         }
 
+        let broker = builder.build().map_err(Error::invalid)?;
+        started.get_or_init(|| broker.clone());
+
         let grace = params.grace_ms.map_or(DEFAULT_GRACE, millis);
         let peer = Arc::clone(&self.peer);
         Ok(Module {
-            broker: builder.build().map_err(Error::invalid)?,
+            broker,
             handlers: Arc::new(RemoteHandlers::new(peer, manifest.delivery.handler_timeout, grace)),
             manifest,
-            manifest_path: path,
+            manifest_source,
             if_unavailable,
+            test_mesh,
             _tasks: tasks,
         })
     }
@@ -163,10 +196,19 @@ impl Session {
 
 impl Module {
     async fn publish(&self, params: protocol::Publish) -> Result<Value, Error> {
-        let Some(name) = self.manifest.emits.iter().find(|name| name.as_str() == params.event)
-        else {
-            return Err(self.undeclared(&params.event, "emits", self.manifest.emits.iter()));
+        let ModuleManifest { name: module, emits, .. } = &self.manifest;
+        let Some(name) = module.find_own(&params.event, emits) else {
+            return Err(self.undeclared(&params.event, "emits", emits.iter()));
         };
+        self.publish_on(&self.broker, name, params).await
+    }
+
+    async fn publish_on(
+        &self,
+        broker: &Broker,
+        name: &EventName,
+        params: protocol::Publish,
+    ) -> Result<Value, Error> {
         let body = parse_body(params.body)?;
         let context = params.context.unwrap_or_default();
         let event_ids = context.run.and_then(|run| self.handlers.event_ids(run));
@@ -181,21 +223,13 @@ impl Module {
         if let Some(schema) = params.schema {
             event = event.schema(schema);
         }
-        let published = self.broker.publish(event, &body).await?;
+        let published = broker.publish(event, &body).await?;
         Ok(json!({ "id": published.id.as_str(), "sequence": published.sequence }))
     }
 
     async fn request(&self, params: protocol::Request) -> Result<Value, Error> {
-        let Some(tool) = self.manifest.calls.iter().find(|tool| tool.to_string() == params.tool)
-        else {
-            return Err(self.undeclared(&params.tool, "calls", self.manifest.calls.iter()));
-        };
-        let mut request = ToolRequest::new(tool.module.clone(), tool.tool.clone())
-            .context(params.context.unwrap_or_default().into());
-        if let Some(timeout) = params.timeout_ms {
-            request = request.timeout(millis(timeout));
-        }
-        let output: Box<RawValue> = self.broker.request(request, &parse_body(params.body)?).await?;
+        let (request, input) = tool_request(self.called_tool(&params.tool)?, params)?;
+        let output: Box<RawValue> = self.broker.request(request, &input).await?;
         Ok(json!({ "body": output.get() }))
     }
 
@@ -223,16 +257,14 @@ impl Module {
     }
 
     async fn handle(&self, params: protocol::Handle) -> Result<Value, Error> {
-        let Some(tool) = self.manifest.tools.iter().find(|tool| tool.name.as_str() == params.tool)
-        else {
-            let declared = self.manifest.tools.iter().map(|tool| &tool.name);
-            return Err(self.undeclared(&params.tool, "tools", declared));
-        };
-        let handler = params.handler;
+        self.serve(&self.broker, &self.own_tool(&params.tool)?, params.handler).await
+    }
+
+    async fn serve(&self, broker: &Broker, tool: &ToolName, handler: u64) -> Result<Value, Error> {
         let serve = || {
             let handlers = Arc::clone(&self.handlers);
-            let name = tool.name.clone();
-            self.broker.handle(name.clone(), move |call| {
+            let name = tool.clone();
+            broker.handle(name.clone(), move |call| {
                 let handlers = Arc::clone(&handlers);
                 let name = name.clone();
                 async move { handlers.call(handler, name.as_str(), call).await }
@@ -263,7 +295,7 @@ impl Module {
         })
     }
 
-    async fn close(&self, params: protocol::Close) -> Value {
+    async fn close(&self, params: protocol::Timeout) -> Value {
         let timeout = params.timeout_ms.map_or(DEFAULT_CLOSE_TIMEOUT, millis);
         // The SDK releases the events of running handlers at its own deadline. By then, they have
         // stopped or the module has failed.
@@ -285,13 +317,25 @@ impl Module {
         json!({})
     }
 
+    fn called_tool(&self, name: &str) -> Result<&ToolRef, Error> {
+        let calls = &self.manifest.calls;
+        let tool = calls.iter().find(|tool| tool.to_string() == name);
+        tool.ok_or_else(|| self.undeclared(name, "calls", calls.iter()))
+    }
+
+    fn own_tool(&self, name: &str) -> Result<ToolName, Error> {
+        let tools = Vec::from_iter(self.manifest.tools.iter().map(|tool| tool.name.clone()));
+        let tool = self.manifest.name.find_own(name, &tools).cloned();
+        tool.ok_or_else(|| self.undeclared(name, "tools", tools.iter()))
+    }
+
     /// Refuses what the manifest lacks, even on a broker without permissions, so that the manifest
     /// is always complete.
     fn undeclared(&self, name: &str, key: &str, declared: impl Iterator<Item: Display>) -> Error {
-        let path = &self.manifest_path;
+        let source = &self.manifest_source;
         let declared: Vec<_> = declared.map(|name| name.to_string()).collect();
         let message = format!(
-            "{name:?} is not declared; add it to `{key}` in {path}, which has {declared:?}"
+            "{name:?} is not declared; add it to `{key}` in {source}, which has {declared:?}"
         );
         Error::new(ErrorKind::Denied, message)
     }
@@ -311,11 +355,83 @@ impl Module {
         let pointer = pointer.parse().map_err(Error::invalid)?;
         if !self.manifest.delivery.ordered {
             let remedy =
-                format!("set `ordered = true` under `[delivery]` in {}", self.manifest_path);
+                format!("set `ordered = true` under `[delivery]` in {}", self.manifest_source);
             return Err(Error::invalid(format!("cannot order {pattern} by key: {remedy}")));
         }
         Ok(options.ordered_by_pointer(pointer))
     }
+}
+
+/// The methods of a test, which acts as the rest of the mesh.
+impl Module {
+    fn test_mesh(&self) -> Result<&TestMesh, Error> {
+        self.test_mesh.as_ref().ok_or_else(|| Error::invalid("this method requires `inMemory`"))
+    }
+
+    async fn publish_as_emitter(&self, params: protocol::Publish) -> Result<Value, Error> {
+        let names = params.event.split_once('.');
+        let names = names.and_then(|(module, name)| module.parse().ok().zip(name.parse().ok()));
+        // An event that nothing handles would let a test with a misspelt name pass.
+        let consumes = &self.manifest.consumes;
+        let Some((module, name)) =
+            names.filter(|(module, name)| consumes.iter().any(|it| it.matches(module, name)))
+        else {
+            let patterns = Vec::from_iter(consumes.iter().map(EventPattern::as_str));
+            let event = &params.event;
+            return Err(Error::invalid(format!("no handler for {event:?}, only for {patterns:?}")));
+        };
+        self.publish_on(&self.test_mesh()?.stand_in(&module)?, &name, params).await
+    }
+
+    async fn request_as_person(&self, params: protocol::Request) -> Result<Value, Error> {
+        let tool =
+            ToolRef { module: self.manifest.name.clone(), tool: self.own_tool(&params.tool)? };
+        let (request, input) = tool_request(&tool, params)?;
+        let output: Box<RawValue> = self.test_mesh()?.caller()?.request(request, &input).await?;
+        Ok(json!({ "body": output.get() }))
+    }
+
+    async fn fake_tool(&self, params: protocol::Handle) -> Result<Value, Error> {
+        let ToolRef { module, tool } = self.called_tool(&params.tool)?;
+        self.serve(&self.test_mesh()?.stand_in(module)?, tool, params.handler).await
+    }
+
+    async fn settle(&self, params: protocol::Timeout) -> Result<Value, Error> {
+        let mesh = self.test_mesh()?;
+        let timeout = params.timeout_ms.map_or(DEFAULT_SETTLE_TIMEOUT, millis);
+        mesh.settle(&self.handlers, timeout).await?;
+        mesh.history(&self.manifest).await
+    }
+}
+
+/// Returns the manifest and its path.
+fn read_manifest(path: String) -> Result<(ModuleManifest, String), Error> {
+    // A host provides the manifest as it was applied. The module's own copy may be missing on this
+    // node, or belong to another release.
+    let path = env::var("MESH_MANIFEST").unwrap_or(path);
+    let text = fs::read_to_string(&path)
+        .map_err(|error| Error::invalid(format!("cannot read the manifest {path}: {error}")))?;
+    Ok((ModuleManifest::parse(&path, &text).map_err(Error::invalid)?, path))
+}
+
+/// Returns whether the module is healthy, and has registered the handlers that its manifest promises.
+fn is_ready(broker: &Broker, manifest: &ModuleManifest) -> bool {
+    let health = broker.health();
+    let serves_tools = manifest.tools.iter().all(|tool| health.tools.contains_key(&tool.name));
+    let handles_events = manifest.consumes.is_empty() || !health.subscriptions.is_empty();
+    health.is_healthy() && serves_tools && handles_events
+}
+
+fn tool_request(
+    tool: &ToolRef,
+    params: protocol::Request,
+) -> Result<(ToolRequest, Box<RawValue>), Error> {
+    let mut request = ToolRequest::new(tool.module.clone(), tool.tool.clone())
+        .context(params.context.unwrap_or_default().into());
+    if let Some(timeout) = params.timeout_ms {
+        request = request.timeout(millis(timeout));
+    }
+    Ok((request, parse_body(params.body)?))
 }
 
 fn millis(count: u32) -> Duration {

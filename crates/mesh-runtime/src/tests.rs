@@ -64,7 +64,7 @@ impl Client {
 
     /// Initialises the runtime, and subscribes with `/account` as the ordering key.
     async fn subscribed(mut self) -> Self {
-        self.call("initialize", json!({ "protocol": 1, "manifest": self.manifest.path() })).await;
+        self.call("initialize", json!({ "protocol": 2, "manifest": self.manifest.path() })).await;
         let subscription =
             json!({ "handler": 1, "pattern": "shop.placed", "orderedBy": "/account" });
         let response = self.call("subscribe", json!({ "subscriptions": [subscription] })).await;
@@ -129,13 +129,18 @@ impl Client {
 #[tokio::test(start_paused = true)]
 async fn invalid_requests_get_an_error_with_the_remedy() {
     let mut client = Client::new().await;
-    let initialize = json!({ "protocol": 1, "manifest": client.manifest.path() });
+    let initialize = json!({ "protocol": 2, "manifest": client.manifest.path() });
     let pointer = json!([{ "handler": 1, "pattern": "shop.placed", "orderedBy": "id" }]);
     for (method, params, kind, message) in [
         ("health", json!({}), "invalid", "send `initialize` first"),
-        ("initialize", json!({ "protocol": 2, "manifest": [] }), "unsupported", "upgrade `mesh`"),
-        ("initialize", json!({ "protocol": 1, "manifest": "none.toml" }), "invalid", "none.toml"),
+        ("initialize", json!({ "protocol": 3, "manifest": [] }), "unsupported", "upgrade `mesh`"),
+        ("initialize", json!({ "protocol": 2, "manifest": "none.toml" }), "invalid", "none.toml"),
+        ("initialize", json!({ "protocol": 2 }), "invalid", "`manifest` or `service`"),
+        ("manifest", json!({ "service": { "name": "a", "calls": ["b"] } }), "invalid", "calls[0]"),
         ("initialize", initialize.clone(), "", ""),
+        ("test.settle", json!({}), "invalid", "requires `inMemory`"),
+        ("publish", json!({ "event": "stock.reserved", "body": "1" }), "", ""),
+        ("handle", json!({ "handler": 1, "tool": "stock.count" }), "", ""),
         ("initialize", initialize, "invalid", "already initialised"),
         ("purge", json!({}), "unsupported", "unknown method"),
         ("publish", json!({ "event": "reserved" }), "invalid", "missing field `body`"),
@@ -150,6 +155,59 @@ async fn invalid_requests_get_an_error_with_the_remedy() {
         assert_eq!(error["data"]["kind"].as_str().unwrap_or_default(), kind, "{error}");
         assert!(error["message"].as_str().unwrap_or_default().contains(message), "{error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn declaration_becomes_a_manifest_with_local_names() {
+    let service = json!({
+        "name": "stock",
+        "emits": ["stock.reserved", "gone"],
+        "tools": [{ "name": "stock.count", "description": "Counts." }],
+        "delivery": { "max_attempts": 3 },
+    });
+    let response = Client::new().await.call("manifest", json!({ "service": service })).await;
+    let expected = "name = \"stock\"\nversion = \"0.1.0\"\nemits = [\"reserved\", \"gone\"]\n\n\
+        [delivery]\nmax_attempts = 3\n\n[[tools]]\nname = \"count\"\ndescription = \"Counts.\"\n";
+    assert_eq!(response["result"]["text"], expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn settle_skips_retry_delays_but_waits_for_handlers() {
+    let mut client = Client::new().await;
+    let service = json!({ "name": "stock", "consumes": ["shop.placed"], "emits": ["reserved"] });
+    client.call("initialize", json!({ "protocol": 2, "service": service, "inMemory": true })).await;
+    let subscriptions = json!([{ "handler": 1, "pattern": "shop.placed" }]);
+    client.call("subscribe", json!({ "subscriptions": subscriptions })).await;
+    let misspelt = client.call("test.publish", json!({ "event": "shop.plced", "body": "1" })).await;
+    assert_eq!(misspelt["error"]["data"]["kind"], "invalid");
+
+    client.send("test.publish", json!({ "event": "shop.placed", "body": r#"{"number":1}"# })).await;
+    let messages = [client.read().await, client.read().await];
+    let mut event = messages.into_iter().find(|message| message["method"] == "event").unwrap();
+    let busy = client.call("test.settle", json!({ "timeoutMs": 100 })).await;
+    assert_eq!(busy["error"]["data"]["kind"], "timed_out");
+
+    let start = Instant::now();
+    client.send("test.settle", json!({})).await;
+    for attempt in 2..=4 {
+        let context = &event["params"]["context"];
+        client
+            .call("publish", json!({ "event": "reserved", "body": "7", "context": context }))
+            .await;
+        client.answer(&event, json!({ "outcome": "failed", "delayMs": 900_000 })).await;
+        event = client.expect_event(1, attempt).await;
+    }
+    client.answer(&event, json!({ "outcome": "undecodable", "message": "data.id: missing" })).await;
+    let history = &client.read().await["result"];
+    assert_eq!(history["published"], json!({ "stock.reserved": ["7"] }));
+    let letter = json!({
+        "name": "shop.placed",
+        "body": r#"{"number":1}"#,
+        "reason": "undecodable",
+        "error": "undecodable: data.id: missing",
+    });
+    assert_eq!(history["deadLetters"], json!([letter]));
+    assert!(start.elapsed() < SECOND);
 }
 
 #[tokio::test(start_paused = true)]

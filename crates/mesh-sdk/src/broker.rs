@@ -101,6 +101,7 @@ pub struct ShutdownReport {
 }
 
 pub(crate) struct Settings {
+    pub(crate) emits: Vec<EventName>,
     pub(crate) consumes: Vec<EventPattern>,
     pub(crate) provides: Vec<Provision>,
     pub(crate) requires: Vec<ProvisionName>,
@@ -120,7 +121,6 @@ pub struct BrokerBuilder {
     propagator: Option<Arc<dyn Propagator>>,
     handler_wrapper: Option<HandlerWrapper>,
     manifest_name: Option<ModuleName>,
-    emits: Vec<EventName>,
     calls: Vec<ToolRef>,
     seed: Option<u64>,
 }
@@ -145,6 +145,7 @@ impl Broker {
         BrokerBuilder {
             connection,
             settings: Settings {
+                emits: Vec::new(),
                 consumes: Vec::new(),
                 provides: Vec::new(),
                 requires: Vec::new(),
@@ -159,7 +160,6 @@ impl Broker {
             propagator: None,
             handler_wrapper: None,
             manifest_name: None,
-            emits: Vec::new(),
             calls: Vec::new(),
             seed: None,
         }
@@ -332,7 +332,7 @@ impl BrokerBuilder {
     #[must_use]
     pub fn manifest(mut self, manifest: &ModuleManifest) -> Self {
         self.manifest_name = Some(manifest.name.clone());
-        self.emits.clone_from(&manifest.emits);
+        self.settings.emits.clone_from(&manifest.emits);
         self.calls.clone_from(&manifest.calls);
         self.settings.delivery = manifest.delivery;
         self.settings.provides.clone_from(&manifest.provides);
@@ -412,7 +412,7 @@ impl BrokerBuilder {
         self
     }
 
-    /// Seeds the generator of event and span IDs, for reproducible tests. Default: a seed from the
+    /// Seeds the generator of event IDs, for reproducible tests. Default: a seed from the
     /// operating system.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
@@ -470,8 +470,9 @@ impl BrokerBuilder {
         check_retry_policy(delivery.retry, dedup_store.window())?;
 
         describe_metrics();
+        let emits = self.settings.emits.clone();
         let mut observer =
-            Observer::new(&self.connection, self.emits, self.calls, self.propagator, self.seed);
+            Observer::new(&self.connection, emits, self.calls, self.propagator, self.seed);
         observer.handler_wrapper = self.handler_wrapper;
         let inner = Inner {
             ready_signal: Mutex::new(ReadySignal::from_env(self.connection.principal())),

@@ -3,7 +3,6 @@
 use std::any::Any;
 use std::collections::HashMap;
 use std::fmt::Display;
-use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -264,8 +263,8 @@ pub(crate) fn record_error(span: &Span, kind: Option<&'static str>) {
 /// Connects the trace context in messages to a tracer such as `tracing-opentelemetry`. Install it
 /// with [`BrokerBuilder::propagator`](crate::BrokerBuilder::propagator).
 ///
-/// Without a propagator, or if it panics, the SDK propagates the trace itself: messages sent by a
-/// handler continue the trace of the handled message under a new span ID.
+/// Without a propagator, or if it panics, messages sent by a handler carry the trace context of the
+/// handled message unchanged. A new span ID would name a span that no tracer has recorded.
 ///
 /// This example is taken from `tests/tests/sdk/opentelemetry.rs`:
 ///
@@ -311,7 +310,7 @@ pub trait Propagator: Send + Sync {
 pub struct HandlerContext {
     /// The ID of the handled event or, in a tool handler, of the event that caused the call.
     pub cause: Option<EventId>,
-    /// The trace of the handled message, with the span ID of the handler.
+    /// The trace context of the handled message.
     pub trace: TraceContext,
 }
 
@@ -354,7 +353,7 @@ impl HandlerFailure for ToolFailure {
     }
 }
 
-/// The telemetry state of one broker, and its source of event and span IDs.
+/// The telemetry state of one broker, and its source of event IDs.
 pub(crate) struct Observer {
     pub(crate) system: &'static str,
     pub(crate) labels: Labels,
@@ -508,12 +507,12 @@ impl Observer {
         span: &Span,
     ) -> TraceContext {
         if let Some(explicit) = explicit {
-            return self.child(explicit.sanitised());
+            return explicit.sanitised();
         }
         let inherited = inherited.sanitised();
         let mut injected = self.propagate(|propagator| propagator.inject(span)).sanitised();
         if injected.traceparent.is_none() {
-            return self.child(inherited);
+            return inherited;
         }
         injected.baggage = injected.baggage.or(inherited.baggage);
         injected
@@ -532,7 +531,7 @@ impl Observer {
     ) -> Result<T, E> {
         let received = context.trace.sanitised();
         self.propagate(|propagator| propagator.extract(&received, &span));
-        let context = HandlerContext { cause: context.cause, trace: self.child(received) };
+        let context = HandlerContext { cause: context.cause, trace: received };
         if let Some(parent) = context.trace.parent() {
             span.record("trace_id", format_args!("{:032x}", parent.trace_id()));
             span.record("span_id", format_args!("{:016x}", parent.span_id()));
@@ -547,14 +546,6 @@ impl Observer {
         labels.histogram(PROCESS_DURATION, error).record(elapsed);
         record_error(&span, error);
         result
-    }
-
-    /// Gives `trace` a new span ID, unless it has no `traceparent`.
-    fn child(&self, trace: TraceContext) -> TraceContext {
-        if trace.traceparent.is_none() {
-            return trace;
-        }
-        trace.child(NonZeroU64::new(self.rng.lock().next_u64()).unwrap_or(NonZeroU64::MIN))
     }
 
     /// Calls the propagator. Returns the default value if there is none or if it panics.

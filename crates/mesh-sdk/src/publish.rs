@@ -129,7 +129,8 @@ pub struct Published {
 
 impl<S: Has<Events>> Broker<S> {
     /// Publishes an event and waits until the broker has stored it. The event is delivered to every
-    /// module that consumes it, including modules that are currently offline.
+    /// module that consumes it, including modules that are currently offline. The name of an event
+    /// in the [manifest](crate::BrokerBuilder::manifest) may start with the module's.
     ///
     /// If the broker is unreachable, has no quorum or the stream is full, the call retries until the
     /// [publish timeout](crate::BrokerBuilder::publish_timeout). A broker that supports
@@ -156,8 +157,9 @@ impl<S: Has<Events>> Broker<S> {
         let outgoing = event.try_into()?;
         let data = JsonText::from_value(data)?;
         let Instance { node, module } = &self.scope::<Events>().instance;
-        let subject =
-            MeshSubject::Event { module: module.clone(), event: outgoing.event }.to_subject()?;
+        let declared = module.find_own(outgoing.event.as_str(), &self.0.settings.emits);
+        let name = declared.cloned().unwrap_or(outgoing.event);
+        let subject = MeshSubject::Event { module: module.clone(), event: name }.to_subject()?;
         check_size(&subject, &data)?;
 
         let now = self.0.connection.clock().now();

@@ -71,7 +71,7 @@ async fn fail(_: Context, order: Placed) -> anyhow::Result<()> {
 #[tokio::test]
 async fn handler_errors_become_dead_letters_with_their_causes() -> Result {
     for (payload, reason, attempts, text) in [
-        (json!({"id": 0}), DeadLetterReason::Terminated, 1, "reserving: sold out"),
+        (json!({"id": 0}), DeadLetterReason::Rejected, 1, "reserving: sold out"),
         (json!({"id": 1}), DeadLetterReason::MaxAttempts, 3, "reserving: offline"),
         (json!({"id": "x"}), DeadLetterReason::Undecodable, 1, "data.id: invalid type"),
         (json!({}), DeadLetterReason::Undecodable, 1, "data: missing field `id`"),
@@ -168,7 +168,7 @@ async fn layers_wrap_every_handler_with_the_last_outermost() -> Result {
 
 #[tokio::test]
 async fn client_refuses_what_the_code_does_not_declare() -> Result {
-    let mesh = TestMesh::from_services(&[Service::new("shop").emits::<Placed>()]).await?;
+    let mesh = TestMesh::from_services(&[&Service::<()>::new("shop").emits::<Placed>()]).await?;
     let shop = mesh.start(Service::new("shop")).await?;
     let error = shop.publish(&Placed { id: 1 }).await.unwrap_err();
     assert!(error.to_string().contains(".emits::<service::Placed>()"), "{error}");
@@ -180,7 +180,7 @@ async fn client_refuses_what_the_code_does_not_declare() -> Result {
 async fn code_that_is_ahead_of_the_applied_manifest_gets_the_remedy() -> Result {
     let stock = || Service::new("stock");
     let parser = || Service::new("parser");
-    let mesh = TestMesh::from_services(&[stock(), parser()]).await?;
+    let mesh = TestMesh::from_services(&[&stock(), &parser()]).await?;
     let serve = mesh.start(stock().serve(parse)).await.unwrap_err().to_string();
     let client = mesh.start(stock().emits::<Reserved>()).await?;
     let publish = client.publish(&Reserved::default()).await.unwrap_err().to_string();

@@ -219,7 +219,7 @@ impl fmt::Display for TraceKind {
                 match ack_kind {
                     AckKind::Ack => f.write_str("acked"),
                     AckKind::Nak { delay } => write!(f, "retry in {:?}", delay.unwrap_or_default()),
-                    AckKind::Terminate(reason) => write!(f, "terminated: {reason}"),
+                    AckKind::Terminate(reason) => write!(f, "rejected: {reason}"),
                 }?;
                 error.as_ref().map_or(Ok(()), |error| write!(f, " (failed: {error})"))
             }

@@ -28,7 +28,7 @@ fn operation(&[selector, first, second]: &[u8; 3]) -> Operation {
         7 => Operation::Close { consumer: first },
         8 => Operation::Ack { held: first },
         9 | 10 => Operation::Nak { held: first, delay },
-        11 => Operation::Terminate { held: first, reason: DeadLetterReason::Terminated },
+        11 => Operation::Terminate { held: first, reason: DeadLetterReason::Rejected },
         12 => Operation::Progress { held: first },
         13 => Operation::Drop { held: first },
         14 => Operation::Advance { seconds: [1, 7, 29, 61][usize::from(first % 4)] },

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import mesh_sdk
-from mesh_sdk import Broker, Event, MeshError, RawJson, Reject, Subscription, ToolCall, ToolFailedError, ToolFailure
+import meshbus
+from meshbus import Broker, Event, MeshError, RawJson, Reject, Subscription, ToolCall, ToolFailedError, ToolFailure
 
 KINDS = {"denied": "denied", "no_responders": "no-responders", "timed_out": "timed-out", "too_large": "too-large"}
 
@@ -68,7 +68,7 @@ async def main() -> None:
         command = json.loads(line)
         try:
             if command["type"] == "connect":
-                broker = await mesh_sdk.connect(os.environ["MESH_MANIFEST"], wait=False, publish_timeout=5)
+                broker = await meshbus.connect(os.environ["MESH_MANIFEST"], wait=False, publish_timeout=5)
                 write("ok", node=broker.node, module=broker.module)
             else:
                 assert broker, "not connected"

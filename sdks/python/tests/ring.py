@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 
-from mesh_sdk import Broker, Event, MeshError, Reject, Retry, Subscription, ToolCall, connect
+from meshbus import Broker, Event, MeshError, Reject, Retry, Subscription, ToolCall, connect
 
 SECOND = 1_000_000
 CONFIG = json.loads(os.environ["MESH_CUTOVER_MODULE"])

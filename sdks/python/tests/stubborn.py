@@ -5,7 +5,7 @@ import time
 from collections.abc import Awaitable
 from contextlib import suppress
 
-from mesh_sdk import Event, connect
+from meshbus import Event, connect
 
 
 def handle(event: Event) -> Awaitable[None]:

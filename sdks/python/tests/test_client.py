@@ -4,20 +4,26 @@ import asyncio
 import itertools
 import multiprocessing
 import os
+import pickle
 import queue
 import signal
+import socket
 import subprocess
 import time
 import unittest
+import urllib.error
+import urllib.request
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from mesh_sdk import (
+from meshbus import (
     Broker,
     Event,
     MeshError,
     Retry,
     RuntimeExitedError,
+    Service,
     TimedOutError,
     ToolCall,
     ToolFailedError,
@@ -191,6 +197,90 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             with self.assertRaisesRegex(RuntimeExitedError, r"has exited \(status -9\)"):
                 await operation
         await asyncio.wait_for(cancelled.wait(), 60)
+
+    async def test_broker_fails_at_once_in_a_fork_or_without_its_event_loop(self) -> None:
+        broker, _ = await self.start()
+
+        def publish(broker: Broker, message: str) -> None:
+            with self.assertRaisesRegex(MeshError, f"{message}.*`blocking`"):
+                asyncio.run(broker.publish("a", None))
+            asyncio.run(broker.close())
+
+        child = multiprocessing.get_context("fork").Process(target=publish, args=(broker, "forked"), daemon=True)
+        child.start()
+        await asyncio.to_thread(child.join, 60)
+        self.assertEqual(child.exitcode, 0)
+        await asyncio.to_thread(lambda: publish(asyncio.run(connect(f"{broker.module}.toml")), "not running"))
+
+    async def test_blocking_client_works_in_threads_and_forks_and_after_its_runtime_dies(self) -> None:
+        shop = Service(f"m{uuid.uuid4()}", emits=["a"])
+        stock = Service(f"{shop.name}-stock")
+        received = asyncio.Queue[int]()
+
+        @stock.on(f"{shop.name}.a")
+        async def receive(number: int) -> None:
+            received.put_nowait(number)
+
+        def publish(start: int) -> None:
+            with ThreadPoolExecutor(8) as threads:
+                list(threads.map(lambda number: shop.blocking.publish("a", number), range(start, start + 20)))
+
+        def publish_everywhere() -> None:
+            publish(0)
+            child = multiprocessing.get_context("fork").Process(target=publish, args=(20,), daemon=True)
+            child.start()
+            publish(40)
+            child.join(60)
+            connection = shop.blocking._connection(None)
+            connection._process.kill()
+            while not connection.ended:
+                time.sleep(0.01)
+            publish(60)
+
+        async with stock:
+            await asyncio.to_thread(publish_everywhere)
+            self.assertEqual({await asyncio.wait_for(received.get(), 60) for _ in range(80)}, set(range(80)))
+
+    async def test_without_a_broker_the_service_is_unready_and_a_signal_ends_the_wait(self) -> None:
+        # A socket that does not listen refuses connections, and keeps its port from other tests.
+        broker, endpoints = [self.enterContext(socket.socket()) for _ in range(2)]
+        endpoints.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        for reserved in broker, endpoints:
+            reserved.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{endpoints.getsockname()[1]}"
+        down = Service("shop", emits=["a"], endpoints=address, env={"MESH_URL": f"nats://127.0.0.1:{broker.getsockname()[1]}"})
+
+        async def get(path: str) -> str:
+            while True:
+                try:
+                    with urllib.request.urlopen(f"http://{address}{path}") as response:
+                        return str(response.read().decode())
+                except urllib.error.HTTPError as error:
+                    return str(error.code)
+                except urllib.error.URLError:
+                    await asyncio.sleep(0.01)
+
+        with self.assertRaises(MeshError) as raised:
+            down.blocking.publish("a", 1)
+        self.assertEqual(pickle.loads(pickle.dumps(raised.exception)).kind, "disconnected")
+
+        # Like a web server, this only notes the signal.
+        noted: list[int] = []
+        self.addCleanup(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda it, _: noted.append(it)))
+        starting = asyncio.create_task(down.__aenter__())
+        self.assertEqual([await get("/livez"), await get("/readyz")], ["live\n", "503"])
+        signal.raise_signal(signal.SIGTERM)
+        with self.assertRaisesRegex(MeshError, "a signal has ended the wait"):
+            await starting
+        self.assertEqual(noted, [signal.SIGTERM])
+
+        Path("up.toml").write_text("name = 'up'\nversion = '1'\nemits = ['a']\nconsumes = ['shop.a']")
+        async with await connect("up.toml", endpoints=address) as up:
+            self.assertEqual(await get("/readyz"), "503")
+            await up.subscribe("shop.a", hang)
+            await up.publish("a", 1)
+            self.assertEqual(await get("/readyz"), "ready\n")
+            self.assertRegex(await get("/metrics"), r"messaging_client_sent_messages.*mesh.events.up.a.* 1")
 
 
 if __name__ == "__main__":

@@ -4,20 +4,21 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
+import { types } from "node:util";
 
-import { MeshError, Reject, Retry, ToolFailure } from "./errors.js";
+import { MeshError, Reject, Retry, ToolFailure, Undecodable } from "./errors.js";
 import { MAX_TIMER_MS, Runtime, Window, withCallerStack } from "./runtime.js";
-
-export { MeshError, Reject, Retry, ToolFailure };
+import { inSpan, loadTracing } from "./tracing.js";
 
 /** @import * as api from "../index.js" */
 /** @typedef {{ context: api.Context, controller: AbortController, isFinished: boolean }} Run */
 
-const PROTOCOL = 1;
+const PROTOCOL = 2;
 const DEFAULT_GRACE_MS = 10_000;
 const DEFAULT_REQUEST_MS = 30_000;
 const DEFAULT_CLOSE_MS = 8000;
 const MAX_ERROR_LENGTH = 4096;
+const YIELDS = "a handler cannot be a generator, because its code would never run; return a value instead";
 
 export class RawJson {
   /** @param {string} text */
@@ -29,19 +30,19 @@ export class RawJson {
 /** @type {typeof api.connect} */
 export async function connect(manifest, options = {}) {
   const broker = new Broker(options);
-  await broker.initialize(manifest instanceof URL ? fileURLToPath(manifest) : manifest);
+  await broker.initialize({ manifest: manifest instanceof URL ? fileURLToPath(manifest) : manifest });
   return broker;
 }
 
 /** @implements {api.Broker} */
-class Broker {
+export class Broker {
   node = "";
   module = "";
   closed = Promise.resolve();
+  runtime;
 
   #options;
-  #runtime;
-  /** @type {((received: any) => unknown)[]} The runtime refers to a handler by its index. */
+  /** @type {{ handler: (received: any) => unknown, name: string }[]} The runtime refers to each by its index. */
   #handlers = [];
   /** @type {Map<number, Run>} The running handlers, by the ID of the runtime's request. */
   #runs = new Map();
@@ -57,23 +58,24 @@ class Broker {
   /** @param {api.ConnectOptions} options */
   constructor(options) {
     this.#options = options;
-    this.#runtime = new Runtime({ ...process.env, ...options.env }, (message) => this.#receive(message));
+    this.runtime = new Runtime({ ...process.env, ...options.env }, (message) => this.#receive(message));
   }
 
-  /** @param {string} manifest */
-  async initialize(manifest) {
-    const { wait, concurrency, publishTimeoutMs, graceMs = DEFAULT_GRACE_MS } = this.#options;
+  /** @param {object} source The parameters that give the manifest. */
+  async initialize(source) {
+    const { wait, concurrency, endpoints, publishTimeoutMs, graceMs = DEFAULT_GRACE_MS } = this.#options;
     const timeouts = { publishTimeoutMs: millis(publishTimeoutMs), graceMs: millis(graceMs) };
-    const params = { protocol: PROTOCOL, processId: process.pid, manifest, wait, concurrency, ...timeouts };
+    const params = { protocol: PROTOCOL, processId: process.pid, wait, concurrency, endpoints, ...source, ...timeouts };
     try {
-      const identity = await this.#runtime.request("initialize", params);
+      await loadTracing();
+      const identity = await this.runtime.request("initialize", params);
       this.node = identity.node;
       this.module = identity.module;
     } catch (error) {
-      await this.#runtime.end();
+      await this.runtime.end();
       throw error;
     }
-    this.closed = this.#runtime.exited.then((reason) => {
+    this.closed = this.runtime.exited.then((reason) => {
       if (reason.kind === "closed") return;
       // The broker redelivers the events of the running handlers.
       for (const run of this.#runs.values()) run.controller.abort(reason);
@@ -85,7 +87,7 @@ class Broker {
   /** @type {api.Broker["publish"]} */
   async publish(event, data, { id, schema, context } = {}) {
     const params = { event, body: encode(data), id, schema };
-    const confirmed = this.#send("publish", () => params, context);
+    const confirmed = this.#send("publish", this.#fullName(event), () => params, context);
     this.#unconfirmed.add(confirmed);
     try {
       return await confirmed;
@@ -102,9 +104,9 @@ class Broker {
   /** @type {api.Broker["subscribeAll"]} */
   async subscribeAll(all) {
     const subscriptions = all.map(({ pattern, orderedBy, handler }) => {
-      return { pattern, orderedBy, handler: this.#register(handler) };
+      return { pattern, orderedBy, handler: this.register(handler, pattern) };
     });
-    await this.#runtime.request("subscribe", { subscriptions });
+    await this.runtime.request("subscribe", { subscriptions });
   }
 
   /** @type {api.Broker["request"]} */
@@ -116,16 +118,16 @@ class Broker {
   async requestJson(tool, input, { timeoutMs = DEFAULT_REQUEST_MS, context } = {}) {
     const body = encode(input);
     const params = (waitedMs = 0) => ({ tool, body, timeoutMs: millis(timeoutMs - waitedMs) });
-    return (await this.#send("request", params, context, timeoutMs)).body;
+    return (await this.#send("request", tool, params, context, timeoutMs)).body;
   }
 
   /** @type {api.Broker["handle"]} */
   async handle(tool, handler) {
-    await this.#runtime.request("handle", { tool, handler: this.#register(handler) });
+    await this.runtime.request("handle", { tool, handler: this.register(handler, this.#fullName(tool)) });
   }
 
   health() {
-    return this.#runtime.request("health", {});
+    return this.runtime.request("health", {});
   }
 
   /** @type {api.Broker["run"]} */
@@ -148,17 +150,25 @@ class Broker {
       await Promise.race([Promise.allSettled(this.#unconfirmed), expired]);
       const remainingMs = millis(timeoutMs - (performance.now() - start));
       // This fails only if the runtime has died, which `closed` reports.
-      await this.#runtime.request("close", { timeoutMs: remainingMs }).catch(() => {});
-      await this.#runtime.end();
+      await this.runtime.request("close", { timeoutMs: remainingMs }).catch(() => {});
+      await this.runtime.end();
     })();
     // Closing waits for the handlers, so a handler cannot wait for it.
     if (this.#activeSignal() === undefined) await this.#closing;
   }
 
-  /** @param {(received: any) => unknown} handler */
-  #register(handler) {
-    if (typeof handler !== "function") throw new MeshError("invalid", "the handler is not a function");
-    return this.#handlers.push(handler) - 1;
+  /**
+   * @param {(received: any) => unknown} handler
+   * @param {string} name The pattern, or the tool's full name.
+   */
+  register(handler, name) {
+    checkHandler(handler);
+    return this.#handlers.push({ handler, name }) - 1;
+  }
+
+  /** @param {string} name */
+  #fullName(name) {
+    return name.startsWith(`${this.module}.`) ? name : `${this.module}.${name}`;
   }
 
   /** Returns the signal of the calling handler. A timer that it has left behind has none. */
@@ -171,19 +181,23 @@ class Broker {
    * Sends a request with the context of the calling handler, unless that is cancelled.
    *
    * @param {"publish" | "request"} method
+   * @param {string} name The full name of the event or the tool.
    * @param {(waitedMs: number) => object} params Called once there is room in the window.
    * @param {api.Context | undefined} explicit
    * @param {number} [maxWaitMs]
    */
-  #send(method, params, explicit, maxWaitMs) {
+  #send(method, name, params, explicit, maxWaitMs) {
     const inherited = this.#currentRun.getStore()?.context;
-    const context = explicit ? { ...inherited, ...explicit } : inherited;
     const signal = this.#activeSignal();
-    const response = this.#windows[method].send(maxWaitMs, (waitedMs) => {
-      signal?.throwIfAborted();
-      return this.#runtime.request(method, { ...params(waitedMs), context });
+    const response = inSpan(method, { name, parent: explicit }, (trace) => {
+      const context = { ...inherited, ...explicit, ...trace };
+      const sent = this.#windows[method].send(maxWaitMs, (waitedMs) => {
+        signal?.throwIfAborted();
+        return this.runtime.request(method, { ...params(waitedMs), context });
+      });
+      return untilAborted(sent, signal);
     });
-    return withCallerStack(untilAborted(response, signal));
+    return withCallerStack(response);
   }
 
   /** @param {import("./runtime.js").Message} message */
@@ -216,15 +230,20 @@ class Broker {
       received[payload] = JSON.parse(body);
       received.json = body;
       received.signal = run.controller.signal;
-      const output = await this.#currentRun.run(run, this.#handlers[handler], received);
-      this.#runtime.respond(id, onSuccess(output));
+      const { handler: handle, name } = this.#handlers[handler];
+      const isEvent = payload === "data";
+      const message = { name: isEvent ? `${received.module}.${received.name}` : name, parent: run.context, id: received.id };
+      const output = await inSpan(isEvent ? "process" : "handle", message, () => this.#currentRun.run(run, handle, received));
+      // A wrapper hides a generator function from `checkHandler`.
+      if (types.isGeneratorObject(output)) throw new MeshError("invalid", YIELDS);
+      this.runtime.respond(id, onSuccess(output));
     } catch (error) {
-      const isDeliberate = error instanceof Reject || error instanceof Retry || error instanceof ToolFailure;
+      const isDeliberate = [Reject, Retry, ToolFailure, Undecodable].some((kind) => error instanceof kind);
       if (!isDeliberate && !run.controller.signal.aborted) console.error(error);
       try {
-        this.#runtime.respond(id, onFailure(error));
+        this.runtime.respond(id, onFailure(error));
       } catch (unsendable) {
-        this.#runtime.respond(id, onFailure(unsendable));
+        this.runtime.respond(id, onFailure(unsendable));
       }
     } finally {
       run.isFinished = true;
@@ -233,8 +252,15 @@ class Broker {
   }
 }
 
+/** @param {unknown} handler */
+export function checkHandler(handler) {
+  if (typeof handler !== "function") throw new MeshError("invalid", "the handler is not a function");
+  if (types.isGeneratorFunction(handler)) throw new MeshError("invalid", YIELDS);
+}
+
 /** @param {unknown} error */
 function eventFailure(error) {
+  if (error instanceof Undecodable) return { outcome: "undecodable", message: describe(error) };
   const outcome = error instanceof Reject ? "rejected" : "failed";
   const delayMs = error instanceof Retry ? millis(error.delayMs) : undefined;
   return { outcome, message: describe(error), delayMs };
@@ -245,6 +271,7 @@ function toolFailure(error) {
   if (error instanceof ToolFailure) {
     return { failure: { code: error.code, message: describe(error), details: error.details === undefined ? null : encode(error.details) } };
   }
+  if (error instanceof Undecodable) return { failure: { code: "MESH.BAD_REQUEST", message: describe(error) } };
   const code = error instanceof MeshError ? "MESH.HANDLER_FAILED" : "MESH.HANDLER_PANICKED";
   return { failure: { code, message: describe(error) } };
 }
@@ -260,25 +287,27 @@ function describe(error) {
 }
 
 /**
- * Serialises a payload. Unlike `JSON.stringify`, it refuses to turn NaN into `null`.
+ * Serialises a payload. Unlike `JSON.stringify`, it refuses to turn NaN into `null`, or a promise or
+ * a collection into `{}`.
  *
  * @param {unknown} value
  */
-function encode(value) {
+export function encode(value) {
   if (value instanceof RawJson) return value.text;
   try {
-    if (value instanceof Promise) throw new Error("it is a promise; await it first");
     const json = JSON.stringify(value ?? null);
-    // A replacer is slow, so it is used only if there is a `null` to explain.
-    return json.includes("null") ? JSON.stringify(value ?? null, refuseNonFinite) : json;
+    // A replacer is slow, so it is used only if there is a `null` or a `{}` to explain.
+    return json.includes("null") || json.includes("{}") ? JSON.stringify(value ?? null, refuseLoss) : json;
   } catch (error) {
     throw new MeshError("invalid", `cannot serialise the payload: ${describe(error)}`);
   }
 }
 
 /** @type {(key: string, value: unknown) => unknown} */
-function refuseNonFinite(_, value) {
+function refuseLoss(_, value) {
   if (typeof value === "number" && !Number.isFinite(value)) throw new Error(`JSON has no ${value}`);
+  if (value instanceof Promise) throw new Error("it contains a promise; await that first");
+  if (value instanceof Map || value instanceof Set) throw new Error(`JSON has no ${value.constructor.name}`);
   return value;
 }
 
@@ -287,7 +316,7 @@ function refuseNonFinite(_, value) {
  *
  * @param {number | undefined} duration
  */
-function millis(duration) {
+export function millis(duration) {
   return duration === undefined ? undefined : Math.ceil(Math.min(Math.max(duration, 0), MAX_TIMER_MS));
 }
 
@@ -297,7 +326,7 @@ function millis(duration) {
  * @param {AbortSignal | undefined} signal
  * @returns {Promise<T>}
  */
-function untilAborted(promise, signal) {
+export function untilAborted(promise, signal) {
   if (signal === undefined) return promise;
   return new Promise((resolve, reject) => {
     const abort = () => reject(signal.reason);

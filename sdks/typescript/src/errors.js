@@ -50,3 +50,9 @@ export class Retry extends Error {
     this.delayMs = delayMs;
   }
 }
+
+/** A payload does not match its handler's schema. */
+export class Undecodable extends Error {
+  /** @override */
+  name = "Undecodable";
+}

@@ -8,7 +8,7 @@ import { writeFileSync } from "node:fs";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect, type MeshError, type ReceivedEvent, Retry, ToolFailure } from "mesh-sdk";
+import { connect, type MeshError, type ReceivedEvent, Retry, ToolFailure } from "meshbus";
 
 const TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736";
 
@@ -36,7 +36,7 @@ test("a missing program is reported with the way to install it", async () => {
 
 test("an invalid payload fails only its own operation", async (t) => {
   const { broker, peer, tool } = await start(t);
-  for (const data of [NaN, 1n, "\ud800", () => {}, Promise.resolve(1)]) {
+  for (const data of [NaN, 1n, "\ud800", () => {}, { cents: Promise.resolve(1) }, [new Set([1])]]) {
     await assert.rejects(broker.publish("a", data), { kind: "invalid", stack: /client\.test\.js/ });
   }
   for (const size of [1 << 20, 9 << 20]) {

@@ -2,7 +2,7 @@
 
 import { createInterface } from "node:readline";
 
-import { type Broker, connect, MeshError, RawJson, type ReceivedEvent, Reject, ToolFailure } from "mesh-sdk";
+import { type Broker, connect, MeshError, RawJson, type ReceivedEvent, Reject, ToolFailure } from "meshbus";
 
 const KINDS: Record<string, string> = {
   denied: "denied",

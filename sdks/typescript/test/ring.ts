@@ -3,7 +3,7 @@
 import { appendFileSync, existsSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect, type ReceivedEvent, Reject, Retry } from "mesh-sdk";
+import { connect, type ReceivedEvent, Reject, Retry } from "meshbus";
 
 type Duration = { secs: number; nanos: number };
 

@@ -2,7 +2,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect } from "mesh-sdk";
+import { connect } from "meshbus";
 
 const broker = await connect("stock.toml", { graceMs: 500 });
 await broker.subscribe<string>("shop.placed", async ({ data, attempt, interrupted, signal }) => {

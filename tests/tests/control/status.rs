@@ -100,7 +100,7 @@ async fn dead_letters_are_grouped_by_consumer_and_reason() {
     for (name, reason, time) in [
         ("n1_mail", DeadLetterReason::MaxDeliver, 3),
         ("n1_mail", DeadLetterReason::MaxDeliver, 1),
-        ("n1_mail", DeadLetterReason::Terminated, 2),
+        ("n1_mail", DeadLetterReason::Rejected, 2),
         ("n1_log", DeadLetterReason::Undecodable, 5),
     ] {
         let consumer = consumer(StreamName::Events, name);
@@ -134,7 +134,7 @@ async fn dead_letters_are_grouped_by_consumer_and_reason() {
         [
             ("n1_log", "undecodable", 1, minute(5)),
             ("n1_mail", "max-deliver", 2, minute(1)),
-            ("n1_mail", "terminated", 1, minute(2))
+            ("n1_mail", "rejected", 1, minute(2))
         ]
     );
     // An unreadable letter has no time, so it is never ignored.

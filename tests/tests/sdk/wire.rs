@@ -1,6 +1,6 @@
 //! The same modules put the same bytes on every broker (protocol §3).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -248,11 +248,8 @@ async fn messages_follow_the_protocol() {
         assert_eq!(sent.headers[name], value);
     }
     assert_eq!(seen.headers["x-causation-id"], sent.headers["x-event-id"]);
-    let mut parents = BTreeSet::from([TRACEPARENT]);
     for Captured { headers, .. } in [sent, seen, call, answered] {
         assert_eq!([&headers["tracestate"], &headers["baggage"]], [TRACESTATE, BAGGAGE]);
-        let parent = headers["traceparent"].as_str();
-        assert!(parent.starts_with(&TRACEPARENT[..36]) && parent.ends_with("-01"), "{parent}");
-        assert!(parents.insert(parent), "each message has its own span ID");
+        assert_eq!(headers["traceparent"], TRACEPARENT);
     }
 }

@@ -82,7 +82,7 @@ struct SelectArgs {
     // An empty text, such as an unset shell variable, would select every dead letter with an error.
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     error: Option<String>,
-    /// Only those with this reason. With a mesh file, RabbitMQ records only terminated,
+    /// Only those with this reason. With a mesh file, RabbitMQ records only rejected,
     /// max-deliver or aged-out.
     #[arg(long, value_parser = PossibleValuesParser::new(DeadLetterReason::ALL.map(DeadLetterReason::as_str))
         .try_map(|name| parse_reason(&name)))]

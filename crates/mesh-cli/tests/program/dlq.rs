@@ -204,7 +204,7 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     place(8).await;
     expect_runs(&mut audit_runs, &[(7, 1), (8, 1)]).await;
 
-    if columns[0] == "terminated" {
+    if columns[0] == "rejected" {
         let file = std::fs::read_to_string(project.dir.0.join("mesh.toml")).unwrap();
         project.dir.write("mesh.toml", file + "legacy = true");
         assert!(project.dlq(1, "replay --all").contains("dlq_audit is a legacy module"));
@@ -243,7 +243,7 @@ async fn commands_work_on_rabbitmq() {
     let mut keys = bindings.as_array().unwrap().iter().filter_map(|b| b["properties_key"].as_str());
     let key = keys.find(|key| key.starts_with("replay.")).unwrap();
     host.management().delete(&[&path[..], &[key]].concat()).await.unwrap();
-    list_show_replay_and_drop(&project, ["terminated", "-", "-"]).await;
+    list_show_replay_and_drop(&project, ["rejected", "-", "-"]).await;
 
     // A message whose routing key is not a subject must survive being listed.
     let body = json!({ "routing_key": "a..b", "payload": "/w==", "payload_encoding": "base64", "properties": {} });

@@ -49,7 +49,7 @@ async fn publish_and_tail(project: &Project) {
     let paid = start_tail(dir, "*.paid --count 1", Stdio::piped()).await;
     let invalid = Message::new("mesh.events.shop.paid".parse().unwrap(), "{");
     shop.streams().unwrap().append(invalid, AppendOptions::default()).await.unwrap();
-    publish(project, &["placed 7", "paid [1.50,\"\u{202e}\"] --id first"]);
+    publish(project, &["shop.placed 7", "paid [1.50,\"\u{202e}\"] --id first"]);
     let printed = output(dir, paid).await;
     assert_contains(&printed, "shop.paid: invalid event");
     assert_contains(&printed, r#"Z shop.paid first [1.50,"\u202e"]"#);

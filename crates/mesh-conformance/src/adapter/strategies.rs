@@ -27,7 +27,7 @@ fn append(to: Target, restricted: bool) -> Operation {
 fn consumer_operation() -> impl Strategy<Value = Operation> {
     let reason = select(
         &[
-            DeadLetterReason::Terminated,
+            DeadLetterReason::Rejected,
             DeadLetterReason::Undecodable,
             DeadLetterReason::Unverifiable,
         ][..],

@@ -87,7 +87,7 @@ pub enum DeadLetterReason {
     /// The process died twice while it handled the event, the second time with no other event.
     Crashed,
     /// The handler rejected the event. On RabbitMQ, the SDK ended delivery for any reason.
-    Terminated,
+    Rejected,
     /// The message could not be decoded.
     Undecodable,
     /// The subscriber could not verify the sender.
@@ -104,7 +104,7 @@ impl DeadLetterReason {
         Self::MaxDeliver,
         Self::MaxAttempts,
         Self::Crashed,
-        Self::Terminated,
+        Self::Rejected,
         Self::Undecodable,
         Self::Unverifiable,
         Self::AgedOut,
@@ -118,7 +118,7 @@ impl DeadLetterReason {
             Self::MaxDeliver => "max-deliver",
             Self::MaxAttempts => "max-attempts",
             Self::Crashed => "crashed",
-            Self::Terminated => "terminated",
+            Self::Rejected => "rejected",
             Self::Undecodable => "undecodable",
             Self::Unverifiable => "unverifiable",
             Self::AgedOut => "aged-out",
@@ -281,6 +281,8 @@ impl DeadLetter {
         let consumer =
             required_header(message, names::DEAD_CONSUMER, |text| ConsumerName::new(text).ok())?;
         let reason = required_header(message, names::DEAD_REASON, |text| {
+            // Dead letters outlive an upgrade, and earlier builds wrote this name.
+            let text = if text == "terminated" { "rejected" } else { &text };
             DeadLetterReason::ALL.into_iter().find(|known| known.as_str() == text)
         })?;
         let time = required_header(message, names::DEAD_TIME, |text| text.parse().ok())?;

@@ -13,7 +13,7 @@ fn letter() -> DeadLetter {
         consumer: ConsumerRef::new(StreamName::Events, ConsumerName::new("n1_audit").unwrap()),
         sequence: Some(42),
         deliveries: Some(5),
-        reason: DeadLetterReason::Terminated,
+        reason: DeadLetterReason::Rejected,
         error: Some(Reason::new("100 % \"wrong\", é")),
         time: Timestamp::from_millis(1_700_000_000_123),
     }
@@ -60,8 +60,19 @@ fn control_headers_are_dropped_case_insensitively() {
     let dead = letter().to_message(Some(&event), &Limits::default());
     assert_eq!(header_names(&dead), ["x-kept"]);
     assert_eq!(dead.headers().value("x-kept"), Some("1"));
-    assert_eq!(dead.headers().value("x-dead-reason"), Some("terminated"));
+    assert_eq!(dead.headers().value("x-dead-reason"), Some("rejected"));
     assert!(dead.check(&Limits::default()).is_ok());
+}
+
+#[test]
+fn former_name_of_rejected_is_still_read() {
+    let dead = letter().to_message(None, &Limits::default());
+    let renamed = dead.headers().iter().map(|header| match header {
+        ("x-dead-reason", _) => ("x-dead-reason", "terminated"),
+        other => other,
+    });
+    let dead = event(&renamed.collect::<Vec<_>>());
+    assert_eq!(DeadLetter::parse(&dead).unwrap().reason, DeadLetterReason::Rejected);
 }
 
 #[test]
@@ -75,7 +86,7 @@ fn headers_describe_failure() {
             ("x-dead-consumer", "n1_audit"),
             ("x-dead-sequence", "42"),
             ("x-dead-deliveries", "5"),
-            ("x-dead-reason", "terminated"),
+            ("x-dead-reason", "rejected"),
             ("x-dead-error", "100%20%25%20%22wrong%22,%20%C3%A9"),
             ("x-dead-time", "2023-11-14T22:13:20.123Z"),
         ]

@@ -71,13 +71,6 @@ impl TraceContext {
         }
     }
 
-    /// Returns a copy with a new span ID.
-    #[must_use]
-    pub fn child(&self, span: NonZeroU64) -> Self {
-        let parent = self.parent().map(|parent| parent.child(span).to_string());
-        Self { traceparent: parent, ..self.clone() }
-    }
-
     /// Returns `true` if no part is present.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -160,11 +153,9 @@ fn is_baggage_value(text: &str) -> bool {
 ///
 /// ```
 /// use mesh_core::event::TraceParent;
-/// use std::num::NonZeroU64;
 ///
 /// let received: TraceParent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse()?;
-/// let sent = received.child(NonZeroU64::MIN);
-/// assert_eq!(sent.to_string(), "00-4bf92f3577b34da6a3ce929d0e0e4736-0000000000000001-01");
+/// assert_eq!(received.span_id().get(), 0x00f0_67aa_0ba9_02b7);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -224,12 +215,6 @@ impl TraceParent {
     #[must_use]
     pub fn span_id(&self) -> NonZeroU64 {
         self.span
-    }
-
-    /// Returns a copy with a new span ID.
-    #[must_use]
-    pub fn child(&self, span: NonZeroU64) -> Self {
-        Self { span, ..*self }
     }
 }
 
@@ -332,10 +317,6 @@ mod tests {
         let baggage = "user%20id = caf%C3%A9;a;b = 1 , k=v=w,k2=";
         let received = context(PARENT, state, baggage);
         assert_eq!(received.clone().sanitised(), received);
-        let child = received.child(NonZeroU64::MAX);
-        assert_eq!((&child.tracestate, &child.baggage), (&received.tracestate, &received.baggage));
-        assert_eq!(child.parent().unwrap().trace_id(), received.parent().unwrap().trace_id());
-        assert_eq!(child.parent().unwrap().span_id(), NonZeroU64::MAX);
     }
 
     #[test]

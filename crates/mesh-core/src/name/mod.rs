@@ -18,6 +18,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 
 use crate::percent;
@@ -98,7 +99,7 @@ macro_rules! name_type {
             }
         }
 
-        impl std::borrow::Borrow<str> for $name {
+        impl Borrow<str> for $name {
             fn borrow(&self) -> &str {
                 &self.0
             }
@@ -180,6 +181,22 @@ name_type!(
     /// whitespace or control characters. All of its topics must fit in 255 bytes (protocol §1, §8).
     RealmName, "realm name", check_realm
 );
+
+impl ModuleName {
+    /// Removes this module's name from a full name, such as `shop.order.placed`.
+    #[must_use]
+    pub fn strip_from<'a>(&self, name: &'a str) -> Option<&'a str> {
+        name.strip_prefix(self.as_str())?.strip_prefix('.')
+    }
+
+    /// Finds `name` among the `declared` events or tools of this module. It may start with the
+    /// module's name, but an exact match takes precedence.
+    #[must_use]
+    pub fn find_own<'a, T: Borrow<str>>(&self, name: &str, declared: &'a [T]) -> Option<&'a T> {
+        let find = |name: &str| declared.iter().find(|it| (*it).borrow() == name);
+        find(name).or_else(|| find(self.strip_from(name)?))
+    }
+}
 
 impl InstanceName {
     /// Returns the default instance name, `c1`.

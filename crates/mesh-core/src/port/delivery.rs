@@ -331,7 +331,7 @@ impl Reason {
     pub fn kind(&self) -> DeadLetterReason {
         let prefix = self.text.split_once(':').map_or("", |(prefix, _)| prefix);
         let kind = Self::PREFIXES.into_iter().find(|kind| kind.as_str() == prefix);
-        kind.unwrap_or(DeadLetterReason::Terminated)
+        kind.unwrap_or(DeadLetterReason::Rejected)
     }
 
     /// Returns the text.

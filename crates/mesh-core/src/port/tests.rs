@@ -41,8 +41,8 @@ fn reason_is_single_bounded_line() {
 fn reason_kind_is_parsed_from_prefix() {
     assert_eq!(Reason::undecodable("x").kind(), DeadLetterReason::Undecodable);
     assert_eq!(Reason::unverifiable("x").kind(), DeadLetterReason::Unverifiable);
-    assert_eq!(Reason::new("undecodable").kind(), DeadLetterReason::Terminated);
-    assert_eq!(Reason::new("no such account").kind(), DeadLetterReason::Terminated);
+    assert_eq!(Reason::new("undecodable").kind(), DeadLetterReason::Rejected);
+    assert_eq!(Reason::new("no such account").kind(), DeadLetterReason::Rejected);
 }
 
 #[test]

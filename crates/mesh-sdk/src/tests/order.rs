@@ -59,7 +59,7 @@ async fn dead_lettered_event_unblocks_its_key() {
     let runs = listen_in_order(&audit).await;
     fixture.publish("has no key").await;
     fixture
-        .expect_dead_letter(DeadLetterReason::Terminated, 1, "the ordering key function panicked")
+        .expect_dead_letter(DeadLetterReason::Rejected, 1, "the ordering key function panicked")
         .await;
     fixture.publish(('a', 1, 99)).await;
     fixture.publish(('a', 2, 0)).await;

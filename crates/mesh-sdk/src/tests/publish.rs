@@ -25,6 +25,21 @@ async fn handler_receives_the_event_and_its_metadata() {
 }
 
 #[tokio::test]
+async fn full_name_is_shortened_unless_the_manifest_declares_that_text() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let name = |event: &ReceivedEvent| event.name.to_string();
+    let runs = listen(&audit, "mail.>", name, ok).await;
+    let manifest = "name = 'mail'\nversion = '1'\nemits = ['sent', 'lost', 'mail.lost']";
+    let manifest = mesh_core::manifest::ModuleManifest::parse("mail", manifest).unwrap();
+    let grants = ModuleGrants { emits: manifest.emits.clone(), ..ModuleGrants::default() };
+    let mail = builder(&fixture.broker, "mail", &grants).manifest(&manifest).build().unwrap();
+    for name in ["mail.sent", "mail.lost"] {
+        mail.publish(name, &()).await.unwrap();
+    }
+    assert_eq!(runs.wait(2).await, ["sent", "mail.lost"]);
+}
+
+#[tokio::test]
 async fn event_published_by_a_handler_names_its_cause() {
     let (fixture, audit) = Fixture::with_audit().await;
     let cause = |event: &ReceivedEvent| {

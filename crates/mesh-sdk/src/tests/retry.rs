@@ -52,13 +52,13 @@ async fn rejecting_handler_runs_again_only_for_a_replay() {
     recorder.listen(&audit, "mail.*", named("b"), failing(2, retry())).await;
     fixture.append(fixture.event("mail", "e-1")).await;
     fixture.advance(3 * SECOND).await;
-    fixture.expect_dead_letter(DeadLetterReason::Terminated, 3, "no").await;
+    fixture.expect_dead_letter(DeadLetterReason::Rejected, 3, "no").await;
     assert_eq!(recorder.read(), ["a #1", "b #1", "b #2", "b #3"]);
 
     // Each replay has fresh attempts, but only for the handler that has not succeeded.
     for replay_id in [1, 2] {
         fixture.replay("e-1", replay_id).await;
-        fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "no").await;
+        fixture.expect_dead_letter(DeadLetterReason::Rejected, 1, "no").await;
     }
     assert_eq!(recorder.read()[4..], ["a #1", "a #1"]);
 }
@@ -76,7 +76,7 @@ async fn event_is_held_until_its_failure_record_is_accepted() {
     assert_eq!((fixture.dead_letters().await, runs.read().len()), (0, 2));
     fake.faults.lock().refuse_failure_records = false;
     fixture.advance(10 * SECOND).await;
-    fixture.expect_dead_letter(DeadLetterReason::Terminated, 1, "no").await;
+    fixture.expect_dead_letter(DeadLetterReason::Rejected, 1, "no").await;
     assert!(audit.health().is_healthy());
 }
 

@@ -55,16 +55,8 @@ async fn trace_of(fixture: &Fixture, event: &str) -> TraceContext {
     TraceContext::read(message.headers().iter())
 }
 
-/// Checks that the last `event` continues [`trace`], and returns its `traceparent`.
-async fn expect_continued(fixture: &Fixture, event: &str) -> String {
-    let found = trace_of(fixture, event).await;
-    assert_eq!(
-        (found.tracestate.as_deref(), found.baggage.as_deref()),
-        (Some(STATE), Some(BAGGAGE))
-    );
-    let parent = found.traceparent.unwrap();
-    assert!(parent.starts_with(&PARENT[..36]) && parent.ends_with("-01"), "{parent}");
-    parent
+async fn expect_continued(fixture: &Fixture, event: &str) {
+    assert_eq!(trace_of(fixture, event).await, trace());
 }
 
 fn with_headers(message: Message, headers: &[(&'static str, &str)]) -> Message {
@@ -75,12 +67,11 @@ fn with_headers(message: Message, headers: &[(&'static str, &str)]) -> Message {
 }
 
 #[tokio::test]
-async fn each_message_continues_the_trace_with_a_new_span_id() {
+async fn without_a_tracer_each_message_carries_the_trace_unchanged() {
     let fixture = start(None).await;
     fixture.mail.publish(event_with_trace(trace()), &()).await.unwrap();
-    let mut parents = std::collections::BTreeSet::from([PARENT.to_owned()]);
     for event in ["mail.sent", "audit.seen", "mail.lost"] {
-        assert!(parents.insert(expect_continued(&fixture, event).await));
+        expect_continued(&fixture, event).await;
     }
     fixture.publish(()).await;
     assert!(trace_of(&fixture, "mail.lost").await.is_empty(), "no trace is started");

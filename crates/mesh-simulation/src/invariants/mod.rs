@@ -288,7 +288,7 @@ impl Invariant for NoHealthyDeadLetter {
                 let Runs { failures, interruptions, interrupted_alone } =
                     self.runs.get(&id()).copied().unwrap_or_default();
                 let is_justified = match letter.reason {
-                    DeadLetterReason::Terminated => failures > 0,
+                    DeadLetterReason::Rejected => failures > 0,
                     DeadLetterReason::MaxAttempts => {
                         (mesh.mesh().module(module)).is_some_and(|own| {
                             let limit = own.manifest.delivery.retry.max_attempts;

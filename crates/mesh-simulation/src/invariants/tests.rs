@@ -110,7 +110,7 @@ fn event_terminated_twice_needs_one_dead_letter() {
     assert_eq!(checker.finish(), 1);
     let letter = DeadLetter {
         consumer: consumer(StreamName::Events, "n1_mail"),
-        reason: DeadLetterReason::Terminated,
+        reason: DeadLetterReason::Rejected,
         subject: None,
         sequence: None,
         deliveries: None,

@@ -40,8 +40,8 @@ fn expected_outcome(script: &[Action]) -> (usize, Option<DeadLetterReason>) {
     for attempt in 1..=5 {
         match script.get(attempt - 1).unwrap_or(&Action::Succeed) {
             Action::Succeed => return (attempt, None),
-            // A rejection by a handler always has the reason `terminated`.
-            Action::Reject => return (attempt, Some(DeadLetterReason::Terminated)),
+            // A rejection by a handler always has the reason `rejected`.
+            Action::Reject => return (attempt, Some(DeadLetterReason::Rejected)),
             Action::Retry | Action::Panic => {}
         }
     }

@@ -46,24 +46,23 @@ fn failed_assertion_prints_event_trace() {
         mesh.settle().await
     });
     let sold = history.single_event("shop.sold");
-    sold.assert_dead_lettered("mail", DeadLetterReason::Terminated);
-    sold.assert_dead_lettered("mail on n1", DeadLetterReason::Terminated);
+    sold.assert_dead_lettered("mail", DeadLetterReason::Rejected);
+    sold.assert_dead_lettered("mail on n1", DeadLetterReason::Rejected);
     let failure_of = |check: &dyn Fn()| panic_message(std::panic::AssertUnwindSafe(check));
     assert_eq!(
         mask_ids(&failure_of(&|| sold.assert_handled_by(&["audit", "mail"]))),
         "handled by: none; expected: audit, mail\nshop.sold <id>\n   \
          0.000 s  shop on n1  published, EVENTS 1\n   \
          0.000 s  mail on n1  delivered\n   \
-         0.000 s  mail on n1  terminated: no address\n   \
-         0.000 s  mail on n1  dead letter, terminated: no address\n  \
+         0.000 s  mail on n1  rejected: no address\n   \
+         0.000 s  mail on n1  dead letter, rejected: no address\n  \
          audit on n1 consumes it and is not running in this test"
     );
     let wrong_reason =
         failure_of(&|| sold.assert_dead_lettered("mail", DeadLetterReason::MaxDeliver));
-    assert!(wrong_reason.contains("at mail: terminated; expected: max-deliver"), "{wrong_reason}");
-    let no_letter =
-        failure_of(&|| sold.assert_dead_lettered("audit", DeadLetterReason::Terminated));
-    assert!(no_letter.contains("at audit: none; expected: terminated"), "{no_letter}");
+    assert!(wrong_reason.contains("at mail: rejected; expected: max-deliver"), "{wrong_reason}");
+    let no_letter = failure_of(&|| sold.assert_dead_lettered("audit", DeadLetterReason::Rejected));
+    assert!(no_letter.contains("at audit: none; expected: rejected"), "{no_letter}");
     assert!(failure_of(&|| sold.assert_not_delivered()).contains("delivered to: mail on n1"));
     assert!(failure_of(&|| history.assert_no_failures()).contains("unexpected failure"));
     assert!(
@@ -201,7 +200,7 @@ fn from_file_loads_relative_manifests() {
 }
 
 #[test]
-fn runs_are_deterministic() {
+fn runs_differ_only_in_their_event_ids() {
     let run_once = || {
         run(async {
             let mesh = single_node_mesh(&[
@@ -228,11 +227,15 @@ fn runs_are_deterministic() {
             for _ in 0..20 {
                 mesh.broker("shop").publish("sold", &()).await.unwrap();
             }
-            mesh.settle().await.to_string()
+            let history = mesh.settle().await;
+            let ids = Vec::from_iter(history.events(">").iter().map(|it| it.id().to_owned()));
+            (ids.iter().fold(history.to_string(), |text, id| text.replace(id, "ID")), ids)
         })
     };
-    let first = run_once();
-    assert_eq!(first, run_once());
+    let (first, first_ids) = run_once();
+    let (second, second_ids) = run_once();
+    assert_eq!(first, second);
+    assert!(first_ids.iter().all(|id| !second_ids.contains(id)));
     assert_eq!(first.matches("  acked").count(), 60, "{first}");
 }
 

@@ -67,3 +67,15 @@ async fn missing_fake_is_named_when_the_error_is_unwrapped() {
 async fn multi_thread_runtime_is_refused() {
     assert!(matches!(TestMesh::run([maths()]).await, Err(SetupError::MultiThreadRuntime)));
 }
+
+#[tokio::test]
+async fn services_need_no_state_to_be_routed() {
+    async fn handle<S>(_: Context<S>, _: AnyOrder) -> mesh_service::Result {
+        Ok(())
+    }
+    let stock = Service::new("stock").on(handle::<std::fs::File>);
+    let mail = Service::new("mail").on(handle::<String>);
+    let mesh = TestMesh::from_services(&[&stock, &mail, &maths()]).await.unwrap();
+    let history = mesh.route(&["shop.order.placed"]).await;
+    history.single_event("shop.order.placed").assert_handled_by(&["mail", "stock"]);
+}

@@ -126,7 +126,7 @@ fn latest_death(properties: &BasicProperties, key: &Subject, now: Timestamp) -> 
     let field = |name: &str| entry.inner().get(name);
     let reason = match text(field("reason")?)? {
         "delivery_limit" => DeadLetterReason::MaxDeliver,
-        "rejected" => DeadLetterReason::Terminated,
+        "rejected" => DeadLetterReason::Rejected,
         "expired" | "maxlen" | "maxlenbytes" => DeadLetterReason::AgedOut,
         _ => return None,
     };

@@ -68,7 +68,7 @@ async fn dead_letter_ignores_forged_headers() {
         assert_eq!(letter.subject.unwrap().as_str(), SOLD);
         assert_eq!(
             (letter.consumer, letter.reason),
-            (events_of("n1_mail"), DeadLetterReason::Terminated)
+            (events_of("n1_mail"), DeadLetterReason::Rejected)
         );
         assert_eq!((letter.sequence, letter.deliveries, letter.error), (None, None, None));
         // The broker records whole seconds.
@@ -126,7 +126,7 @@ async fn message_without_user_id_is_refused_and_dead_lettered() {
     raw.publish("mesh.events", "mail.sold", BasicProperties::default()).await;
     expect_refused(&mut deliveries, "mail.sold", RefusalReason::MissingUserId).await;
     let letter = next(&mut dead, "raw").await;
-    assert_eq!(letter.message().headers().value("x-dead-reason"), Some("terminated"));
+    assert_eq!(letter.message().headers().value("x-dead-reason"), Some("rejected"));
     assert_eq!(letter.message().headers().value("x-dead-consumer"), Some("n1_mail"));
     assert_contains(&format!("{:?}", mail.transport()), "refused: 1");
 }

@@ -55,7 +55,7 @@ pub(super) fn events() -> Seeds {
     }
     let original = sample(8, (any::message(), any::timestamp()));
     let reasons =
-        [DeadLetterReason::MaxDeliver, DeadLetterReason::Terminated, DeadLetterReason::Undecodable];
+        [DeadLetterReason::MaxDeliver, DeadLetterReason::Rejected, DeadLetterReason::Undecodable];
     for (index, (original, time)) in original.into_iter().enumerate() {
         let letter = DeadLetter {
             subject: Some(Subject::new("mesh.events.mail.sent")?),

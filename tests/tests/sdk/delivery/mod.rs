@@ -75,7 +75,7 @@ async fn only_the_crashing_event_is_dead_lettered(kind: Kind) {
     assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (3, vec![]));
     // RabbitMQ records only that the subscriber rejected the event.
     let reason =
-        if kind == Kind::Nats { DeadLetterReason::Crashed } else { DeadLetterReason::Terminated };
+        if kind == Kind::Nats { DeadLetterReason::Crashed } else { DeadLetterReason::Rejected };
     assert_eq!(letters[0].reason, reason);
 }
 

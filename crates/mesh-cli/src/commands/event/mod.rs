@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use feed::{Feed, Item};
 use mesh_bus::standalone;
 use mesh_core::event::{Event, EventId};
+use mesh_core::identity::Principal;
 use mesh_core::manifest::EventPattern;
 use mesh_core::message::Message;
 use mesh_core::name::EventName;
@@ -44,8 +45,7 @@ enum Command {
 
 #[derive(Debug, Args)]
 struct PublishArgs {
-    /// A name from the module's `emits`, such as order.placed. With a URL, start with the module:
-    /// shop.order.placed.
+    /// The event's name, such as shop.order.placed. With a credential, the module may be omitted.
     event: EventName,
     #[command(flatten)]
     data: JsonInput,
@@ -81,11 +81,22 @@ fn publish(args: &PublishArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let data = args.data.read()?;
     until_interrupted(async {
         let (connection, name) = connect_as_emitter(args, shell).await?;
-        let event = OutgoingEvent::new(name);
-        let event = if let Some(id) = &args.id { event.id(id.clone()) } else { event };
+        let (name, fallback) = candidate_names(connection.principal(), name);
         let broker = Broker::builder(connection).build();
         let broker = broker.map_err(|error| Failure::new(error.to_string(), "check the URL"))?;
-        let result = broker.publish(event, &data).await;
+        let publish = |name| {
+            let event = OutgoingEvent::new(name);
+            let event = if let Some(id) = &args.id { event.id(id.clone()) } else { event };
+            broker.publish(event, &data)
+        };
+        let result = match (publish(name).await, fallback) {
+            (Err(PublishError::Transport(error)), Some(name))
+                if error.kind() == ErrorKind::Denied =>
+            {
+                publish(name).await
+            }
+            (result, _) => result,
+        };
         broker.close(Duration::from_secs(1)).await;
         let id = result.map_err(|error| publish_failure(&error))?.id.to_string();
         shell.print(&Published { id }).map(|()| Exit::Success)
@@ -108,10 +119,25 @@ async fn connect_as_emitter(
     Ok((bus.connect(standalone::module(&module)).await?, name))
 }
 
+/// Returns the name to publish, and another to try if the broker denies it.
+///
+/// A name that starts with the module's means itself if the manifest declares it, and otherwise the
+/// rest. The manifest is at hand only beside the mesh file. Asking the broker makes it log an error.
+fn candidate_names(emitter: &Principal, name: EventName) -> (EventName, Option<EventName>) {
+    let Principal::Module { module, .. } = emitter else { return (name, None) };
+    let Some(Ok(rest)) = module.strip_from(name.as_str()).map(EventName::new) else {
+        return (name, None);
+    };
+    let files = Project::open(".").and_then(|project| project.files()).ok();
+    let assigned = files.as_ref().and_then(|files| files.mesh().module(module));
+    let declared = assigned.and_then(|it| module.find_own(name.as_str(), &it.manifest.emits));
+    if declared == Some(&rest) { (rest, Some(name)) } else { (name, Some(rest)) }
+}
+
 fn publish_failure(error: &PublishError) -> Failure {
     let kind = if let PublishError::Transport(error) = error { Some(error.kind()) } else { None };
     let hint = match kind {
-        Some(ErrorKind::Denied) => "use a name from `emits`, without the module's name",
+        Some(ErrorKind::Denied) => "use a name from the module's `emits`",
         Some(ErrorKind::NotFound) => "run `mesh apply` first; with --url, start a service",
         Some(ErrorKind::Full) => "check `mesh status` for a backlog, or raise `[bus.events]`",
         Some(ErrorKind::TooLarge | ErrorKind::Invalid) | None => "check the data and the ID",

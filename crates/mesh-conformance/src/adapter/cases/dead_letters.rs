@@ -208,7 +208,7 @@ async fn consume_dead_letters_terminated_message(context: &Context<'_>) -> CaseR
     let delivery = fixture.expect(&mut deliveries, "poison").await?;
     fixture.nak(delivery, None).await?;
     fixture.terminate(&mut deliveries, "poison", Reason::new("no such account")).await?;
-    let expected = ExpectedLetter::first("2", "terminated", None);
+    let expected = ExpectedLetter::first("2", "rejected", None);
     fixture.expect_dead_letter(context, &mut dead_letters, expected).await?;
     fixture.expect_no_more_dead_letters(&mut dead_letters).await
 }
@@ -219,7 +219,7 @@ async fn consume_dead_letters_include_handler_error(context: &Context<'_>) -> Ca
         return Ok(());
     }
     for (reason, kind) in [
-        (Reason::new("no such account"), "terminated"),
+        (Reason::new("no such account"), "rejected"),
         (Reason::undecodable("no JSON"), "undecodable"),
     ] {
         let fixture = context.start_durable().await?;

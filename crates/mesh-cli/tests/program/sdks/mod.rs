@@ -1,6 +1,8 @@
 //! The TypeScript and Python SDKs: their types, guides and own tests, and the conformance suite.
 #![allow(clippy::panic, reason = "test helpers")]
 
+mod frameworks;
+
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -26,7 +28,7 @@ const INSTALLED: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/sdks");
 /// A copy of the package, in which the sources, the tests and the guide have been type-checked.
 static TYPESCRIPT: LazyLock<PathBuf> = LazyLock::new(|| {
     let dir = Sdk::TypeScript.copy();
-    fs::write(dir.join("test/guide.ts"), Sdk::TypeScript.guide("ts").concat()).unwrap();
+    write_files(Sdk::TypeScript.guide(), &dir.join("test"));
     run(npm("ci --no-audit --no-fund").current_dir(&dir));
     run(npm("run check").current_dir(&dir));
     dir
@@ -35,9 +37,9 @@ static TYPESCRIPT: LazyLock<PathBuf> = LazyLock::new(|| {
 /// The same for Python, with a virtual environment into which the package is installed.
 static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
     let dir = Sdk::Python.copy();
-    fs::write(dir.join("tests/guide.py"), Sdk::Python.guide("python").concat()).unwrap();
+    write_files(Sdk::Python.guide(), &dir.join("tests"));
     run(Command::new(find_python().unwrap()).args(["-m", "venv", "venv"]).current_dir(&dir));
-    for arguments in ["pip install --requirement tests/requirements.txt .", "mypy mesh_sdk tests"] {
+    for arguments in ["pip install --requirement tests/requirements.txt .", "mypy meshbus tests"] {
         let mut python = Command::new(dir.join("venv/bin/python"));
         run(python.arg("-m").args(arguments.split(' ')).current_dir(&dir));
     }
@@ -63,14 +65,11 @@ impl Sdk {
         dir
     }
 
-    /// Returns the guide's code blocks in one language.
-    fn guide(self, language: &str) -> Vec<String> {
-        let guide = match self {
-            Self::TypeScript => include_str!("../../../../docs/guides/typescript.md"),
-            Self::Python => include_str!("../../../../docs/guides/python.md"),
-        };
-        let blocks = guide.split("```").filter_map(|block| block.split_once('\n'));
-        blocks.filter(|(tag, _)| *tag == language).map(|(_, code)| code.to_owned()).collect()
+    fn guide(self) -> &'static str {
+        match self {
+            Self::TypeScript => include_str!("../../../../../docs/guides/typescript.md"),
+            Self::Python => include_str!("../../../../../docs/guides/python.md"),
+        }
     }
 
     /// Returns the interpreter and the path of one of the SDK's test programs.
@@ -88,10 +87,23 @@ impl Sdk {
     }
 }
 
+/// Writes a guide's code blocks to `dir`. Each starts with a comment that names its file.
+fn write_files(guide: &str, dir: &Path) {
+    let blocks = guide.split("\n```").filter_map(|block| block.split_once('\n'));
+    for (_, code) in blocks.filter(|(language, _)| ["python", "ts"].contains(language)) {
+        let name = code.split_whitespace().nth(1).unwrap();
+        fs::write(dir.join(name), format!("{code}\n")).unwrap();
+    }
+}
+
 /// Returns `PATH` with `directory` first.
 fn path_with(directory: &Path) -> OsString {
     let rest = env::var_os("PATH").unwrap_or_default();
     env::join_paths([directory.to_owned()].into_iter().chain(env::split_paths(&rest))).unwrap()
+}
+
+fn command_line(program: impl Into<OsString>, arguments: &str) -> Vec<OsString> {
+    [program.into()].into_iter().chain(arguments.split(' ').map(OsString::from)).collect()
 }
 
 pub(crate) fn npm(arguments: &str) -> Command {
@@ -141,13 +153,40 @@ impl Bus {
         run(self.command(&[MESH.into()]).args(arguments.split(' ')))
     }
 
-    /// Starts a module with its output in the files `stdout` and `stderr`, and waits until it is ready.
-    async fn start(&self, line: &[OsString]) -> Module {
+    /// Installs the TypeScript SDK as its guide says, together with `others`.
+    fn install_package(&self, others: &str) {
+        run(npm("pack").arg(Sdk::TypeScript.source()).current_dir(&self.dir));
+        let mut install = npm("install --no-audit --prefix . ./meshbus-0.1.0.tgz zod@4.6.7");
+        run(install.args(others.split_whitespace()).current_dir(&self.dir));
+    }
+
+    /// Starts a module with its output in the files `stdout` and `stderr`.
+    fn spawn(&self, line: &[OsString]) -> Module {
         let file = |name| fs::File::create(self.dir.path().join(name)).unwrap();
         let mut command = self.command(line);
         command.stdout(file("stdout")).stderr(file("stderr")).process_group(0);
-        let module = Module(command.spawn().unwrap());
+        Module(command.spawn().unwrap())
+    }
+
+    /// Starts a module, and waits until it says that it is ready.
+    async fn start(&self, line: &[OsString]) -> Module {
+        let module = self.spawn(line);
         self.expect("ready").await;
+        module
+    }
+
+    /// Starts a guide's `stock`, and waits until it handles an event.
+    async fn start_until_subscribed(&self, line: &[OsString]) -> Module {
+        let module = self.spawn(line);
+        let mut publish = self.command(&[MESH.into()]);
+        publish.args(["event", "publish", "shop.order.placed", r#"{"id":1000}"#]);
+        // Events are stored only once the module has created its consumer.
+        wait_until(async || {
+            publish.output().unwrap();
+            let is_handled = self.read("stdout").contains("reserved order 1000");
+            if is_handled { Ok(()) } else { Err(self.read("stderr")) }
+        })
+        .await;
         module
     }
 
@@ -187,31 +226,48 @@ impl Drop for Module {
     }
 }
 
+/// Runs the guide's first module without the SDK's optional dependencies, and the guide's tests.
 async fn follow_guide(sdk: Sdk) {
     let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
     let bus = Bus::new(server.url());
-    bus.write("stock.toml", &sdk.guide("toml")[0]);
-    let [interpreter, mut module] = sdk.program("guide");
-    if matches!(sdk, Sdk::TypeScript) {
-        run(npm("pack").arg(sdk.source()).current_dir(&bus.dir));
-        run(npm("install --no-audit --prefix . ./mesh-sdk-0.1.0.tgz").current_dir(&bus.dir));
-        bus.write("stock.mjs", &fs::read_to_string(module).unwrap());
-        module = "stock.mjs".into();
-    }
-    let mut stock = bus.start(&[interpreter, module]).await;
-    bus.mesh(r#"event publish shop.order.placed {"id":7,"article":"lamp"}"#);
-    bus.expect("reserved order 7").await;
-    assert_eq!(bus.mesh(r#"tool call stock.count {"article":"lamp"}"#), "1\n");
+    let [interpreter, _] = sdk.program("stock");
+    let (module, tests, passed) = match sdk {
+        Sdk::TypeScript => {
+            bus.install_package("");
+            for file in ["stock.mjs", "billing.mjs", "billing.test.mjs"] {
+                let compiled = TYPESCRIPT.join("build/test").join(file);
+                fs::copy(compiled, bus.dir.path().join(file)).unwrap();
+            }
+            ("stock.mjs", "--test billing.test.mjs", "pass 2")
+        }
+        Sdk::Python => {
+            write_files(sdk.guide(), bus.dir.path());
+            run(Command::new("cp").arg("-R").arg(PYTHON.join("meshbus")).arg(bus.dir.path()));
+            // `-S` hides the installed packages.
+            ("-S stock.py", "-m pytest", "2 passed")
+        }
+    };
+    let [module, tests] = [module, tests].map(|arguments| command_line(&interpreter, arguments));
+    assert_contains(&run(bus.command(&tests).env_remove("MESH_URL")), passed);
+    let manifest = run(bus.command(&module).env("MESH_PRINT_MANIFEST", "1"));
+    assert_contains(&manifest, "emits = [\"reserved\"]\nconsumes = [\"shop.order.placed\"]");
+
+    let mut stock = bus.start_until_subscribed(&module).await;
+    bus.mesh(r#"event publish shop.order.placed {"id":"seven"}"#);
+    wait_until(async || bus.mesh("dlq list --reason undecodable").contains("data.id: ")).await;
 
     // Like Ctrl-C, this also reaches the runtime.
     assert!(stock.signal_group(Signal::INT));
     assert_eq!(stock.wait().await, Some(0));
-    assert_eq!(bus.read("stderr"), "");
+    let log = bus.read("stderr");
+    assert!(log.lines().all(|line| line.contains("undecodable")), "{log}");
 }
 
-async fn run_own_tests(sdk: Sdk, name: &str) {
+async fn run_own_tests(sdk: Sdk, names: [&str; 2]) {
     let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
-    run(&mut Bus::new(server.url()).command(&sdk.program(name)));
+    for name in names {
+        run(&mut Bus::new(server.url()).command(&sdk.program(name)));
+    }
 }
 
 async fn pass_conformance(sdk: Sdk) {
@@ -278,14 +334,14 @@ async fn interrupt_handlers(sdk: Sdk, bus: &Bus) {
 #[ignore = "requires a broker"]
 async fn typescript_guide_and_tests_pass() {
     follow_guide(Sdk::TypeScript).await;
-    run_own_tests(Sdk::TypeScript, "client.test").await;
+    run_own_tests(Sdk::TypeScript, ["client.test", "service.test"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn python_guide_and_tests_pass() {
     follow_guide(Sdk::Python).await;
-    run_own_tests(Sdk::Python, "test_client").await;
+    run_own_tests(Sdk::Python, ["test_client", "test_service"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

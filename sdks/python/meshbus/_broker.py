@@ -11,22 +11,29 @@ import os
 import re
 import signal
 import sys
+import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, NamedTuple, NoReturn, Self, TypeVar
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn, Self, TypedDict, TypeVar, Unpack
 
 from ._errors import MeshError, Reject, Retry, ToolFailure
+from ._payloads import Undecodable, encode
 from ._runtime import Message, Runtime
-from ._types import Context, Event, EventHandler, Health, Published, RawJson, Subscription, ToolCall, ToolHandler
+from ._tracing import span
+from ._types import Context, Event, EventHandler, Health, Published, Subscription, ToolCall, ToolHandler
 
-PROTOCOL = 1
+PROTOCOL = 2
 MAX_ERROR_LENGTH = 4096
 
+_DELIBERATE = (Reject, Retry, ToolFailure, Undecodable)
+_YIELDS = "a handler cannot contain `yield`, because its code would never run; return a value instead"
+
 T = TypeVar("T")
-logger = logging.getLogger("mesh_sdk")
+logger = logging.getLogger("meshbus")
 # Threads start on demand, and the runtime limits the number of handlers.
 _threads = ThreadPoolExecutor(max_workers=sys.maxsize, thread_name_prefix="mesh")
 _brokers: weakref.WeakSet["Broker"] = weakref.WeakSet()
@@ -48,15 +55,24 @@ class _Run(NamedTuple):
     context: Context
 
 
-async def connect(
-    manifest: str | os.PathLike[str],
-    *,
-    wait: bool = True,
-    concurrency: int | None = None,
-    publish_timeout: float | None = None,
-    grace: float = 10,
-    env: Mapping[str, str] | None = None,
-) -> "Broker":
+class Options(TypedDict, total=False):
+    """The keyword arguments of `connect` and `Service`. Durations are in seconds."""
+
+    wait: bool
+    """Whether connecting and registering handlers wait for an unreachable broker. Default: True."""
+    concurrency: int | None
+    """The number of concurrent event handlers, and of handlers for each tool. Default: 16."""
+    publish_timeout: float | None
+    """How long `publish` keeps retrying. Default: 20."""
+    grace: float
+    """How long a cancelled handler may keep running before this process is ended. Default: 10."""
+    endpoints: str | None
+    """The address at which to serve `/livez`, `/readyz` and `/metrics`, such as `0.0.0.0:9464`."""
+    env: Mapping[str, str] | None
+    """Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`."""
+
+
+async def connect(manifest: str | os.PathLike[str], **options: Unpack[Options]) -> "Broker":
     """Starts `mesh runtime`, and connects as the module that the file `manifest` describes.
 
     The broker comes from `MESH_CREDENTIAL`, or else from `MESH_URL`. Under a host, the applied
@@ -65,24 +81,62 @@ async def connect(
         async with await connect("stock.toml") as broker:
             ...
 
-    Args:
-        wait: Whether `connect`, `subscribe` and `handle` wait for an unreachable broker.
-        concurrency: The number of concurrent event handlers, and of handlers for each tool. Default: 16.
-        publish_timeout: For how many seconds `publish` keeps retrying. Default: 20.
-        grace: For how many seconds a cancelled handler may keep running before this process is ended.
-        env: Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`.
-
     Raises:
-        MeshError: `mesh` is missing, the manifest or the credential is invalid, or the broker refuses the login.
+        MeshError: `mesh` is missing, the manifest or the credential is invalid, the broker refuses the login, or
+            SIGTERM or Ctrl-C has ended the wait for it.
     """
-    params = {
+    async with until_signal():
+        return await open_broker({"manifest": os.fspath(manifest)}, **options)
+
+
+@asynccontextmanager
+async def until_signal() -> AsyncIterator[None]:
+    """Ends the wait for a broker at SIGTERM or Ctrl-C, which a web server only notes until its start-up is over."""
+    loop = asyncio.get_running_loop()
+    numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+    handlers = {int(number): handler for number in numbers if callable(handler := signal.getsignal(number))}
+
+    def expire() -> None:
+        # The wait may have ended meanwhile.
+        with suppress(RuntimeError):
+            wait.reschedule(0)
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(expire)
+        handlers[number](number, frame)
+
+    try:
+        async with asyncio.timeout(None) as wait:
+            for number in handlers:
+                signal.signal(number, on_signal)
+            yield
+    except TimeoutError:
+        raise MeshError("closed", "a signal has ended the wait for the broker") from None
+    finally:
+        for number, handler in handlers.items():
+            if signal.getsignal(number) is on_signal:
+                signal.signal(number, handler)
+
+
+async def open_broker(
+    source: Message,
+    *,
+    wait: bool = True,
+    concurrency: int | None = None,
+    publish_timeout: float | None = None,
+    grace: float = 10,
+    endpoints: str | None = None,
+    env: Mapping[str, str] | None = None,
+) -> "Broker":
+    params = source | {
         "protocol": PROTOCOL,
         "processId": os.getpid(),
-        "manifest": os.fspath(manifest),
         "wait": wait,
         "concurrency": concurrency,
-        "publishTimeoutMs": _millis(publish_timeout),
-        "graceMs": _millis(grace),
+        "publishTimeoutMs": millis(publish_timeout),
+        "graceMs": millis(grace),
+        "endpoints": endpoints,
     }
     runtime = await Runtime.start({**os.environ, **(env or {})})
     broker = Broker(runtime, grace)
@@ -109,8 +163,8 @@ class Broker:
         self._loop = asyncio.get_running_loop()
         self._runtime = runtime
         self._grace = grace
-        # The runtime refers to a handler by its index.
-        self._handlers: list[Callable[[Any], object]] = []
+        # The runtime refers to a handler by its index. Each has its pattern, or its tool's full name.
+        self._handlers: list[tuple[Callable[[Any], object], str]] = []
         # The running handlers, by the ID of the runtime's request.
         self._runs: dict[int, asyncio.Task[object]] = {}
         self._current_run = ContextVar("current_run", default=_Run(None, Context()))
@@ -133,15 +187,19 @@ class Broker:
 
             await broker.publish("order.placed", {"id": 7})
 
-        Consumers handle each `id` of a module once. In an event handler, the default is derived from the handled
-        event and `data`, so a retry that publishes the same data causes no duplicate. Elsewhere it is random.
-        `context` overrides what is inherited from the running handler.
+        `data` can contain JSON values, dataclasses, pydantic models, enums, UUIDs, dates, times and decimals.
+
+        Consumers handle each `id` of a module once, so it must be unique among all of the module's events, whatever
+        their names. In an event handler, the default is derived from the handled event and `data`, so a retry that
+        publishes the same data causes no duplicate. Elsewhere it is random.
+        `context` overrides the active trace, and what is inherited from the running handler.
 
         Raises:
             MeshError: After `timed_out`, `disconnected`, `no_quorum`, `full` or `runtime`, the event may be stored.
         """
-        params = {"event": event, "body": _encode(data), "id": id, "schema": schema, "context": self._inherit(context)}
-        return _build(Published, await self._runtime.request("publish", params))
+        with span("publish", full_name(self.module, event), context, self._current_run.get().context) as context:
+            params = {"event": event, "body": encode(data), "id": id, "schema": schema, "context": context}
+            return build(Published, await self._runtime.request("publish", params))
 
     async def subscribe(self, pattern: str, handler: EventHandler, *, ordered_by: str | None = None) -> None:
         """Handles the events that match a pattern, such as `shop.order.placed`, `shop.order.*` or `shop.>`.
@@ -162,8 +220,8 @@ class Broker:
         Use it for overlapping patterns, because a later handler misses the events that an earlier one has handled.
         """
         entries = [
-            {"pattern": entry.pattern, "orderedBy": entry.ordered_by, "handler": self._register(entry.handler)}
-            for entry in subscriptions
+            {"pattern": it.pattern, "orderedBy": it.ordered_by, "handler": self._register(it.handler, it.pattern)}
+            for it in subscriptions
         ]
         await self._runtime.request("subscribe", {"subscriptions": entries})
 
@@ -181,9 +239,10 @@ class Broker:
         self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None
     ) -> str:
         """Like `request`, but returns the output as JSON text."""
-        params = {"tool": tool, "body": _encode(input), "timeoutMs": _millis(timeout), "context": self._inherit(context)}
-        output: str = (await self._runtime.request("request", params))["body"]
-        return output
+        with span("request", tool, context, self._current_run.get().context) as context:
+            params = {"tool": tool, "body": encode(input), "timeoutMs": millis(timeout), "context": context}
+            output: str = (await self._runtime.request("request", params))["body"]
+            return output
 
     async def handle(self, tool: str, handler: ToolHandler) -> None:
         """Serves one of the manifest's `tools`.
@@ -193,14 +252,16 @@ class Broker:
         The handler returns the output, or raises `ToolFailure`. It must validate its input. It is cancelled when the
         caller's timeout expires.
         """
-        await self._runtime.request("handle", {"tool": tool, "handler": self._register(handler)})
+        index = self._register(handler, full_name(self.module, tool))
+        await self._runtime.request("handle", {"tool": tool, "handler": index})
 
     async def health(self) -> Health:
         """Returns the current state, without network traffic."""
-        return _build(Health, await self._runtime.request("health", {}))
+        return build(Health, await self._runtime.request("health", {}))
 
     async def run(self, timeout: float = 8) -> None:
         """Waits for SIGTERM or Ctrl-C, and then closes. It raises `RuntimeExitedError` if the runtime dies first."""
+        self._runtime.check_usable()
         # On Windows, Ctrl-C cancels the main task instead.
         self._signals = [] if sys.platform == "win32" else [signal.SIGTERM, signal.SIGINT]
         for number in self._signals:
@@ -219,6 +280,9 @@ class Broker:
 
         Handlers are cancelled after `timeout` seconds, and their events are redelivered without using an attempt.
         """
+        if self._runtime.is_inherited or self._loop.is_closed():
+            return
+        self._runtime.check_usable()
         if self._current_run.get().id in self._runs:
             # Closing waits for the handlers, so a handler cannot wait for it.
             self._loop.call_soon_threadsafe(self._start_closing, timeout)
@@ -242,18 +306,14 @@ class Broker:
             await asyncio.wait(self._runtime.unconfirmed, timeout=timeout)
         # This fails only if the reader has stopped, which reports the reason.
         with suppress(MeshError):
-            await self._runtime.request("close", {"timeoutMs": _millis(deadline - self._loop.time())})
+            await self._runtime.request("close", {"timeoutMs": millis(deadline - self._loop.time())})
             self._runtime.end()
         await asyncio.wait([self._reader])
 
-    def _register(self, handler: Callable[[Any], object]) -> int:
-        if not callable(handler):
-            raise MeshError("invalid", "the handler is not a function")
-        self._handlers.append(handler)
+    def _register(self, handler: Callable[[Any], object], name: str) -> int:
+        check_handler(handler)
+        self._handlers.append((handler, name))
         return len(self._handlers) - 1
-
-    def _inherit(self, explicit: Context | None) -> Context:
-        return self._current_run.get().context | (explicit or {})
 
     async def _read(self) -> MeshError:
         """Serves the runtime until it exits or the event loop shuts down."""
@@ -274,8 +334,7 @@ class Broker:
             self._runtime.end()
 
     def _detach_after_fork(self) -> None:
-        """Keeps a child, such as a `multiprocessing` worker, from blocking or starting the parent's shutdown."""
-        self._runtime.detach_after_fork()
+        """Keeps a signal to a child, such as a `multiprocessing` worker, from starting the parent's shutdown."""
         for number in self._signals:
             signal.set_wakeup_fd(-1)
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
@@ -284,7 +343,7 @@ class Broker:
         params = message["params"]
         match message["method"]:
             case "event":
-                self._start_handler(message, _build(Event, params | {"json": params["body"]}), _event_result)
+                self._start_handler(message, build(Event, params | {"json": params["body"]}), _event_result)
             case "call":
                 timeout = params["timeoutMs"] and params["timeoutMs"] / 1000
                 call = ToolCall(params["body"], params["caller"], timeout, params["context"])
@@ -299,13 +358,19 @@ class Broker:
     ) -> None:
         async def run() -> object:
             self._current_run.set(_Run(request["id"], received.context))
-            return await _call(self._handlers[request["params"]["handler"]], received)
+            handler, name = self._handlers[request["params"]["handler"]]
+            if isinstance(received, Event):
+                running = span("process", f"{received.module}.{received.name}", received.context, {}, received.id)
+            else:
+                running = span("handle", name, received.context, {})
+            with running:
+                return await _call(handler, received)
 
         # A callback also runs for a task that is cancelled before its first step.
         def respond(task: asyncio.Task[object]) -> None:
             del self._runs[request["id"]]
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
-            if error is not None and not isinstance(error, (Reject, Retry, ToolFailure, asyncio.CancelledError)):
+            if error is not None and not isinstance(error, (*_DELIBERATE, asyncio.CancelledError)):
                 logger.error("a handler failed", exc_info=error)
             try:
                 self._runtime.respond(request["id"], to_result(task.result() if error is None else None, error))
@@ -317,58 +382,70 @@ class Broker:
         self._runs[request["id"]].add_done_callback(respond)
 
 
+def check_handler(handler: object) -> None:
+    if not callable(handler):
+        raise MeshError("invalid", "the handler is not a function")
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise MeshError("invalid", _YIELDS)
+
+
 async def _call(handler: Callable[[Any], object], received: object) -> object:
     """Runs an async function, or a plain function in a thread."""
-    if inspect.iscoroutinefunction(handler):
-        return await handler(received)
+    output = handler(received) if inspect.iscoroutinefunction(handler) else await _call_in_thread(handler, received)
+    # A lambda or a decorator can return work that has not started.
+    while inspect.isawaitable(output):
+        output = await output
+    if inspect.isgenerator(output) or inspect.isasyncgen(output):
+        raise MeshError("invalid", _YIELDS)
+    return output
+
+
+async def _call_in_thread(handler: Callable[[Any], object], received: object) -> object:
     thread = asyncio.wrap_future(_threads.submit(copy_context().run, handler, received))
     try:
-        output = await asyncio.shield(thread)
+        return await asyncio.shield(thread)
     except asyncio.CancelledError:
         # A thread cannot be cancelled, and the handler has not stopped until it returns.
         while not thread.done():
             with suppress(asyncio.CancelledError, Exception):
                 await asyncio.shield(thread)
         raise
-    # A lambda can return a coroutine.
-    return await output if inspect.isawaitable(output) else output
 
 
 def _event_result(_: object, error: BaseException | None) -> Message:
     if error is None:
         return {"outcome": "succeeded"}
+    if isinstance(error, Undecodable):
+        return {"outcome": "undecodable", "message": _describe(error)}
     outcome = "rejected" if isinstance(error, Reject) else "failed"
-    delay = _millis(error.delay) if isinstance(error, Retry) else None
+    delay = millis(error.delay) if isinstance(error, Retry) else None
     return {"outcome": outcome, "message": _describe(error), "delayMs": delay}
 
 
 def _call_result(output: object, error: BaseException | None) -> Message:
     if error is None:
-        return {"body": _encode(output)}
+        return {"body": encode(output)}
     if isinstance(error, ToolFailure):
-        details = None if error.details is None else _encode(error.details)
+        details = None if error.details is None else encode(error.details)
         return {"failure": {"code": error.code, "message": _describe(error), "details": details}}
+    if isinstance(error, Undecodable):
+        return {"failure": {"code": "MESH.BAD_REQUEST", "message": _describe(error)}}
     code = "MESH.HANDLER_FAILED" if isinstance(error, MeshError) else "MESH.HANDLER_PANICKED"
     return {"failure": {"code": code, "message": _describe(error)}}
 
 
 def _describe(error: BaseException) -> str:
     """Returns an exception's message as valid Unicode of a limited length."""
-    is_self_explanatory = isinstance(error, (Reject, Retry, ToolFailure, MeshError))
+    is_self_explanatory = isinstance(error, (*_DELIBERATE, MeshError))
     message = str(error) if is_self_explanatory else f"{type(error).__name__}: {error}"
     return message[:MAX_ERROR_LENGTH].encode(errors="replace").decode()
 
 
-def _encode(value: object) -> str:
-    if isinstance(value, RawJson):
-        return value.text
-    try:
-        return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    except (TypeError, ValueError) as error:
-        raise MeshError("invalid", f"cannot serialise the payload: {error}") from error
+def full_name(module: str, name: str) -> str:
+    return name if name.startswith(f"{module}.") else f"{module}.{name}"
 
 
-def _millis(seconds: float | None) -> int | None:
+def millis(seconds: float | None) -> int | None:
     return None if seconds is None else math.ceil(min(max(seconds * 1000, 0), 2**32 - 1))
 
 
@@ -377,7 +454,7 @@ def _wire_names(cls: Any) -> list[str]:
     return [re.sub("_(.)", lambda match: match[1].upper(), field.name) for field in dataclasses.fields(cls)]
 
 
-def _build(cls: Callable[..., T], fields: Message) -> T:
+def build(cls: Callable[..., T], fields: Message) -> T:
     """Builds a dataclass from camelCase fields, and ignores those of newer runtimes."""
     return cls(*(fields[name] for name in _wire_names(cls)))
 

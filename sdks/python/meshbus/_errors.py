@@ -5,7 +5,18 @@ from contextlib import suppress
 from typing import Any
 
 
-class MeshError(Exception):
+class _Picklable(Exception):
+    """Lets a process pool return an exception whose constructor takes more than the message."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _restore, (type(self), self.args), self.__dict__
+
+
+def _restore(cls: type[Exception], args: tuple[Any, ...]) -> Exception:
+    return cls.__new__(cls, *args)
+
+
+class MeshError(_Picklable):
     """An operation of the broker has failed. `docs/reference/runtime.md` in the repository lists each `kind`."""
 
     def __init__(self, kind: str, message: str) -> None:
@@ -41,7 +52,7 @@ class ToolFailedError(MeshError):
         self.failure = failure
 
 
-class ToolFailure(Exception):
+class ToolFailure(_Picklable):
     """Raised by a tool handler, to reply with a machine-readable code such as `UNKNOWN_ARTICLE`."""
 
     def __init__(self, code: str, message: str, details: Any = None) -> None:
@@ -55,7 +66,7 @@ class Reject(Exception):
     """Raised by an event handler, to dead-letter the event without retrying it."""
 
 
-class Retry(Exception):
+class Retry(_Picklable):
     """Raised by an event handler, to use an attempt and retry after `delay` seconds, at most 900."""
 
     def __init__(self, message: str, delay: float) -> None:

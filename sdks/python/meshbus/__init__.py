@@ -1,6 +1,7 @@
-"""The mesh SDK for asyncio: durable events and request/reply tools, on NATS or RabbitMQ."""
+"""The mesh SDK: durable events and request/reply tools, on NATS or RabbitMQ."""
 
-from ._broker import Broker, connect
+from ._blocking import BlockingClient
+from ._broker import Broker, Options, connect
 from ._errors import (
     DeniedError,
     MeshError,
@@ -13,9 +14,11 @@ from ._errors import (
     ToolFailure,
     TooLargeError,
 )
+from ._service import Service
 from ._types import Context, Event, Health, Published, RawJson, Subscription, ToolCall
 
 __all__ = [
+    "BlockingClient",
     "Broker",
     "Context",
     "DeniedError",
@@ -23,11 +26,13 @@ __all__ = [
     "Health",
     "MeshError",
     "NoRespondersError",
+    "Options",
     "Published",
     "RawJson",
     "Reject",
     "Retry",
     "RuntimeExitedError",
+    "Service",
     "Subscription",
     "TimedOutError",
     "TooLargeError",

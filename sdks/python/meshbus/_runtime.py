@@ -19,13 +19,40 @@ INSTALL = (
     "or set MESH_BIN to its path"
 )
 
+NEEDS_OWN_LOOP = "keep the event loop that connected running, or use a `Service` and its `blocking` client"
+
 Message = dict[str, Any]
+_ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
+
+
+def cannot_start(program: str, error: OSError) -> MeshError:
+    return RuntimeExitedError("runtime", f"cannot start `{program}` ({error}); {INSTALL}")
+
+
+def exited(program: str, status: int) -> MeshError:
+    return RuntimeExitedError("runtime", f"`{program} runtime` has exited (status {status}); its log is on standard error")
+
+
+def is_other_program(program: str) -> MeshError:
+    return RuntimeExitedError("runtime", f"`{program}` is another program; {INSTALL}")
+
+
+def request_line(request_id: int, method: str, params: Message) -> bytes:
+    return _line({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
+
+
+def _line(message: Message) -> bytes:
+    line = _ENCODER.encode(message).encode() + b"\n"
+    if len(line) > MAX_LINE_BYTES:
+        raise TooLargeError("too_large", f"the message is larger than {MAX_LINE_BYTES} bytes")
+    return line
 
 
 class Runtime:
     def __init__(self, program: str, process: asyncio.subprocess.Process) -> None:
         assert process.stdin and process.stdout
         self._loop = asyncio.get_running_loop()
+        self._process_id = os.getpid()
         self._program = program
         self._process = process
         self._stdin = process.stdin
@@ -36,6 +63,8 @@ class Runtime:
         self._windows = {"publish": asyncio.Semaphore(WINDOW), "request": asyncio.Semaphore(WINDOW)}
         # The responses of the publishes that have been started.
         self.unconfirmed: set[asyncio.Future[Any]] = set()
+        # The lines of this turn of the event loop, which are written together.
+        self._output: list[bytes] = []
         # Why no more requests can be sent.
         self._ended: MeshError | None = None
 
@@ -49,12 +78,12 @@ class Runtime:
                 program, "runtime", stdin=pipe, stdout=pipe, env=env, limit=1 << 30
             )
         except OSError as error:
-            raise RuntimeExitedError("runtime", f"cannot start `{program}` ({error}); {INSTALL}") from None
+            raise cannot_start(program, error) from None
         return cls(program, process)
 
     async def read(self, on_request: Callable[[Message], None]) -> MeshError:
         """Dispatches messages until the runtime has exited, and returns the reason."""
-        reason = "the event loop has stopped"
+        reason = MeshError("closed", f"the broker's event loop has stopped; {NEEDS_OWN_LOOP}")
         try:
             while (line := await self._stdout.readline()).endswith(b"\n"):
                 message = json.loads(line)
@@ -64,19 +93,32 @@ class Runtime:
                     self._pending.pop(message["id"]).set_result(from_response(message["error"]))
                 else:
                     self._pending.pop(message["id"]).set_result(message["result"])
-            status = await self._process.wait()
-            reason = f"`{self._program} runtime` has exited (status {status}); its log is on standard error"
+            reason = exited(self._program, await self._process.wait())
         except json.JSONDecodeError:
-            reason = f"`{self._program}` is another program; {INSTALL}"
+            reason = is_other_program(self._program)
             with suppress(ProcessLookupError):
                 self._process.kill()
         finally:
-            self._ended = self._ended or RuntimeExitedError("runtime", reason)
+            self._ended = self._ended or reason
             while self._pending:
                 self._pending.popitem()[1].set_result(self._ended)
         return self._ended
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process is a fork of the one that connected."""
+        return os.getpid() != self._process_id
+
+    def check_usable(self) -> None:
+        """Raises an exception if nothing would read the response to a request."""
+        if self.is_inherited:
+            hint = "connect after the fork, or use a `Service` and its `blocking` client"
+            raise MeshError("invalid", f"the broker belongs to the process that this one was forked from; {hint}")
+        if not self._loop.is_running():
+            raise MeshError("closed", f"the broker's event loop is not running; {NEEDS_OWN_LOOP}")
+
     async def request(self, method: str, params: Message) -> Any:
+        self.check_usable()
         if asyncio.get_running_loop() is not self._loop:
             # The caller is on another thread, such as that of a plain function's handler.
             return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.request(method, params), self._loop))
@@ -90,7 +132,7 @@ class Runtime:
                 await self._acquire(window, params)
                 response.add_done_callback(lambda _: window.release())
             request_id = next(self._ids)
-            self._write({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
+            self._write(request_line(request_id, method, params))
         except BaseException:
             response.cancel()
             raise
@@ -103,18 +145,15 @@ class Runtime:
     def respond(self, request_id: int, result: Message) -> None:
         """Raises an exception if the result is too large or is not JSON."""
         if not self._ended:
-            self._write({"jsonrpc": "2.0", "id": request_id, "result": result})
+            self._write(_line({"jsonrpc": "2.0", "id": request_id, "result": result}))
 
     def end(self) -> None:
         """Ends the runtime's input, which makes it exit."""
         self._ended = self._ended or MeshError("closed", "the broker is closed")
+        # Closing the pipe is not enough, because a forked child may hold a copy of it.
+        self._output.append(_line({"jsonrpc": "2.0", "method": "end"}))
+        self._flush()
         self._stdin.close()
-
-    def detach_after_fork(self) -> None:
-        """Drops a forked child's copy of the runtime's input, which would keep that from ending."""
-        if not self._stdin.is_closing():
-            with open(os.devnull, "wb") as null:
-                os.dup2(null.fileno(), self._stdin.get_extra_info("pipe").fileno())
 
     async def _acquire(self, window: asyncio.Semaphore, params: Message) -> None:
         """Waits for room in a window. The wait counts towards the request's timeout, if it has one."""
@@ -129,10 +168,15 @@ class Runtime:
             raise TimedOutError("timed_out", "the call timed out while it waited for earlier calls") from None
         params["timeoutMs"] = max(int((deadline - self._loop.time()) * 1000), 0)
 
-    def _write(self, message: Message) -> None:
+    def _write(self, line: bytes) -> None:
         if self._ended:
             raise self._ended.with_traceback(None)
-        line = json.dumps(message, allow_nan=False, separators=(",", ":")).encode() + b"\n"
-        if len(line) > MAX_LINE_BYTES:
-            raise TooLargeError("too_large", f"the message is larger than {MAX_LINE_BYTES} bytes")
-        self._stdin.write(line)
+        if not self._output:
+            self._loop.call_soon(self._flush)
+        self._output.append(line)
+
+    def _flush(self) -> None:
+        # uvloop raises an exception for a write to a pipe that has closed.
+        if self._output and not self._stdin.is_closing():
+            self._stdin.write(b"".join(self._output))
+        self._output.clear()

@@ -1,0 +1,228 @@
+"""Converts between JSON text and Python values, including dataclasses and pydantic models."""
+
+import dataclasses
+import functools
+import json
+import math
+from collections.abc import Callable
+from datetime import date, datetime, time
+from decimal import Decimal
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+from ._errors import MeshError
+from ._types import RawJson
+
+# Takes parsed JSON and its path, such as `data.lines[0]`, and returns the checked value.
+Converter = Callable[[Any, str], Any]
+
+
+class Undecodable(Exception):
+    """The payload does not have the handler's type. The message names the field."""
+
+
+class _Number(float):
+    """A JSON number that keeps its digits, for a `Decimal`."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+def encode(value: object) -> str:
+    if isinstance(value, RawJson):
+        return value.text
+    try:
+        return _ENCODER.encode(value)
+    except (TypeError, ValueError) as error:
+        raise MeshError("invalid", f"cannot serialise the payload: {error}") from error
+
+
+def _to_json(value: Any) -> object:
+    if hasattr(value, "__pydantic_validator__"):
+        # Validation expects the aliases, so this lets the receiver use the same model.
+        return _adapter(value.__class__).dump_python(value, mode="json", by_alias=True)
+    if dataclasses.is_dataclass(value) and not isinstance(value, RawJson):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, UUID | Decimal):
+        return str(value)
+    if isinstance(value, Enum):
+        return value.value
+    raise TypeError(f"JSON has no {type(value).__name__}")
+
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_to_json)
+
+
+def decoder(annotation: Any, root: str) -> Callable[[str], Any]:
+    """Returns a function that checks JSON text against a type. `root` starts the paths in its errors."""
+    if _is_pydantic(annotation):
+        validate = _pydantic(annotation)
+        return lambda text: validate(text, root)
+    known: dict[Any, Converter] = {}
+    convert = _converter(annotation, known)
+    parse = json.JSONDecoder(parse_float=_Number if Decimal in known else float).decode
+
+    def decode(text: str) -> Any:
+        try:
+            value = parse(text)
+        except (ValueError, RecursionError):
+            raise Undecodable(f"{root}: exceeds the limits of Python's JSON parser") from None
+        return convert(value, root)
+
+    return decode
+
+
+def _converter(annotation: Any, known: dict[Any, Converter]) -> Converter:
+    """`known` holds the converters of the scalars so far, and of the dataclasses, which may be recursive."""
+    origin: Any = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
+    if _is_pydantic(annotation):
+        validate = _pydantic(annotation)
+        return lambda value, path: validate(json.dumps(value), path)
+    if origin in (Any, object):
+        return lambda value, _: value
+    if origin in _SCALARS:
+        return known.setdefault(origin, _scalar(*_SCALARS[origin]))
+    if origin is Literal:
+        values = [it.value if isinstance(it, Enum) else it for it in arguments]
+        return _choice(values, lambda value: arguments[values.index(value)])
+    if isinstance(origin, type) and issubclass(origin, Enum):
+        return _choice([member.value for member in annotation], annotation)
+    if origin in (Union, UnionType):
+        return _union([_converter(member, known) for member in arguments if member is not NoneType], arguments)
+    if origin is list or (origin is tuple and arguments[1:] == (...,)):
+        item = _converter(arguments[0] if arguments else Any, known)
+        array = _scalar("an array", (list,), enumerate)
+        return lambda value, path: origin(item(it, f"{path}[{index}]") for index, it in array(value, path))
+    if origin is dict and arguments[:1] in ((), (str,)):
+        item = _converter(arguments[1] if arguments else Any, known)
+        return lambda value, path: {key: item(it, f"{path}.{key}") for key, it in _object(value, path).items()}
+    if isinstance(annotation, type) and dataclasses.is_dataclass(annotation):
+        return known.get(annotation) or _dataclass(annotation, known)
+    raise MeshError("invalid", f"cannot check a payload against {annotation}; put it in a pydantic model")
+
+
+def _scalar(expected: str, types: tuple[type, ...], parse: Callable[[Any], Any]) -> Converter:
+    def convert(value: Any, path: str) -> Any:
+        # `isinstance` would accept a bool as an int.
+        if type(value) in types:
+            try:
+                return parse(value)
+            except (ValueError, ArithmeticError):
+                pass
+        raise Undecodable(f"{path}: expected {expected}")
+
+    return convert
+
+
+def _finite(number: float | Decimal) -> float | Decimal:
+    if not math.isfinite(number):
+        raise ValueError
+    return number
+
+
+def _integer(number: int | float) -> int:
+    # Python writes `4 / 2` as 2.0. A larger float may have been rounded.
+    if isinstance(number, float) and not (number.is_integer() and abs(number) < 2**53):
+        raise ValueError
+    return int(number)
+
+
+_NUMBERS = (int, float, _Number)
+_SCALARS: dict[object, tuple[str, tuple[type, ...], Callable[[Any], Any]]] = {
+    str: ("a string", (str,), str),
+    bool: ("true or false", (bool,), bool),
+    int: ("an integer", _NUMBERS, _integer),
+    float: ("a number", _NUMBERS, lambda value: _finite(float(value))),
+    Decimal: ("a decimal number", (str, *_NUMBERS), lambda value: _finite(Decimal(getattr(value, "text", value)))),
+    UUID: ("a UUID", (str,), UUID),
+    datetime: ("an ISO 8601 date and time", (str,), datetime.fromisoformat),
+    date: ("an ISO 8601 date", (str,), date.fromisoformat),
+    time: ("an ISO 8601 time", (str,), time.fromisoformat),
+}
+_object = _scalar("an object", (dict,), lambda value: value)
+
+
+def _choice(values: list[Any], parse: Callable[[Any], Any]) -> Converter:
+    return _scalar(f"one of {values}", tuple(type(value) for value in values), parse)
+
+
+def _union(members: list[Converter], types: tuple[Any, ...]) -> Converter:
+    def convert(value: Any, path: str) -> Any:
+        if value is None and NoneType in types:
+            return None
+        matches = []
+        errors = []
+        for member in members:
+            try:
+                matches.append(member(value, path))
+            except Undecodable as error:
+                errors.append(str(error))
+        if not matches:
+            raise Undecodable(", or ".join(errors))
+        return max(matches, key=lambda match: _retained(match, value))
+
+    return convert
+
+
+def _retained(match: Any, value: Any) -> int:
+    """Ranks the members of a union by how much of `value` they keep. Each ignores the fields of the others."""
+    if dataclasses.is_dataclass(match):
+        return sum(field.name in value for field in dataclasses.fields(match))
+    if isinstance(match, list | tuple):
+        return sum(map(_retained, match, value))
+    return type(match) is type(value)
+
+
+def _dataclass(cls: Any, known: dict[Any, Converter]) -> Converter:
+    def convert(value: Any, path: str) -> Any:
+        given = _object(value, path)
+        for name in required:
+            if name not in given:
+                raise Undecodable(f"{path}.{name}: missing")
+        # Unknown fields are ignored, so that an emitter can add one first.
+        checked = {name: field(given[name], f"{path}.{name}") for name, field in converters.items() if name in given}
+        try:
+            return cls(**checked)
+        except ValueError as error:
+            raise Undecodable(f"{path}: {error}") from None
+
+    known[cls] = convert
+    hints = get_type_hints(cls, include_extras=True)
+    fields = [field for field in dataclasses.fields(cls) if field.init]
+    required = [field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING]
+    converters = {field.name: _converter(hints[field.name], known) for field in fields}
+    return convert
+
+
+def _is_pydantic(annotation: Any) -> bool:
+    """Returns whether a type contains a pydantic model or constraint, as `list[Order]` may."""
+    is_constraint = type(annotation).__module__.startswith("pydantic.")
+    return is_constraint or hasattr(annotation, "__pydantic_validator__") or any(map(_is_pydantic, get_args(annotation)))
+
+
+@functools.lru_cache(maxsize=1024)
+def _adapter(model: Any) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(model)
+
+
+def _pydantic(annotation: Any) -> Callable[[str, str], Any]:
+    from pydantic import TypeAdapter, ValidationError
+
+    adapter = TypeAdapter[Any](annotation)
+
+    def validate(text: str, path: str) -> Any:
+        try:
+            return adapter.validate_json(text)
+        except ValidationError as error:
+            first = error.errors()[0]
+            field = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in first["loc"])
+            raise Undecodable(f"{path}{field}: {first['msg']}") from None
+
+    return validate

@@ -1,0 +1,221 @@
+"""A module that is declared in code, with handlers whose payloads are checked."""
+
+import asyncio
+import inspect
+import os
+import signal
+import sys
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Self, TypeVar, Unpack
+
+from ._blocking import BlockingClient, render_manifest
+from ._broker import Broker, Options, check_handler, open_broker, until_signal
+from ._errors import MeshError
+from ._payloads import decoder
+from ._runtime import Message
+from ._types import Context, Event, Published, Subscription, ToolCall
+
+Handler = TypeVar("Handler", bound=Callable[..., object])
+
+
+class Service:
+    """A module's handlers, and the events and tools that it uses. It needs no manifest file.
+
+        stock = Service("stock", emits=["reserved"])
+
+        @stock.on("shop.order.placed")
+        async def reserve(order: Order) -> None:
+            await stock.publish("reserved", {"order": order.id})
+
+        stock.run()
+
+    An application with its own event loop uses `async with stock:` instead of `run`. Both fail like `connect`. With
+    `MESH_PRINT_MANIFEST=1`, they print the manifest and end the process.
+
+    Args:
+        emits: The events that the service publishes, such as `reserved`.
+        calls: The tools that it calls, such as `shop.price`.
+        delivery: The settings of a manifest's `[delivery]` table, such as `{"handler_timeout": "30s"}`.
+    """
+
+    blocking: BlockingClient
+    """Publishes and calls from code that is not async, such as a Django or Flask view."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        emits: Sequence[str] = (),
+        calls: Sequence[str] = (),
+        delivery: Mapping[str, int | str] | None = None,
+        **options: Unpack[Options],
+    ) -> None:
+        self.name = name
+        self.blocking = BlockingClient(self)
+        self._declared = {"name": name, "sdk": "mesh-python", "emits": emits, "calls": calls}
+        self._delivery = dict(delivery or {})
+        self._options = options
+        self._subscriptions: list[Subscription] = []
+        self._tools: list[tuple[str, str, Callable[[ToolCall], object]]] = []
+        self._broker: Broker | None = None
+
+    def on(self, pattern: str, *, ordered_by: str | None = None) -> Callable[[Handler], Handler]:
+        """Registers an event handler, as `Broker.subscribe` does. `ordered_by` makes the module ordered.
+
+        The handler takes the data, the `Event`, or both in that order. The data is checked against the parameter's
+        annotation, such as a dataclass or a pydantic model. If it differs, the event is an `undecodable` dead letter.
+        """
+
+        def register(handler: Handler) -> Handler:
+            self._check_stopped()
+            self._subscriptions.append(Subscription(pattern, with_payload(handler, Event), ordered_by))
+            return handler
+
+        _check_name(pattern)
+        return register
+
+    def serve(self, tool: str) -> Callable[[Handler], Handler]:
+        """Registers a tool, as `Broker.handle` does. The handler's docstring is the tool's description.
+
+        The handler takes the input, the `ToolCall`, or both in that order. Input that differs from the parameter's
+        annotation fails the call with `MESH.BAD_REQUEST`.
+        """
+
+        def register(handler: Handler) -> Handler:
+            self._check_stopped()
+            self._tools.append((tool, inspect.getdoc(handler) or tool, with_payload(handler, ToolCall)))
+            return handler
+
+        _check_name(tool)
+        return register
+
+    @property
+    def broker(self) -> Broker:
+        """The connection, while the service is running."""
+        if self._broker is None:
+            hint = "start it with `run()` or `async with`, or use its `blocking` client"
+            raise MeshError("closed", f"the service {self.name} is not running; {hint}")
+        return self._broker
+
+    def publish(
+        self,
+        event: str,
+        data: object,
+        *,
+        id: str | None = None,
+        schema: str | None = None,
+        context: Context | None = None,
+    ) -> Coroutine[Any, Any, Published]:
+        """Publishes one of `emits`. Await it, or use `blocking`. See `Broker.publish`."""
+        return self._async_broker().publish(event, data, id=id, schema=schema, context=context)
+
+    def request(
+        self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        """Calls one of `calls`. Await it, or use `blocking`. See `Broker.request`."""
+        return self._async_broker().request(tool, input, timeout=timeout, context=context)
+
+    def manifest(self) -> str:
+        """Returns the text of the manifest file. It raises `MeshError` if a name or a setting is invalid."""
+        return render_manifest(self._declaration(), self._options)
+
+    def run(self, timeout: float = 8) -> None:
+        """Runs the service until SIGTERM or Ctrl-C. Its handlers then have `timeout` seconds to finish."""
+        with suppress(asyncio.CancelledError, KeyboardInterrupt):
+            asyncio.run(self._run(timeout))
+
+    async def __aenter__(self) -> Self:
+        async with until_signal():
+            await self._start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stop()
+
+    async def _run(self, timeout: float) -> None:
+        # This ends the wait for the broker. `Broker.run` then takes the signal over.
+        if sys.platform != "win32" and (task := asyncio.current_task()):
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        await self._start()
+        try:
+            await self.broker.run(timeout)
+        finally:
+            await self._stop()
+
+    async def _start(self, in_memory: bool = False) -> None:
+        self._check_stopped()
+        self._print_manifest_if_asked()
+        options: Options = self._options | {"endpoints": None} if in_memory else self._options
+        self._broker = await open_broker({"service": self._declaration(), "inMemory": in_memory}, **options)
+        try:
+            for name, _, handler in self._tools:
+                await self._broker.handle(name, handler)
+            # Events come last, because subscribing starts their delivery.
+            if self._subscriptions:
+                await self._broker.subscribe_all(self._subscriptions)
+        except BaseException:
+            await self._stop(0)
+            raise
+
+    async def _stop(self, timeout: float = 8) -> None:
+        try:
+            await self.broker.close(timeout)
+        finally:
+            self._broker = None
+
+    def _print_manifest_if_asked(self) -> None:
+        if os.environ.get("MESH_PRINT_MANIFEST") == "1":
+            print(self.manifest(), end="", flush=True)
+            # A web server would report `SystemExit` as a failure to start.
+            os._exit(0)
+
+    def _async_broker(self) -> Broker:
+        """Fails in a plain function, which would otherwise create a coroutine, publish nothing and succeed."""
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            hint = "use the service's `blocking` client, or make it `async def` and await the call"
+            raise MeshError("invalid", f"the calling function is not async; {hint}") from None
+        return self.broker
+
+    def _check_stopped(self) -> None:
+        if self._broker is not None:
+            raise MeshError("invalid", f"the service {self.name} is already running")
+
+    def _declaration(self) -> Message:
+        is_ordered = any(it.ordered_by is not None for it in self._subscriptions)
+        return self._declared | {
+            "consumes": [it.pattern for it in self._subscriptions],
+            "tools": [{"name": name, "description": description} for name, description, _ in self._tools],
+            "delivery": ({"ordered": True} if is_ordered else {}) | self._delivery,
+        }
+
+
+def _check_name(name: object) -> None:
+    # Without its argument, the decorator would silently register nothing.
+    if not isinstance(name, str):
+        raise MeshError("invalid", 'the decorator needs a name, as in `@service.serve("count")`')
+
+
+def with_payload(handler: Callable[..., object], received: type[Event | ToolCall]) -> Callable[[Any], object]:
+    """Adapts a handler that takes a payload, what was `received`, or both, to one that takes the latter."""
+    check_handler(handler)
+    parameters = list(inspect.signature(handler, eval_str=True).parameters.values())
+    envelopes = (received, received | None)
+    # Further parameters keep their defaults.
+    parameters[1:] = [it for it in parameters[1:] if it.default is it.empty or it.annotation in envelopes]
+    annotations = [Any if it.annotation is it.empty else it.annotation for it in parameters]
+    takes_payload = bool(annotations) and annotations[0] not in envelopes
+    decode = decoder(annotations.pop(0), "data" if received is Event else "input") if takes_payload else None
+    if len(annotations) > 1 or any(it not in (*envelopes, Any) for it in annotations):
+        raise MeshError("invalid", f"{handler} must take the payload, the {received.__name__}, or both in that order")
+
+    def call(message: Event | ToolCall) -> Any:
+        payload = [decode(message.json)] if decode else []
+        return handler(*payload, message) if annotations else handler(*payload)
+
+    async def call_async(message: Event | ToolCall) -> object:
+        return await call(message)
+
+    return call_async if inspect.iscoroutinefunction(handler) else call

@@ -1,0 +1,94 @@
+"""Tests a `Service` on an in-memory broker, with the retries and dead letters of production."""
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Self
+
+from ._broker import build, millis
+from ._payloads import encode
+from ._service import Service, with_payload
+from ._types import Published, ToolCall
+
+__all__ = ["DeadLetter", "History", "TestMesh"]
+
+
+@dataclass(frozen=True)
+class DeadLetter:
+    """An event that the service has given up on."""
+
+    name: str
+    """The event's full name, such as `shop.order.placed`."""
+    data: Any
+    reason: str
+    """`undecodable`, `rejected` or `max-attempts`."""
+    error: str
+
+
+@dataclass(frozen=True)
+class History:
+    """What has happened since the test mesh started."""
+
+    published: dict[str, list[Any]]
+    """The data of each event in `emits`, by its full name, in order. An ID that was repeated counts once."""
+    dead_letters: list[DeadLetter]
+
+
+class TestMesh:
+    """Runs a service on a broker of its own, while the test acts as every other module.
+
+    async with TestMesh(stock) as mesh:
+        await mesh.publish("shop.order.placed", {"id": 7})
+        history = await mesh.settle()
+    assert history.published["stock.reserved"] == [{"order": 7}]
+    """
+
+    # pytest would collect a class with this name.
+    __test__ = False
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        # The index of each fake's handler in the broker.
+        self._fakes: dict[str, int] = {}
+
+    async def __aenter__(self) -> Self:
+        self._fakes.clear()
+        await self._service._start(in_memory=True)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._service._stop(0)
+
+    async def publish(self, event: str, data: object, *, id: str | None = None) -> Published:
+        """Publishes an event that the service handles, such as `shop.order.placed`, as the module in its name."""
+        return build(Published, await self._send("test.publish", event=event, body=encode(data), id=id))
+
+    async def request(self, tool: str, input: object, *, timeout: float = 30) -> Any:
+        """Calls one of the service's tools. It fails like `Broker.request`."""
+        reply = await self._send("test.request", tool=tool, body=encode(input), timeoutMs=millis(timeout))
+        return json.loads(reply["body"])
+
+    async def fake(self, tool: str, handler: Callable[..., object]) -> None:
+        """Serves one of the service's `calls`, such as `shop.price`, like `Service.serve`. It replaces an earlier fake."""
+        broker = self._service.broker
+        if tool in self._fakes:
+            broker._handlers[self._fakes[tool]] = (with_payload(handler, ToolCall), tool)
+            return
+        index = broker._register(with_payload(handler, ToolCall), tool)
+        await self._send("test.handle", tool=tool, handler=index)
+        self._fakes[tool] = index
+
+    async def settle(self, timeout: float = 30) -> History:
+        """Waits until every event has been handled or dead-lettered, and skips the delays between retries.
+
+        Raises:
+            TimedOutError: Handlers are still busy after `timeout` seconds.
+        """
+        history = await self._send("test.settle", timeoutMs=millis(timeout))
+        return History(
+            {name: [json.loads(body) for body in bodies] for name, bodies in history["published"].items()},
+            [DeadLetter(it["name"], json.loads(it["body"]), it["reason"], it["error"]) for it in history["deadLetters"]],
+        )
+
+    async def _send(self, method: str, **params: object) -> Any:
+        return await self._service.broker._runtime.request(method, params)

@@ -1,0 +1,201 @@
+"""`Service`, its checked payloads and `TestMesh`. These tests need only `mesh`."""
+
+import asyncio
+import functools
+import re
+import unittest
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Annotated, Any, Literal
+from uuid import UUID
+
+from meshbus import Event, MeshError, NoRespondersError, Service, TimedOutError, ToolCall, ToolFailedError
+from meshbus._payloads import Undecodable, decoder, encode
+from meshbus.testing import TestMesh
+from pydantic import BaseModel, Field
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Line(BaseModel):
+    unit_price: Decimal = Field(alias="unitPrice", gt=0)
+
+
+@dataclass
+class Order:
+    id: int
+    lines: list[Line] = field(default_factory=list)
+    key: UUID | None = None
+    time: datetime | None = None
+    days: tuple[date, ...] = ()
+    totals: dict[str, Decimal | float] = field(default_factory=dict)
+    colour: Colour = Colour.RED
+    size: Literal[1, 2] = 1
+    replaces: "Order | None" = None
+
+    def __post_init__(self) -> None:
+        if self.id < 0:
+            raise ValueError("the ID is negative")
+
+
+class PayloadTest(unittest.TestCase):
+    def test_encoded_value_is_decoded_again(self) -> None:
+        time = datetime(2027, 1, 2, 3, 4, tzinfo=UTC)
+        lines = [Line(unitPrice=Decimal("0.10"))]
+        order = Order(7, lines, UUID(int=1), time, (time.date(),), {"net": Decimal("1.50")}, replaces=Order(6))
+        self.assertEqual(decoder(Order, "data")(encode(order)), order)
+        self.assertEqual(encode([lines[0], time]), '[{"unitPrice":"0.10"},"2027-01-02T03:04:00+00:00"]')
+        self.assertEqual(decoder(Order, "data")('{"id": 7, "added": 1}'), Order(7))
+
+    def test_decoding_keeps_digits_and_the_fields_of_a_union(self) -> None:
+        @dataclass
+        class Paid:
+            id: int
+
+        @dataclass
+        class Refunded(Paid):
+            amount: Decimal
+
+        class Empty(BaseModel):
+            pass
+
+        refunded = decoder(Paid | Refunded, "data")('{"id": 2.0, "amount": 12345678901234567.80}')
+        self.assertEqual((refunded.id, str(refunded.amount)), (2, "12345678901234567.80"))
+        self.assertEqual(decoder(float | int, "data")(str(2**60 + 1)), 2**60 + 1)
+        self.assertIsInstance(decoder(Empty | Line, "data")('{"unitPrice": 1}'), Line)
+
+    def test_error_names_the_field(self) -> None:
+        for text, message in [
+            ("[]", "data: expected an object"),
+            ("{}", "data.id: missing"),
+            ('{"id": true}', "data.id: expected an integer"),
+            ('{"id": 1.5}', "data.id: expected an integer"),
+            ('{"id": -1}', "data: the ID is negative"),
+            ('{"id": 1, "key": "secret"}', "data.key: expected a UUID"),
+            ('{"id": 1, "days": "secret"}', "data.days: expected an array"),
+            ('{"id": 1, "totals": {"net": "NaN"}}', "data.totals.net: expected a decimal number, or data.totals.net: expected a number"),
+            ('{"id": 1, "size": true}', "data.size: expected one of [1, 2]"),
+            ('{"id": 1, "replaces": {"id": 1, "colour": "secret"}}', "data.replaces.colour: expected one of ['red']"),
+            ('{"id": 1, "lines": [{"unitPrice": 0}]}', "data.lines[0].unitPrice: Input should be greater than 0"),
+            ("9" * 5000, "data: exceeds the limits of Python's JSON parser"),
+        ]:
+            with self.assertRaisesRegex(Undecodable, f"^{re.escape(message)}$"):
+                decoder(Order, "data")(text)
+
+
+class ServiceTest(unittest.IsolatedAsyncioTestCase):
+    def test_handler_that_cannot_work_is_refused_at_registration(self) -> None:
+        def generator(_: Order) -> Iterator[None]:
+            yield
+
+        async def async_generator(_: Order) -> AsyncIterator[None]:
+            yield
+
+        def constrained(_: Annotated[int, "positive"]) -> None: ...
+
+        def two_payloads(_: Order, __: Order) -> None: ...
+
+        handlers: list[tuple[Any, str]] = [
+            (generator, "yield"),
+            (async_generator, "yield"),
+            (constrained, "cannot check"),
+            (two_payloads, "must take the payload"),
+        ]
+        for handler, message in handlers:
+            with self.assertRaisesRegex(MeshError, message):
+                Service("stock").on("shop.placed")(handler)
+
+    def test_manifest_follows_the_code(self) -> None:
+        stock = Service("stock", delivery={"max_attempts": 3})
+        stock.on("shop.placed", ordered_by="/id")(lambda: None)
+
+        @stock.serve("count")
+        def count() -> None:
+            """Counts."""
+
+        for line in ['sdk = "mesh-python"', 'consumes = ["shop.placed"]', "ordered = true", 'description = "Counts."']:
+            self.assertIn(line, stock.manifest())
+        with self.assertRaisesRegex(MeshError, "expected a sequence"):
+            Service("stock", emits="reserved").manifest()
+
+    async def test_wrong_payload_is_undecodable_or_a_refused_call(self) -> None:
+        stock = Service("stock", emits=["reserved"])
+
+        @stock.on("shop.placed")
+        def reserve(order: Order, event: Event) -> None:
+            stock.blocking.publish("stock.reserved", [order.id, event.id])
+
+        @stock.serve("price")
+        async def price(line: Line, call: ToolCall | None = None) -> Line:
+            assert call
+            return line
+
+        async with TestMesh(stock) as mesh:
+            await mesh.publish("shop.placed", Order(7), id="first")
+            await mesh.publish("shop.placed", {"id": "7"})
+            history = await mesh.settle()
+            self.assertEqual(await mesh.request("price", {"unitPrice": 2}), {"unitPrice": "2"})
+            with self.assertRaises(ToolFailedError) as raised:
+                await mesh.request("price", {})
+        self.assertEqual(history.published, {"stock.reserved": [[7, "first"]]})
+        [letter] = history.dead_letters
+        self.assertEqual((letter.reason, letter.data), ("undecodable", {"id": "7"}))
+        self.assertIn("data.id: expected an integer", letter.error)
+        failure = raised.exception.failure
+        self.assertEqual((failure.code, failure.message), ("MESH.BAD_REQUEST", "input.unitPrice: Field required"))
+
+    async def test_work_that_a_decorator_returns_is_run_or_fails(self) -> None:
+        stock = Service("stock", emits=["reserved"], delivery={"max_attempts": 1})
+
+        def decorate(handler: Any) -> Any:
+            @functools.wraps(handler)
+            async def wrapper(number: int) -> object:
+                return handler(number)
+
+            return wrapper
+
+        async def reserve(number: int) -> None:
+            await stock.publish("reserved", number)
+
+        def generator(number: int) -> Iterator[int]:
+            yield number
+
+        stock.on("shop.placed")(decorate(reserve))
+        stock.on("shop.paid")(decorate(generator))
+        async with TestMesh(stock) as mesh:
+            await mesh.publish("shop.placed", 1)
+            await mesh.publish("shop.paid", 2)
+            history = await mesh.settle()
+        self.assertEqual(history.published["stock.reserved"], [1])
+        self.assertEqual([letter.data for letter in history.dead_letters], [2])
+
+    async def test_call_of_a_missing_or_slow_fake_fails_as_in_production(self) -> None:
+        stock = Service("stock", calls=["shop.price"])
+        async with TestMesh(stock) as mesh:
+            with self.assertRaises(NoRespondersError):
+                await stock.request("shop.price", None)
+            await mesh.fake("shop.price", lambda: 1)
+            await mesh.fake("shop.price", lambda: asyncio.sleep(3600))
+            with self.assertRaises(TimedOutError):
+                await stock.request("shop.price", None, timeout=0.05)
+
+    async def test_misuse_fails_at_once(self) -> None:
+        shop = Service("shop", emits=["placed"])
+        with self.assertRaisesRegex(MeshError, "is not running"):
+            await shop.publish("placed", 1)
+        async with TestMesh(shop):
+            with self.assertRaisesRegex(MeshError, "would stop the service's event loop"):
+                shop.blocking.publish("placed", 1)
+            with self.assertRaisesRegex(MeshError, "is not async"):
+                _ = await asyncio.to_thread(shop.publish, "placed", 1)
+            with self.assertRaisesRegex(MeshError, "already running"):
+                shop.serve("late")(lambda: None)
+
+
+if __name__ == "__main__":
+    unittest.main()

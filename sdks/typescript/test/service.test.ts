@@ -1,0 +1,81 @@
+// `Service`, its checked payloads and `TestMesh`. These tests need only `mesh`.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { type MeshError, type Schema, Service, TestMesh } from "meshbus";
+import { z } from "zod";
+
+const Order = z.object({ id: z.int(), lines: z.array(z.object({ price: z.number() })).default([]) });
+
+test("a wrong payload is undecodable or a refused call", async (t) => {
+  const stock = new Service("stock", { emits: ["reserved"] });
+  stock.on("shop.placed", Order, (order, event) => stock.publish("stock.reserved", [order.lines.length, event.id]));
+  // @ts-expect-error The handler's type comes from the schema.
+  stock.serve("count", Order, (order) => order.missing ?? order.id);
+  const mesh = await TestMesh.start(stock);
+  t.after(() => mesh.close());
+
+  await mesh.publish("shop.placed", { id: 7 }, { id: "first" });
+  const wrong = { id: 7, lines: [{ price: "1" }] };
+  await mesh.publish("shop.placed", wrong);
+  const { published, deadLetters } = await mesh.settle();
+  assert.deepEqual(published, { "stock.reserved": [[0, "first"]] });
+  assert.deepEqual(deadLetters.map(({ name, reason, data }) => [name, reason, data]), [["shop.placed", "undecodable", wrong]]);
+  assert.match(deadLetters[0].error, /data\.lines\[0\]\.price: /);
+
+  assert.equal(await mesh.request("count", { id: 7 }), 7);
+  const failure = await mesh.request<never>("count", {}).catch((error: MeshError) => error.failure);
+  assert.match(`${failure?.code} ${failure?.message}`, /^MESH\.BAD_REQUEST input\.id: /);
+});
+
+test("a schema can be an asynchronous function with path segments", async (t) => {
+  const validate = async () => ({ issues: [{ message: "no", path: [{ key: "id" }] }] });
+  const schema: Schema<never> = Object.assign(() => {}, { "~standard": { validate } });
+  const mesh = await TestMesh.start(new Service("stock").serve("count", schema, () => 1));
+  t.after(() => mesh.close());
+  await assert.rejects(mesh.request("count", {}), /input\.id: no/);
+});
+
+test("a generator is refused, or fails if it is wrapped", async (t) => {
+  async function* generator() {}
+  const stock = new Service("stock", { delivery: { max_attempts: 1 } });
+  assert.throws(() => stock.on("shop.placed", generator), /generator/);
+  const mesh = await TestMesh.start(stock.on("shop.placed", () => generator()));
+  t.after(() => mesh.close());
+  await mesh.publish("shop.placed", 1);
+  assert.match((await mesh.settle()).deadLetters[0].error, /generator/);
+});
+
+test("a fake replaces an earlier one, and need not answer", async (t) => {
+  const stock = new Service("stock", { calls: ["shop.price"] });
+  const mesh = await TestMesh.start(stock);
+  t.after(() => mesh.close());
+  await mesh.fake("shop.price", () => 1);
+  await mesh.fake("shop.price", () => new Promise(() => {}));
+  await assert.rejects(stock.request("shop.price", null, { timeoutMs: 50 }), { kind: "timed_out" });
+  await mesh.settle();
+});
+
+test("the manifest follows the code", async () => {
+  const stock = new Service("stock").on("shop.placed", () => {}, { orderedBy: "/id" });
+  const manifest = await stock.serve("count", () => 1, { description: "Counts." }).manifest();
+  for (const line of ['sdk = "mesh-typescript"', 'consumes = ["shop.placed"]', "ordered = true", 'description = "Counts."']) {
+    assert.ok(manifest.includes(line), manifest);
+  }
+});
+
+test("misuse fails at once", async (t) => {
+  const shop = new Service("shop", { emits: ["placed"] });
+  await assert.rejects(shop.publish("placed", 1), /is not running/);
+  assert.throws(() => shop.on("a.b", (() => {}) as never, () => {}), /not a Standard Schema/);
+  assert.throws(() => shop.on("a.b", () => {}, Order as never), /before the handler/);
+  const mesh = await TestMesh.start(shop);
+  t.after(() => mesh.close());
+  assert.throws(() => shop.serve("late", () => {}), /already running/);
+});
+
+test("closing ends the wait for a broker", async () => {
+  const shop = new Service("shop", { env: { MESH_URL: "nats://127.0.0.1:1" } });
+  await Promise.all([shop.run(), shop.close()]);
+});
