@@ -28,7 +28,7 @@ pub mod codes {
     pub const PANICKED: &str = "MESH.HANDLER_PANICKED";
     /// The handler failed without an error code.
     pub const FAILED: &str = "MESH.HANDLER_FAILED";
-    /// The caller's timeout expired before the handler started.
+    /// The caller's timeout expired before the handler started, or cancelled the handler.
     pub const TIMED_OUT: &str = "MESH.TIMED_OUT";
     /// The provider's manifest does not declare the provision.
     pub const NOT_PROVIDED: &str = "MESH.NOT_PROVIDED";

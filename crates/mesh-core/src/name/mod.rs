@@ -182,22 +182,6 @@ name_type!(
     RealmName, "realm name", check_realm
 );
 
-impl ModuleName {
-    /// Removes this module's name from a full name, such as `shop.order.placed`.
-    #[must_use]
-    pub fn strip_from<'a>(&self, name: &'a str) -> Option<&'a str> {
-        name.strip_prefix(self.as_str())?.strip_prefix('.')
-    }
-
-    /// Finds `name` among the `declared` events or tools of this module. It may start with the
-    /// module's name, but an exact match takes precedence.
-    #[must_use]
-    pub fn find_own<'a, T: Borrow<str>>(&self, name: &str, declared: &'a [T]) -> Option<&'a T> {
-        let find = |name: &str| declared.iter().find(|it| (*it).borrow() == name);
-        find(name).or_else(|| find(self.strip_from(name)?))
-    }
-}
-
 impl InstanceName {
     /// Returns the default instance name, `c1`.
     #[must_use]
@@ -272,6 +256,20 @@ impl SeatName {
 }
 
 impl ModuleName {
+    /// Removes this module's name from a full name, such as `shop.order.placed`.
+    #[must_use]
+    pub fn strip_from<'a>(&self, name: &'a str) -> Option<&'a str> {
+        name.strip_prefix(self.as_str())?.strip_prefix('.')
+    }
+
+    /// Finds `name` among the `declared` events or tools of this module. It may start with the
+    /// module's name, but an exact match takes precedence.
+    #[must_use]
+    pub fn find_own<'a, T: Borrow<str>>(&self, name: &str, declared: &'a [T]) -> Option<&'a T> {
+        let find = |name: &str| declared.iter().find(|it| (*it).borrow() == name);
+        find(name).or_else(|| find(self.strip_from(name)?))
+    }
+
     /// Wraps a literal that is known to be valid.
     pub(crate) fn from_checked(name: &str) -> Self {
         debug_assert!(Self::new(name).is_ok(), "{name}");

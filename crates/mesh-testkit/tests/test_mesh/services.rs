@@ -70,7 +70,7 @@ async fn multi_thread_runtime_is_refused() {
 
 #[tokio::test]
 async fn services_need_no_state_to_be_routed() {
-    async fn handle<S>(_: Context<S>, _: AnyOrder) -> mesh_service::Result {
+    async fn handle<S: Send + Sync>(_: Context<S>, _: AnyOrder) -> mesh_service::Result {
         Ok(())
     }
     let stock = Service::new("stock").on(handle::<std::fs::File>);
