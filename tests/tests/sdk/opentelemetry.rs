@@ -14,6 +14,7 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{InMemorySpanExporterBuilder, SdkTracerProvider, SpanData};
 use tracing::{Instrument as _, Span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::backend::{Backend, Kind};
@@ -76,9 +77,10 @@ async fn spans_of_two_modules_form_one_trace() {
     let exporter = InMemorySpanExporterBuilder::new().build();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    // While a process has one dispatcher, any thread that reaches a callsite first can disable it for
+    // all. This one enables no level, so that no callsite is reached until there are two.
+    let _first = tracing::Dispatch::new(tracing_subscriber::registry().with(LevelFilter::OFF));
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-    // With a single dispatcher, another test's thread could cache the callsites as disabled.
-    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     place_order().await;
     provider.force_flush().unwrap();
 

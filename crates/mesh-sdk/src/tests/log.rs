@@ -7,8 +7,9 @@
 use std::cell::RefCell;
 
 use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Level, Metadata, Subscriber};
+use tracing::{Dispatch, Event, Level, Metadata, Subscriber};
 
 thread_local! {
     static LOG: RefCell<Option<Log>> = const { RefCell::new(None) };
@@ -28,6 +29,7 @@ pub(super) struct Fields(pub(super) Vec<(&'static str, String)>);
 impl Log {
     /// Starts capturing on the current thread.
     pub(super) fn start_capture() {
+        let _first = idle_dispatcher();
         // This fails harmlessly if another test has already installed the subscriber.
         let _ = tracing::subscriber::set_global_default(ThreadLocalSubscriber);
         LOG.set(Some(Self::default()));
@@ -37,6 +39,14 @@ impl Log {
     pub(super) fn read() -> Self {
         LOG.with_borrow(|log| log.clone().unwrap_or_default())
     }
+}
+
+/// Returns a dispatcher to hold while a test installs its subscriber.
+///
+/// While a process has one dispatcher, any thread that reaches a callsite first can disable it for
+/// all. This one enables no level, so that no callsite is reached until there are two.
+pub(crate) fn idle_dispatcher() -> Dispatch {
+    Dispatch::new(tracing_subscriber::fmt().with_max_level(LevelFilter::OFF).finish())
 }
 
 impl Visit for Fields {

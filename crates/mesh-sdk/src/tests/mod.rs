@@ -6,7 +6,7 @@ mod cutover;
 mod dedup;
 mod fake;
 mod health;
-mod log;
+pub(crate) mod log;
 mod order;
 mod publish;
 mod recovery;

@@ -19,6 +19,7 @@ use rustix::process::kill_process;
 use serde::{Deserialize, Serialize};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::*;
@@ -233,9 +234,10 @@ async fn full_tier_one_trace_passes_through_python_rust_and_typescript() {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    // While a process has one dispatcher, any thread that reaches a callsite first can disable it for
+    // all. This one enables no level, so that no callsite is reached until there are two.
+    let _first = tracing::Dispatch::new(tracing_subscriber::registry().with(LevelFilter::OFF));
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
-    // With a single dispatcher, another test's thread could cache the callsites as disabled.
-    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let stock = start_traced_stock(&server.url()).await.unwrap();
     let _mail = mail.start(&node("mail.mjs")).await;
     let _shop = shop.start(&python).await;

@@ -129,11 +129,8 @@ async fn logs_and_debug_output_contain_no_credentials() {
         .with_max_level(tracing::Level::TRACE)
         .with_writer(log.reopen().unwrap())
         .finish();
+    let _first = crate::tests::log::idle_dispatcher();
     let _guard = tracing::subscriber::set_default(subscriber);
-    // With a single dispatcher, `tracing` caches each callsite's interest from the first thread
-    // that reaches it, which may belong to another test. A second dispatcher disables that
-    // shortcut.
-    let _second_dispatcher = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     let fixture = Fixture::new().await;
     let ledger = fixture.serve(&provisioner).await;
     let controller = fixture.controller();
