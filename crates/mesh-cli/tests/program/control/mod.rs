@@ -8,6 +8,7 @@ mod client;
 mod cluster;
 mod credential;
 mod first_mesh;
+mod formats;
 mod from_url;
 mod perm;
 mod plane;
