@@ -17,7 +17,7 @@ pub mod controller {
     pub use mesh_control::controller::{
         Build, Logs, ModuleStatus, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus, Status,
     };
-    pub use mesh_control::messages::{BuildOutcome, ModuleState};
+    pub use mesh_control::messages::{BuildOutcome, BuildRequest, Digest, ModuleState, SdkCheck};
 }
 
 /// The progress of a [`Cutover`](crate::Cutover).
