@@ -1,6 +1,7 @@
 //! Development tasks for this workspace. Run `cargo xtask` to list them.
 #![expect(clippy::print_stderr, reason = "a command-line program")]
 
+mod dist;
 mod fuzz;
 mod lint;
 mod process;
@@ -22,6 +23,7 @@ Tasks:
   lint                       Check formatting, clippy, documentation and crate dependencies
   audit                      Check the dependencies for security advisories; needs the network
   book                       Build the documentation into target/book
+  dist                       Build the archive, the wheel and the npm packages into target/dist
   demo                       Move a running mesh from a private RabbitMQ to a private nats-server
   bench [ARG]...             Compare the SDK with hand-written code; see `bench --help` for more
   bench endurance            Check a million events through a cutover, deployments and kills
@@ -39,6 +41,7 @@ fn main() -> ExitCode {
         ["lint"] => lint::all(),
         ["audit"] => lint::deny("advisories"),
         ["book"] => book(),
+        ["dist"] => dist::dist(),
         ["demo"] => run_with_mesh("cutover-demo", "-p mesh-tests", &[]),
         ["bench", "cutover", rest @ ..] => bench("cutover-demo", &[&["--bench"], rest].concat()),
         ["bench", arguments @ ..] => bench("mesh-benches", arguments),

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::process::{cargo, command, run, run_and_record};
-use crate::{Result, lint};
+use crate::{Result, dist, lint};
 
 /// Every invocation selects the whole workspace, because a subset would enable different features
 /// and compile the dependencies again.
@@ -28,10 +28,14 @@ const STAGES: &[(&str, Stage)] = &[
     ("general", Stage::Tests(&[])),
     ("oldest-rabbitmq", Stage::Task(oldest_rabbitmq)),
     ("oldest-nats", Stage::Task(oldest_nats)),
+    ("artefacts", Stage::Task(artefacts)),
     ("features", Stage::Task(lint::each_feature)),
     ("dependencies", Stage::Task(|| lint::deny("bans licenses sources"))),
     ("book", Stage::Task(crate::book)),
 ];
+
+/// The tests that install the files in `target/dist`. Only their stage builds those, and runs them.
+const ARTEFACT_TESTS: &str = "artefacts::";
 
 /// Parts of the names of tests that do not apply to nats-server 2.12 (decision 13).
 const NOT_ON_OLDEST_NATS: &[&str] = &[
@@ -120,7 +124,7 @@ fn select(filters: &[&str], skipped: &[&str]) -> Result<Command> {
     // Like `cargo test FILTER`, a filter omits the documentation tests, which every run recompiles.
     let is_filtered = filters.iter().any(|filter| !filter.is_empty());
     let mut tests = tests("", if is_filtered { "--tests" } else { "" })?;
-    tests.args(skipped.iter().flat_map(|name| ["--skip", name]));
+    tests.args(skipped.iter().chain([&ARTEFACT_TESTS]).flat_map(|name| ["--skip", name]));
     if is_filtered {
         tests.arg("--").args(filters);
     }
@@ -139,6 +143,12 @@ fn oldest_nats() -> Result {
     timed(tests("--oldest-nats", nats_tests)?.args(skipped.clone()))?;
     timed(tests("--oldest-nats", "--test program")?.arg("control::adoption::"))?;
     timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))
+}
+
+fn artefacts() -> Result {
+    dist::dist()?;
+    // These need only nats-server, which they install, so a release does not wait for RabbitMQ.
+    timed(cargo(CARGO_TEST).args(["--test", "program", "--", "--ignored", ARTEFACT_TESTS]))
 }
 
 /// Compiles the tests and returns a command that runs `targets` under `with-brokers`. Further

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ._broker import PROTOCOL, Broker, Options, build, full_name, millis
 from ._errors import MeshError, TimedOutError, from_response
 from ._payloads import encode
-from ._runtime import Message, cannot_start, exited, is_other_program, request_line
+from ._runtime import Message, cannot_start, exited, find_program, is_other_program, request_line
 from ._tracing import span
 from ._types import Context, Published
 
@@ -128,7 +128,7 @@ class _Connection:
 
     def __init__(self, options: Options) -> None:
         env = {**os.environ, **(options.get("env") or {})}
-        self._program = env.get("MESH_BIN") or "mesh"
+        self._program = find_program(env)
         try:
             # Without a buffer, a forked child has no part of a line to flush.
             self._process = subprocess.Popen(

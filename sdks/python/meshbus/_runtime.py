@@ -1,11 +1,13 @@
 """The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md."""
 
 import asyncio
+import importlib.metadata
 import itertools
 import json
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from ._errors import MeshError, RuntimeExitedError, TimedOutError, TooLargeError, from_response
@@ -14,15 +16,27 @@ MAX_LINE_BYTES = 8 << 20
 # The limit for unanswered publishes, and for calls. The runtime then never has to stop reading.
 WINDOW = 256
 
-INSTALL = (
-    "install it with `cargo install --locked --path crates/mesh-cli` in the mesh repository, "
-    "or set MESH_BIN to its path"
-)
+INSTALL = "install the meshbus wheel for this platform, which contains `mesh`, or set MESH_BIN to the path of `mesh`"
 
 NEEDS_OWN_LOOP = "keep the event loop that connected running, or use a `Service` and its `blocking` client"
 
 Message = dict[str, Any]
 _ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
+
+
+def find_program(env: Mapping[str, str]) -> str:
+    """Returns `MESH_BIN`, or else the binary of this package's wheel, or else a name to look up in `PATH`."""
+    if program := env.get("MESH_BIN"):
+        return program
+    site = Path(__file__).parent.parent
+    # The directory for scripts depends on the kind of installation, so the installer's record is read.
+    for distribution in importlib.metadata.distributions(name="meshbus", path=[str(site)]):
+        recorded = [site / file for file in distribution.files or [] if file.name == "mesh"]
+        # `pip install --target` moves the scripts after it has recorded them.
+        for path in [site / "bin" / "mesh", *recorded]:
+            if path.is_file():
+                return str(path.resolve())
+    return "mesh"
 
 
 def cannot_start(program: str, error: OSError) -> MeshError:
@@ -70,7 +84,7 @@ class Runtime:
 
     @classmethod
     async def start(cls, env: Mapping[str, str]) -> "Runtime":
-        program = env.get("MESH_BIN") or "mesh"
+        program = find_program(env)
         pipe = asyncio.subprocess.PIPE
         try:
             # The runtime's lines are limited by the broker's largest message.

@@ -55,7 +55,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_missing_program_is_reported_with_the_way_to_install_it(self) -> None:
         for program in ["no-such-program", "echo"]:
-            with self.assertRaisesRegex(RuntimeExitedError, "cargo install"):
+            with self.assertRaisesRegex(RuntimeExitedError, "install the meshbus wheel"):
                 await connect("a.toml", env={"MESH_BIN": program})
 
     async def test_invalid_payload_fails_only_its_own_operation(self) -> None:

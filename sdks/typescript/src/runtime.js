@@ -1,6 +1,7 @@
 // The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md.
 
 import { spawn } from "node:child_process";
+import { createRequire } from "node:module";
 
 import { MeshError, ToolFailure } from "./errors.js";
 
@@ -8,9 +9,21 @@ const MAX_LINE_BYTES = 8 << 20;
 /** Node.js fires a longer timer at once. */
 export const MAX_TIMER_MS = 2 ** 31 - 1;
 
-const INSTALL =
-  "install it with `cargo install --locked --path crates/mesh-cli` in the mesh repository, " +
-  "or set MESH_BIN to its path";
+const BINARY_PACKAGE = `@meshbus/cli-${process.platform}-${process.arch}`;
+const INSTALL = `install the package ${BINARY_PACKAGE} from the release's files, or set MESH_BIN to the path of \`mesh\``;
+
+/**
+ * Returns `MESH_BIN`, or else the binary of this platform's package, or else a name to look up in `PATH`.
+ * @param {NodeJS.ProcessEnv} env
+ */
+function findProgram(env) {
+  if (env.MESH_BIN) return env.MESH_BIN;
+  try {
+    return createRequire(import.meta.url).resolve(`${BINARY_PACKAGE}/bin/mesh`);
+  } catch {
+    return "mesh";
+  }
+}
 
 /** @typedef {{ id?: number, method?: string, params?: any, result?: any, error?: any }} Message */
 
@@ -30,7 +43,7 @@ export class Runtime {
    * @param {(message: Message) => void} onRequest Receives the runtime's requests and notifications.
    */
   constructor(env, onRequest) {
-    const program = env.MESH_BIN || "mesh";
+    const program = findProgram(env);
     this.#onRequest = onRequest;
     this.#child = spawn(program, ["runtime"], { env, stdio: ["pipe", "pipe", "inherit"] });
     this.#child.stdout.setEncoding("utf8").on("data", (text) => this.#read(text));

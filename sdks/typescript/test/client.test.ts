@@ -30,7 +30,7 @@ async function start(t: TestContext, delivery = "") {
 
 test("a missing program is reported with the way to install it", async () => {
   for (const MESH_BIN of ["no-such-program", "echo"]) {
-    await assert.rejects(connect("a.toml", { env: { MESH_BIN } }), { kind: "runtime", message: /cargo install/ });
+    await assert.rejects(connect("a.toml", { env: { MESH_BIN } }), { kind: "runtime", message: /install the package @meshbus/ });
   }
 });
 

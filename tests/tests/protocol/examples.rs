@@ -86,9 +86,14 @@ fn schema_errors(schema: &Value, value: &Value, path: &str) -> Vec<String> {
 }
 
 #[test]
-fn readme_example_matches_the_compiled_one() {
+fn readme_examples_match_the_compiled_ones() {
     let readme = include_str!("../../../README.md");
     let compiled = include_str!("../../../crates/mesh-service/README.md");
     let code = compiled.split("```").nth(1).unwrap().strip_prefix("no_run").unwrap();
     assert!(readme.contains(code), "copy the example of mesh-service into README.md");
+
+    let compiled = include_str!("../../../examples/tests/guides/routing.rs");
+    let property = compiled.split("proptest! {").nth(1).unwrap().replace("\n    ", "\n");
+    let property = property.strip_suffix("}\n").unwrap();
+    assert!(readme.contains(property), "copy the property in routing.rs into README.md");
 }

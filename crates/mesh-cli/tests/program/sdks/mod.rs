@@ -1,6 +1,7 @@
 //! The TypeScript and Python SDKs: their types, guides and own tests, and the conformance suite.
 #![allow(clippy::panic, reason = "test helpers")]
 
+mod artefacts;
 mod frameworks;
 
 use std::ffi::OsString;

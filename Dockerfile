@@ -1,0 +1,22 @@
+# The `mesh` command and the official nats-server. The build context is a directory with a release's Linux archive:
+#
+#     docker build --tag mesh --file Dockerfile target/dist
+
+FROM nats:2.15.1-alpine AS nats
+
+FROM debian:13-slim
+# The root certificates verify brokers whose certificate is not pinned.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends ca-certificates \
+    && rm -r /var/lib/apt/lists/* \
+    && useradd --uid 10001 --home-dir /var/lib/mesh --create-home mesh
+COPY --from=nats /usr/local/bin/nats-server /usr/local/bin/
+RUN --mount=target=/dist \
+    tar -xzf /dist/mesh-*-"$(uname -m)"-unknown-linux-gnu.tar.gz --strip-components 1 -C /usr/local
+
+USER 10001
+# Holds the mesh files, and the keys and events in `.mesh/`.
+VOLUME /var/lib/mesh
+WORKDIR /var/lib/mesh
+ENTRYPOINT ["mesh"]
+CMD ["up"]
