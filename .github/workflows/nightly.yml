@@ -18,7 +18,9 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/rust
+      - run: cargo build --locked -p xtask
       - id: list
+        shell: bash
         run: |
           stages=$(cargo xtask test --stage 2>&1 | sed -n 's/^stages: //p' | jq -Rc 'split(", ")')
           echo "stages=$stages" >> "$GITHUB_OUTPUT"

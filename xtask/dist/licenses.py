@@ -23,7 +23,8 @@ def main(target):
         paths = Path(crate["manifest_path"]).parent.rglob("*")
         files = [path for path in paths if path.name.upper().startswith(PREFIXES) and path.is_file()]
         texts = {file.read_text("utf-8", "replace") for file in files}
-        for text in sorted(texts) or [f"No licence file is packaged. See {crate['repository']}.\n"]:
+        authors = ", ".join(crate["authors"]) or "its contributors"
+        for text in sorted(texts) or [f"By {authors}. The crate has no licence file; see {crate['repository']}.\n"]:
             crates_by_text[text].append(f"{crate['name']} {crate['version']} ({crate['license']})")
 
     print("The mesh binary contains the following crates. Each group is followed by a file that they all include.")

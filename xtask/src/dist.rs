@@ -112,7 +112,10 @@ impl Packager {
         let name = format!("mesh-{VERSION}-{}", self.platform.target);
         let prefix = self.staging.join(&name);
         copy(binary, &prefix.join("bin/mesh"))?;
-        self.copy_licences(&prefix.join("share/doc/mesh"))?;
+        let documentation = prefix.join("share/doc/mesh");
+        self.copy_licences(&documentation)?;
+        // Hints and manual pages refer to the book's files.
+        run(command("cp", "-R docs").arg(documentation))?;
         for (shell, file) in COMPLETIONS {
             write(&prefix.join(file), &output(command(binary, "completions").arg(shell))?)?;
         }
@@ -130,7 +133,8 @@ impl Packager {
         run(tar.current_dir(&self.staging).env("COPYFILE_DISABLE", "1"))
     }
 
-    /// Builds the pure Python wheel, and adds the binary to it as a script.
+    /// Builds the pure Python wheel, and adds the binary and a command that runs it. The binary is not
+    /// itself that command, because a client cannot tell where an installer has put the commands.
     fn wheel(&self, binary: &Path) -> Result {
         let python = |arguments: &str| {
             let mut python = self.command("python", &format!("-m {arguments}"));
@@ -145,8 +149,11 @@ impl Packager {
 
         run(&mut python(&format!("wheel unpack {pure}")))?;
         let unpacked = self.staging.join(&name);
-        copy(binary, &unpacked.join(format!("{name}.data/scripts/mesh")))?;
-        self.copy_licences(&unpacked.join(format!("{name}.dist-info/licenses")))?;
+        let metadata = unpacked.join(format!("{name}.dist-info"));
+        copy(binary, &unpacked.join("meshbus_cli/mesh"))?;
+        copy(&root().join("xtask/dist/launcher.py"), &unpacked.join("meshbus_cli/__init__.py"))?;
+        write(&metadata.join("entry_points.txt"), "[console_scripts]\nmesh = meshbus_cli:main\n")?;
+        self.copy_licences(&metadata.join("licenses"))?;
         run(&mut python(&format!("wheel pack {name}")))?;
 
         let tag = &self.platform.wheel_tag;
@@ -180,6 +187,7 @@ impl Packager {
         let client = self.staging.join("typescript");
         run(command("cp", "-R sdks/typescript").arg(&client))?;
         self.copy_licences(&client)?;
+        depend_on_binaries(&client)?;
 
         let mut pack = command("npm", "pack --loglevel warn");
         run(pack.args([package, client]).current_dir(&self.out))?;
@@ -211,6 +219,17 @@ fn install_python_tools() -> Result<OsString> {
     run(&mut command(bin.join("pip"), install))?;
     let rest = env::var_os("PATH").unwrap_or_default();
     Ok(env::join_paths([bin].into_iter().chain(env::split_paths(&rest)))?)
+}
+
+/// Makes npm install the right platform's binary together with the client. A private client has no
+/// such dependencies, because strangers could publish packages with those names.
+fn depend_on_binaries(client: &Path) -> Result {
+    if output(command("npm", "pkg get private").current_dir(client))?.trim() == "true" {
+        return Ok(());
+    }
+    let dependencies = ["darwin-arm64", "darwin-x64", "linux-arm64", "linux-x64"]
+        .map(|platform| format!("optionalDependencies.@meshbus/cli-{platform}={VERSION}"));
+    run(command("npm", "pkg set").args(dependencies).current_dir(client))
 }
 
 /// Writes the manual page of the subcommand `words`, and the pages of those that it lists.

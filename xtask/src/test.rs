@@ -35,7 +35,7 @@ const STAGES: &[(&str, Stage)] = &[
 ];
 
 /// The tests that install the files in `target/dist`. Only their stage builds those, and runs them.
-const ARTEFACT_TESTS: &str = "artefacts::";
+const ARTEFACT_TESTS: &str = "sdks::artefacts::";
 
 /// Parts of the names of tests that do not apply to nats-server 2.12 (decision 13).
 const NOT_ON_OLDEST_NATS: &[&str] = &[

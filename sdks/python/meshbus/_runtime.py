@@ -1,7 +1,6 @@
 """The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md."""
 
 import asyncio
-import importlib.metadata
 import itertools
 import json
 import os
@@ -26,17 +25,8 @@ _ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
 
 def find_program(env: Mapping[str, str]) -> str:
     """Returns `MESH_BIN`, or else the binary of this package's wheel, or else a name to look up in `PATH`."""
-    if program := env.get("MESH_BIN"):
-        return program
-    site = Path(__file__).parent.parent
-    # The directory for scripts depends on the kind of installation, so the installer's record is read.
-    for distribution in importlib.metadata.distributions(name="meshbus", path=[str(site)]):
-        recorded = [site / file for file in distribution.files or [] if file.name == "mesh"]
-        # `pip install --target` moves the scripts after it has recorded them.
-        for path in [site / "bin" / "mesh", *recorded]:
-            if path.is_file():
-                return str(path.resolve())
-    return "mesh"
+    binary = Path(__file__).parent.with_name("meshbus_cli") / "mesh"
+    return env.get("MESH_BIN") or (str(binary) if binary.is_file() else "mesh")
 
 
 def cannot_start(program: str, error: OSError) -> MeshError:

@@ -1,7 +1,8 @@
 // The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md.
 
 import { spawn } from "node:child_process";
-import { createRequire } from "node:module";
+// Bundlers' usual banner imports `createRequire` by name, which may be done only once.
+import nodeModule from "node:module";
 
 import { MeshError, ToolFailure } from "./errors.js";
 
@@ -19,7 +20,8 @@ const INSTALL = `install the package ${BINARY_PACKAGE} from the release's files,
 function findProgram(env) {
   if (env.MESH_BIN) return env.MESH_BIN;
   try {
-    return createRequire(import.meta.url).resolve(`${BINARY_PACKAGE}/bin/mesh`);
+    // A CommonJS bundle has no `import.meta`.
+    return nodeModule.createRequire(import.meta.url ?? __filename).resolve(`${BINARY_PACKAGE}/bin/mesh`);
   } catch {
     return "mesh";
   }

@@ -24,8 +24,8 @@ shop publishes 50 orders a second and calls stock. billing publishes an invoice 
 order, and mail handles both kinds of event.";
 
 const NEXT_STEPS: &str = "\
-Next: `cargo xtask demo` runs a cutover on real brokers, and docs/guides/cutover.md explains
-how to move your own mesh.";
+Next: docs/guides/cutover.md explains how to move your own mesh. In a clone of the repository,
+`cargo xtask demo` runs a cutover on real brokers.";
 
 /// The command and the description of each step.
 pub const STEPS: [(Option<Command>, &str); 4] = [

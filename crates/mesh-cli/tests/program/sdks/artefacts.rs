@@ -115,7 +115,7 @@ async fn run_and_deploy(user: &User, guide: &str, activate: &str) {
     let terminal = user.spawn(&script("nats-server -js"));
     let publish = format!("export MESH_URL=nats://localhost:4222\n{}", script("mesh dlq list"));
     user.repeat_until(&publish, "reserved order 7").await;
-    user.repeat_until(&publish, "data.id: ").await;
+    wait_until(async || user.run(&publish).contains("data.id: ")).await;
     interrupt(terminal).await;
 
     let terminal = user.spawn(&script("mesh up"));
@@ -140,7 +140,7 @@ async fn full_tier_archive_runs_the_demo_and_a_mesh() {
     let newest = binary.split("GLIBC_2.").skip(1).filter_map(minor_version).max();
     assert_eq!(newest.map(|minor| minor <= 28), cfg!(target_os = "linux").then_some(true));
 
-    let terminal = user.spawn("mesh init\nmesh up");
+    let terminal = user.spawn(block(INSTALL_GUIDE, "mesh up"));
     user.repeat_until("mesh status", "n1.stock  0").await;
     interrupt(terminal).await;
 }
@@ -156,8 +156,8 @@ async fn full_tier_wheel_runs_the_python_guide() {
     // The virtual environment is not activated.
     user.run(".venv/bin/pip install pydantic pytest pytest-asyncio");
     assert_contains(&user.run(".venv/bin/python -m pytest"), "2 passed");
-    // This is how functions are packaged for serverless platforms.
-    user.run("python3 -m pip install --target ~/site ~/Downloads/*.whl");
+    // This is how functions are packaged for serverless platforms. The wheel has no dependencies.
+    user.run(".venv/bin/pip install --no-index --target ~/site ~/Downloads/*.whl");
     assert_contains(&user.run("PYTHONPATH=~/site .venv/bin/python -m pytest"), "2 passed");
 
     run_and_deploy(&user, guide, ". .venv/bin/activate").await;
