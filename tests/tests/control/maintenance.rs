@@ -334,7 +334,23 @@ async fn subject_is_trimmed_at_half_of_its_limit() {
     assert_eq!(bus.alarm("prevents").await, None);
     bus.start();
     bus.wait(10).await;
-    assert_eq!(bus.sequences(Events).await, [1, 8, 9]);
+    assert_eq!(bus.sequences(Events).await, [8, 9]);
+}
+
+/// Purging one subject makes nats-server load the whole stream.
+#[tokio::test]
+async fn full_subject_is_purged_only_if_dropping_the_start_is_not_enough() {
+    for (earlier, remaining) in [(5, vec![6, 7, 8, 9]), (1, vec![2, 8, 9])] {
+        let mut bus = Bus::with(topology(|events| events.max_messages_per_subject = Some(8))).await;
+        bus.publish(SOLD, earlier).await;
+        // `log` is stopped, so this event is still needed.
+        bus.publish(CLOSED, 1).await;
+        bus.publish(SOLD, 8 - earlier).await;
+        bus.ack("n1_mail", 8).await;
+        bus.start();
+        bus.wait(10).await;
+        assert_eq!(bus.sequences(Events).await, remaining);
+    }
 }
 
 /// The order limits the server's memory. `CLOSED` comes first by name, but last in the stream.

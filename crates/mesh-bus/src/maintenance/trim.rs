@@ -87,7 +87,7 @@ impl Trimmer {
         drained.map(|has_more| has_more || removed > 0)
     }
 
-    /// Tries ever more expensive purges until the stream is less than half full.
+    /// Tries ever more expensive purges until the stream and its subjects are less than half full.
     async fn make_room(
         &mut self,
         task: &Maintenance,
@@ -95,10 +95,6 @@ impl Trimmer {
         floors: Vec<(Filter, u64)>,
         events: &Log,
     ) -> Result<u64, TransportError> {
-        // If only a subject is full, the others keep their history.
-        if !is_half_full(events.bytes, events.max_bytes) {
-            return self.purge_subjects(task, limits, events, 0).await;
-        }
         // The history is estimated from the average size. It is given up if the stream stays full.
         let average = events.bytes.div_ceil(events.messages.max(1)).max(1);
         let history = (events.max_bytes / average).min(events.max_per_subject) / 4;
@@ -108,6 +104,9 @@ impl Trimmer {
             let last = events.last.saturating_sub(history);
             if last.min(unneeded) >= events.first {
                 removed += purge(task, None, last.min(unneeded), events).await?;
+            }
+            if !is_half_full(events.bytes, events.max_bytes) {
+                return Ok(removed + self.purge_full_subjects(task, limits, events).await?);
             }
             let mut remaining = still_full(task, events).await?;
             if let Some(current) = remaining.filter(|_| unneeded < last) {
@@ -119,6 +118,20 @@ impl Trimmer {
             }
         }
         Ok(removed)
+    }
+
+    /// Purges those of the subjects that are still half full. Their limits spare the history.
+    async fn purge_full_subjects(
+        &mut self,
+        task: &Maintenance,
+        limits: &BTreeMap<Subject, u64>,
+        events: &Log,
+    ) -> Result<u64, TransportError> {
+        let current = Log { first: task.inspect(StreamName::Events).await?.first, ..*events };
+        let full = self.candidates(task, &current).await?;
+        let mut limits = limits.clone();
+        limits.retain(|subject, _| full.contains_key(subject));
+        self.purge_subjects(task, &limits, &current, 0).await
     }
 
     /// Returns the subjects to trim, each with the highest sequence number to purge.
