@@ -27,8 +27,7 @@ async fn guide_works_as_written() {
     let project = Project::empty();
     let ports = [(); 13].map(|()| Port::reserve().unwrap());
     let guide = guide_with(&ports);
-    let [_, start, revoke, restart, replace, _, _, _] =
-        guide.split("\n## ").collect::<Vec<_>>()[..]
+    let [_, start, revoke, restart, replace, _, _] = guide.split("\n## ").collect::<Vec<_>>()[..]
     else {
         panic!("the guide has other sections");
     };
