@@ -222,7 +222,7 @@ fn install_python_tools() -> Result<OsString> {
 }
 
 /// Makes npm install the right platform's binary together with the client. A private client has no
-/// such dependencies, because strangers could publish packages with those names.
+/// such dependencies, because anyone could publish packages with those names.
 fn depend_on_binaries(client: &Path) -> Result {
     if output(command("npm", "pkg get private").current_dir(client))?.trim() == "true" {
         return Ok(());
