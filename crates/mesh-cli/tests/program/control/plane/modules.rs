@@ -43,16 +43,18 @@ fn backlog_follows_a_module_that_is_renamed_moved_and_shared() {
     plane.assign("stock", "1", &[], CONSUMES);
     plane.assign("store", "1", &["n2"], &format!("{CONSUMES}\ndelivery.ordered = true"));
     assert_contains!(plane.project.run(1, &["apply --yes"]), r#"add `consumer = "n1_stock"`"#);
-    let apply_with_consumer = |plane: &Plane| {
+    let name_consumer = |plane: &Plane| {
         plane.project.edit("mesh.toml", "'store.toml'", "'store.toml', consumer = 'n1_stock'");
-        plane.apply();
     };
-    apply_with_consumer(&plane);
+    name_consumer(&plane);
+    plane.apply();
     plane.expect("n2.store", "handled n2 1\nhandled n2 2\n");
 
     plane.join("n1");
     plane.assign("store", "1", NODES, CONSUMES);
-    apply_with_consumer(&plane);
+    name_consumer(&plane);
+    // `shop` keeps publishing, so there may be a backlog whose order is given up.
+    plane.project.ok(&["apply --yes --prune"]);
     block_until(|| plane.lines("n1.store", "handled").len() >= 10);
     let on_n2 = plane.lines("n2.store", "handled");
     assert!(plane.lines("n1.store", "handled").iter().all(|event| !on_n2.contains(event)));
