@@ -7,6 +7,7 @@ mod peer;
 mod process;
 mod protocol;
 mod session;
+mod stdio;
 mod test_mesh;
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
-use tokio::io::{BufReader, stdin, stdout};
+use tokio::io::BufReader;
 
 use crate::peer::Peer;
 use crate::session::Session;
+use crate::stdio;
 
 /// Serves the module on standard input and output, and returns once it has closed the session.
 ///
@@ -18,7 +19,7 @@ use crate::session::Session;
 /// that crashes the module would never be dead-lettered.
 ///
 /// # Errors
-/// Fails if the async runtime or a signal handler cannot be set up.
+/// Fails if the async runtime, a signal handler or a standard stream cannot be set up.
 pub fn run() -> io::Result<()> {
     // The module runs the handlers, so more threads would only compete with it.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -30,16 +31,16 @@ pub fn run() -> io::Result<()> {
 
 async fn serve() -> io::Result<()> {
     let parent = parent::Parent::watch()?;
-    let (peer, writer) = Peer::new(stdout());
+    let (peer, writer) = Peer::new(stdio::output()?);
     let session = Session::new(
         peer,
         Box::new(|manifest, if_unavailable, tasks| {
             Box::pin(mesh_service::internal::connect(manifest, if_unavailable, tasks))
         }),
     );
+    let input = BufReader::with_capacity(1 << 16, stdio::input()?);
     // As tasks, these are polled only when they are ready.
-    let reader =
-        tokio::spawn(Arc::clone(&session).serve(BufReader::with_capacity(1 << 16, stdin())));
+    let reader = tokio::spawn(Arc::clone(&session).serve(input));
     let writer = tokio::spawn(writer);
     tokio::select! {
         _ = reader => {}
