@@ -9,9 +9,9 @@ import time
 from meshbus import Broker, Event, MeshError, Reject, connect
 
 KEYS = 8
-INTERVAL = 0.09
 FAULT_MS = 2000
 
+INTERVAL = int(os.environ["INTERVAL_MS"]) / 1000
 MODULE = os.environ["MODULE"]
 NODE = os.path.basename(os.getcwd())
 LOG = os.open(f"../logs/{MODULE}.jsonl", os.O_WRONLY | os.O_APPEND)

@@ -56,6 +56,10 @@ enum Command {
         /// The least number of events. The default takes about 25 minutes.
         #[arg(default_value_t = 1_000_000)]
         events: usize,
+        /// The shortest time between two events of a key. The default offers about 1,000 events a
+        /// second, which can saturate two cores.
+        #[arg(long, default_value_t = 90)]
+        interval_ms: u64,
         /// Plot the timeline in this SVG file.
         #[arg(long)]
         plot: Option<PathBuf>,
@@ -91,8 +95,8 @@ fn run(Arguments { filters, rounds, plot, command }: Arguments) -> Result {
     match command {
         None => runtime.block_on(table::run(&filters, rounds, plot.as_deref())),
         Some(Command::Capacity { modules, bus }) => runtime.block_on(capacity::run(&bus, &modules)),
-        Some(Command::Endurance { events, plot }) => {
-            endurance::run(&runtime, events, plot.as_deref())
+        Some(Command::Endurance { events, interval_ms, plot }) => {
+            endurance::run(&runtime, events, interval_ms, plot.as_deref())
         }
         Some(Command::EnduranceModule) => runtime.block_on(endurance::run_module()),
         Some(Command::Hosts { count }) => hosts::run(&runtime, count),

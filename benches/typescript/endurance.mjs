@@ -7,10 +7,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect, Reject } from "../../sdks/typescript/src/index.js";
 
 const KEYS = 8;
-const INTERVAL_MS = 90;
 const FAULT_MS = 2000;
 
 const { MODULE, CONSUMES, MESH_MANIFEST } = process.env;
+const INTERVAL_MS = Number(process.env.INTERVAL_MS);
 const file = openSync(`../logs/${MODULE}.jsonl`, "a");
 const node = basename(process.cwd());
 const broker = await connect(MESH_MANIFEST);

@@ -87,8 +87,13 @@ const SCHEDULE: [(usize, Step); 14] = [
 ];
 
 /// Runs the schedule over `events` events, prints the results, and plots them if `plot_file` is set.
-pub(crate) fn run(runtime: &Runtime, events: usize, plot_file: Option<&Path>) -> Result {
-    let mut mesh = Mesh::start(runtime)?;
+pub(crate) fn run(
+    runtime: &Runtime,
+    events: usize,
+    interval: Millis,
+    plot_file: Option<&Path>,
+) -> Result {
+    let mut mesh = Mesh::start(runtime, interval)?;
     // A run that fails leaves its logs behind.
     mesh.project.dir.disable_cleanup(true);
     eprintln!("the logs are in {}", mesh.project.path().display());
@@ -130,6 +135,8 @@ struct Mesh<'a> {
     rabbitmq: Option<RabbitServer>,
     runtime: &'a Runtime,
     logs: Logs,
+    /// The shortest time between two events of a key.
+    interval: Millis,
     /// The version of the modules' latest release.
     release: u32,
     kills: Vec<Kill>,
@@ -139,12 +146,12 @@ struct Mesh<'a> {
 
 impl<'a> Mesh<'a> {
     /// Starts the brokers and the hosts, which start the modules on RabbitMQ.
-    fn start(runtime: &'a Runtime) -> Result<Self> {
+    fn start(runtime: &'a Runtime, interval: Millis) -> Result<Self> {
         install::ensure_rabbitmq()?;
         let rabbitmq = runtime.block_on(RabbitServer::launch(RabbitConfig::new()))?;
         let dir = tempfile::Builder::new().prefix("mesh-endurance-").tempdir()?;
         let logs = Logs::create(dir.path())?;
-        write_manifests(dir.path(), 1)?;
+        write_manifests(dir.path(), 1, interval)?;
         write_management_login(dir.path(), &rabbitmq)?;
         let project = Project::start(dir, &mesh_file(&rabbitmq), Bus::Cluster)?;
         let hosts = NODES.iter().map(|node| start_host(&project, node)).collect::<Result<_>>()?;
@@ -154,6 +161,7 @@ impl<'a> Mesh<'a> {
             rabbitmq: Some(rabbitmq),
             runtime,
             logs,
+            interval,
             release: 1,
             kills: Vec::new(),
             marks: Vec::new(),
@@ -179,7 +187,7 @@ impl<'a> Mesh<'a> {
     fn deploy_during(&mut self, fault: impl FnOnce(&mut Self) -> Result) -> Result {
         self.release += 1;
         let dir = self.project.path().to_owned();
-        write_manifests(&dir, self.release)?;
+        write_manifests(&dir, self.release, self.interval)?;
         let apply = thread::spawn(move || run_mesh(&dir, "apply"));
         sleep(INTO_DEPLOYMENT);
         fault(self)?;
@@ -345,7 +353,7 @@ fn write_secret(path: &Path, text: &str) -> Result {
     Ok(file.write_all(text.as_bytes())?)
 }
 
-fn write_manifests(dir: &Path, release: u32) -> Result {
+fn write_manifests(dir: &Path, release: u32, interval: Millis) -> Result {
     let source = |path: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     let programs = BTreeMap::from([
         ("rust", [std::env::current_exe()?, "endurance-module".into()]),
@@ -361,7 +369,7 @@ fn write_manifests(dir: &Path, release: u32) -> Result {
             "name = '{name}'\nversion = '{release}'\nemits = ['tick']\n\
              consumes = ['{previous}.tick']\ndelivery.ordered = {ordered}\n\
              [run]\ncommand = {command:?}\n\
-             [run.env]\nMODULE = '{name}'\nCONSUMES = '{previous}.tick'\n\
+             [run.env]\nMODULE = '{name}'\nCONSUMES = '{previous}.tick'\nINTERVAL_MS = '{interval}'\n\
              PYTHONPATH = {python_sdk:?}\nPYTHONDONTWRITEBYTECODE = '1'\n"
         );
         fs::write(dir.join(format!("{name}.toml")), manifest)?;

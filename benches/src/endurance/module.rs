@@ -21,8 +21,6 @@ use super::log::{Millis, Outcome, Record, Tick, now};
 use crate::Result;
 
 const KEYS: u32 = 8;
-/// The shortest time between two events of a key. Twelve processes reach about 1,000 a second.
-const INTERVAL: Duration = Duration::from_millis(90);
 const FAULT_TIME: Millis = 2000;
 
 /// Runs a module under its host, until `SIGTERM`.
@@ -53,17 +51,18 @@ pub(crate) async fn run() -> Result {
 
 /// Publishes the events of one key for ever.
 async fn publish(broker: &Broker, log: &Log, index: u32) -> Result {
+    let interval = Duration::from_millis(env::var("INTERVAL_MS")?.parse()?);
     let key = format!("{}-{}-{index}", now(), process::id());
     for sequence in 0.. {
         while !Path::new("..").join(TRAFFIC_FILE).exists() {
-            sleep(INTERVAL).await;
+            sleep(interval).await;
         }
-        let pause = sleep(INTERVAL);
+        let pause = sleep(interval);
         let tick = Tick { key: key.clone(), sequence, faulty: index == 0, sent: now() };
         let event = OutgoingEvent::try_from("tick")?.id(format!("{key}-{sequence}").parse()?);
         while broker.publish(event.clone(), &tick).await.is_err() {
             log.write(Outcome::Unconfirmed, &tick, None)?;
-            sleep(INTERVAL).await;
+            sleep(interval).await;
         }
         log.write(Outcome::Confirmed, &tick, None)?;
         pause.await;
