@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -37,6 +37,8 @@ pub(crate) struct Faulty {
     target: usize,
     calls: AtomicUsize,
     pub(crate) resume: Notify,
+    /// The largest number of events that one request has purged.
+    pub(crate) largest_purge: AtomicU64,
 }
 
 impl fmt::Debug for Faulty {
@@ -56,7 +58,8 @@ impl Faulty {
         let inner = Arc::clone(controller.administration().unwrap());
         let calls = AtomicUsize::new(0);
         let resume = Notify::new();
-        let faulty = Arc::new(Self { inner, server, fault, target, calls, resume });
+        let largest_purge = AtomicU64::new(0);
+        let faulty = Arc::new(Self { inner, server, fault, target, calls, resume, largest_purge });
         (Arc::clone(&faulty), controller.clone().with_administration(faulty))
     }
 
@@ -157,7 +160,9 @@ impl Administration for Faulty {
         subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64, TransportError> {
-        self.run(self.inner.purge(stream, subject, through)).await
+        let count = self.run(self.inner.purge(stream, subject, through)).await?;
+        self.largest_purge.fetch_max(count, Ordering::SeqCst);
+        Ok(count)
     }
 
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {

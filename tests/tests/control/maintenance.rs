@@ -1,6 +1,7 @@
 //! Forwarding, trimming and the floor file, on the memory broker and on nats-server.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_bus::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
@@ -351,6 +352,19 @@ async fn full_subject_is_purged_only_if_dropping_the_start_is_not_enough() {
         bus.wait(10).await;
         assert_eq!(bus.sequences(Events).await, remaining);
     }
+}
+
+/// Publishers wait while nats-server purges.
+#[tokio::test]
+async fn start_of_a_long_stream_is_dropped_in_parts() {
+    let limit = Some(24_000);
+    let mut bus = Bus::with(topology(|events| events.max_messages_per_subject = limit)).await;
+    bus.publish(UNREAD, 21_000).await;
+    let (observer, connection) = Faulty::wrap(&bus.controller, None, Fault::Pause, usize::MAX);
+    bus.start_on(connection);
+    bus.wait(3).await;
+    assert_eq!(bus.sequences(Events).await, Vec::from_iter(15_001..=21_000));
+    assert!(observer.largest_purge.load(Ordering::SeqCst) <= 10_000);
 }
 
 /// The order limits the server's memory. `CLOSED` comes first by name, but last in the stream.

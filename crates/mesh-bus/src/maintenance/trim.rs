@@ -1,6 +1,6 @@
 //! Removes the events that no consumer and no failure record needs.
 //!
-//! The server drops the start of a stream without reading it, but loads every storage block to purge
+//! The server drops the start of a stream in little memory, but loads every storage block to purge
 //! one subject. Subjects are therefore purged only behind an event that is still needed.
 
 use std::collections::BTreeMap;
@@ -99,11 +99,18 @@ impl Trimmer {
         let average = events.bytes.div_ceil(events.messages.max(1)).max(1);
         let history = (events.max_bytes / average).min(events.max_per_subject) / 4;
         let unneeded = last_unneeded(task, floors, events).await?;
+        let mut first = events.first;
         let mut removed = 0;
         for history in [history, 0] {
             let last = events.last.saturating_sub(history);
-            if last.min(unneeded) >= events.first {
-                removed += purge(task, None, last.min(unneeded), events).await?;
+            let end = last.min(unneeded);
+            if end >= first {
+                // Earlier purges of subjects leave gaps in the sequence numbers.
+                let count = (end - first + 1).min(events.messages);
+                for through in purge_steps(first, end, count) {
+                    removed += purge(task, None, through, events).await?;
+                }
+                first = end + 1;
             }
             if !is_half_full(events.bytes, events.max_bytes) {
                 return Ok(removed + self.purge_full_subjects(task, limits, events).await?);
