@@ -117,7 +117,9 @@ async fn calls_to_a_paused_server_time_out_or_complete_once() {
     assert_eq!(short, [Some(ErrorKind::TimedOut); 2 * CALLS]);
     fixture.server.resume().unwrap();
     assert_eq!(long.await.unwrap(), [None; 2 * CALLS]);
-    assert_eq!((client.states().len(), client.counter("pending")), (1, 0));
+    assert_eq!(client.states().len(), 1);
+    // A busy publisher measures its round trip in the background, which can outlast the calls.
+    wait_until(async || client.counter("pending") == 0).await;
 
     let mut events = client.consume(fixture.consumer_config, 100).await;
     let mut ids = HashSet::new();
