@@ -20,7 +20,7 @@ use mesh_tests::wait::{poll_every, wait_until};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{Admin, Requester, settings};
+use super::{Admin, Requester, api, settings};
 use crate::jetstream::parse_ack;
 
 /// Returns the full topology of node `n1` with the module `mail`.
@@ -104,6 +104,9 @@ impl Requester for Recorder {
     ) -> Result<Bytes, TransportError> {
         self.requests.lock().push(subject.to_owned());
         let payload = body.map(Value::to_string).unwrap_or_default();
+        // An election loses requests. As with a session's resends, a cluster gets another attempt
+        // before the deadline. A new reconciliation would not report the drift that this one fixed.
+        let timeout = if self.is_clustered() { timeout.min(api::TIMEOUT / 3) } else { timeout };
         let request = Request::new().payload(payload.into()).timeout(Some(timeout));
         let response = self.client.send_request(subject.to_owned(), request).await;
         let timed_out =
