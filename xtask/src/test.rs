@@ -12,7 +12,7 @@ use crate::{Result, dist, lint};
 /// and compile the dependencies again.
 const CARGO_TEST: &str = "test --workspace --locked --no-fail-fast";
 
-/// A part of the full tier. Each should take less than 30 minutes on two cores, after compiling.
+/// A part of the full tier. CONTRIBUTING.md gives their durations.
 enum Stage {
     /// Runs the tests of both tiers whose names contain one of these, unless an earlier stage does.
     Tests(&'static [&'static str]),
