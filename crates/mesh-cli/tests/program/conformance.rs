@@ -17,6 +17,8 @@ const AMQP_DRIVER: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/amqp_driver.py");
 const WRONG_DRIVERS: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/wrong_drivers.py");
+const LINGERING_PULL: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/interop/lingering_pull.py");
 const MESH: &str = env!("CARGO_BIN_EXE_mesh");
 
 /// Returns `mesh conformance run` for a driver.
@@ -105,6 +107,13 @@ fn run_of_selected_cases_passes_no_capability() {
 
     let output = run(2, python_suite(&cases, &[DRIVER, "connection"]));
     assert!(output.contains("there is no case `serves-tool`"), "{output}");
+}
+
+#[test]
+#[ignore = "requires a broker"]
+fn pull_of_the_previous_driver_takes_no_event() {
+    let cases = ["--case", "connects-with-credential", "--case", "takes-emitter-from-subject"];
+    run(0, python_suite(&cases, &[LINGERING_PULL]));
 }
 
 /// A fault in `wrong_drivers.py`, the case that it must fail, and a part of that failure.

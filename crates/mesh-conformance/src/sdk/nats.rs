@@ -128,6 +128,11 @@ impl NatsWire {
 impl Wire for NatsWire {
     fn reset(&mut self) -> BoxFuture<'_, Result<(), WireError>> {
         Box::pin(async move {
+            // A pull can outlive its driver until it expires, and would take the next case's event.
+            let name = format!("{}_sample", self.node);
+            while self.events.consumer_info(&name).await?.num_waiting > 0 {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
             self.set_mode(Mode::Normal).await?;
             let mut consumer = self.read_config(Resource::Consumer).await?;
             merge(&mut consumer, &json!({ "ack_wait": ACK_WAIT.as_nanos() }));

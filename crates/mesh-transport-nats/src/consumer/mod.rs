@@ -651,8 +651,9 @@ impl Consumer {
     async fn wait_for_last_pull(&self) {
         let is_waiting = || {
             let state = self.state.lock();
-            // A single server drops a pull without a subscriber, so only events in transit are at risk.
-            // On an ordered consumer, one such event would delay all the others.
+            // A single server drops a pull without a subscriber, unless it was sent just before the
+            // unsubscribe. That is rare, so the main risk is events in transit. On an ordered
+            // consumer, one such event would delay all the others.
             let is_at_risk = self.shared.is_clustered
                 || state.puller.pin().is_some()
                 || state.puller.is_receiving(Instant::now());
