@@ -50,16 +50,19 @@ fn guides_and_examples_name_no_internal_crate() {
     let read = |path: &Path| fs::read_to_string(path).unwrap();
     let mut pages = files(&root().join(BOOK), "md");
     pages.extend(["README.md", "examples/Cargo.toml"].map(|file| root().join(file)));
+    let crates_in = |dir: &str| {
+        let entries = fs::read_dir(root().join(dir)).unwrap().map(|entry| entry.unwrap().path());
+        entries.filter(|path| path.join("Cargo.toml").exists())
+    };
+    for path in crates_in("crates") {
+        assert!(read(&path.join("README.md")).contains("**supported**"), "{path:?}");
+        pages.extend(files(&path, "md"));
+    }
     let mut internal = Vec::new();
-    for entry in fs::read_dir(root().join("crates")).unwrap().map(Result::unwrap) {
-        let front_page = read(&entry.path().join("README.md"));
-        if front_page.contains("**supported**") {
-            pages.extend(files(&entry.path(), "md"));
-        } else {
-            assert!(front_page.contains("**internal**"), "{entry:?} must be supported or internal");
-            let name = entry.file_name().into_string().unwrap();
-            internal.extend([name.replace('-', "_") + "::", name]);
-        }
+    for path in crates_in("crates/internal") {
+        assert!(read(&path.join("README.md")).contains("**internal**"), "{path:?}");
+        let name = path.file_name().unwrap().to_str().unwrap().to_owned();
+        internal.extend([name.replace('-', "_") + "::", name]);
     }
     for page in pages {
         let text = read(&page);
