@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use clap::ValueEnum;
-use mesh_bus::dir::BusDir;
-use mesh_bus::monitor::Monitor;
+use mesh_admin::dir::BusDir;
+use mesh_admin::monitor::Monitor;
 use mesh_tests::servers::{Port, install};
 use serde_json::Value;
 use tempfile::TempDir;

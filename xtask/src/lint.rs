@@ -11,10 +11,10 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
         "mesh-core",
         &["tokio", "async-std", "smol", "mio", "rand", "getrandom", "fastrand", "quanta"],
     ),
-    ("mesh-sdk", &["async-nats", "lapin", "rustls", "mesh-transport-mem", "mesh-bus"]),
-    ("mesh-policy", &["tokio", "rand", "mesh-bus"]),
+    ("mesh-sdk", &["async-nats", "lapin", "rustls", "mesh-transport-mem", "mesh-admin"]),
+    ("mesh-policy", &["tokio", "rand", "mesh-admin"]),
     // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
-    ("mesh-bus", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
+    ("mesh-admin", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "sqlx"]),
     ("mesh-postgres", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "rusqlite"]),
     ("mesh-runtime", &["age", "rcgen", "clap", "mesh-testkit"]),

@@ -34,7 +34,7 @@ mod unix {
     use std::time::Duration;
 
     use clap::Args;
-    use mesh_bus::secrets::{CryptoError, Recipient};
+    use mesh_admin::secrets::{CryptoError, Recipient};
     use mesh_control::host::HostDir;
     use mesh_core::time::parse_duration;
     use mesh_deploy::{BrokerKind, Project};

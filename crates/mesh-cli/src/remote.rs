@@ -4,7 +4,7 @@ use std::env;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_bus::dead_letters::{Entry, Selection};
+use mesh_admin::dead_letters::{Entry, Selection};
 use mesh_core::catalog::InspectRequest;
 use mesh_core::credential::ServerAddress;
 use mesh_deploy::error_chain;

@@ -4,7 +4,7 @@ use std::env;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_bus::standalone::{self, Error};
+use mesh_admin::standalone::{self, Error};
 use mesh_core::identity::Principal;
 use mesh_core::port::{Connection, ErrorKind};
 use mesh_deploy::{Project, error_chain, find_mesh_file};

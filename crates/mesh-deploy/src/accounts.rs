@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_bus::secrets::{
+use mesh_admin::secrets::{
     Overwrite, Recipient, SecretStore, State, check_writable, prepare_dir, write_private,
 };
 use mesh_core::credential::Secret;

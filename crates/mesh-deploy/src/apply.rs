@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use mesh_bus::adoption::Claim;
-use mesh_bus::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
+use mesh_admin::adoption::Claim;
+use mesh_admin::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
 use mesh_core::credential::{BrokerUrl, Protocol, ServerAddress};
 use mesh_core::name::{ModuleName, SeatName};
 use mesh_core::port::Resource;

@@ -5,8 +5,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mesh_bus::dir::BusDir;
-use mesh_bus::secrets::prepare_dir;
+use mesh_admin::dir::BusDir;
+use mesh_admin::secrets::prepare_dir;
 use mesh_control::controller::SqliteStore;
 use mesh_core::manifest::Bus;
 

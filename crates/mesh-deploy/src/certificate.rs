@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use mesh_bus::dir::{BusDir, Outcome};
-use mesh_bus::secrets::{Endpoint, Overwrite, read_credential};
+use mesh_admin::dir::{BusDir, Outcome};
+use mesh_admin::secrets::{Endpoint, Overwrite, read_credential};
 use mesh_core::credential::Fingerprints;
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
 //! The entries of a plan, and the approvals that they need.
 
-use mesh_bus::genesis::{self, DriftReport, DriftStatus};
+use mesh_admin::genesis::{self, DriftReport, DriftStatus};
 use mesh_core::name::ModuleName;
 use mesh_core::topology::ConsumerRef;
 use serde::{Serialize, Serializer};

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-use mesh_bus::secrets::{
+use mesh_admin::secrets::{
     Recipient, Rotation, RotationOptions, RotationTarget, SecretStore, State, StoreError,
     StoredVerifier, read_credential,
 };

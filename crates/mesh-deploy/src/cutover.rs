@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_bus::monitor::Clients;
+use mesh_admin::monitor::Clients;
 use mesh_control::controller::NodeState;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;

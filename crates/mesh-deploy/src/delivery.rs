@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use mesh_bus::secrets::State;
+use mesh_admin::secrets::State;
 use mesh_control::controller::{NodeState, NodeStatus};
 
 use crate::deployment::Deployment;

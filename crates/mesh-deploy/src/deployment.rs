@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use mesh_bus::genesis::{FloorFile, Genesis};
-use mesh_bus::secrets::{Endpoint, Method, Record, SecretStore};
+use mesh_admin::genesis::{FloorFile, Genesis};
+use mesh_admin::secrets::{Endpoint, Method, Record, SecretStore};
 use mesh_core::credential::{BrokerUrl, LegacyModules, ServerTrust};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{AmqpBroker, BrokerTrust, Bus};

@@ -96,11 +96,11 @@ impl std::error::Error for Error {}
 mod conversions {
     use std::io;
 
-    use mesh_bus::dir::FileError;
-    use mesh_bus::genesis::GenesisError;
-    use mesh_bus::monitor::MonitorError;
-    use mesh_bus::secrets::{ReadError, StoreError};
-    use mesh_bus::supervisor::StartError;
+    use mesh_admin::dir::FileError;
+    use mesh_admin::genesis::GenesisError;
+    use mesh_admin::monitor::MonitorError;
+    use mesh_admin::secrets::{ReadError, StoreError};
+    use mesh_admin::supervisor::StartError;
     use mesh_control::host::HostError;
     use mesh_core::port::ErrorKind as Transport;
     use tokio::task::JoinError;

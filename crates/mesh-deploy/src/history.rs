@@ -1,7 +1,7 @@
 //! Keeps an outdated copy of the state directory from changing the bus (protocol §4).
 //!
 //! Such a copy would bring back the secrets that another has rotated or revoked. A directory
-//! therefore records an ID for each change in a [`History`](mesh_bus::history::History), and then
+//! therefore records an ID for each change in a [`History`](mesh_admin::history::History), and then
 //! gives it to the broker. It is *current* if the broker shows any of its IDs. An older one means
 //! that a command was interrupted, or that a server's owner has yet to reload.
 //!

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use mesh_bus::dead_letters::{self, Entry, ScanError, Selection};
+use mesh_admin::dead_letters::{self, Entry, ScanError, Selection};
 use mesh_core::manifest::Inspect;
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
 use mesh_core::name::ConsumerName;

@@ -4,8 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use mesh_bus::atomic_write;
-use mesh_bus::secrets::{
+use mesh_admin::atomic_write;
+use mesh_admin::secrets::{
     Endpoint, Overwrite, StoreError, read_credential, remove_stale_files, write_private,
 };
 use mesh_core::credential::{BrokerUrl, Credential, Host, Login, Secret, ServerTrust};

@@ -91,7 +91,7 @@ pub use self::{
 };
 #[cfg(unix)]
 pub use {
-    mesh_bus::{dead_letters, secrets::Recipient},
+    mesh_admin::{dead_letters, secrets::Recipient},
     mesh_control::controller::NewBuild,
     mesh_control::messages::{NodeKeys, SdkUsage},
 };

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_bus::secrets::{Endpoint, Method, SecretStore, State};
+use mesh_admin::secrets::{Endpoint, Method, SecretStore, State};
 use mesh_control::controller::{GrantDisposal, NewToken, NodeState};
 use mesh_control::messages::{Digest, Membership, NodeKeys};
 use mesh_core::credential::{EnrolmentToken, Secret};

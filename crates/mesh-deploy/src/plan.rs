@@ -12,8 +12,8 @@
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use mesh_bus::genesis::{Mode, ONE_ACCOUNT_WARNING};
-use mesh_bus::secrets::read_credential;
+use mesh_admin::genesis::{Mode, ONE_ACCOUNT_WARNING};
+use mesh_admin::secrets::read_credential;
 use mesh_core::manifest::{AssignedModule, Bus, ClusterMember, DeliverySettings, Isolation, Mesh};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Connection, Resource};

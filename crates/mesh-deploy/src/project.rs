@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mesh_bus::dir::BusDir;
-use mesh_bus::format::Format;
-use mesh_bus::secrets::{Overwrite, prepare_dir, write_private};
+use mesh_admin::dir::BusDir;
+use mesh_admin::format::Format;
+use mesh_admin::secrets::{Overwrite, prepare_dir, write_private};
 use mesh_core::credential::Secret;
 pub use mesh_core::manifest::BrokerKind;
 use mesh_core::port::Clock as _;

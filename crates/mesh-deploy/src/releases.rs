@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
-use mesh_bus::secrets::{Identity, Overwrite, decrypt, encrypt, write_private};
+use mesh_admin::secrets::{Identity, Overwrite, decrypt, encrypt, write_private};
 use mesh_control::controller::{Release, Releases};
 use mesh_core::credential::Secret;
 use mesh_core::manifest::{MeshFile, ModuleManifest, SecretSource};
@@ -470,7 +470,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let project = Project::open(dir.path().join("mesh.toml")).unwrap();
         project.create_state_dir().unwrap();
-        mesh_bus::secrets::prepare_dir(&project.state_dir().join("secrets")).unwrap();
+        mesh_admin::secrets::prepare_dir(&project.state_dir().join("secrets")).unwrap();
         let apply = |path: &Path| {
             let mut files = files(
                 &format!("run = {{ command = ['1'], env.KEY.file = '{}' }}", path.display()),

@@ -14,9 +14,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mesh_bus::cluster::term_file;
-use mesh_bus::history::History;
-use mesh_bus::secrets::{StoredVerifier, prepare_dir};
+use mesh_admin::cluster::term_file;
+use mesh_admin::history::History;
+use mesh_admin::secrets::{StoredVerifier, prepare_dir};
 use mesh_core::credential::Fingerprint;
 use mesh_core::manifest::Bus;
 use mesh_core::name::UserName;

@@ -5,12 +5,12 @@ use std::future;
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_bus::cluster::{self, Cluster};
-use mesh_bus::conf::Conf;
-use mesh_bus::dir::{BusDir, Outcome};
-use mesh_bus::maintenance::Maintenance;
-use mesh_bus::secrets::read_credential;
-use mesh_bus::supervisor::{Event, Program, Settings};
+use mesh_admin::cluster::{self, Cluster};
+use mesh_admin::conf::Conf;
+use mesh_admin::dir::{BusDir, Outcome};
+use mesh_admin::maintenance::Maintenance;
+use mesh_admin::secrets::read_credential;
+use mesh_admin::supervisor::{Event, Program, Settings};
 use mesh_core::text::Printable;
 use tokio::time::sleep;
 
@@ -20,7 +20,7 @@ use crate::{connect, tls};
 /// How often a member reads its topology, and tries to start maintenance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the default settings for a [`Supervisor`](mesh_bus::supervisor::Supervisor) in `dir`.
+/// Returns the default settings for a [`Supervisor`](mesh_admin::supervisor::Supervisor) in `dir`.
 /// Without `program`, the executable is the one in `MESH_NATS_SERVER`, or else in `PATH`.
 ///
 /// # Errors

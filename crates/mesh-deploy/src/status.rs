@@ -7,8 +7,8 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use mesh_bus::adoption::{ManagedAccounts, check_idle};
-use mesh_bus::genesis::{
+use mesh_admin::adoption::{ManagedAccounts, check_idle};
+use mesh_admin::genesis::{
     self, Alarm, AlarmKind as Kind, FloorFile, ONE_ACCOUNT_WARNING, Report, Severity,
 };
 use mesh_control::controller::{self, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus};

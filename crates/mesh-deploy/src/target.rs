@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use mesh_bus::genesis::{Alarm, AlarmKind, Status};
+use mesh_admin::genesis::{Alarm, AlarmKind, Status};
 use mesh_core::topology::StreamName;
 use mesh_cutover::Phase;
 use tokio::time::{sleep, timeout};

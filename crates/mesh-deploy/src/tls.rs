@@ -8,8 +8,8 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use mesh_bus::dir::BusDir;
-use mesh_bus::secrets::{Overwrite, certificate_fingerprint, write_private};
+use mesh_admin::dir::BusDir;
+use mesh_admin::secrets::{Overwrite, certificate_fingerprint, write_private};
 use mesh_core::credential::{Fingerprint, Fingerprints, Secret, ServerTrust};
 use mesh_core::manifest::Tls;
 use mesh_transport_nats::Trust;

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, future};
 
-use mesh_bus::genesis::ONE_ACCOUNT_WARNING;
-use mesh_bus::supervisor::{Command, LogSink, Shutdown, Supervisor};
+use mesh_admin::genesis::ONE_ACCOUNT_WARNING;
+use mesh_admin::supervisor::{Command, LogSink, Shutdown, Supervisor};
 use mesh_control::controller::{NodeState, Status};
 use mesh_control::host::HostDir;
 use mesh_core::credential::ServerAddress;

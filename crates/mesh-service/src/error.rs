@@ -56,7 +56,7 @@ pub enum Error {
     Connect(#[from] mesh_sdk::ConnectError),
     /// The streams or the consumer cannot be created on the broker in `MESH_URL`.
     #[error(transparent)]
-    Standalone(#[from] mesh_bus::standalone::Error),
+    Standalone(#[from] mesh_admin::standalone::Error),
     /// The connection does not suit the service, for example because it is another module's.
     #[error(transparent)]
     Build(#[from] BuildError),

@@ -33,7 +33,7 @@ pub use start::Handle;
 
 /// Prepares a broker that has no mesh file, as a [`Service`] does with `MESH_URL`.
 pub mod standalone {
-    pub use mesh_bus::standalone::{Error, Registration, controller, module};
+    pub use mesh_admin::standalone::{Error, Registration, controller, module};
 }
 
 /// What `mesh runtime` shares with typed services.

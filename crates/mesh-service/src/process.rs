@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
-use mesh_bus::standalone::{self, Registration};
+use mesh_admin::standalone::{self, Registration};
 use mesh_core::credential::Credential;
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::Connection;

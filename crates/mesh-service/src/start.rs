@@ -119,7 +119,7 @@ fn is_temporary(error: &Error) -> bool {
     match error {
         #[cfg(any(feature = "nats", feature = "amqp"))]
         Error::Connect(mesh_sdk::ConnectError::Transport(error)) => error.is_retryable(),
-        Error::Standalone(mesh_bus::standalone::Error::Transport(error))
+        Error::Standalone(mesh_admin::standalone::Error::Transport(error))
         | Error::Serve(HandleError::Transport(error)) => error.is_retryable(),
         // A new bus accepts connections before it has created the consumers.
         Error::Subscribe(SubscribeError::Transport(error)) => {

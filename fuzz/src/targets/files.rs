@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_bus::conf::Conf;
+use mesh_admin::conf::Conf;
 use mesh_core::guard::HashSecret;
 use mesh_core::manifest::{Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest, ToolRef};
 use mesh_federation::service::GatewayConfig;

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use mesh_bus::adoption::Claim;
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::BusDir;
-use mesh_bus::{Version, secrets};
+use mesh_admin::adoption::Claim;
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::BusDir;
+use mesh_admin::{Version, secrets};
 use mesh_policy::compose::Verifier;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 

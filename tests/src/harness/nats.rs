@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_bus::Version;
-use mesh_bus::maintenance::Maintenance;
+use mesh_admin::Version;
+use mesh_admin::maintenance::Maintenance;
 use mesh_conformance::adapter::suite::{Harness, Hook, HookError, StartError, TestBroker};
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;

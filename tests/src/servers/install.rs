@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::{Mutex, OnceLock};
 use std::{env, fs};
 
-use mesh_bus::Version;
+use mesh_admin::Version;
 
 use super::ServerError;
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use mesh_bus::genesis::{Genesis, Mode, Status};
+use mesh_admin::genesis::{Genesis, Mode, Status};
 use mesh_control::signed::{Declaration, SigningKey, VerifyError};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::declaration::{DeclarationRevision, Freshness};

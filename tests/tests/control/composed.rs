@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use futures_util::future::join_all;
-use mesh_bus::monitor::{Clients, Monitor};
-use mesh_bus::secrets::{Endpoint, Method, Minted, SecretStore};
+use mesh_admin::monitor::{Clients, Monitor};
+use mesh_admin::secrets::{Endpoint, Method, Minted, SecretStore};
 use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::manifest::{Bus, ONE_ACCOUNT_SENTENCE};
 use mesh_core::permissions::Permissions;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_bus::genesis::DriftStatus::{self, Blocked, NeedsApproval, Reconcilable, Reconciled};
-use mesh_bus::genesis::{Approval, DriftPolicy, Genesis, Mode, Report, ResourceKind};
+use mesh_admin::genesis::DriftStatus::{self, Blocked, NeedsApproval, Reconcilable, Reconciled};
+use mesh_admin::genesis::{Approval, DriftPolicy, Genesis, Mode, Report, ResourceKind};
 use mesh_core::permissions::Permissions;
 use mesh_core::port::Connection;
 use mesh_core::topology::StreamName;

@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::{BusDir, ReloadReport};
-use mesh_bus::genesis::{Genesis, Mode, Report};
-use mesh_bus::monitor::{Monitor, Varz};
-use mesh_bus::supervisor::{Command, LogSink, Program, Settings, Shutdown, StartError, Supervisor};
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::{BusDir, ReloadReport};
+use mesh_admin::genesis::{Genesis, Mode, Report};
+use mesh_admin::monitor::{Monitor, Varz};
+use mesh_admin::supervisor::{
+    Command, LogSink, Program, Settings, Shutdown, StartError, Supervisor,
+};
 use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, TransportError};

@@ -1,6 +1,6 @@
 //! Creating resources, and handling those that are not in the topology.
 
-use mesh_bus::genesis::{
+use mesh_admin::genesis::{
     DriftStatus, FloorFile, Genesis, Mode, Pending, Report, RetireError, Status,
 };
 use mesh_core::port::{ConsumeOptions, ErrorKind, Resource};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_bus::genesis::{Genesis, Mode};
+use mesh_admin::genesis::{Genesis, Mode};
 use mesh_core::port::{
     AckFloor, Administration, Connection, ConsumerState, Drift, DriftMode, ErrorKind, Operation,
     Position, Resource, StoredMessage, StreamState, TransportError,

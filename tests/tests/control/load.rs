@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mesh_bus::genesis::{Genesis, Mode};
-use mesh_bus::monitor::Monitor;
+use mesh_admin::genesis::{Genesis, Mode};
+use mesh_admin::monitor::Monitor;
 use mesh_core::event::EventId;
 use mesh_sdk::{Broker, ReceivedEvent, ToolCall};
 use mesh_testkit::fixtures::filter;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mesh_bus::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
-use mesh_bus::maintenance::Maintenance;
+use mesh_admin::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
+use mesh_admin::maintenance::Maintenance;
 use mesh_core::dead_letter::{DeadLetter, FailureRecord};
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::Message;

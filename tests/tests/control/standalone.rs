@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_bus::standalone::{self, Discard, Error, Registration};
+use mesh_admin::standalone::{self, Discard, Error, Registration};
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, Connection, DriftMode};

@@ -1,6 +1,6 @@
 //! The health report.
 
-use mesh_bus::genesis::{Genesis, Mode, Status, events_fenced, set_events_fenced};
+use mesh_admin::genesis::{Genesis, Mode, Status, events_fenced, set_events_fenced};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::port::{AppendOptions, ConsumeOptions, ErrorKind, Limits};
 use mesh_core::time::Timestamp;

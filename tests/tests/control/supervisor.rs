@@ -6,10 +6,10 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::{Duration, Instant};
 
-use mesh_bus::conf::Conf;
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::{BusDir, Outcome};
-use mesh_bus::supervisor::{Command, ExitStatus, StartError};
+use mesh_admin::conf::Conf;
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::{BusDir, Outcome};
+use mesh_admin::supervisor::{Command, ExitStatus, StartError};
 use mesh_core::manifest::Bus;
 use mesh_core::permissions::{ReplyMode, ResponseBudget};
 use mesh_core::port::Clock as _;

@@ -1,6 +1,6 @@
 //! Handlers in transactions.
 
-use mesh_bus::dead_letters::{self, Selection};
+use mesh_admin::dead_letters::{self, Selection};
 use mesh_core::event::TraceContext;
 use mesh_core::topology::StreamName;
 use mesh_postgres::{Transaction, inbox};

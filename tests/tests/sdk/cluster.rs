@@ -5,9 +5,9 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use mesh_bus::dead_letters::{self, Selection};
-use mesh_bus::genesis::FloorFile;
-use mesh_bus::maintenance::Maintenance;
+use mesh_admin::dead_letters::{self, Selection};
+use mesh_admin::genesis::FloorFile;
+use mesh_admin::maintenance::Maintenance;
 use mesh_core::credential::Credential;
 use mesh_core::manifest::Mesh;
 use mesh_core::port::{Administration, Connection, DriftMode, ErrorKind, ReplicaGroup};

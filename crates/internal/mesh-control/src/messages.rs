@@ -8,9 +8,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-pub use mesh_bus::digest::Digest;
-use mesh_bus::format::{Format, NewerFormat};
-use mesh_bus::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
+pub use mesh_admin::digest::Digest;
+use mesh_admin::format::{Format, NewerFormat};
+use mesh_admin::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::manifest::{Artefact, Run, SdkCapability};

@@ -3,7 +3,7 @@
 //! A message is removed from the source only after the target has stored it. Its ID on the target
 //! follows from its content, so the target recognises a repeat after an interruption.
 
-use mesh_bus::dead_letters::{Cursor, ScanError, Selection, content_id};
+use mesh_admin::dead_letters::{Cursor, ScanError, Selection, content_id};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::message::{Message, PublishId};
 use mesh_core::port::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mesh_bus::genesis::{Genesis, Mode};
+use mesh_admin::genesis::{Genesis, Mode};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{BrokerKind, Sdk, SyncInterval};
 use mesh_core::port::QueueInfo;

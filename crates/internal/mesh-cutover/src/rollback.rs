@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_bus::genesis::oldest_unsettled;
+use mesh_admin::genesis::oldest_unsettled;
 use mesh_core::cutover::QueueAccess;
 use mesh_core::port::{ErrorKind, Operation, Resource, Restrictions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};

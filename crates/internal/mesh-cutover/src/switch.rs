@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_bus::genesis::{Genesis, Mode};
+use mesh_admin::genesis::{Genesis, Mode};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_core::topology::Topology;

@@ -1,6 +1,6 @@
 //! The two switches on the target that move the traffic: the marker, and the subjects of EVENTS.
 
-use mesh_bus::genesis::{events_fenced, set_events_fenced};
+use mesh_admin::genesis::{events_fenced, set_events_fenced};
 use mesh_core::cutover::{marker, marker_subject};
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, DriftMode, ErrorKind};

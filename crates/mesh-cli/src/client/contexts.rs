@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::{env, fmt, io};
 
-use mesh_bus::secrets::{Overwrite, StoreError, write_private};
+use mesh_admin::secrets::{Overwrite, StoreError, write_private};
 use mesh_core::credential::Secret;
 use mesh_core::text::Printable;
 use serde::{Deserialize, Serialize};

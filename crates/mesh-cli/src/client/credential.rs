@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{self, Path, PathBuf};
 
-use mesh_bus::secrets::{Identity, decrypt};
+use mesh_admin::secrets::{Identity, decrypt};
 use mesh_core::credential::Credential;
 use mesh_core::port::Connection;
 use mesh_deploy::connect;

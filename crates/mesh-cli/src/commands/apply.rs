@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
-use mesh_bus::genesis;
+use mesh_admin::genesis;
 use mesh_core::text::Printable;
 use mesh_deploy::{Applied, Approval, Change, Outcome, Plan};
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use mesh_bus::{dead_letters, standalone};
+use mesh_admin::{dead_letters, standalone};
 use mesh_core::manifest::Inspect;
 use mesh_core::port::{Capability, Connection};
 use mesh_deploy::inspection::{Overview, Query};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
-use mesh_bus::secrets::{Overwrite, StoreError, decrypt, write_private};
+use mesh_admin::secrets::{Overwrite, StoreError, decrypt, write_private};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::NodeName;
 use mesh_core::text::Printable;

@@ -6,8 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use mesh_bus::dead_letters::Preview;
-use mesh_bus::genesis::{Genesis, Status};
+use mesh_admin::dead_letters::Preview;
+use mesh_admin::genesis::{Genesis, Status};
 use mesh_core::port::Clock as _;
 use mesh_cutover::Phase;
 use mesh_deploy::error_chain;

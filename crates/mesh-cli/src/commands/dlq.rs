@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
-use mesh_bus::dead_letters::{self, Entry, Group, Groups, Refusal, ScanError, Selection};
-use mesh_bus::standalone;
+use mesh_admin::dead_letters::{self, Entry, Group, Groups, Refusal, ScanError, Selection};
+use mesh_admin::standalone;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::manifest::EventPattern;
 use mesh_core::name::{ConsumerName, NameError};

@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_bus::cluster::MemberStatus;
+use mesh_admin::cluster::MemberStatus;
 use mesh_control::messages::NodeKeysError;
 use mesh_core::name::NodeName;
 use mesh_core::time::parse_duration;

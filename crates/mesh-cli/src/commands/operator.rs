@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
-use mesh_bus::secrets::{Identity, Overwrite, write_private};
+use mesh_admin::secrets::{Identity, Overwrite, write_private};
 use mesh_core::name::PersonName;
 use serde::Serialize;
 

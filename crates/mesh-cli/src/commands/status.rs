@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::TryFutureExt as _;
-use mesh_bus::cluster::MemberState;
-use mesh_bus::genesis::{Alarm, ConsumerStatus, Replication, Report, Severity, StreamStatus};
-use mesh_bus::monitor::Varz;
-use mesh_bus::standalone;
+use mesh_admin::cluster::MemberState;
+use mesh_admin::genesis::{Alarm, ConsumerStatus, Replication, Report, Severity, StreamStatus};
+use mesh_admin::monitor::Varz;
+use mesh_admin::standalone;
 use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;

@@ -120,8 +120,8 @@ impl From<mesh_deploy::Error> for Failure {
 }
 
 #[cfg(unix)]
-impl From<mesh_bus::secrets::StoreError> for Failure {
-    fn from(error: mesh_bus::secrets::StoreError) -> Self {
+impl From<mesh_admin::secrets::StoreError> for Failure {
+    fn from(error: mesh_admin::secrets::StoreError) -> Self {
         mesh_deploy::Error::from(error).into()
     }
 }

@@ -8,7 +8,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 #[cfg(unix)]
-use mesh_bus::secrets::Identity;
+use mesh_admin::secrets::Identity;
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::text::Printable;
 

@@ -1,7 +1,7 @@
 //! Signal handling for long-running commands.
 
 #[cfg(unix)]
-use mesh_bus::supervisor::{Command, Shutdown};
+use mesh_admin::supervisor::{Command, Shutdown};
 #[cfg(unix)]
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},

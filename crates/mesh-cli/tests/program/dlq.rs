@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_bus::dead_letters::{Cursor, Selection, page};
-use mesh_bus::maintenance::Maintenance;
+use mesh_admin::dead_letters::{Cursor, Selection, page};
+use mesh_admin::maintenance::Maintenance;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Inspect;
 use mesh_core::manifest::{Mesh, ModuleManifest};

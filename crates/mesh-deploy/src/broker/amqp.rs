@@ -8,8 +8,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use mesh_bus::history::History;
-use mesh_bus::secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
+use mesh_admin::history::History;
+use mesh_admin::secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;

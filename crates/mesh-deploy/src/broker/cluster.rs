@@ -3,7 +3,7 @@
 use std::future;
 use std::time::Duration;
 
-use mesh_bus::cluster::{Cluster, MemberState, MemberStatus};
+use mesh_admin::cluster::{Cluster, MemberState, MemberStatus};
 use tokio::time::sleep;
 
 use super::activation::Activation;

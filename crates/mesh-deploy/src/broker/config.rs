@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_bus::secrets::{SecretStore, StoredVerifier};
+use mesh_admin::secrets::{SecretStore, StoredVerifier};
 use mesh_core::name::UserName;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Verifier, Verifiers};

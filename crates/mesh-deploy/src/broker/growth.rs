@@ -17,7 +17,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use mesh_bus::genesis::{Status, set_events_fenced};
+use mesh_admin::genesis::{Status, set_events_fenced};
 use mesh_core::credential::ServerAddress;
 use mesh_core::port::{Connection, TransportError};
 use mesh_core::topology::StreamName;

@@ -16,8 +16,8 @@ pub(crate) mod own;
 pub(crate) mod queues;
 
 use futures_util::future::BoxFuture;
-use mesh_bus::monitor::Monitor;
-use mesh_bus::secrets::SecretStore;
+use mesh_admin::monitor::Monitor;
+use mesh_admin::secrets::SecretStore;
 use mesh_core::name::UserName;
 
 use self::activation::Activation;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use mesh_bus::cluster::{Cluster, MemberState};
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::{BusDir, Outcome, ReloadStatus};
-use mesh_bus::monitor::Disk;
-use mesh_bus::secrets::{Overwrite, SecretStore, read_credential};
-use mesh_bus::supervisor::StartError;
+use mesh_admin::cluster::{Cluster, MemberState};
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::{BusDir, Outcome, ReloadStatus};
+use mesh_admin::monitor::Disk;
+use mesh_admin::secrets::{Overwrite, SecretStore, read_credential};
+use mesh_admin::supervisor::StartError;
 use mesh_core::name::UserName;
 use mesh_transport_nats::{Endpoint, NatsProbe};
 use tokio::task::spawn_blocking;

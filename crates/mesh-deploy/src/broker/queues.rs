@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh_bus::secrets::SecretStore;
+use mesh_admin::secrets::SecretStore;
 use mesh_core::identity::Principal;
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{BrokerAccounts as _, Connection};

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use async_trait::async_trait;
-use mesh_bus::secrets::State;
+use mesh_admin::secrets::State;
 use mesh_control::controller::{self, Desired, PortError, Routing};
 use mesh_control::messages::UserCredentials;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES, Secret};
@@ -196,7 +196,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_bus::secrets::prepare_dir;
+    use mesh_admin::secrets::prepare_dir;
     use serde_json::json;
 
     use super::*;
@@ -233,7 +233,8 @@ mod tests {
         assert!(Arc::ptr_eq(&before, &desired()));
 
         let mut store =
-            mesh_bus::secrets::SecretStore::open(project.store_dir(BrokerKind::Nats), "").unwrap();
+            mesh_admin::secrets::SecretStore::open(project.store_dir(BrokerKind::Nats), "")
+                .unwrap();
         let time = mesh_core::time::Timestamp::from_millis(0);
         store.force_revoke(&"host.n1".parse().unwrap(), time).unwrap();
         assert!(desired().credentials.is_empty());

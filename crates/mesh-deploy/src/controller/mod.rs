@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_bus::genesis::FloorFile;
-use mesh_bus::maintenance::Maintenance;
+use mesh_admin::genesis::FloorFile;
+use mesh_admin::maintenance::Maintenance;
 use mesh_control::controller::{Controller, Link, Ports, SqliteStore};
 use mesh_core::manifest::Isolation;
 use mesh_core::port::Connection;

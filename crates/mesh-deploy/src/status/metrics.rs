@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use mesh_bus::genesis::{Alarm, ConsumerStatus};
+use mesh_admin::genesis::{Alarm, ConsumerStatus};
 use mesh_control::controller::NodeStatus;
 use mesh_core::text::Printable;
 use mesh_core::topology::StreamName;

@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mesh_bus::cluster::{Cluster, MemberState, MemberStatus};
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::{BusDir, FileError, Outcome, ReloadReport};
-use mesh_bus::genesis::{Alarm, AlarmKind as Kind};
-use mesh_bus::monitor::{Disk, Health, Monitor, Varz};
+use mesh_admin::cluster::{Cluster, MemberState, MemberStatus};
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::{BusDir, FileError, Outcome, ReloadReport};
+use mesh_admin::genesis::{Alarm, AlarmKind as Kind};
+use mesh_admin::monitor::{Disk, Health, Monitor, Varz};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 

@@ -1,8 +1,8 @@
 //! Seeds for configuration and state files.
 
-use mesh_bus::adoption::Claim;
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::{Outcome, ReloadReport};
+use mesh_admin::adoption::Claim;
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::{Outcome, ReloadReport};
 use mesh_core::identity::Instance;
 use mesh_core::time::Timestamp;
 use mesh_policy::compose::rabbit::PasswordHash;

@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use mesh_bus::cluster;
-use mesh_bus::dir::BusDir;
+use mesh_admin::cluster;
+use mesh_admin::dir::BusDir;
 use mesh_core::credential::Credential;
 use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Source};
 use tempfile::TempDir;

@@ -7,8 +7,8 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use mesh_bus::dead_letters::{self, Selection};
-use mesh_bus::maintenance::Maintenance;
+use mesh_admin::dead_letters::{self, Selection};
+use mesh_admin::maintenance::Maintenance;
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::port::Connection;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, StreamName};

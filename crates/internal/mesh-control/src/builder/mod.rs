@@ -10,7 +10,7 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use async_trait::async_trait;
-use mesh_bus::atomic_write;
+use mesh_admin::atomic_write;
 use mesh_core::manifest::{Artefact, DiagnosticKind};
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, NodeName};

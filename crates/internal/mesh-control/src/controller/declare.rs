@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_bus::secrets::{CryptoError, decrypt};
+use mesh_admin::secrets::{CryptoError, decrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::ModuleName;

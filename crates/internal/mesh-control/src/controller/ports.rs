@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_bus::secrets::Identity;
+use mesh_admin::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Inspect, Mesh, Run};

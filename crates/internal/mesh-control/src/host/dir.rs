@@ -4,8 +4,8 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mesh_bus::format::Format;
-use mesh_bus::secrets::{Identity, Overwrite, StoreError, write_private};
+use mesh_admin::format::Format;
+use mesh_admin::secrets::{Identity, Overwrite, StoreError, write_private};
 use mesh_core::credential::{Credential, EnrolmentToken, Secret};
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::identity::Principal;

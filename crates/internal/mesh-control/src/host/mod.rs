@@ -36,7 +36,7 @@ pub use dir::HostDir;
 pub use enrol::enrol;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use mesh_bus::secrets::StoreError;
+use mesh_admin::secrets::StoreError;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Clock, Connection, TransportError, timeout};

@@ -35,7 +35,7 @@ pub(crate) mod key;
 #[cfg(test)]
 mod tests;
 
-use mesh_bus::format::NewerFormat;
+use mesh_admin::format::NewerFormat;
 use mesh_core::name::NodeName;
 
 pub use declaration::Declaration;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_bus::secrets::{
+use mesh_admin::secrets::{
     Overwrite, SecretStore, StoreError, prepare_dir, read_credential, write_private,
 };
 use mesh_core::credential::{BrokerUrl, Credential};
@@ -84,7 +84,7 @@ impl FileCredentials {
         let path = staged(&self.from, user);
         let original = fs::metadata(file(&self.from, user))?;
         write(&path, credential)?;
-        mesh_bus::atomic_write::copy_access(&original, &path).map_err(|error| {
+        mesh_admin::atomic_write::copy_access(&original, &path).map_err(|error| {
             format!("cannot give {} the owner of the credential: {error}", path.display()).into()
         })
     }
@@ -115,7 +115,7 @@ impl Credentials for FileCredentials {
         let credential = read_credential(&path)?;
         if credential.phase() != phase {
             let document = credential.with_phase(phase).to_document()?;
-            mesh_bus::atomic_write::rewrite(&path, document.expose().as_bytes())?;
+            mesh_admin::atomic_write::rewrite(&path, document.expose().as_bytes())?;
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_bus::dead_letters::{self, Selection};
+use mesh_admin::dead_letters::{self, Selection};
 use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};

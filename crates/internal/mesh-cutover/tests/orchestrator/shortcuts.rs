@@ -1,6 +1,6 @@
 //! Each scenario runs twice. The checker must accept the protocol, and reject a shortcut through it.
 
-use mesh_bus::genesis::set_events_fenced;
+use mesh_admin::genesis::set_events_fenced;
 use mesh_core::port::{
     self, AppendAck, AppendOptions, ConsumeOptions, Deliveries, Streams, SubscriberState,
 };

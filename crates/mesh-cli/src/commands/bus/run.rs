@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_bus::dir::{BusDir, Outcome, ReloadReport};
-use mesh_bus::supervisor::{Event, Shutdown, StartError, Supervisor};
+use mesh_admin::dir::{BusDir, Outcome, ReloadReport};
+use mesh_admin::supervisor::{Event, Shutdown, StartError, Supervisor};
 use mesh_core::text::Printable;
 use mesh_core::time::parse_duration;
 use mesh_transport_util::SystemClock;

@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_bus::secrets::StoreError;
+use mesh_admin::secrets::StoreError;
 use mesh_conformance::sdk::amqp::AmqpWire;
 use mesh_conformance::sdk::nats::NatsWire;
 use mesh_conformance::sdk::test_mesh::{self, BrokerKind, Environment};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
-use mesh_bus::secrets::StoreError;
+use mesh_admin::secrets::StoreError;
 use mesh_core::credential::{BrokerUrl, Fingerprint, VirtualHost};
 use mesh_core::port::TransportError;
 use mesh_deploy::error_chain;

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use mesh_bus::standalone;
+use mesh_admin::standalone;
 use mesh_core::message::Message;
 use mesh_core::port::{
     Administration, Capability, Connection, ErrorKind, Position, ReceiveError, SubscribeOptions,

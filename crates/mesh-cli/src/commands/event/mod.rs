@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use feed::{Feed, Item};
-use mesh_bus::standalone;
+use mesh_admin::standalone;
 use mesh_core::event::{Event, EventId};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::EventPattern;

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use mesh_bus::maintenance::Maintenance;
-use mesh_bus::standalone::{self, Registration};
+use mesh_admin::maintenance::Maintenance;
+use mesh_admin::standalone::{self, Registration};
 use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint, HandlerError};
 use mesh_tests::servers::install::{ensure_chromium, find_node, install_playwright};

@@ -3,9 +3,9 @@
 use std::os::unix::fs::symlink;
 use std::time::SystemTime;
 
-use mesh_bus::digest::Digest;
-use mesh_bus::dir::{Outcome, ReloadReport};
-use mesh_bus::secrets::Identity;
+use mesh_admin::digest::Digest;
+use mesh_admin::dir::{Outcome, ReloadReport};
+use mesh_admin::secrets::Identity;
 use mesh_core::time::Timestamp;
 use serde_json::json;
 

@@ -26,8 +26,8 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use mesh_bus::dir::BusDir;
-use mesh_bus::secrets::{SecretStore, State};
+use mesh_admin::dir::BusDir;
+use mesh_admin::secrets::{SecretStore, State};
 use mesh_core::credential::{Credential, Login};
 use mesh_core::port::{Connection, ErrorKind, TransportError};
 use mesh_tests::schedule::{self, Weight};

@@ -1,7 +1,7 @@
 //! Credential changes on a running server.
 
-use mesh_bus::monitor::Monitor;
-use mesh_bus::secrets::Method;
+use mesh_admin::monitor::Monitor;
+use mesh_admin::secrets::Method;
 use mesh_core::credential::EnrolmentToken;
 use mesh_core::message::Message;
 use mesh_core::port::{PublishOptions, SubscribeOptions};

@@ -8,11 +8,11 @@
 
 use std::fmt::Write as _;
 
-use mesh_bus::adoption::Revision;
-use mesh_bus::atomic_write;
-use mesh_bus::digest::Digest;
-use mesh_bus::history::History;
-use mesh_bus::secrets::SecretStore;
+use mesh_admin::adoption::Revision;
+use mesh_admin::atomic_write;
+use mesh_admin::digest::Digest;
+use mesh_admin::history::History;
+use mesh_admin::secrets::SecretStore;
 use mesh_transport_nats::NatsProbe;
 
 use super::{Adopted, Progress, probe, restore_file};

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_bus::adoption::UserJwt;
-use mesh_bus::secrets::SecretStore;
+use mesh_admin::adoption::UserJwt;
+use mesh_admin::secrets::SecretStore;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::UserName;
 use mesh_policy::compose::jwt::{JwtExport, JwtUser, RevokedUser};

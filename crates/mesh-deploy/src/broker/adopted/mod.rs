@@ -18,10 +18,10 @@ mod probe;
 
 use std::time::Duration;
 
-use mesh_bus::adoption::{self, AccountsFile, ManagedAccounts};
-use mesh_bus::digest::Digest;
-use mesh_bus::monitor::Monitor;
-use mesh_bus::secrets::SecretStore;
+use mesh_admin::adoption::{self, AccountsFile, ManagedAccounts};
+use mesh_admin::digest::Digest;
+use mesh_admin::monitor::Monitor;
+use mesh_admin::secrets::SecretStore;
 use mesh_core::manifest::AdoptedServer;
 use tokio::time::{Instant, sleep};
 

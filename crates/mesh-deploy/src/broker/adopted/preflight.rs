@@ -1,8 +1,8 @@
 //! Checks that an adopted server suits the mesh, and that the mesh would harm nobody else there.
 
-use mesh_bus::adoption::{self, Finding, ServerRequirements};
-use mesh_bus::monitor::Snapshot;
-use mesh_bus::secrets::SecretStore;
+use mesh_admin::adoption::{self, Finding, ServerRequirements};
+use mesh_admin::monitor::Snapshot;
+use mesh_admin::secrets::SecretStore;
 use mesh_transport_nats::Greeting;
 use mesh_transport_util::NatsFeature;
 

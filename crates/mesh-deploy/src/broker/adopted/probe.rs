@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use mesh_bus::cluster::MemberStatus;
-use mesh_bus::secrets::read_credential;
+use mesh_admin::cluster::MemberStatus;
+use mesh_admin::secrets::read_credential;
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;

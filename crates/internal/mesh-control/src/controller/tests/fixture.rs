@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use async_trait::async_trait;
-use mesh_bus::secrets::Identity;
+use mesh_admin::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};

@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use mesh_bus::cluster::{self, Cluster};
+use mesh_admin::cluster::{self, Cluster};
 use mesh_control::host::{Host, HostDir};
 use mesh_control::process::ProcessRuntime;
 use mesh_core::cutover::UserPhase;

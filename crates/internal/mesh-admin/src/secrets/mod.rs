@@ -7,7 +7,7 @@
 //! a crash-safe order.
 //!
 //! ```
-//! use mesh_bus::secrets::{Endpoint, Identity, Method, SecretStore, decrypt};
+//! use mesh_admin::secrets::{Endpoint, Identity, Method, SecretStore, decrypt};
 //! use mesh_core::credential::{Credential, Fingerprint};
 //! use mesh_core::identity::Principal;
 //! use mesh_core::time::Timestamp;

@@ -22,9 +22,9 @@ use crate::digest::Digest;
 /// A parsed configuration file.
 ///
 /// ```
-/// use mesh_bus::conf::{Conf, Value};
+/// use mesh_admin::conf::{Conf, Value};
 ///
-/// # fn main() -> Result<(), mesh_bus::conf::ConfError> {
+/// # fn main() -> Result<(), mesh_admin::conf::ConfError> {
 /// let conf = Conf::parse("# a comment\nlisten: \"127.0.0.1:4222\", max_payload: 1MB\n")?;
 /// let limit = conf.root().get("max_payload").map(|node| (node.line, &node.value));
 /// assert!(matches!(limit, Some((2, Value::Integer(1_048_576)))));

@@ -114,7 +114,7 @@ pub struct Unmanaged {
 /// ```
 /// use std::sync::Arc;
 ///
-/// use mesh_bus::genesis::{Genesis, Mode};
+/// use mesh_admin::genesis::{Genesis, Mode};
 /// use mesh_core::identity::Principal;
 /// use mesh_core::permissions::Permissions;
 /// use mesh_core::topology::Topology;

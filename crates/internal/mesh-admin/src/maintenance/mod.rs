@@ -50,8 +50,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// malformed messages from CONTROL and unsigned messages from NODES.
 ///
 /// ```no_run
-/// use mesh_bus::genesis::FloorFile;
-/// use mesh_bus::maintenance::Maintenance;
+/// use mesh_admin::genesis::FloorFile;
+/// use mesh_admin::maintenance::Maintenance;
 /// # use mesh_core::port::{Connection, TransportError};
 /// # use mesh_core::topology::Topology;
 ///
