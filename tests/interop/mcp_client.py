@@ -1,7 +1,7 @@
 """Tests `mesh mcp` with the official MCP client, on the old and the current protocol version.
 
 Usage: mcp_client.py MESH, in the directory of a running mesh. The mesh and its module `stock` are
-defined in crates/mesh-cli/tests/program/control/client.
+defined in crates/mesh-cli/tests/program/deployment/client.
 """
 
 import asyncio

@@ -22,7 +22,7 @@ enum Stage {
 const STAGES: &[(&str, Stage)] = &[
     ("load", Stage::Tests(&["cutover::full_tier::twenty_modules"])),
     ("cutover", Stage::Tests(&["cutover::"])),
-    ("deployment", Stage::Tests(&["control::"])),
+    ("deployment", Stage::Tests(&["deployment::"])),
     ("attacks", Stage::Tests(&["attacks::"])),
     ("delivery", Stage::Tests(&["delivery::", "cluster::", "slow::", "recovery::"])),
     ("general", Stage::Tests(&[])),
@@ -139,9 +139,9 @@ fn oldest_rabbitmq() -> Result {
 
 fn oldest_nats() -> Result {
     let skipped = NOT_ON_OLDEST_NATS.iter().flat_map(|name| ["--skip", name]);
-    let nats_tests = "--test conformance --test sdk --test nats --test control";
+    let nats_tests = "--test conformance --test sdk --test nats --test admin";
     timed(tests("--oldest-nats", nats_tests)?.args(skipped.clone()))?;
-    timed(tests("--oldest-nats", "--test program")?.arg("control::adoption::"))?;
+    timed(tests("--oldest-nats", "--test program")?.arg("deployment::adoption::"))?;
     timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))
 }
 

@@ -14,9 +14,9 @@ mod conformance_brokers;
 #[cfg(unix)]
 mod console;
 #[cfg(unix)]
-mod control;
-#[cfg(unix)]
 mod cutover;
+#[cfg(unix)]
+mod deployment;
 #[cfg(unix)]
 mod dlq;
 #[cfg(unix)]

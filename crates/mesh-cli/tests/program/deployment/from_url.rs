@@ -119,7 +119,7 @@ impl Services {
 
     fn spawn(&self, name: &str, variable: &str, value: &str) -> Supervisor {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "control::from_url::process"]).current_dir(&self.project.dir);
+        command.args(["--exact", "deployment::from_url::process"]).current_dir(&self.project.dir);
         command.env_clear().env(MODULE_VARIABLE, name).env(variable, value);
         command.envs([
             ("MESH_STATE", "state"),

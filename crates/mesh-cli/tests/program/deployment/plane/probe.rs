@@ -35,7 +35,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Returns the program and arguments that run [`main`].
 pub(super) fn command() -> [String; 4] {
     let program = env::current_exe().unwrap().display().to_string();
-    [program, "--nocapture".into(), "--exact".into(), "control::plane::probe::main".into()]
+    [program, "--nocapture".into(), "--exact".into(), "deployment::plane::probe::main".into()]
 }
 
 #[derive(Clone)]
