@@ -38,6 +38,13 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/rust
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: false
+      - name: Install PgBouncer
+        # The tests can install it themselves only on Debian.
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
       - run: cargo xtask test --stage ${{ matrix.stage }}
 
   audit:

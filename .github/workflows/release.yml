@@ -1,9 +1,12 @@
 # Builds and tests the files for each platform, and attaches them to a draft release. It publishes nothing.
+# A manual start is a rehearsal: it keeps the files as artefacts of the run, and creates no release.
+# There is no build cache, so the files depend only on the commit.
 name: Release
 
 on:
   push:
     tags: ["v*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -21,6 +24,7 @@ jobs:
         with:
           persist-credentials: false
       - name: Compare the tag with the version
+        if: github.event_name == 'push'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: ./.github/actions/rust
       - run: cargo xtask test --stage artefacts
@@ -50,7 +54,8 @@ jobs:
           mkdir dist && cd dist
           for platform in ../platforms/*; do cp "$platform"/mesh* .; done
           sha256sum mesh* > SHA256SUMS
-      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "mesh $GITHUB_REF_NAME" --notes "" dist/*
+      - if: github.event_name == 'push'
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "mesh $GITHUB_REF_NAME" --notes "" dist/*
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}

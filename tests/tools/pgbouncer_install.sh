@@ -10,7 +10,7 @@ apt() {
 }
 apt update
 mirror=$(apt indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)
-echo "deb ${mirror:?apt has no Debian mirror; set MESH_PGBOUNCER to PgBouncer 1.21 or newer} trixie main" >sources.list
+echo "deb ${mirror:?apt has no Debian mirror; install PgBouncer 1.21 or newer on PATH, or set MESH_PGBOUNCER} trixie main" >sources.list
 set -- -o Dir::Etc::SourceList="$PWD/sources.list" -o Dir::Etc::SourceParts=- -o Dir::State::status=/dev/null
 apt "$@" update
 apt "$@" download pgbouncer libaudit1 libc6 libcap-ng0 libcap2 libcares2 libevent-2.1-7t64 libpam0g \
