@@ -13,6 +13,10 @@ use std::process::{Command, ExitCode};
 use mesh_tests::schedule;
 use mesh_tests::servers::install::{self, RabbitInstallation};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer, SHARED_NODE_VARIABLE};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The highest limit on open files that every version of macOS accepts.
+const OPEN_FILES: u64 = 10_240;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
@@ -30,6 +34,7 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
     let program =
         arguments.next().ok_or("usage: with-brokers [--oldest | --oldest-nats] COMMAND...")?;
 
+    raise_open_file_limit()?;
     let nats = if oldest_nats {
         install::install_nats_server(install::NATS_OLDEST)?
     } else {
@@ -60,4 +65,12 @@ async fn run() -> Result<ExitCode, Box<dyn Error>> {
         .status()
         .map_err(|error| format!("cannot run {}: {error}", program.display()))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// macOS allows 256 open files by default, which is too few for parallel tests.
+fn raise_open_file_limit() -> rustix::io::Result<()> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
+    let current = current.map(|current| current.max(wanted));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum })
 }

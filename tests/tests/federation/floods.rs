@@ -38,9 +38,9 @@ async fn start_with(backend: Backend, clock: Arc<dyn Clock>) -> (Network, Gatewa
 
 /// Returns the resident set size of this process in bytes.
 fn resident_bytes() -> usize {
-    let text = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = text.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse::<usize>().unwrap() * 1024
+    let pid = std::process::id().to_string();
+    let ps = std::process::Command::new("ps").args(["-o", "rss=", "-p", &pid]).output().unwrap();
+    String::from_utf8_lossy(&ps.stdout).trim().parse::<usize>().unwrap() * 1024
 }
 
 /// Sends new requests until one succeeds.

@@ -204,8 +204,8 @@ mod tests {
         let recent = File::create(path(".a.recent.tmp")).unwrap();
         recent.set_modified(SystemTime::now() + Duration::from_secs(3600)).unwrap();
         symlink(path("a"), path(".a.linked.tmp")).unwrap();
-        rustix::fs::mkfifoat(rustix::fs::CWD, path(".a.afifo0.tmp"), rustix::fs::Mode::RUSR)
-            .unwrap();
+        let mkfifo = std::process::Command::new("mkfifo").arg(path(".a.afifo0.tmp")).status();
+        assert!(mkfifo.unwrap().success());
         age(&path(".a.afifo0.tmp"));
         age(locked.path());
         assert_eq!(

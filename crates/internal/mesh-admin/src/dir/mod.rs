@@ -562,7 +562,8 @@ mod tests {
     fn fifo_is_rejected_without_blocking() {
         let (_temp, bus, _) = bus();
         fs::remove_file(bus.composed_file()).unwrap();
-        rustix::fs::mkfifoat(rustix::fs::CWD, bus.composed_file(), rustix::fs::Mode::RUSR).unwrap();
+        let mkfifo = std::process::Command::new("mkfifo").arg(bus.composed_file()).status();
+        assert!(mkfifo.unwrap().success());
         assert!(bus.read().unwrap_err().to_string().contains("not a regular file"));
         assert!(bus.write(TEXT).unwrap());
     }
