@@ -23,7 +23,7 @@ use crate::event::Event;
 use crate::files::{MeshFiles, Sources, find_mesh_file, read_text};
 
 /// The format of the state directory.
-const FORMAT: Format = Format(1);
+pub(crate) const FORMAT: Format = Format(2);
 
 /// A mesh file and the state directory beside it. Clones are cheap, and other processes may use the
 /// same directory concurrently.
@@ -180,12 +180,12 @@ impl Project {
     /// Creates the state directory if it is missing, makes it private, and hides it from Git.
     ///
     /// # Errors
-    /// Fails if the mesh's directory is not writable, or the state has a newer format.
+    /// Fails if the mesh's directory is not writable, or the state has another format.
     pub fn create_state_dir(&self) -> Result<()> {
         let dir = self.state_dir();
         check_format(&dir)?;
         let ignore = dir.join(".gitignore");
-        if ignore.exists() {
+        if ignore.exists() && dir.join("format").exists() {
             return Ok(());
         }
         prepare_dir(&dir)?;
@@ -320,10 +320,15 @@ pub(crate) fn undeclared_installation(command: &str) -> Error {
     Error::refused(message, hint)
 }
 
-/// Refuses a state directory or a backup that a later version has written.
+/// Refuses a state directory or a backup that another version has written.
 pub(crate) fn check_format(dir: &Path) -> Result<()> {
+    let hint = "nothing was changed";
+    let is_unnumbered = dir.join("applied.json").exists() && !dir.join("format").exists();
+    if is_unnumbered {
+        return FORMAT.check(1).map_err(|error| Error::refused(error, hint).at(dir));
+    }
     FORMAT.check_dir(dir).map_err(|error| match error.kind() {
-        io::ErrorKind::Unsupported => Error::refused(error, "nothing was changed").at(dir),
+        io::ErrorKind::Unsupported => Error::refused(error, hint).at(dir),
         _ => Error::io(dir)(error),
     })
 }

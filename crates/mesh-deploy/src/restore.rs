@@ -32,7 +32,7 @@ use crate::broker::own;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::{MeshFiles, Sources};
-use crate::project::{BrokerKind, Project, check_format, lock_process, now, remove};
+use crate::project::{BrokerKind, FORMAT, Project, check_format, lock_process, now, remove};
 use crate::{target, tls};
 
 pub(crate) const REPLACED: &str = "replaced";
@@ -79,7 +79,7 @@ impl Project {
     /// refuse every other copy of the state.
     ///
     /// # Errors
-    /// Fails if `dir` is not a backup or has a newer format, if the mesh is running in this
+    /// Fails if `dir` is not a backup or has another format, if the mesh is running in this
     /// directory, or if a file cannot be copied.
     pub async fn restore_backup(&self, dir: &Path) -> Result<Restored> {
         let backup = read_backup(dir)?;
@@ -164,6 +164,7 @@ impl Project {
         let had_state = outgoing.exists() || (self.applied_file().exists() && !staging.exists());
         prepare_dir(&state.join(REPLACED))?;
         prepare_dir(&outgoing)?;
+        FORMAT.mark_dir(&outgoing).map_err(Error::io(&outgoing))?;
         remove(&staging)?;
         fs::rename(&partial, &staging).map_err(Error::io(&staging))?;
         sync(&state)?;

@@ -1,6 +1,6 @@
 //! The format numbers of state directories and control messages (protocol §6).
 //!
-//! A reader refuses a number above its own before it reads or changes anything else, so that an old
+//! A reader refuses any number but its own before it reads or changes anything else, so that a
 //! program never rewrites data that it understands only in part. Data without a number has format 1.
 
 use std::path::Path;
@@ -10,15 +10,24 @@ use crate::atomic_write;
 
 const FILE: &str = "format";
 
-/// The data was written by a later version of mesh.
+/// The data was written by another version of mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("format {found} is newer than format {supported} of this version: upgrade mesh")]
-pub struct NewerFormat {
+#[error(
+    "format is {found}, but this version supports only format {supported}: {}",
+    self.next_step()
+)]
+pub struct UnsupportedFormat {
     found: u64,
     supported: u64,
 }
 
-/// The newest format of one kind of data that this version reads and writes.
+impl UnsupportedFormat {
+    fn next_step(&self) -> &'static str {
+        if self.found > self.supported { "upgrade mesh" } else { "use the version that wrote it" }
+    }
+}
+
+/// The format of one kind of data that this version reads and writes.
 #[derive(Debug, Clone, Copy)]
 pub struct Format(pub u64);
 
@@ -26,15 +35,15 @@ impl Format {
     /// Checks a number that has been read.
     ///
     /// # Errors
-    /// Fails if it is newer.
-    pub fn check(self, found: u64) -> Result<(), NewerFormat> {
-        if found <= self.0 { Ok(()) } else { Err(NewerFormat { found, supported: self.0 }) }
+    /// Fails if it differs.
+    pub fn check(self, found: u64) -> Result<(), UnsupportedFormat> {
+        if found == self.0 { Ok(()) } else { Err(UnsupportedFormat { found, supported: self.0 }) }
     }
 
     /// Checks the number in a directory, which need not exist.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`] if it is newer, and other kinds if it is unreadable.
+    /// [`io::ErrorKind::Unsupported`] if it differs, and other kinds if it is unreadable.
     pub fn check_dir(self, dir: &Path) -> io::Result<()> {
         let text = match fs::read_to_string(dir.join(FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 pub use mesh_admin::digest::Digest;
-use mesh_admin::format::{Format, NewerFormat};
+use mesh_admin::format::{Format, UnsupportedFormat};
 use mesh_admin::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
@@ -41,8 +41,8 @@ pub(crate) const ASK_DECLARE: &str = "declare";
 /// The format of the signed messages. A new optional field does not need a new one.
 pub(crate) const FORMAT: Format = Format(1);
 
-/// Refuses a body with a newer `format`, whatever shape the rest of it has.
-pub(crate) fn check_format(body: &[u8]) -> Result<(), NewerFormat> {
+/// Refuses a body with another `format`, whatever shape the rest of it has.
+pub(crate) fn check_format(body: &[u8]) -> Result<(), UnsupportedFormat> {
     #[derive(Deserialize)]
     struct Versioned {
         format: u64,
@@ -105,7 +105,7 @@ pub enum DecodeError {
     },
     /// The sender runs a later version.
     #[error(transparent)]
-    Format(#[from] NewerFormat),
+    Format(#[from] UnsupportedFormat),
     /// The signature is missing or invalid.
     #[error(transparent)]
     Signature(#[from] VerifyError),

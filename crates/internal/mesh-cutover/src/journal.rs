@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Command, StorageError};
 
-const VERSION: u64 = 2;
+const VERSION: u64 = 3;
 
 /// The stage that a cutover has reached.
 ///
@@ -108,7 +108,6 @@ pub(crate) struct Record {
     /// Whether `finish` has given up the source.
     pub(crate) source_lost: bool,
     /// Whether it did so before `arm` was complete, so that no process has a target credential.
-    #[serde(default)]
     pub(crate) was_unarmed: bool,
     /// Whether a rollback has yet to move the traffic.
     pub(crate) is_returning: bool,

@@ -11,7 +11,7 @@ use crate::{dedup, kv};
 
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
-/// The schema version. Files of the previous version are upgraded, and others are rejected.
+/// The schema version. Files of any other version are rejected.
 const SCHEMA_VERSION: i64 = 6;
 /// The length of the write-ahead log at which it is copied to the database. Each such checkpoint
 /// makes the handlers wait for the disk.
@@ -47,7 +47,7 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
         _ => return Err(OpenError::NotAStore { path: path.to_owned() }),
     };
     let version = pragma("user_version").map_err(open_error)?;
-    if !is_new && ![SCHEMA_VERSION - 1, SCHEMA_VERSION].contains(&version) {
+    if !is_new && version != SCHEMA_VERSION {
         return Err(OpenError::UnsupportedVersion {
             path: path.to_owned(),
             found: version,
@@ -64,9 +64,7 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     let log_pages = CHECKPOINT_BYTES / pragma("page_size").map_err(open_error)?;
     db.pragma_update(None, "wal_autocheckpoint", log_pages).map_err(open_error)?;
     if is_new {
-        change_schema(&db, &[dedup::SCHEMA, kv::SCHEMA]).map_err(open_error)?;
-    } else if version < SCHEMA_VERSION {
-        change_schema(&db, &[dedup::UPGRADE]).map_err(open_error)?;
+        create_schema(&db).map_err(open_error)?;
     }
     Ok(db)
 }
@@ -98,9 +96,10 @@ fn is_empty(db: &Connection) -> rusqlite::Result<bool> {
     db.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0))
 }
 
-fn change_schema(db: &Connection, scripts: &[&str]) -> rusqlite::Result<()> {
+fn create_schema(db: &Connection) -> rusqlite::Result<()> {
     db.execute_batch("BEGIN IMMEDIATE")?;
-    scripts.iter().try_for_each(|script| db.execute_batch(script))?;
+    db.execute_batch(dedup::SCHEMA)?;
+    db.execute_batch(kv::SCHEMA)?;
     db.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     db.pragma_update(None, "application_id", APPLICATION_ID)?;
     db.execute_batch("COMMIT")

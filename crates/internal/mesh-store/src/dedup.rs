@@ -52,12 +52,6 @@ CREATE TABLE totals (
 );
 INSERT INTO totals VALUES (0, 0, 0, 0, 0)";
 
-/// Converts the previous schema. The new name stops a running process of the previous version from
-/// taking a first run for a success.
-pub(crate) const UPGRADE: &str = "ALTER TABLE processed RENAME TO events;
-ALTER TABLE events ADD owner INTEGER;
-ALTER TABLE totals ADD first_runs INTEGER NOT NULL DEFAULT 0";
-
 /// The maximum number of rows in `runs`. With the longest error messages, these take about 60 MB.
 const MAX_RUNS: i64 = 100_000;
 

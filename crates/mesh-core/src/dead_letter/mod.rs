@@ -281,8 +281,6 @@ impl DeadLetter {
         let consumer =
             required_header(message, names::DEAD_CONSUMER, |text| ConsumerName::new(text).ok())?;
         let reason = required_header(message, names::DEAD_REASON, |text| {
-            // Dead letters outlive an upgrade, and earlier builds wrote this name.
-            let text = if text == "terminated" { "rejected" } else { &text };
             DeadLetterReason::ALL.into_iter().find(|known| known.as_str() == text)
         })?;
         let time = required_header(message, names::DEAD_TIME, |text| text.parse().ok())?;

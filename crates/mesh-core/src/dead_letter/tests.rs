@@ -65,17 +65,6 @@ fn control_headers_are_dropped_case_insensitively() {
 }
 
 #[test]
-fn former_name_of_rejected_is_still_read() {
-    let dead = letter().to_message(None, &Limits::default());
-    let renamed = dead.headers().iter().map(|header| match header {
-        ("x-dead-reason", _) => ("x-dead-reason", "terminated"),
-        other => other,
-    });
-    let dead = event(&renamed.collect::<Vec<_>>());
-    assert_eq!(DeadLetter::parse(&dead).unwrap().reason, DeadLetterReason::Rejected);
-}
-
-#[test]
 fn headers_describe_failure() {
     let dead = letter().to_message(Some(&event(&[])), &Limits::default());
     let headers: Vec<_> = dead.headers().iter().collect();

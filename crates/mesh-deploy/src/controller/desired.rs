@@ -207,8 +207,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let project = Project::open(dir.path().join("mesh.toml")).unwrap();
         fs::write(project.mesh_file(), "nodes = [{ name = 'n1' }]").unwrap();
+        project.create_state_dir().unwrap();
         for dir in [
-            project.state_dir(),
             project.state_dir().join("secrets"),
             project.store_dir(BrokerKind::Nats),
             project.default_credentials_dir(),

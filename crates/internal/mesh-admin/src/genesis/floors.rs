@@ -167,10 +167,8 @@ pub(crate) struct Floor {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) oldest: Option<Unsettled>,
     /// The number of unsettled events when maintenance last listed the consumer.
-    #[serde(default)]
     pub(crate) backlog: u64,
     /// The number of events that have aged out, and are not in a dead letter's count yet.
-    #[serde(default)]
     pub(crate) aged_out: u64,
 }
 

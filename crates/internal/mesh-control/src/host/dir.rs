@@ -53,7 +53,7 @@ impl HostDir {
     ///
     /// # Errors
     /// [`HostError::File`] if the directory is locked, inaccessible or corrupt, belongs to another
-    /// user, is writable by everyone, or has a newer format.
+    /// user, is writable by everyone, or has another format.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, HostError> {
         let root = std::path::absolute(&path).map_err(HostError::io(path.as_ref()))?;
         create_dir(&root)?;

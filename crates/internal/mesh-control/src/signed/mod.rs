@@ -35,7 +35,7 @@ pub(crate) mod key;
 #[cfg(test)]
 mod tests;
 
-use mesh_admin::format::NewerFormat;
+use mesh_admin::format::UnsupportedFormat;
 use mesh_core::name::NodeName;
 
 pub use declaration::Declaration;
@@ -60,7 +60,7 @@ pub enum VerifyError {
     BadSignature,
     /// The signature is valid, but the controller runs a later version.
     #[error("cannot read the declaration: {0}")]
-    Format(NewerFormat),
+    Format(UnsupportedFormat),
     /// The signature is valid, but the body is not a declaration.
     #[error("invalid declaration: expected an object with node, epoch, version and content")]
     MalformedBody,

@@ -88,7 +88,10 @@ mod tests {
         let _first = FileJournal::lock(dir.path()).unwrap();
         let error = FileJournal::lock(dir.path()).unwrap_err();
         assert_eq!(error.downcast_ref(), Some(&JournalError::Locked));
-        assert_eq!(Record::parse(Some(r#"{"version": 9}"#)).unwrap_err(), JournalError::Version(9));
+        for version in [2, 4] {
+            let document = format!(r#"{{"version": {version}}}"#);
+            assert_eq!(Record::parse(Some(&document)), Err(JournalError::Version(version)));
+        }
         assert!(matches!(Record::parse(Some("[]")), Err(JournalError::Corrupt(_))));
     }
 }

@@ -98,7 +98,7 @@ async fn foreign_database_is_rejected() {
 async fn other_schema_versions_are_rejected() {
     let fixture = Fixture::new();
     fixture.populate(1).await;
-    for version in [4, 7] {
+    for version in [5, 7] {
         fixture.execute_sql(&format!("PRAGMA user_version = {version}"));
         let error = fixture.open_error().await;
         assert!(
@@ -106,21 +106,6 @@ async fn other_schema_versions_are_rejected() {
             "{error}"
         );
     }
-}
-
-#[tokio::test]
-async fn previous_schema_is_upgraded_with_its_entries() {
-    let fixture = Fixture::new();
-    let store = fixture.open().await;
-    handle(&store, 1).await;
-    store.close().await;
-    fixture.execute_sql(
-        "ALTER TABLE events DROP owner; ALTER TABLE events RENAME TO processed;
-        ALTER TABLE totals DROP first_runs; PRAGMA user_version = 5",
-    );
-    let store = fixture.open().await;
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
-    handle(&store, 2).await;
 }
 
 #[tokio::test]

@@ -530,7 +530,7 @@ fn wiped_storage_is_critical_and_later_a_note() {
 }
 
 #[test]
-fn newer_formats_are_refused() {
+fn other_formats_are_refused() {
     let project = Project::composed("");
     project.ok(&["controller backup backup"]);
     project.ok(&["node keygen"]);
@@ -539,11 +539,18 @@ fn newer_formats_are_refused() {
         (".mesh/host", &["up --join"]),
         (".mesh", &[APPLY, "up", "status", "credential revoke mail"]),
     ] {
-        project.edit(&format!("{dir}/format"), "1", "2");
-        for command in commands {
-            assert_contains!(project.fails(&[command]), "upgrade mesh");
+        let file = format!("{dir}/format");
+        let current: u64 = project.read(&file).trim().parse().unwrap();
+        for (found, next_step) in [(current - 1, "that wrote it"), (current + 1, "upgrade mesh")] {
+            project.write(&file, found.to_string());
+            for command in commands {
+                assert_contains!(project.fails(&[command]), next_step);
+            }
+            assert_eq!(project.read(&file), found.to_string());
         }
     }
+    fs::remove_file(project.path(".mesh/format")).unwrap();
+    assert_contains!(project.fails(&[APPLY]), "format is 1");
 }
 
 #[test]

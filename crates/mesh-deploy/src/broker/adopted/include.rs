@@ -10,7 +10,6 @@ use std::fmt::Write as _;
 
 use mesh_admin::adoption::Revision;
 use mesh_admin::atomic_write;
-use mesh_admin::digest::Digest;
 use mesh_admin::history::History;
 use mesh_admin::secrets::SecretStore;
 use mesh_transport_nats::NatsProbe;
@@ -98,18 +97,10 @@ impl Adopted<'_> {
 
     /// Fails unless both the file and the server have one of this directory's revisions.
     pub(crate) async fn confirm_current(&self) -> Result<()> {
-        let text = self.file.read()?;
-        let in_file = Revision::parse(&text);
+        let in_file = Revision::parse(&self.file.read()?);
         let last_written = self.digest_file().read()?;
         if self.uses_jwts() || last_written.is_empty() || self.restore_id()?.is_some() {
             return Ok(());
-        }
-        // An earlier version of mesh has kept only the digest of its latest revision.
-        if let Some(revision) = &in_file
-            && self.history().read()?.is_empty()
-            && last_written == Digest::compute(&text).to_string()
-        {
-            self.history().record(&revision.password())?;
         }
         let known = self.history().read()?;
         // Copies may share the file, which then shows a change before the server does.
