@@ -1,5 +1,4 @@
 //! Shared fixtures for the workspace's tests, examples and benchmarks. Not published.
-#![cfg(unix)]
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

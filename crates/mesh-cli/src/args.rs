@@ -1,13 +1,16 @@
 //! The options that several commands share.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use mesh_deploy::{MeshFiles, find_mesh_file};
+use mesh_admin::secrets::{CryptoError, Recipient};
+use mesh_control::host::HostDir;
+use mesh_core::time::parse_duration;
+use mesh_deploy::{BrokerKind, MeshFiles, Project, find_mesh_file};
 
-#[cfg(unix)]
-pub(crate) use self::unix::{HostDirArgs, RecipientArgs, TimeoutArgs};
-use crate::shell::Failure;
+use crate::shell::{Failure, Shell, secret_file};
+use crate::view::progress;
 
 #[derive(Debug, Args)]
 pub(crate) struct MeshArgs {
@@ -26,72 +29,55 @@ impl MeshArgs {
     pub(crate) fn read(&self) -> Result<MeshFiles, Failure> {
         Ok(MeshFiles::read(&self.path()?)?)
     }
+
+    /// Returns the name of the option if it is on the command line.
+    pub(crate) fn given(&self) -> Option<&'static str> {
+        self.path.as_ref().map(|_| "--mesh")
+    }
+
+    /// Opens the project, whose progress is printed.
+    pub(crate) fn project(&self, shell: &Shell) -> Result<Project, Failure> {
+        let project = Project::open(self.path()?)?;
+        for broker in [BrokerKind::Amqp, BrokerKind::Nats] {
+            secret_file::warn_if_exposed(&project.controller_credential(broker));
+        }
+        Ok(project.with_observer(progress::printer(shell.options())))
+    }
 }
 
-#[cfg(unix)]
-mod unix {
-    use std::path::PathBuf;
-    use std::time::Duration;
+#[derive(Debug, Args)]
+pub(crate) struct TimeoutArgs {
+    /// How long to wait for the broker and the nodes.
+    #[arg(long, global = true, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
+    pub(crate) timeout: Duration,
+}
 
-    use clap::Args;
-    use mesh_admin::secrets::{CryptoError, Recipient};
-    use mesh_control::host::HostDir;
-    use mesh_core::time::parse_duration;
-    use mesh_deploy::{BrokerKind, Project};
+#[derive(Debug, Args)]
+pub(crate) struct HostDirArgs {
+    /// The host's state directory.
+    #[arg(long, value_name = "DIR", default_value = ".mesh/host")]
+    host_dir: PathBuf,
+}
 
-    use crate::shell::{Failure, Shell, secret_file};
-    use crate::view::progress;
-
-    impl super::MeshArgs {
-        /// Returns the name of the option if it is on the command line.
-        pub(crate) fn given(&self) -> Option<&'static str> {
-            self.path.as_ref().map(|_| "--mesh")
-        }
-
-        /// Opens the project, whose progress is printed.
-        pub(crate) fn project(&self, shell: &Shell) -> Result<Project, Failure> {
-            let project = Project::open(self.path()?)?;
-            for broker in [BrokerKind::Amqp, BrokerKind::Nats] {
-                secret_file::warn_if_exposed(&project.controller_credential(broker));
-            }
-            Ok(project.with_observer(progress::printer(shell.options())))
-        }
+impl HostDirArgs {
+    /// Creates the directory and the node's keys if necessary, and locks the directory.
+    pub(crate) fn open(&self) -> Result<HostDir, Failure> {
+        Ok(HostDir::open(&self.host_dir).map_err(mesh_deploy::Error::from)?)
     }
+}
 
-    #[derive(Debug, Args)]
-    pub(crate) struct TimeoutArgs {
-        /// How long to wait for the broker and the nodes.
-        #[arg(long, global = true, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
-        pub(crate) timeout: Duration,
-    }
+#[derive(Debug, Args)]
+pub(crate) struct RecipientArgs {
+    /// An age public key (`age1…`) to encrypt the credentials to. May be repeated.
+    #[arg(long, value_name = "KEY")]
+    recipient: Vec<String>,
+}
 
-    #[derive(Debug, Args)]
-    pub(crate) struct HostDirArgs {
-        /// The host's state directory.
-        #[arg(long, value_name = "DIR", default_value = ".mesh/host")]
-        host_dir: PathBuf,
-    }
-
-    impl HostDirArgs {
-        /// Creates the directory and the node's keys if necessary, and locks the directory.
-        pub(crate) fn open(&self) -> Result<HostDir, Failure> {
-            Ok(HostDir::open(&self.host_dir).map_err(mesh_deploy::Error::from)?)
-        }
-    }
-
-    #[derive(Debug, Args)]
-    pub(crate) struct RecipientArgs {
-        /// An age public key (`age1…`) to encrypt the credentials to. May be repeated.
-        #[arg(long, value_name = "KEY")]
-        recipient: Vec<String>,
-    }
-
-    impl RecipientArgs {
-        /// Parses the keys. clap would echo an invalid value, which may be a secret key.
-        pub(crate) fn keys(&self) -> Result<Vec<Recipient>, Failure> {
-            let hint = "`mesh operator keygen` prints a public key to pass to --recipient";
-            let invalid = |error: CryptoError| Failure::new(error.to_string(), hint);
-            self.recipient.iter().map(|text| text.parse().map_err(invalid)).collect()
-        }
+impl RecipientArgs {
+    /// Parses the keys. clap would echo an invalid value, which may be a secret key.
+    pub(crate) fn keys(&self) -> Result<Vec<Recipient>, Failure> {
+        let hint = "`mesh operator keygen` prints a public key to pass to --recipient";
+        let invalid = |error: CryptoError| Failure::new(error.to_string(), hint);
+        self.recipient.iter().map(|text| text.parse().map_err(invalid)).collect()
     }
 }

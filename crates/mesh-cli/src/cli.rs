@@ -115,7 +115,7 @@ fn with_examples(command: clap::Command, parents: &str) -> clap::Command {
     command.mut_subcommands(|subcommand| with_examples(subcommand, &path))
 }
 
-#[cfg(all(test, unix))]
+#[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 

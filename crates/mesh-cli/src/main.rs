@@ -2,18 +2,15 @@
 
 mod args;
 mod cli;
-#[cfg(unix)]
 mod client;
 mod commands;
 mod console;
 mod gateway_config;
 mod log;
-#[cfg(unix)]
 mod remote;
 mod runtime;
 mod service;
 mod shell;
-#[cfg(unix)]
 mod standalone;
 mod view;
 

@@ -23,7 +23,6 @@ pub(crate) struct ServiceArgs {
 /// The health endpoints of a long-running command. Dropping it closes the listener.
 pub(crate) struct Service {
     ready: Arc<AtomicBool>,
-    #[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has `mesh status`"))]
     status_metrics: watch::Sender<String>,
     _tasks: JoinSet<()>,
 }
@@ -50,7 +49,6 @@ impl Service {
     }
 
     /// Returns a function that replaces the status of the bus in `/metrics`.
-    #[cfg(unix)]
     pub(crate) fn status_publisher(&self) -> impl Fn(String) + Send + use<> {
         let sender = self.status_metrics.clone();
         move |text| drop(sender.send_replace(text))

@@ -26,7 +26,6 @@ pub(crate) struct Sources {
     /// During a rollout, a manifest also has the entries that the new release removes.
     pub(crate) manifests: Vec<(String, String)>,
     /// What the hosts run. It is empty until the files have been planned.
-    #[cfg(unix)]
     pub(crate) releases: mesh_control::controller::Releases,
     /// The approved source of each module's secrets, by the name of the variable.
     #[serde(default)]
@@ -205,7 +204,6 @@ impl MeshFiles {
     }
 
     /// Returns whether the files define the same mesh, apart from `[bus.events]`.
-    #[cfg(unix)]
     pub(crate) fn is_same_except_event_limits(&self, other: &Self) -> bool {
         let key = |file: &MeshFile| {
             let MeshFile {
@@ -227,7 +225,6 @@ impl MeshFiles {
     }
 
     /// Fails, as `mesh check` does, if a manifest is invalid or the files contradict each other.
-    #[cfg(unix)]
     pub(crate) fn require_valid(&self) -> Result<()> {
         let mut errors = self.manifest_errors();
         if errors.is_empty() {
@@ -240,12 +237,10 @@ impl MeshFiles {
         Err(Error::invalid(format!("invalid manifests:\n{}", errors.join("\n")), CHECK_HINT))
     }
 
-    #[cfg(unix)]
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.resolve().iter().flat_map(Mesh::warnings).map(ToString::to_string).collect()
     }
 
-    #[cfg(unix)]
     fn resolve(&self) -> Result<Mesh, Diagnostics> {
         let manifests: Vec<_> =
             self.mesh().modules().map(|module| module.manifest.clone()).collect();

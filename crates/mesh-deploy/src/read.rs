@@ -4,7 +4,10 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 /// Reads the start of a file. Pipes and devices are rejected, so use this for a path that comes
 /// from another file.
@@ -34,18 +37,9 @@ pub fn at_most(reader: impl Read, max_bytes: usize) -> io::Result<Vec<u8>> {
 /// # Errors
 /// The operating system's error.
 pub fn open(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    options.read(true);
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::OpenOptionsExt as _;
-
-        use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-        let file = options.custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path)?;
-        // Restore blocking mode, so that reads wait for data from an existing writer.
-        fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::NONBLOCK)?;
-        Ok(file)
-    }
-    #[cfg(not(unix))]
-    options.open(path)
+    let non_blocking = OFlags::NONBLOCK.bits().cast_signed();
+    let file = File::options().read(true).custom_flags(non_blocking).open(path)?;
+    // Restore blocking mode, so that reads wait for data from an existing writer.
+    fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::NONBLOCK)?;
+    Ok(file)
 }

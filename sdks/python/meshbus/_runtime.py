@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import os
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -15,7 +16,11 @@ MAX_LINE_BYTES = 8 << 20
 # The limit for unanswered publishes, and for calls. The runtime then never has to stop reading.
 WINDOW = 256
 
-INSTALL = "install the meshbus wheel for this platform, which contains `mesh`, or set MESH_BIN to the path of `mesh`"
+INSTALL = (
+    "install the meshbus wheel for this platform, which contains `mesh`, or set MESH_BIN to the path of `mesh`"
+    if sys.platform in ("linux", "darwin")
+    else "`mesh` needs Linux or macOS; on Windows, use WSL"
+)
 
 NEEDS_OWN_LOOP = "keep the event loop that connected running, or use a `Service` and its `blocking` client"
 

@@ -11,7 +11,9 @@ const MAX_LINE_BYTES = 8 << 20;
 export const MAX_TIMER_MS = 2 ** 31 - 1;
 
 const BINARY_PACKAGE = `@meshbus/cli-${process.platform}-${process.arch}`;
-const INSTALL = `install the package ${BINARY_PACKAGE} from the release's files, or set MESH_BIN to the path of \`mesh\``;
+const INSTALL = ["linux", "darwin"].includes(process.platform)
+  ? `install the package ${BINARY_PACKAGE} from the release's files, or set MESH_BIN to the path of \`mesh\``
+  : "`mesh` needs Linux or macOS; on Windows, use WSL";
 
 /**
  * Returns `MESH_BIN`, or else the binary of this platform's package, or else a name to look up in `PATH`.

@@ -1,5 +1,13 @@
 #![doc = include_str!("../README.md")]
 
+// The CLI and every crate that operates a mesh need these features, so their build stops here. The
+// `unix` conditions below keep other errors from burying this one.
+#[cfg(all(
+    any(feature = "secrets", feature = "supervisor"),
+    not(any(target_os = "linux", target_os = "macos"))
+))]
+compile_error!("the `mesh` command and `mesh-deploy` need Linux or macOS; on Windows, use WSL");
+
 pub mod dead_letters;
 pub mod genesis;
 pub mod maintenance;

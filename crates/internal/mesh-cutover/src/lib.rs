@@ -4,7 +4,7 @@
 // A step that waits runs in rounds (`wait`): it surveys both brokers (`status`), which yields an
 // `observation` of each user, and acts on that. Only what the brokers cannot show is journalled.
 mod drain;
-#[cfg(all(feature = "files", unix))]
+#[cfg(feature = "files")]
 mod files;
 mod finish;
 mod hosts;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-#[cfg(all(feature = "files", unix))]
+#[cfg(feature = "files")]
 pub use files::{FileCredentials, FileJournal};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 pub use hosts::Hosts;

@@ -2,12 +2,20 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use rustix::process::{Pid, Signal, getppid, kill_process};
 use tokio::io::BufReader;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
 
 use crate::peer::Peer;
 use crate::session::Session;
 use crate::stdio;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a failed module has to exit by itself.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the module on standard input and output, and returns once it has closed the session.
 ///
@@ -30,7 +38,7 @@ pub fn run() -> io::Result<()> {
 }
 
 async fn serve() -> io::Result<()> {
-    let parent = parent::Parent::watch()?;
+    let parent = Parent::watch()?;
     let (peer, writer) = Peer::new(stdio::output()?);
     let session = Session::new(
         peer,
@@ -53,82 +61,48 @@ async fn serve() -> io::Result<()> {
     Ok(())
 }
 
-#[cfg(unix)]
-mod parent {
-    use std::io;
-    use std::time::Duration;
+struct Parent(Option<Pid>);
 
-    use rustix::process::{Pid, Signal, getppid, kill_process};
-    use tokio::signal::unix::{SignalKind, signal};
-    use tokio::time::sleep;
-
-    use crate::peer::Peer;
-
-    const POLL_INTERVAL: Duration = Duration::from_millis(250);
-    /// How long a failed module has to exit by itself.
-    const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-    pub(super) struct Parent(Option<Pid>);
-
-    impl Parent {
-        /// Also ignores the signals that a terminal or a supervisor sends to the whole group.
-        pub(super) fn watch() -> io::Result<Self> {
-            for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-                // Tokio keeps its handler installed after the stream is dropped.
-                drop(signal(kind)?);
-            }
-            Ok(Self(getppid()))
+impl Parent {
+    /// Also ignores the signals that a terminal or a supervisor sends to the whole group.
+    fn watch() -> io::Result<Self> {
+        for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+            // Tokio keeps its handler installed after the stream is dropped.
+            drop(signal(kind)?);
         }
-
-        /// Returns when the parent has exited, and kills it if it has failed. The input does not
-        /// always end with the parent, because a process that it has forked may keep the pipe open.
-        pub(super) async fn supervise(&self, peer: &Peer) {
-            let kill = async {
-                peer.failed.notified().await;
-                sleep(EXIT_TIMEOUT).await;
-                // The parent could also be a shell or a wrapper script.
-                let module =
-                    peer.process_id.lock().and_then(|id| Pid::from_raw(id.try_into().ok()?));
-                match module.filter(|module| getppid() == Some(*module)) {
-                    Some(module) if module.is_init() => tracing::error!(
-                        "cannot kill the module, because it is process 1 of its container; its \
-                         events stay held; start it under an init process, as `docker run --init` does"
-                    ),
-                    Some(module) => {
-                        if let Err(error) = kill_process(module, Signal::KILL) {
-                            tracing::error!(%error, "failed to kill the module");
-                        }
-                    }
-                    None => {}
-                }
-                std::future::pending::<()>().await;
-            };
-            let exit = async {
-                while getppid() == self.0 {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            tokio::select! {
-                () = kill => {}
-                () = exit => {}
-            }
-        }
+        Ok(Self(getppid()))
     }
-}
 
-/// Elsewhere, a failed module is only told to exit, and the end of the input shows that it has.
-#[cfg(not(unix))]
-mod parent {
-    pub(super) struct Parent;
-
-    impl Parent {
-        pub(super) fn watch() -> std::io::Result<Self> {
-            drop(tokio::signal::windows::ctrl_c()?);
-            Ok(Self)
-        }
-
-        pub(super) async fn supervise(&self, _: &crate::peer::Peer) {
+    /// Returns when the parent has exited, and kills it if it has failed. The input does not
+    /// always end with the parent, because a process that it has forked may keep the pipe open.
+    async fn supervise(&self, peer: &Peer) {
+        let kill = async {
+            peer.failed.notified().await;
+            sleep(EXIT_TIMEOUT).await;
+            // The parent could also be a shell or a wrapper script.
+            let module = peer.process_id.lock().and_then(|id| Pid::from_raw(id.try_into().ok()?));
+            match module.filter(|module| getppid() == Some(*module)) {
+                Some(module) if module.is_init() => tracing::error!(
+                    "cannot kill the module, because it is process 1 of its container; its \
+                     events stay held; start it under an init process, as `docker run --init` does"
+                ),
+                Some(module) => {
+                    if let Err(error) = kill_process(module, Signal::KILL) {
+                        tracing::error!(%error, "failed to kill the module");
+                    }
+                }
+                None => {}
+            }
             std::future::pending::<()>().await;
+        };
+        let exit = async {
+            while getppid() == self.0 {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = kill => {}
+            () = exit => {}
         }
     }
 }

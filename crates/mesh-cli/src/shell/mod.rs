@@ -42,7 +42,6 @@ pub(crate) enum Exit {
     Error,
     Interrupted,
     /// The exit code of a child process.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "child processes are started only on Unix"))]
     Code(u8),
 }
 
@@ -94,13 +93,11 @@ impl Failure {
     }
 
     /// Returns the location and the error, unescaped and without styles.
-    #[cfg(unix)]
     pub(crate) fn message(&self) -> String {
         self.at.as_ref().map_or_else(|| self.error.clone(), |at| format!("{at}: {}", self.error))
     }
 
     /// Returns the hints as one line.
-    #[cfg(unix)]
     pub(crate) fn hint(&self) -> String {
         self.hints.join("; ")
     }
@@ -119,7 +116,6 @@ impl From<mesh_deploy::Error> for Failure {
     }
 }
 
-#[cfg(unix)]
 impl From<mesh_admin::secrets::StoreError> for Failure {
     fn from(error: mesh_admin::secrets::StoreError) -> Self {
         mesh_deploy::Error::from(error).into()

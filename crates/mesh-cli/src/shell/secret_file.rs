@@ -5,19 +5,17 @@
 //! modes.
 
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-#[cfg(unix)]
 use mesh_admin::secrets::Identity;
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::text::Printable;
 
 use super::style::{HINT, WARNING};
-#[cfg(unix)]
 use super::{Failure, input};
 
 /// Reads up to `max_bytes` of a file that only its owner can access, or stdin for `-`.
-#[cfg(unix)]
 pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
     if path.as_os_str() == input::STDIN {
         return input::read(path, max_bytes);
@@ -39,7 +37,6 @@ pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
 }
 
 /// Reads a key file, which only its owner may have access to.
-#[cfg(unix)]
 pub(crate) fn read_identity(path: &Path) -> Result<Identity, Failure> {
     let key = read(path, mesh_core::credential::MAX_DOCUMENT_BYTES)?;
     Identity::parse(&String::from_utf8_lossy(&key)).map_err(|error| {
@@ -65,13 +62,6 @@ pub(crate) fn warn_if_exposed(path: &Path) {
     ));
 }
 
-#[cfg(unix)]
 fn insecure_mode(metadata: &std::fs::Metadata) -> Option<InsecureFileMode> {
-    use std::os::unix::fs::PermissionsExt as _;
     InsecureFileMode::from_mode(metadata.permissions().mode())
-}
-
-#[cfg(not(unix))]
-fn insecure_mode(_: &std::fs::Metadata) -> Option<InsecureFileMode> {
-    None
 }

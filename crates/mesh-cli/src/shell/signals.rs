@@ -1,17 +1,12 @@
 //! Signal handling for long-running commands.
 
-#[cfg(unix)]
 use mesh_admin::supervisor::{Command, Shutdown};
-#[cfg(unix)]
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    sync::mpsc,
-};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
 
 use super::{Exit, Failure};
 
 /// The handlers for `SIGTERM`, `SIGINT` and `SIGHUP`.
-#[cfg(unix)]
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -23,12 +18,10 @@ pub(crate) enum SignalEvent {
     /// `SIGTERM` or `SIGINT`: shut down with this exit code.
     Shutdown(Exit),
     /// `SIGHUP`.
-    #[cfg_attr(not(unix), expect(dead_code, reason = "SIGHUP exists only on Unix"))]
     HangUp,
 }
 
 /// Installs a handler for a signal, which replaces the signal's default action.
-#[cfg(unix)]
 fn register(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| {
         let hint = "check the limit on open files";
@@ -36,7 +29,6 @@ fn register(kind: SignalKind) -> Result<Signal, Failure> {
     })
 }
 
-#[cfg(unix)]
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
         Ok(Self {
@@ -76,7 +68,6 @@ impl Signals {
 }
 
 /// Turns signals into commands for a nats-server's supervisor.
-#[cfg(unix)]
 pub(crate) struct ServerSignals {
     pub(crate) signals: Signals,
     lame_duck: Signal,
@@ -84,7 +75,6 @@ pub(crate) struct ServerSignals {
     requested: Exit,
 }
 
-#[cfg(unix)]
 impl ServerSignals {
     /// Call this before the server starts, so that no signal is lost.
     pub(crate) fn new() -> Result<Self, Failure> {
@@ -123,27 +113,5 @@ impl ServerSignals {
             Some(shutdown) if shutdown.killed => Exit::Failed,
             _ => self.requested,
         }
-    }
-}
-
-/// Outside Unix, only Ctrl-C is handled.
-#[cfg(not(unix))]
-pub(crate) struct Signals;
-
-#[cfg(not(unix))]
-impl Signals {
-    pub(crate) fn new() -> Result<Self, Failure> {
-        Ok(Self)
-    }
-
-    pub(crate) async fn shutdown(&mut self) -> Exit {
-        if tokio::signal::ctrl_c().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-        Exit::Interrupted
-    }
-
-    pub(crate) async fn next(&mut self) -> SignalEvent {
-        SignalEvent::Shutdown(self.shutdown().await)
     }
 }

@@ -24,7 +24,6 @@ pub(crate) fn write<const N: usize>(
 }
 
 /// Returns the text of a cell, which is `-` for an unknown value.
-#[cfg(unix)]
 pub(crate) fn cell(value: Option<impl fmt::Display>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

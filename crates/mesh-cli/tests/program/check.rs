@@ -120,18 +120,11 @@ fn unreadable_manifest_is_reported_in_the_mesh_file() {
     let expected = ["mesh.toml:8:12 unreadable-manifest"];
     fs::remove_file(dir.0.join("modules/stock.toml")).unwrap();
     assert_check(&dir, "mesh.toml", 1, &expected);
-    if cfg!(unix) {
-        // A pipe without a writer must not block.
-        assert!(
-            Command::new("mkfifo")
-                .arg(dir.0.join("modules/stock.toml"))
-                .status()
-                .unwrap()
-                .success()
-        );
-        assert_check(&dir, "mesh.toml", 1, &expected);
-        assert_check(&dir, "modules", 0, &[]);
-    }
+    // A pipe without a writer must not block.
+    let pipe = dir.0.join("modules/stock.toml");
+    assert!(Command::new("mkfifo").arg(pipe).status().unwrap().success());
+    assert_check(&dir, "mesh.toml", 1, &expected);
+    assert_check(&dir, "modules", 0, &[]);
     dir.write("mesh.toml", MESH.replace("modules/stock.toml", "mesh.toml"));
     assert_check(&dir, "mesh.toml", 1, &expected);
 }
@@ -154,7 +147,6 @@ fn binary_and_oversized_files_are_errors() {
     let expected = ["modules/shop.toml:2:12 not-utf-8", "modules/stock.toml:1:1 too-large"];
     let report = assert_check(&dir, "mesh.toml", 1, &expected);
     assert!(report["diagnostics"][1]["message"].as_str().unwrap().contains("2097256"), "{report}");
-    #[cfg(unix)]
     assert_check(&dir, "/dev/zero", 1, &["/dev/zero:1:1 too-large"]);
 }
 
@@ -168,7 +160,6 @@ fn directory_search_skips_hidden_and_unrelated_files() {
     assert_eq!(dir.run("check Cargo.toml").0, 1);
 }
 
-#[cfg(unix)]
 #[test]
 fn symlink_cycles_terminate_and_files_are_checked_once() {
     let dir = valid_mesh("check-links");

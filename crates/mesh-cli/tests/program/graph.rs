@@ -62,7 +62,6 @@ fn out_writes_deterministic_file() {
     assert!(stderr.contains("absent/mesh.mmd") && stderr.contains("hint: "), "{stderr}");
 }
 
-#[cfg(unix)]
 #[test]
 fn image_is_replaced_only_if_graphviz_succeeds() {
     let dir = example("graph-image");
@@ -98,7 +97,6 @@ fn invalid_module_is_reported_and_omitted() {
     assert!(stderr.contains("modules/mail.toml:3"), "{stderr}");
 }
 
-#[cfg(unix)]
 #[test]
 #[ignore = "full tier"]
 fn full_tier_official_parser_accepts_asyncapi() {

@@ -2,34 +2,21 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
-#[cfg(unix)]
 mod arguments;
 mod check;
-#[cfg(unix)]
 mod composed_server;
-#[cfg(unix)]
 mod conformance;
-#[cfg(unix)]
 mod conformance_brokers;
-#[cfg(unix)]
 mod console;
-#[cfg(unix)]
 mod cutover;
-#[cfg(unix)]
 mod deployment;
-#[cfg(unix)]
 mod dlq;
-#[cfg(unix)]
 mod event;
 mod explain;
-#[cfg(unix)]
 mod federation;
 mod graph;
-#[cfg(unix)]
 mod pipes;
-#[cfg(unix)]
 mod real_traffic;
-#[cfg(unix)]
 mod sdks;
 mod shell;
 mod snapshots;
@@ -38,14 +25,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-#[cfg(unix)]
 use mesh_tests::schedule::{self, Weight};
 
 const MANUAL: &str = include_str!("../../../../docs/reference/cli.md");
 
 /// Returns a command for the binary, without the environment variables that affect its output.
 fn program() -> Command {
-    #[cfg(unix)]
     schedule::declare(Weight::Normal);
     let mut program = Command::new(env!("CARGO_BIN_EXE_mesh"));
     program.stdin(Stdio::null());
@@ -99,7 +84,6 @@ impl TestDir {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, text).unwrap();
         // Some of the files are credentials, which cause a warning unless they are private.
-        #[cfg(unix)]
         fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         path.display().to_string()
     }

@@ -68,7 +68,6 @@ fn help_completions_and_manual_list_the_commands() {
 }
 
 /// Runs the program with stderr on a pseudo-terminal, and returns its output and the terminal's.
-#[cfg(unix)]
 pub(crate) fn on_terminal(program: &mut std::process::Command) -> (std::process::Output, String) {
     use std::fs::File;
     use std::io::Read as _;
@@ -92,7 +91,6 @@ pub(crate) fn on_terminal(program: &mut std::process::Command) -> (std::process:
     (child.wait_with_output().unwrap(), text(&reader.join().unwrap()))
 }
 
-#[cfg(unix)]
 #[test]
 fn colours_follow_the_terminal_the_environment_and_the_flag() {
     for (variables, arguments, when_piped, when_on_terminal) in [

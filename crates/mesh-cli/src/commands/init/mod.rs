@@ -101,7 +101,6 @@ pub(crate) fn run(args: &Init, shell: &mut Shell) -> Result<Exit, Failure> {
         created.push(path);
     }
     // The administrator's login goes into the state directory, which hides itself from Git.
-    #[cfg(unix)]
     if args.amqp.is_some() {
         mesh_deploy::Project::open(dir.join(MESH_FILE))?.create_state_dir()?;
     }
