@@ -1,6 +1,7 @@
 //! A single-threaded executor that advances virtual time whenever all tasks are idle.
 
 use std::future::{Future, poll_fn};
+use std::io;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -9,7 +10,6 @@ use mesh_core::port::Clock as _;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::SimulationError;
 use crate::clock::ManualClock;
 
 /// A current-thread runtime without timers or I/O. Tasks run in the order in which they were woken.
@@ -25,7 +25,7 @@ use crate::clock::ManualClock;
 /// let clock = ManualClock::new();
 /// Executor::new(clock.clone())?.run(clock.sleep(Duration::from_hours(1)));
 /// assert_eq!(clock.monotonic(), Duration::from_hours(1));
-/// # Ok::<(), mesh_simulation::SimulationError>(())
+/// # Ok::<(), std::io::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct Executor {
@@ -39,7 +39,7 @@ impl Executor {
     ///
     /// # Errors
     /// Fails if the tokio runtime cannot be created.
-    pub fn new(clock: ManualClock) -> Result<Self, SimulationError> {
+    pub fn new(clock: ManualClock) -> io::Result<Self> {
         let idle_waker = Arc::<Mutex<Option<Waker>>>::default();
         let park_waker = Arc::clone(&idle_waker);
         let park_clock = clock.clone();

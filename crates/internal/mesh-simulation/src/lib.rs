@@ -1,37 +1,18 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(
+    not(feature = "simulator"),
+    expect(dead_code, reason = "only the simulator uses some hooks of the other modules")
+)]
 
 pub mod clock;
 pub mod cutover;
 pub mod faults;
+#[cfg(feature = "simulator")]
+pub mod simulator;
 pub mod trace;
 
-mod behaviour;
-mod collector;
-mod error;
 mod executor;
-mod expiring_set;
-mod input;
-pub mod invariants;
-mod module;
-mod node;
-mod random_scenario;
-pub mod report;
 mod rng;
-mod schedule;
-mod settings;
-mod simulation;
-mod world;
 
-#[cfg(test)]
-mod tests;
-
-pub use behaviour::{Behaviour, HandlerActions, HandlerInput, HandlerOutcome, HandlerProfile};
-pub use error::SimulationError;
 pub use executor::Executor;
-pub use input::{MeshAction, ScheduledCall, ScheduledEvent};
-pub use invariants::Invariant;
-pub use random_scenario::RandomScenario;
-pub use report::{Digest, Report};
 pub use rng::Rng;
-pub use settings::{ConnectionWrapper, InvariantFactory, Settings, StoreFactory};
-pub use simulation::Simulation;

@@ -5,11 +5,12 @@ use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::NodeName;
 use mesh_policy::compose::Composition;
 
-use crate::faults::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
-use crate::{
-    Behaviour, HandlerProfile, MeshAction, Rng, ScheduledCall, ScheduledEvent, Settings,
-    Simulation, SimulationError,
+use super::{
+    Behaviour, HandlerProfile, MeshAction, ScheduledCall, ScheduledEvent, Settings, Simulation,
+    SimulationError,
 };
+use crate::Rng;
+use crate::faults::{Fault, InjectionPoint, Plan, PlanError, Rate, Rule};
 
 /// Generates handler behaviours, inputs, faults and crashes for a mesh from one seed.
 ///
@@ -17,7 +18,7 @@ use crate::{
 ///
 /// ```
 /// use mesh_policy::compose::{ComposeOptions, Composition, Source};
-/// use mesh_simulation::RandomScenario;
+/// use mesh_simulation::simulator::RandomScenario;
 ///
 /// let mesh = Source { file: "mesh.toml", text: "
 ///     nodes = [{ name = 'n1' }]

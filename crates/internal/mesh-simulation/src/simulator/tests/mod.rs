@@ -14,8 +14,8 @@ use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use crate::faults::{Fault, InjectionPoint, Plan, Rule};
+use crate::simulator::*;
 use crate::trace::TraceKind;
-use crate::*;
 
 /// Returns a mesh in which `mail` consumes `shop.sold` and serves `mail.send`.
 pub(crate) fn mesh() -> Composition {
@@ -103,7 +103,11 @@ fn same_seed_gives_same_digest_in_another_process() {
     }
     assert_eq!(BTreeSet::from(digests.clone()).len(), digests.len());
     let child = std::process::Command::new(std::env::current_exe().unwrap())
-        .args(["tests::same_seed_gives_same_digest_in_another_process", "--exact", "--nocapture"])
+        .args([
+            "simulator::tests::same_seed_gives_same_digest_in_another_process",
+            "--exact",
+            "--nocapture",
+        ])
         .env(CHILD, "1")
         .output();
     let output = String::from_utf8(child.unwrap().stdout).unwrap();

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
+use super::world::World;
 use crate::faults::Link;
 use crate::trace::TraceKind;
-use crate::world::World;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 

@@ -54,12 +54,12 @@ impl ScheduledCall {
     }
 }
 
-/// A failure or controller operation for [`Simulation::schedule`](crate::Simulation::schedule).
+/// A failure or controller operation for [`Simulation::schedule`](super::Simulation::schedule).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum MeshAction {
     /// Crashes the process of `module` on `node`. It restarts after
-    /// [`Settings::restart_delay`](crate::Settings::restart_delay).
+    /// [`Settings::restart_delay`](super::Settings::restart_delay).
     CrashModule {
         /// The node.
         node: NodeName,

@@ -6,7 +6,8 @@ use mesh_core::json::JsonText;
 use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName};
 
-use crate::{Rng, SimulationError};
+use super::SimulationError;
+use crate::Rng;
 
 /// An event or a tool call that a simulated handler receives.
 #[derive(Debug, Clone)]

@@ -10,15 +10,15 @@ use mesh_core::port::Clock as _;
 use mesh_policy::compose::Composition;
 use tokio::task::JoinHandle;
 
-use crate::clock::ManualClock;
-use crate::executor::Executor;
-use crate::module::{Action, MIN_RETRY_WINDOW, Module, retry_window};
-use crate::node::{Controller, spawn_host};
-use crate::trace::{TraceEvent, TraceKind};
-use crate::world::World;
-use crate::{
+use super::module::{Action, MIN_RETRY_WINDOW, Module, retry_window};
+use super::node::{Controller, spawn_host};
+use super::world::World;
+use super::{
     Behaviour, MeshAction, Report, ScheduledCall, ScheduledEvent, Settings, SimulationError,
 };
+use crate::clock::ManualClock;
+use crate::executor::Executor;
+use crate::trace::{TraceEvent, TraceKind};
 
 /// How often [`Simulation::finish`] checks whether all work is complete.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::ErrorKind;
 
-use crate::invariants::Violation;
+use super::invariants::Violation;
 
 /// The results of a simulation up to the current virtual time.
 #[derive(Debug, Clone, Default)]
@@ -27,7 +27,7 @@ pub struct Report {
     /// The first 1,000 dead letters.
     pub dead_letters: Vec<DeadLetterSummary>,
     /// The first 100 invariant violations. Some invariants are only checked by
-    /// [`finish`](crate::Simulation::finish).
+    /// [`finish`](super::Simulation::finish).
     pub violations: Vec<Violation>,
     /// The number of trace events that could have violated each invariant, by invariant name.
     pub exercised: BTreeMap<&'static str, u64>,
@@ -69,7 +69,7 @@ pub struct Counts {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusedInput {
-    /// The input number that [`publish`](crate::Simulation::publish) returned.
+    /// The input number that [`publish`](super::Simulation::publish) returned.
     pub number: u64,
     /// The virtual time of the failure.
     pub at: Duration,

@@ -20,13 +20,13 @@ use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh, User};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
+use super::collector::Collector;
+use super::error::SimulationError;
+use super::settings::Settings;
 use crate::clock::ManualClock;
-use crate::collector::Collector;
-use crate::error::SimulationError;
 use crate::executor::yield_now;
 use crate::faults::{Faults, Link};
 use crate::rng::{Rng, derive_seed};
-use crate::settings::Settings;
 use crate::trace::{EventKey, Observer, TraceEvent, TraceKind};
 
 /// The buffer of the dead-letter subscription.

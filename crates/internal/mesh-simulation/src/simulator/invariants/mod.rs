@@ -17,16 +17,16 @@ use mesh_core::subject::Subject;
 use mesh_core::topology::{MeshSubject, StreamName};
 use mesh_policy::compose::Composition;
 
-use crate::expiring_set::ExpiringSet;
 use crate::faults::{Fault, InjectionPoint};
 use crate::rng::derive_seed;
+use crate::simulator::expiring_set::ExpiringSet;
 use crate::trace::{EventKey, RequestOutcome, TraceEvent, TraceKind};
 
 /// How long completed requests and injected duplicates are remembered. This bounds memory.
 const HISTORY: Duration = Duration::from_hours(1);
 
 /// A property of the trace. Each run has its own instance; see
-/// [`Settings::invariants`](crate::Settings::invariants).
+/// [`Settings::invariants`](crate::simulator::Settings::invariants).
 pub trait Invariant: Send {
     /// Returns a short statement of the property.
     fn name(&self) -> &'static str;

@@ -1,4 +1,4 @@
-//! Edge cases of the invariants. `crate::tests` shows that each one detects a real defect.
+//! Edge cases of the invariants. `crate::simulator::tests` shows that each one detects a real defect.
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::port::{AppendAck, Operation, Reason, TransportError};
@@ -18,7 +18,7 @@ struct Checker<I> {
 
 impl<I: Invariant + Default> Checker<I> {
     fn new(actor: Principal) -> Self {
-        Self { mesh: crate::tests::mesh(), invariant: I::default(), actor }
+        Self { mesh: crate::simulator::tests::mesh(), invariant: I::default(), actor }
     }
 
     /// Feeds events at the given second and returns the indices of those that violate the invariant.

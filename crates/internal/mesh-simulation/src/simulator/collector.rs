@@ -8,10 +8,10 @@ use mesh_core::topology::StreamName;
 use mesh_policy::compose::Composition;
 use siphasher::sip::SipHasher13;
 
-use crate::expiring_set::ExpiringSet;
-use crate::invariants::{Backlog, Invariant, Violation, fingerprint};
-use crate::report::{DeadLetterSummary, Digest, RefusedInput, Report};
-use crate::settings::Settings;
+use super::expiring_set::ExpiringSet;
+use super::invariants::{Backlog, Invariant, Violation, fingerprint};
+use super::report::{DeadLetterSummary, Digest, RefusedInput, Report};
+use super::settings::Settings;
 use crate::trace::{EventLog, RequestOutcome, TraceEvent, TraceKind};
 
 /// The most rejected inputs and dead letters that a report lists.

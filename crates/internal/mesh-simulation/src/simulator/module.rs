@@ -24,13 +24,13 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::behaviour::{Behaviour, HandlerActions, HandlerInput, HandlerOutcome};
+use super::behaviour::{Behaviour, HandlerActions, HandlerInput, HandlerOutcome};
+use super::input::{ScheduledCall, ScheduledEvent};
+use super::schedule::Schedule;
+use super::world::World;
 use crate::faults::Link;
-use crate::input::{ScheduledCall, ScheduledEvent};
 use crate::rng::{Rng, derive_seed};
-use crate::schedule::Schedule;
 use crate::trace::{EventKey, Observer as _, TraceEvent, TraceKind};
-use crate::world::World;
 
 /// The delay before a process that failed to start is tried again.
 const START_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use mesh_core::store::{DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, 
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName};
 
-use crate::ConnectionWrapper;
+use crate::simulator::ConnectionWrapper;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Defect {

@@ -8,8 +8,8 @@ use mesh_core::name::NodeName;
 use mesh_core::port::Connection;
 use mesh_core::store::DedupStore;
 
+use super::invariants::{self, Invariant};
 use crate::faults::Plan;
-use crate::invariants::{self, Invariant};
 
 /// Decorates each broker connection, for example with a defect that an invariant should detect.
 pub type ConnectionWrapper = Arc<dyn Fn(Connection) -> Connection + Send + Sync>;
@@ -21,13 +21,13 @@ pub type StoreFactory = Arc<dyn Fn(&Instance) -> Arc<dyn DedupStore> + Send + Sy
 /// Creates the invariants of one run.
 pub type InvariantFactory = Arc<dyn Fn() -> Vec<Box<dyn Invariant>> + Send + Sync>;
 
-/// The configuration of a [`Simulation`](crate::Simulation).
+/// The configuration of a [`Simulation`](super::Simulation).
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Settings {
     /// The source of all randomness: task order, latencies and handler outcomes.
     pub seed: u64,
-    /// Whether to keep the [trace](crate::Simulation::trace) in memory. Default: `false`.
+    /// Whether to keep the [trace](super::Simulation::trace) in memory. Default: `false`.
     pub keep_trace: bool,
     /// The maximum number of times that a broker operation yields to other tasks on its way to the
     /// broker, and again on its way back. This randomises the task order. With 0, tasks run in the
