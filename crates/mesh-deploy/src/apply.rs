@@ -44,8 +44,9 @@ use crate::event::{Event, Step};
 use crate::files::MeshFiles;
 use crate::plan::{self, Facts, Plan};
 use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
+use crate::releases::transition;
 use crate::rollout::Follower;
-use crate::{issued, releases, target};
+use crate::{issued, target};
 
 /// How far a plan has been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -157,7 +158,7 @@ impl Project {
         if replaces_servers || !self.controller_dir().exists() {
             return Ok(None);
         }
-        let Some(files) = releases::during_rollout(old, plan.new_files())? else {
+        let Some(files) = transition::during_rollout(old, plan.new_files())? else {
             return Ok(None);
         };
         self.plan_from(old, files).await.map(Some)
@@ -242,7 +243,7 @@ impl Project {
             let release = self.controller().accepted_release(module.clone()).await?;
             restored.extend(release.map(|release| (module.clone(), release)));
         }
-        let files = releases::after_failure(current, &restored)?;
+        let files = transition::after_failure(current, &restored)?;
         let mut plan = self.plan_from(current, files).await?;
         // The events of a pattern that only the failed release had go with it. That takes `Prune`,
         // which must not extend to anything else.

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile};
+use mesh_core::manifest::{
+    Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile, SecretSource,
+};
 use mesh_core::name::ModuleName;
 use mesh_core::subject::Filter;
 use mesh_policy::compose::{ComposeOptions, Composition, Source, User};
@@ -27,9 +29,10 @@ pub(crate) struct Sources {
     pub(crate) manifests: Vec<(String, String)>,
     /// What the hosts run. It is empty until the files have been planned.
     pub(crate) releases: mesh_control::controller::Releases,
-    /// The approved source of each module's secrets, by the name of the variable.
+    /// The approved source of each module's secrets, by the name of the variable. Unlike in a
+    /// manifest, a path is resolved, and is absolute or relative to the mesh file.
     #[serde(default)]
-    pub(crate) secret_sources: BTreeMap<ModuleName, BTreeMap<String, String>>,
+    pub(crate) secret_sources: BTreeMap<ModuleName, BTreeMap<String, SecretSource>>,
 }
 
 impl Sources {

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use mesh_admin::dead_letters::{self, Entry, ScanError, Selection};
+use mesh_admin::genesis::SkippedCheck;
 use mesh_core::manifest::Inspect;
 use mesh_core::message::{HeaderName, HeaderValue, Headers, Message};
 use mesh_core::name::ConsumerName;
@@ -179,7 +180,7 @@ async fn live_status(
     match &mut result {
         Ok(status) => {
             let audit = "accounts and permissions: run `mesh status` on the controller's machine";
-            status.bus.genesis.unsupported.push(audit.to_owned());
+            status.bus.genesis.unsupported.push(SkippedCheck::Other(audit.to_owned()));
         }
         Err(error) => {
             for event in events.try_iter() {

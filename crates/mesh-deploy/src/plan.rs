@@ -133,7 +133,10 @@ impl Plan {
         if (new.is_on_amqp() && old.is_none()) || (new.bus().adopted.is_some() && !was_adopted) {
             changes.push(Change::Install);
         }
-        changes.extend(releases::new_sources(old.as_ref().map(|old| &*old.files), &new.files));
+        changes.extend(releases::secrets::new_sources(
+            old.as_ref().map(|old| &*old.files),
+            &new.files,
+        ));
         if let Some(old) = &old {
             notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
             notes.extend(delivery_warnings(old, &new));

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mesh_admin::adoption::{ManagedAccounts, check_idle};
 use mesh_admin::genesis::{
-    self, Alarm, AlarmKind as Kind, FloorFile, ONE_ACCOUNT_WARNING, Report, Severity,
+    self, Alarm, AlarmKind as Kind, FloorFile, ONE_ACCOUNT_WARNING, Severity, SkippedCheck,
 };
 use mesh_control::controller::{self, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus};
 use mesh_core::manifest::{Inspect, Isolation};
@@ -193,7 +193,8 @@ impl Project {
 
         alarms.extend(other_broker_alarm(&deployment, broker, scope).await);
         if broker == BrokerKind::Nats && !deployment.runs_nats() {
-            bus.genesis.unsupported.push("the disks of an adopted server".to_owned());
+            let disks = "the disks of an adopted server".to_owned();
+            bus.genesis.unsupported.push(SkippedCheck::Other(disks));
         }
 
         let mut controller = self.controller().status().await;
@@ -319,9 +320,8 @@ async fn inspect_queues(
     if scope == Scope::Live {
         // Only the audit reads the policies, which give most queues their dead-letter exchange.
         let consumers = status.consumers.iter().map(|it| it.consumer.to_string());
-        let doubts = consumers.map(|name| Alarm::no_dead_letter_argument(&name).message);
-        let doubts: HashSet<String> = doubts.collect();
-        status.alarms.retain(|alarm| !doubts.contains(&alarm.message));
+        let consumers: HashSet<String> = consumers.collect();
+        status.alarms.retain(|it| it.doubted_queue().is_none_or(|name| !consumers.contains(name)));
         return Ok(Vec::new());
     }
     check_dead_letter_exchanges(deployment, &amqp, &mut status.alarms).await?;
@@ -348,8 +348,8 @@ async fn inspect_queues(
             _ => {}
         }
     }
-    let checked = [Report::POLICIES_UNSUPPORTED, Report::LISTING_UNSUPPORTED];
-    status.genesis.unsupported.retain(|check| !checked.contains(&check.as_str()));
+    let checked = [SkippedCheck::Policies, SkippedCheck::Listing];
+    status.genesis.unsupported.retain(|check| !checked.contains(check));
     Ok(leftovers)
 }
 
@@ -360,12 +360,13 @@ async fn check_dead_letter_exchanges(
     alarms: &mut Vec<Alarm>,
 ) -> Result<()> {
     for spec in deployment.files.composition().topology().consumers() {
-        let doubt = Alarm::no_dead_letter_argument(&spec.reference.to_string());
-        if !spec.legacy && !alarms.contains(&doubt) {
+        let name = spec.reference.to_string();
+        let is_doubt = |alarm: &Alarm| alarm.doubted_queue() == Some(name.as_str());
+        if !spec.legacy && !alarms.iter().any(is_doubt) {
             continue;
         }
         let queue = amqp.api.queue(&spec.reference).await.map_err(api_error)?;
-        alarms.retain(|alarm| *alarm != doubt);
+        alarms.retain(|alarm| !is_doubt(alarm));
         let expected = AmqpExchange::EventsDead.as_str();
         if queue.is_some_and(|queue| queue.dead_letter_exchange.as_deref() != Some(expected)) {
             let message =

@@ -1,7 +1,7 @@
 //! Creating resources, and handling those that are not in the topology.
 
 use mesh_admin::genesis::{
-    DriftStatus, FloorFile, Genesis, Mode, Pending, Report, RetireError, Status,
+    DriftStatus, FloorFile, Genesis, Mode, Pending, RetireError, SkippedCheck, Status,
 };
 use mesh_core::port::{ConsumeOptions, ErrorKind, Resource};
 use mesh_core::topology::StreamName;
@@ -157,7 +157,7 @@ async fn genesis_on_rabbitmq_reports_unsupported_checks() {
 
     let dry_run = genesis.run(&controller, Mode::DryRun).await;
     assert!(dry_run.missing.contains(&Resource::Consumer(mail_consumer())), "{dry_run:?}");
-    assert!(dry_run.unsupported.contains(&Report::DRIFT_UNSUPPORTED.to_owned()));
+    assert!(dry_run.unsupported.contains(&SkippedCheck::Drift));
     let created = genesis.run(&controller, Mode::Create).await;
     assert!(
         created.is_converged() && created.created.len() == dry_run.missing.len(),

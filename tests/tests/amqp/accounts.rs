@@ -316,7 +316,7 @@ async fn legacy_queue_dead_letters_by_policy_and_is_drift_only_without_its_mark(
         let alarm = "the queue of EVENTS/n1_m2 has no dead-letter exchange argument";
         assert_eq!(status.alarms.iter().any(|found| found.message == alarm), !is_marked);
         let mut unchecked = status.genesis.unsupported.iter();
-        assert_eq!(unchecked.any(|check| check.contains("legacy")), is_marked);
+        assert_eq!(unchecked.any(|check| check.to_string().contains("legacy")), is_marked);
     }
 }
 

@@ -54,8 +54,21 @@ pub enum Health {
     Healthy,
     /// The server runs without a stream that it could not recover, until that stream is recreated.
     Unrecovered(String),
+    /// A stream could not write to its disk, and accepts nothing until the server restarts.
+    WriteFailed(String),
     /// The server is not ready.
     Unhealthy(String),
+}
+
+impl Health {
+    /// nats-server has no codes for these conditions.
+    fn from_error(error: String) -> Self {
+        match error {
+            error if error.contains("could not be recovered") => Self::Unrecovered(error),
+            error if error.contains("write error") => Self::WriteFailed(error),
+            error => Self::Unhealthy(error),
+        }
+    }
 }
 
 impl Monitor {
@@ -99,11 +112,8 @@ impl Monitor {
     pub(crate) async fn health_at(&self, path: &str) -> Result<Health, MonitorError> {
         let (status, body) = self.request(path).await?;
         let body: Value = mesh_core::json::from_slice(&body).unwrap_or_default();
-        Ok(match body["error"].as_str().map_or_else(|| status.to_string(), str::to_owned) {
-            _ if status == StatusCode::OK => Health::Healthy,
-            error if error.contains("could not be recovered") => Health::Unrecovered(error),
-            error => Health::Unhealthy(error),
-        })
+        let error = body["error"].as_str().map_or_else(|| status.to_string(), str::to_owned);
+        Ok(if status == StatusCode::OK { Health::Healthy } else { Health::from_error(error) })
     }
 
     /// Fetches the server's accounts, streams and connections.
@@ -358,4 +368,17 @@ pub(crate) struct ConnectionInfo {
     /// Why the connection was closed.
     #[serde(default)]
     pub(crate) reason: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_error_is_distinguished_from_other_failures() {
+        let health = ["stream write error: disk full", "not current"]
+            .map(String::from)
+            .map(Health::from_error);
+        assert!(matches!(health, [Health::WriteFailed(_), Health::Unhealthy(_)]));
+    }
 }

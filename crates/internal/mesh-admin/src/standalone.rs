@@ -29,7 +29,7 @@ use mesh_core::topology::{
 };
 
 use crate::genesis::floors::Log;
-use crate::genesis::{Alarm, AlarmKind, Genesis, GenesisError, Status};
+use crate::genesis::{Alarm, AlarmKind, Cause, Genesis, GenesisError, Status};
 use crate::maintenance::Maintenance;
 
 /// How often a service checks that its streams and its consumer still exist.
@@ -412,8 +412,8 @@ pub async fn status_of(
     let mut status = Status::inspect(&genesis, controller, ignore_dead_letters_before).await?;
 
     // The settings and the other streams are the concern of the broker's operator.
-    let drift: Vec<_> = status.genesis.drift.drain(..).map(|it| Alarm::drift(&it)).collect();
-    status.alarms.retain(|alarm| !drift.contains(alarm));
+    status.genesis.drift.clear();
+    status.alarms.retain(|alarm| alarm.cause != Some(Cause::Drift));
     status.genesis.unmanaged.clear();
     status.genesis.unsupported.clear();
     status.alarms.iter_mut().for_each(Alarm::adapt_to_standalone);

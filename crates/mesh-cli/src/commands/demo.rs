@@ -73,6 +73,7 @@ async fn present(shell: &mut Shell) -> Result<Exit, Failure> {
         screen.send_modify(|last| {
             if let Some(frame) = last {
                 frame.caption = Some(caption);
+                frame.has_ended = true;
             }
         });
         shell.print(&report)

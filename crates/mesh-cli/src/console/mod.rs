@@ -74,6 +74,8 @@ pub(crate) struct Snapshot {
     pub(crate) has_contents: bool,
     /// What the demo is doing.
     pub(crate) caption: Option<String>,
+    /// Whether this is the last frame of the demo.
+    pub(crate) has_ended: bool,
 }
 
 impl Snapshot {
@@ -93,6 +95,7 @@ impl Snapshot {
             options: String::new(),
             has_contents: true,
             caption: None,
+            has_ended: false,
         }
     }
 }

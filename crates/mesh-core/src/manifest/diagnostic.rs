@@ -199,6 +199,8 @@ diagnostic_kinds! {
         found: String,
         /// The expected type.
         expected: &'static str,
+        /// How to write a value of that type.
+        hint: &'static str,
     } => "wrong-type";
     /// A name is invalid.
     #[error("{} {}: {}", error.context, quoted(found), error.kind)]
@@ -583,7 +585,7 @@ impl DiagnosticKind {
                     return did_you_mean(suggestion);
                 }
                 Self::MissingKey(key) => return format!("add `{key} = …`").into(),
-                Self::WrongType { expected, .. } => type_hint(expected),
+                Self::WrongType { hint, .. } => return (*hint).into(),
                 Self::Name { error, .. } => name_hint(error),
                 Self::Pattern { error, .. } => pattern_hint(error),
                 Self::ToolRef { error, .. } => match error {
@@ -634,16 +636,6 @@ fn pattern_hint(error: &PatternError) -> &'static str {
         PatternError::Filter(_) => {
             "join tokens with `.`; `*` matches one token and a final `>` the rest"
         }
-    }
-}
-
-fn type_hint(expected: &str) -> &'static str {
-    match expected {
-        "a string" => "put it in quotes",
-        "an array" => "put it in square brackets",
-        "a boolean" => "write `true` or `false`, without quotes",
-        "an integer" => "write a number, without quotes",
-        _ => "write a table: `[…]` on a line of its own, or `{ key = … }`",
     }
 }
 

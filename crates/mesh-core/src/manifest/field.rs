@@ -123,12 +123,20 @@ impl<'a> Field<'a> {
     }
 
     pub(super) fn table(&self) -> Option<&'a DeTable<'a>> {
-        self.typed("a table", DeValue::as_table)
+        self.typed(
+            "a table",
+            "write a table: `[…]` on a line of its own, or `{ key = … }`",
+            DeValue::as_table,
+        )
     }
 
     /// Returns the items of an array.
     pub(super) fn items(&self) -> Vec<Self> {
-        let items = self.typed("an array", DeValue::as_array).into_iter().flatten().enumerate();
+        let items = self
+            .typed("an array", "put it in square brackets", DeValue::as_array)
+            .into_iter()
+            .flatten()
+            .enumerate();
         items
             .map(|(index, item)| Self {
                 context: self.context,
@@ -146,11 +154,11 @@ impl<'a> Field<'a> {
     }
 
     pub(super) fn bool(&self) -> Option<bool> {
-        self.typed("a boolean", DeValue::as_bool)
+        self.typed("a boolean", "write `true` or `false`, without quotes", DeValue::as_bool)
     }
 
     pub(super) fn integer<T: TryFrom<i64>>(&self, range: RangeInclusive<i64>) -> Option<T> {
-        let found = self.typed("an integer", as_i64)?;
+        let found = self.typed("an integer", "write a number, without quotes", as_i64)?;
         let value = T::try_from(found).ok().filter(|_| range.contains(&found));
         let (min, max) = range.into_inner();
         self.check(value.ok_or(DiagnosticKind::Number { found, min, max }))
@@ -174,7 +182,7 @@ impl<'a> Field<'a> {
         &self,
         convert: impl FnOnce(&'a str) -> Result<T, DiagnosticKind>,
     ) -> Option<T> {
-        self.check(convert(self.typed("a string", DeValue::as_str)?))
+        self.check(convert(self.typed("a string", "put it in quotes", DeValue::as_str)?))
     }
 
     /// Returns a string that is not blank.
@@ -202,6 +210,7 @@ impl<'a> Field<'a> {
     fn typed<T>(
         &self,
         expected: &'static str,
+        hint: &'static str,
         cast: impl FnOnce(&'a DeValue<'a>) -> Option<T>,
     ) -> Option<T> {
         let value = self.value?;
@@ -210,7 +219,7 @@ impl<'a> Field<'a> {
                 DeValue::Integer(number) => format!("integer `{number}`"),
                 other => other.type_str().to_owned(),
             };
-            DiagnosticKind::WrongType { found, expected }
+            DiagnosticKind::WrongType { found, expected, hint }
         }))
     }
 }

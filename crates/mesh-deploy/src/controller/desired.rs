@@ -130,7 +130,7 @@ fn refresh(project: &Project, cache: &mut Option<Snapshot>) -> Result<Arc<Desire
             mesh: applied.mesh().clone(),
             credentials,
             releases: releases::applied(&applied),
-            secrets_key: releases::read_key(project)?,
+            secrets_key: releases::secrets::read_key(project)?,
             routing,
             frozen: phase.is_active(),
         }),

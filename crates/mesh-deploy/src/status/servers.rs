@@ -114,7 +114,7 @@ async fn health_alarm(monitor: &Monitor) -> Option<Alarm> {
             error,
             "back up the stream's directory if it held data, then run `mesh apply`",
         )),
-        Health::Unhealthy(error) if error.contains("write error") => Some(Alarm::new(
+        Health::WriteFailed(error) => Some(Alarm::new(
             Kind::Server,
             error,
             "free some space or repair the disk, then restart nats-server (or `mesh up`); \

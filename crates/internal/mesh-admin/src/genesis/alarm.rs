@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use mesh_core::port::Resource;
 use serde::{Deserialize, Serialize};
 
 use super::drift::DriftReport;
@@ -91,6 +92,19 @@ pub struct Alarm {
     pub message: String,
     /// The operator's next step.
     pub hint: String,
+    #[serde(skip)]
+    pub(crate) cause: Option<Cause>,
+}
+
+/// What has raised an alarm, if a later step of the same inspection withdraws or rewords it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Cause {
+    EventLimit,
+    Maintenance,
+    UnusedConsumer,
+    Missing,
+    Drift,
+    NoDeadLetterArgument { consumer: String },
 }
 
 impl Alarm {
@@ -98,7 +112,14 @@ impl Alarm {
     #[must_use]
     pub fn new(kind: AlarmKind, message: impl Into<String>, hint: impl Into<String>) -> Self {
         let severity = kind.severity();
-        Self { kind, severity, object: None, message: message.into(), hint: hint.into() }
+        Self {
+            kind,
+            severity,
+            object: None,
+            message: message.into(),
+            hint: hint.into(),
+            cause: None,
+        }
     }
 
     /// Sets the [object](Self::object).
@@ -107,9 +128,20 @@ impl Alarm {
         Self { object: Some(object.to_string()), ..self }
     }
 
+    pub(super) fn caused_by(self, cause: impl Into<Option<Cause>>) -> Self {
+        Self { cause: cause.into(), ..self }
+    }
+
+    pub(super) fn missing(resource: &Resource) -> Self {
+        let name = display_name(resource);
+        let noun = if matches!(resource, Resource::Stream(_)) { "stream" } else { "consumer" };
+        Self::new(AlarmKind::Missing, format!("{noun} {name} is missing"), "run `mesh apply`")
+            .about(name)
+            .caused_by(Cause::Missing)
+    }
+
     /// The alarm about a consumer's queue that depends on a policy, which AMQP cannot read.
-    #[must_use]
-    pub fn no_dead_letter_argument(consumer: &str) -> Self {
+    pub(super) fn no_dead_letter_argument(consumer: &str) -> Self {
         let hint = "unless `rabbitmqctl list_queues name effective_policy_definition` shows one, \
                     rejected events are lost: import the composed policies";
         Self::new(
@@ -117,33 +149,59 @@ impl Alarm {
             format!("the queue of {consumer} has no dead-letter exchange argument"),
             hint,
         )
+        .caused_by(Cause::NoDeadLetterArgument { consumer: consumer.to_owned() })
+    }
+
+    /// Returns the consumer if this alarm only says that its queue may lack a dead-letter exchange.
+    #[must_use]
+    pub fn doubted_queue(&self) -> Option<&str> {
+        let Some(Cause::NoDeadLetterArgument { consumer }) = &self.cause else { return None };
+        Some(consumer)
     }
 
     pub(crate) fn drift(drift: &DriftReport) -> Self {
         let DriftReport { object, field, found, expected, .. } = drift;
         let message = format!("{object}: {field} is {found}, expected {expected}");
         Self::new(AlarmKind::Configuration, message, drift.hint.clone().unwrap_or_default())
+            .caused_by(Cause::Drift)
     }
 
     /// Replaces a hint that needs a mesh file.
     pub(crate) fn adapt_to_standalone(&mut self) {
-        let replacements = [
-            (
-                "[bus.events]",
-                "check that the services are running and keeping up, or change the limits with `nats stream edit EVENTS`",
-            ),
-            (
-                "`mesh up`",
-                "at least one service must be running; if EVENTS_DEAD is over half full, make room with `mesh dlq`",
-            ),
-            (
-                "--prune",
-                "check that the services are running, and delete unused consumers with `mesh consumer remove`",
-            ),
-            ("`mesh apply`", "start a service with this URL in MESH_URL, and check its log"),
-        ];
-        if let Some((_, hint)) = replacements.iter().find(|(term, _)| self.hint.contains(term)) {
-            self.hint = (*hint).to_owned();
+        let hint = match self.cause {
+            Some(Cause::EventLimit) => {
+                "check that the services are running and keeping up, or change the limits with `nats stream edit EVENTS`"
+            }
+            Some(Cause::Maintenance) => {
+                "at least one service must be running; if EVENTS_DEAD is over half full, make room with `mesh dlq`"
+            }
+            Some(Cause::UnusedConsumer) => {
+                "check that the services are running, and delete unused consumers with `mesh consumer remove`"
+            }
+            Some(Cause::Missing) => "start a service with this URL in MESH_URL, and check its log",
+            _ => return,
+        };
+        self.hint = hint.to_owned();
+    }
+}
+
+pub(super) fn display_name(resource: &Resource) -> String {
+    match resource {
+        Resource::Consumer(consumer) => consumer.display_name(),
+        other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standalone_hint_depends_on_the_cause() {
+        for (cause, expected) in [(None, "mesh apply"), (Some(Cause::Missing), "MESH_URL")] {
+            let mut alarm = Alarm::new(AlarmKind::Missing, "", "run `mesh apply`").caused_by(cause);
+            alarm.adapt_to_standalone();
+            assert!(alarm.hint.contains(expected), "{alarm:?}");
         }
     }
 }

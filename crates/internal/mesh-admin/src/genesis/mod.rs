@@ -6,7 +6,11 @@
 //! left off.
 
 mod alarm;
-mod alarms;
+mod alarms {
+    pub(super) mod capacity;
+    pub(super) mod dead_letters;
+    pub(super) mod progress;
+}
 mod drift;
 mod fence;
 pub(crate) mod floors;
@@ -17,6 +21,7 @@ mod run;
 mod serde_text;
 mod status;
 
+pub(crate) use alarm::Cause;
 pub use alarm::{Alarm, AlarmKind, Severity};
 pub use drift::{
     Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
@@ -25,7 +30,7 @@ pub use fence::{events_fenced, set_events_fenced};
 pub use floors::{FloorFile, Unsettled, oldest_unsettled};
 pub use replication::Replication;
 pub use resources::{ConsumerStatus, DeadLetterGroup, DeadLetters, StreamStatus};
-pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, Unmanaged};
+pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, SkippedCheck, Unmanaged};
 pub use status::Status;
 
 /// The warning for a mesh whose users share one account (protocol §4).

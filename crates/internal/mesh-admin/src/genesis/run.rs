@@ -1,6 +1,7 @@
 //! The genesis run, and the removal of unmanaged consumers.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use futures_util::future::BoxFuture;
 use mesh_core::port::{
@@ -47,28 +48,41 @@ pub struct Report {
     /// The resources that are not in the topology, if the broker can list them.
     pub unmanaged: Vec<Unmanaged>,
     /// The checks that this broker does not support.
-    pub unsupported: Vec<String>,
+    pub unsupported: Vec<SkippedCheck>,
     /// The error that ended the run. Running genesis again continues from where it stopped.
     #[serde(serialize_with = "serde_text::optional", skip_deserializing)]
     pub error: Option<GenesisError>,
 }
 
 impl Report {
-    /// The entry of [`unsupported`](Self::unsupported) for a dry run that could not check drift.
-    pub const DRIFT_UNSUPPORTED: &str =
-        "drift: this broker cannot check it without declaring resources";
-    /// The entry of [`unsupported`](Self::unsupported) for a status that could not check policies.
-    pub const POLICIES_UNSUPPORTED: &str =
-        "dead-letter exchanges of legacy modules: AMQP cannot read policies";
-
-    /// The entry of [`unsupported`](Self::unsupported) for a broker that cannot list its resources.
-    pub const LISTING_UNSUPPORTED: &str = "unmanaged resources: this broker cannot list them";
-
     /// Returns whether the broker now matches the topology.
     #[must_use]
     pub fn is_converged(&self) -> bool {
         let reconciled = |drift: &DriftReport| drift.status == DriftStatus::Reconciled;
         self.error.is_none() && self.missing.is_empty() && self.drift.iter().all(reconciled)
+    }
+}
+
+/// A check that a [`Report`] does not cover. Its JSON form is the text that users see.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SkippedCheck {
+    /// The settings of existing resources, in a dry run.
+    #[serde(rename = "drift: this broker cannot check it without declaring resources")]
+    Drift,
+    /// The policies that give queues their dead-letter exchange.
+    #[serde(rename = "dead-letter exchanges of legacy modules: AMQP cannot read policies")]
+    Policies,
+    /// The resources that are not in the topology.
+    #[serde(rename = "unmanaged resources: this broker cannot list them")]
+    Listing,
+    /// A check of the caller or of a newer controller, which is only displayed.
+    #[serde(untagged)]
+    Other(String),
+}
+
+impl fmt::Display for SkippedCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 
@@ -207,7 +221,7 @@ impl<'a> Genesis<'a> {
         }
 
         if mode == Mode::DryRun && !can_update {
-            report.unsupported.push(Report::DRIFT_UNSUPPORTED.to_owned());
+            report.unsupported.push(SkippedCheck::Drift);
         } else {
             let part = existing_part(topology, &existing);
             let mut drift = admin.assert(&part, DriftMode::Report).await?;
@@ -274,7 +288,7 @@ impl<'a> Genesis<'a> {
         if let Some(listed) = if_supported(admin.list().await)? {
             return Ok(listed.into_iter().collect());
         }
-        report.unsupported.push(Report::LISTING_UNSUPPORTED.to_owned());
+        report.unsupported.push(SkippedCheck::Listing);
         let mut existing = BTreeSet::new();
         for resource in resources(self.topology) {
             if exists(admin, &resource).await? {

@@ -10,7 +10,8 @@ use mesh_core::topology::StreamName;
 use serde::{Deserialize, Serialize};
 
 use super::alarm::Alarm;
-use super::alarms::{self, Progress};
+use super::alarms::progress::Progress;
+use super::alarms::{capacity, dead_letters};
 use super::replication::Replication;
 use super::resources::{CONCURRENT_REQUESTS, ConsumerStatus, DeadLetters, StreamStatus};
 use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
@@ -83,24 +84,23 @@ impl Status {
                 status.dead_letters = dead_letters.count_for(&status.consumer);
             }
 
-            let mut alarms: Vec<Alarm> = report.missing.iter().map(alarms::missing).collect();
+            let mut alarms: Vec<Alarm> = report.missing.iter().map(Alarm::missing).collect();
             let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
             alarms.extend(replication.iter().flat_map(Replication::alarms));
-            alarms.extend(streams.iter().filter_map(alarms::stream_usage));
+            alarms.extend(streams.iter().filter_map(capacity::stream_usage));
             let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
             for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
                 let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
                 let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
                 alarms.extend(Progress { status, config: spec.config, since_ack }.alarm());
-                alarms.extend(alarms::expiry(status, max_age));
+                alarms.extend(capacity::expiry(status, max_age));
             }
             if let Some(listed) = listed {
-                alarms.extend(alarms::trimming(genesis, connection, listed).await?);
+                alarms.extend(capacity::trimming(genesis, connection, listed).await?);
             }
-            alarms.extend(alarms::waiting_records(admin, &dead_letters, now).await?);
-            alarms.extend(alarms::dead_letters(&dead_letters));
-            alarms
-                .extend(alarms::dead_letter_exchanges(admin, genesis.topology, &mut report).await?);
+            alarms.extend(dead_letters::waiting_records(admin, &dead_letters, now).await?);
+            alarms.extend(dead_letters::new_letters(&dead_letters));
+            alarms.extend(dead_letters::exchanges(admin, genesis.topology, &mut report).await?);
             alarms.extend(report.drift.iter().map(Alarm::drift));
             let broker = connection.broker().map(str::to_owned);
             Ok(Self {

@@ -187,7 +187,7 @@ impl Server {
                 let unrecovered = match self.monitor.health_at(path).await {
                     Ok(Health::Healthy) => Some(None),
                     Ok(Health::Unrecovered(message)) => Some(Some(message)),
-                    Ok(Health::Unhealthy(_)) | Err(_) => None,
+                    Ok(Health::WriteFailed(_) | Health::Unhealthy(_)) | Err(_) => None,
                 };
                 if let Some(unrecovered) = unrecovered
                     && let Some(varz) = own_varz(&self.monitor, &self.log).await

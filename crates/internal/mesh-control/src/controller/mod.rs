@@ -48,9 +48,9 @@ use parking_lot::Mutex;
 
 pub use self::api::*;
 pub use self::ports::*;
-use self::records::{BuildRecord, ControllerRecord, NodeRecord, Token, Write};
+use self::records::{BuildRecord, ControllerRecord, NodeRecord, Side, Token, Write};
 pub use self::sqlite::*;
-use self::state::{Now, State};
+use self::state::{Now, Operation, State};
 use crate::messages::{BuildRequest, Membership, NodeKeys};
 use crate::signed::{SigningKey, VerifyingKey};
 
@@ -62,7 +62,6 @@ const QUIET: &str = "mesh.controller.quiet_nodes";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CONTROLLER_RECORD: &str = "controller";
-const WRITE_STORE: &str = "write to the controller's store";
 
 /// The controller of one mesh. The caller must ensure that only one controller uses a store.
 ///
@@ -139,22 +138,24 @@ impl Controller {
             () = self.drive() => {}
             () = self.take_readings(&self.readings) => {}
             () = self.take_readings(&self.scans) => {}
-            () = self.receive(target, "broker") => {}
+            () = self.receive(target, Side::Target) => {}
             () = self.receive_source() => {}
         }
     }
 
     /// Receives from the source until the cutover has finished. It never returns.
     async fn receive_source(&self) {
-        const ROLE: &str = "source broker";
         if let Some(source) = &self.ports.source {
             let finished = async {
                 while self.state.lock().desired.routing != Routing::Target {
                     self.clock().sleep(POLL_INTERVAL).await;
                 }
             };
-            tokio::select! { () = finished => {}, () = self.receive(source, ROLE) => {} }
-            self.state.lock().errors.retain(|operation, _| !operation.ends_with(ROLE));
+            tokio::select! { () = finished => {}, () = self.receive(source, Side::Source) => {} }
+            self.state
+                .lock()
+                .errors
+                .retain(|it, _| !matches!(it, Operation::Receive(_, Side::Source)));
             for connection in [&source.streams, &source.requests] {
                 connection.transport().close(Duration::from_secs(5)).await;
             }
@@ -259,7 +260,7 @@ impl Controller {
     async fn refresh(&self) -> Result<(), ControllerError> {
         let _guard = self.refreshing.lock().await;
         let desired = self.ports.deployment.desired().await;
-        self.set_error("read the desired state", desired.as_ref().err());
+        self.set_error(Operation::ReadDesired, desired.as_ref().err());
         self.state.lock().set_desired(desired.map_err(ControllerError::Unavailable)?);
         Ok(())
     }
@@ -272,11 +273,11 @@ impl Controller {
         let _guard = self.committing.lock().await;
         let (writes, value) = decide(&self.state.lock()).map_err(ControllerError::Refused)?;
         // After a failure, an empty commit detects that the store has recovered.
-        if !writes.is_empty() || self.state.lock().errors.contains_key(WRITE_STORE) {
+        if !writes.is_empty() || self.state.lock().errors.contains_key(&Operation::WriteStore) {
             let changes = writes.iter().map(Write::encode).collect::<Result<_, _>>();
             let changes = changes.map_err(ControllerError::Unavailable)?;
             let result = self.ports.store.commit(changes).await;
-            self.set_error(WRITE_STORE, result.as_ref().err());
+            self.set_error(Operation::WriteStore, result.as_ref().err());
             result.map_err(ControllerError::Unavailable)?;
         }
         let mut state = self.state.lock();
@@ -301,14 +302,14 @@ impl Controller {
     }
 
     /// Sets or clears the warning about an operation, and logs the start of a failure.
-    fn set_error(&self, operation: &str, error: Option<impl fmt::Display>) {
+    fn set_error(&self, operation: Operation, error: Option<impl fmt::Display>) {
         let errors = &mut self.state.lock().errors;
         let Some(error) = error else {
-            errors.remove(operation);
+            errors.remove(&operation);
             return;
         };
         metrics::counter!(ERRORS).increment(1);
-        if errors.insert(operation.to_owned(), error.to_string()).is_none() {
+        if errors.insert(operation, error.to_string()).is_none() {
             tracing::error!(%error, "cannot {operation}; retrying");
         }
     }

@@ -17,6 +17,8 @@ use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use metrics::counter;
 use tokio::sync::mpsc;
 
+use super::records::Side;
+use super::state::Operation;
 use super::{Controller, ControllerError, Link, PortError, REFUSED, REPORTS, catalog, validate};
 use crate::messages::{ASK_DECLARE, EnrolmentDecision, EnrolmentReply, Signed};
 
@@ -27,8 +29,8 @@ const MAX_REFUSALS: usize = 32;
 const MAX_QUEUED_REPLIES: usize = 256;
 
 impl Controller {
-    /// Receives from one broker, whose `role` appears in warnings. It never returns.
-    pub(super) async fn receive(&self, link: &Link, role: &str) {
+    /// Receives from one broker. It never returns.
+    pub(super) async fn receive(&self, link: &Link, side: Side) {
         let (replies, mut queued) = mpsc::channel(MAX_QUEUED_REPLIES);
         let consume = || async {
             let consumer = ConsumerRef::new(StreamName::Control, ConsumerName::new("controller")?);
@@ -54,10 +56,10 @@ impl Controller {
             }
         };
         tokio::join!(
-            self.listen("reports", role, consume, |it| self.settle(link, it, &replies)),
-            self.listen("heartbeats", role, subscribe, |it| async move { self.heartbeat(&it) }),
-            self.listen("requests", role, serve, |it| self.serve_request(it)),
-            self.listen("catalogue calls", role, serve_catalog, |it| self.serve_catalog(link, it)),
+            self.listen("reports", side, consume, |it| self.settle(link, it, &replies)),
+            self.listen("heartbeats", side, subscribe, |it| async move { self.heartbeat(&it) }),
+            self.listen("requests", side, serve, |it| self.serve_request(it)),
+            self.listen("catalogue calls", side, serve_catalog, |it| self.serve_catalog(link, it)),
             send_replies,
         );
     }
@@ -65,23 +67,23 @@ impl Controller {
     /// Handles a subscription's items in order, and subscribes again whenever it ends.
     async fn listen<T: Send, S, H>(
         &self,
-        kind: &str,
-        role: &str,
+        kind: &'static str,
+        side: Side,
         subscribe: impl Fn() -> S + Send,
         handle: impl Fn(T) -> H + Send,
     ) where
         S: Future<Output = Result<Incoming<T>, PortError>> + Send,
         H: Future<Output = ()> + Send,
     {
-        let operation = format!("receive {kind} from the {role}");
+        let operation = Operation::Receive(kind, side);
         loop {
             let subscribed = subscribe().await;
-            self.set_error(&operation, subscribed.as_ref().err());
+            self.set_error(operation, subscribed.as_ref().err());
             if let Ok(mut incoming) = subscribed {
                 while let Some(item) = incoming.next().await {
                     match item {
                         Ok(item) => handle(item).await,
-                        Err(ReceiveError::Ended(error)) => self.set_error(&operation, Some(error)),
+                        Err(ReceiveError::Ended(error)) => self.set_error(operation, Some(error)),
                         Err(ReceiveError::Refused { subject, reason }) => {
                             self.refuse(subject.as_str(), &reason.to_string());
                             // A flood of forged messages must not starve the other subscriptions.

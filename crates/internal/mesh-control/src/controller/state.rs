@@ -1,6 +1,7 @@
 //! The controller's view of the mesh: the desired state, the committed records and observations.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,25 @@ pub(super) enum Task {
     RemoveToken(NodeName, TokenId),
 }
 
+/// Something that the controller keeps doing, and whose failure is a warning.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Operation {
+    ReadDesired,
+    Receive(&'static str, Side),
+    WriteStore,
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ReadDesired => f.write_str("read the desired state"),
+            Self::Receive(kind, Side::Target) => write!(f, "receive {kind} from the broker"),
+            Self::Receive(kind, Side::Source) => write!(f, "receive {kind} from the source broker"),
+            Self::WriteStore => f.write_str("write to the controller's store"),
+        }
+    }
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Now {
     pub wall: Timestamp,
@@ -52,7 +72,7 @@ pub(super) struct State {
     /// The tasks that are running or have failed.
     pub attempts: BTreeMap<Task, Attempt>,
     /// The current error of the store and of each subscription, by operation.
-    pub errors: BTreeMap<String, String>,
+    pub errors: BTreeMap<Operation, String>,
     pub refusals: VecDeque<String>,
     pub refusal_log: LogLimit,
     /// The monotonic time of the last delivery from CONTROL.

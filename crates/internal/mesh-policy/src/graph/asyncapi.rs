@@ -7,7 +7,7 @@ use mesh_core::json::JsonText;
 use mesh_core::manifest::{Mesh, Tool};
 use serde_json::{Map, Value, json};
 
-use super::model::{Graph, Link, LinkKind, PEOPLE_GROUP};
+use super::model::{Graph, Link, LinkKind};
 use crate::compose::Composition;
 
 /// The newest JSON Schema dialect that every AsyncAPI tool must support.
@@ -117,8 +117,7 @@ impl Document {
         for (row, action) in provider.chain(link.users.iter().map(|row| (row, user_action))) {
             let row = &graph.rows[*row];
             // A person may have the name of a module.
-            let row_group = &graph.groups[row.group];
-            let is_person = !row_group.is_node_group && row_group.title == PEOPLE_GROUP;
+            let is_person = graph.groups[row.group].is_people;
             let name = if is_person { format!("person.{}", row.name) } else { row.name.clone() };
             let mut operation = json!({ "action": action, "channel": channel_ref(&id), "tags": [{ "name": name }] });
             if link.kind == LinkKind::Tool && link.provider.is_some() {

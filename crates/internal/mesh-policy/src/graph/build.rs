@@ -7,7 +7,7 @@ use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::text::Printable;
 
-use super::model::{Graph, Group, Link, LinkKind, PEOPLE_GROUP, Row};
+use super::model::{Graph, Group, Link, LinkKind, Row};
 use crate::compose::Composition;
 
 const UNASSIGNED_GROUP: &str = "unassigned";
@@ -80,15 +80,15 @@ impl<'m> GraphBuilder<'m> {
             callers: Vec::new(),
             has_administrator: false,
         };
-        for ((is_unassigned, _, nodes), modules) in modules_by_group {
-            builder.groups.push(Group { title: title(&nodes), is_node_group: !is_unassigned });
+        for ((_, _, nodes), modules) in modules_by_group {
+            builder.groups.push(Group { title: title(&nodes), is_people: false });
             for name in modules {
                 builder.modules.insert(name, builder.rows.len());
                 builder.push_row(name.to_string(), None);
             }
         }
         if mesh.people().len() > 0 {
-            builder.groups.push(Group { title: PEOPLE_GROUP.to_owned(), is_node_group: false });
+            builder.groups.push(Group { title: "people".to_owned(), is_people: true });
         }
         for (name, access) in mesh.people() {
             match access {

@@ -2,9 +2,6 @@
 
 use mesh_core::text::Printable;
 
-/// The title of the group that contains people.
-pub(super) const PEOPLE_GROUP: &str = "people";
-
 /// The modules and people of a mesh, and the events, tools and provisions that link them.
 ///
 /// See the [module documentation](super) for an example.
@@ -24,8 +21,7 @@ pub struct Graph {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub(super) title: String,
-    /// `false` for the groups of unassigned modules and of people.
-    pub(super) is_node_group: bool,
+    pub(super) is_people: bool,
 }
 
 /// A module or a person.

@@ -126,8 +126,7 @@ function render() {
     document.title = `${snapshot.name} · mesh`;
     update(document.querySelector("#name"), h("b", snapshot.name), h("span.muted", status?.broker));
   }
-  const hasEnded = snapshot?.caption?.startsWith("the demo has ended");
-  const [tone, title] = trouble ?? (hasEnded ? ["idle", "Ended"] : ["good", "Live"]);
+  const [tone, title] = trouble ?? (snapshot?.has_ended ? ["idle", "Ended"] : ["good", "Live"]);
   update(document.querySelector("#state"), badge(tone, title));
 
   // Each panel keeps its position, whether or not the others are shown.

@@ -33,7 +33,7 @@ fn graph_filled_with(text: &str) -> Graph {
     };
     Graph {
         title: String::new(),
-        groups: vec![Group { title: text.to_owned(), is_node_group: true }; 2],
+        groups: vec![Group { title: text.to_owned(), is_people: false }; 2],
         rows: vec![row(0), row(0)],
         links: vec![
             link(LinkKind::Event, Some(0), vec![1]),

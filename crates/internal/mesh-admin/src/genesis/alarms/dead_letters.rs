@@ -1,0 +1,95 @@
+//! The alarms about dead letters, and about failed events that may not become one.
+
+use std::time::Duration;
+
+use mesh_core::dead_letter::DeadLetterReason;
+use mesh_core::port::{Administration, Position, TransportError};
+use mesh_core::time::Timestamp;
+use mesh_core::topology::{AmqpArgument, StreamName, Topology};
+
+use crate::genesis::alarm::{Alarm, AlarmKind as Kind, Cause};
+use crate::genesis::floors::event_consumers;
+use crate::genesis::plan::streams_only;
+use crate::genesis::resources::DeadLetters;
+use crate::genesis::run::{Report, SkippedCheck, if_supported};
+
+/// The time within which maintenance normally forwards a failure record.
+const FORWARDING_TIME: Duration = Duration::from_secs(5);
+
+/// Returns an alarm if failure records are overdue, or if no dead letter shows that events failed.
+pub(crate) async fn waiting_records(
+    admin: &dyn Administration,
+    letters: &DeadLetters,
+    now: Timestamp,
+) -> Result<Option<Alarm>, TransportError> {
+    let state = if_supported(admin.inspect(StreamName::Advisories).await)?.flatten();
+    let Some(state) = state.filter(|state| state.messages > 0) else { return Ok(None) };
+    let oldest = admin.read(StreamName::Advisories, Position::Next { from: 1, filter: None });
+    let Some(oldest) = if_supported(oldest.await)?.flatten() else { return Ok(None) };
+    let age = now.saturating_since(oldest.time);
+    if age < FORWARDING_TIME && letters.count != Some(0) {
+        return Ok(None);
+    }
+    let count = state.messages;
+    let seconds = age.as_secs();
+    Ok(Some(
+        Alarm::new(
+            Kind::DeadLetters,
+            format!(
+                "{count} failure records are waiting to become dead letters, for up to {seconds} s"
+            ),
+            "if maintenance is not running, start `mesh up`; if EVENTS_DEAD is \
+         over half full, run `mesh dlq list`, then replay or drop dead letters",
+        )
+        .caused_by(Cause::Maintenance),
+    ))
+}
+
+/// On AMQP, returns an alarm for each event queue that has no dead-letter exchange as an argument.
+/// The queues of legacy modules never have one, so `report` lists them as not checked.
+pub(crate) async fn exchanges(
+    admin: &dyn Administration,
+    topology: &Topology,
+    report: &mut Report,
+) -> Result<Vec<Alarm>, TransportError> {
+    if !report.unsupported.contains(&SkippedCheck::Drift) {
+        return Ok(Vec::new());
+    }
+    let (legacy, others): (Vec<_>, Vec<_>) =
+        event_consumers(topology).cloned().partition(|spec| spec.legacy);
+    if !legacy.is_empty() {
+        report.unsupported.push(SkippedCheck::Policies);
+    }
+    let queues = streams_only(topology.stream(StreamName::Events)).with_consumers(others);
+    let mut drift = admin.reconcile(&queues, &[]).await?;
+    drift
+        .retain(|drift| drift.field == AmqpArgument::DEAD_LETTER_EXCHANGE && drift.found == "none");
+    Ok(drift.iter().map(|drift| Alarm::no_dead_letter_argument(&drift.object)).collect())
+}
+
+/// Returns the alarms about new dead letters, and about the aged-out events that they report.
+pub(crate) fn new_letters(letters: &DeadLetters) -> Vec<Alarm> {
+    let mut alarms = Vec::new();
+    if letters.new > 0 {
+        let hint = "run `mesh dlq list`, fix the cause, then replay or drop them";
+        alarms.push(Alarm::new(
+            Kind::DeadLetters,
+            format!("{} new dead letters", letters.new),
+            hint,
+        ));
+    }
+    for group in &letters.groups {
+        if group.reason == DeadLetterReason::AgedOut.as_str() && group.new > 0 {
+            let consumer = group.consumer.replace('_', ".");
+            alarms.push(
+                Alarm::new(
+                    Kind::DataLoss,
+                    format!("events aged out before consumer {consumer} handled them"),
+                    "the events are lost; `mesh dlq list --reason aged-out` shows how many",
+                )
+                .about(consumer),
+            );
+        }
+    }
+    alarms
+}
