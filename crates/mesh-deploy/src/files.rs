@@ -31,7 +31,6 @@ pub(crate) struct Sources {
     pub(crate) releases: mesh_control::controller::Releases,
     /// The approved source of each module's secrets, by the name of the variable. Unlike in a
     /// manifest, a path is resolved, and is absolute or relative to the mesh file.
-    #[serde(default)]
     pub(crate) secret_sources: BTreeMap<ModuleName, BTreeMap<String, SecretSource>>,
 }
 

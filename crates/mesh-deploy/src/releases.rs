@@ -50,24 +50,13 @@ fn release(
     ))
 }
 
-/// Returns the releases of applied files, including files from before releases were recorded.
-pub(crate) fn applied(files: &MeshFiles) -> Releases {
-    let mut releases = files.sources.releases.clone();
-    if releases.modules.is_empty() {
-        let modules = files.mesh().modules();
-        releases
-            .modules
-            .extend(modules.filter_map(|it| release(files, &it.manifest, <_>::default())));
-    }
-    releases
-}
-
 /// Reads the secrets, and records the releases in `files`. Returns notes for the plan. The caller
 /// must hold the lock on the secret stores.
 pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<String>> {
     let applied = project.applied_sources()?.unwrap_or_default();
     let old = &applied.releases;
-    if project.cutover_phase()?.is_active() {
+    let is_frozen = project.cutover_phase()?.is_active() && project.applied_file().exists();
+    if is_frozen {
         files.sources.releases = applied.releases;
         files.sources.secret_sources = applied.secret_sources;
         return Ok(Vec::new());
@@ -129,7 +118,9 @@ mod tests {
         let sources = Sources { mesh, manifests: manifests.into(), ..Sources::default() };
         let mut files = sources.parse().unwrap();
         files.require_valid().unwrap();
-        files.sources.releases = applied(&files);
+        let modules = files.mesh().modules();
+        let releases = modules.filter_map(|it| release(&files, &it.manifest, BTreeMap::new()));
+        files.sources.releases.modules = releases.collect();
         files
     }
 
@@ -170,6 +161,7 @@ mod tests {
     fn secret_is_judged_by_its_resolved_path() {
         let dir = tempfile::tempdir().unwrap();
         let project = Project::open(dir.path().join("mesh.toml")).unwrap();
+        project.create_state_dir().unwrap();
         for file in
             [".mesh/secrets/a", "old/applied.json", "old/secrets/a", "creds/a", "disk/a", "a", "b"]
         {

@@ -129,7 +129,7 @@ fn refresh(project: &Project, cache: &mut Option<Snapshot>) -> Result<Arc<Desire
         _ => Arc::new(Desired {
             mesh: applied.mesh().clone(),
             credentials,
-            releases: releases::applied(&applied),
+            releases: applied.sources.releases.clone(),
             secrets_key: releases::secrets::read_key(project)?,
             routing,
             frozen: phase.is_active(),

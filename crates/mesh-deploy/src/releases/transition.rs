@@ -10,7 +10,6 @@ use mesh_control::controller::Release;
 use mesh_core::name::ModuleName;
 use toml::{Table, Value};
 
-use super::applied;
 use crate::error::Result;
 use crate::files::{MeshFiles, Sources};
 
@@ -32,7 +31,7 @@ const RETAINED: [List; 6] = [
 /// nothing that a release which is being replaced may need.
 pub(crate) fn during_rollout(old: &MeshFiles, new: &MeshFiles) -> Result<Option<MeshFiles>> {
     let mut removed = Vec::new();
-    for (module, before) in &applied(old).modules {
+    for (module, before) in &old.sources.releases.modules {
         let Some(after) = new.sources.releases.modules.get(module) else { continue };
         let Some((_, applied_text)) = old.manifest_source(module) else { continue };
         let is_unfinished = *applied_text != before.manifest;

@@ -132,10 +132,10 @@ fn up_without_a_server_or_with_invalid_files_creates_nothing() {
 fn cutover_freezes_the_mesh() {
     let project = Project::initialised();
     drop(project.up());
-    let journal = r#"{"version": 2, "state": {"phase": "armed", "controller": "", "modules": {},
+    let journal = r#"{"version": 3, "state": {"phase": "armed", "controller": "", "modules": {},
         "staged": [], "without": [], "restart_only": [], "stopped": false, "switched_at": 0,
         "closing": {}, "unordered": false, "abandoned": [], "silent_since": {}, "drained": [],
-        "source_lost": false, "is_returning": false}}"#;
+        "source_lost": false, "was_unarmed": false, "is_returning": false}}"#;
     project.write(".mesh/cutover/journal.json", journal);
     let original = project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     let _up = project.up();
@@ -146,7 +146,7 @@ fn cutover_freezes_the_mesh() {
     }
     project.write("mesh.toml", original.replace("[bus.events]", "[bus.events]\nmax_age = '8d'"));
     assert_contains!(project.ok(&["apply"]), "max_age", "applied");
-    project.write(".mesh/cutover/journal.json", journal.replace("armed", "switched"));
+    project.write(".mesh/cutover/journal.json", journal.replacen("armed", "switched", 1));
     project.ok(&["dlq replay --all"]);
 }
 
