@@ -243,13 +243,7 @@ impl Project {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             bytes => bytes.map_err(Error::io(&path))?,
         };
-        serde_json::from_slice(&bytes).map(Some).map_err(|cause| {
-            let mut error = self.invalid_snapshot();
-            if cause.is_data() {
-                error.message += ": this version of mesh cannot read its format";
-            }
-            error
-        })
+        serde_json::from_slice(&bytes).map(Some).map_err(|_| self.invalid_snapshot())
     }
 
     pub(crate) fn applied(&self) -> Result<Option<MeshFiles>> {

@@ -187,11 +187,5 @@ mod tests {
         let approvals = ["a", "missing", "a", "b"].map(|target| apply(target).unwrap().0);
         assert_eq!(approvals, [1, 0, 0, 1]);
         assert_eq!(apply("b").unwrap().1, [NO_RESTART]);
-
-        // An approval in another format is refused.
-        let path = project.state_dir().join("applied.json");
-        let text = fs::read_to_string(&path).unwrap();
-        fs::write(&path, text.replace(r#"{"file":"b"}"#, r#""the file b""#)).unwrap();
-        assert!(apply("b").unwrap_err().message.contains("format"));
     }
 }

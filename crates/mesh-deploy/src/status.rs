@@ -197,11 +197,7 @@ impl Project {
             bus.genesis.unsupported.push(SkippedCheck::Other(disks));
         }
 
-        let mut controller = self.controller().status().await;
-        if grant < Inspect::Contents {
-            // Before the alarms are derived, because they quote it.
-            controller.iter_mut().for_each(controller::Status::remove_contents);
-        }
+        let controller = self.controller().status_for(grant).await;
         // On NATS, the controller also forwards dead letters and trims the stream.
         if controller.is_ok() || broker == BrokerKind::Nats || deployment.has_hosts() {
             alarms.extend(controller_alarms(&controller));

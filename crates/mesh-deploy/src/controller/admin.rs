@@ -17,6 +17,7 @@ use mesh_control::controller::{
 };
 use mesh_control::messages::{Membership, NodeKeys};
 use mesh_control::signed::VerifyingKey;
+use mesh_core::manifest::Inspect;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_cutover::{Hosts, StorageError};
 use serde::de::DeserializeOwned;
@@ -40,6 +41,7 @@ const MAX_CONNECTIONS: usize = 32;
 #[serde(rename_all = "kebab-case")]
 enum Request {
     Status,
+    StatusWithoutContents,
     Logs(ModuleName, Option<NodeName>),
     AcceptedRelease(ModuleName),
     AddToken(NewToken),
@@ -98,6 +100,13 @@ impl ControllerClient {
     /// Returns the nodes and their modules.
     pub async fn status(&self) -> Result<Status> {
         self.call(Request::Status).await
+    }
+
+    pub(crate) async fn status_for(&self, access: Inspect) -> Result<Status> {
+        match access {
+            Inspect::Status => self.call(Request::StatusWithoutContents).await,
+            Inspect::Contents => self.status().await,
+        }
     }
 
     /// Returns a module's recent output on `node`, or else on up to 10 of its nodes.
@@ -229,6 +238,7 @@ async fn reply(mut stream: tokio::net::UnixStream, controller: Arc<Controller>) 
     timeout(TIMEOUT, reader.read_until(b'\n', &mut line)).await??;
     let reply = match serde_json::from_slice(&line) {
         Ok(Request::Status) => encode(controller.status().await),
+        Ok(Request::StatusWithoutContents) => encode(controller.status_for(Inspect::Status).await),
         Ok(Request::Logs(module, node)) => encode(controller.logs(&module, node.as_ref()).await),
         Ok(Request::AcceptedRelease(module)) => encode(Ok(controller.accepted_release(&module))),
         Ok(Request::AddToken(token)) => {

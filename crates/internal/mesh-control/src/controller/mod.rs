@@ -41,6 +41,7 @@ use std::future::pending;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use mesh_core::manifest::Inspect;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Clock, Connection};
 use metrics::{Unit, describe_counter, describe_gauge};
@@ -168,8 +169,13 @@ impl Controller {
     /// # Errors
     /// Fails if the desired state is unavailable. An unavailable store is only a warning.
     pub async fn status(&self) -> Result<Status, ControllerError> {
+        self.status_for(Inspect::Contents).await
+    }
+
+    /// Like [`status`](Self::status), with only what a person with this `access` may read.
+    pub async fn status_for(&self, access: Inspect) -> Result<Status, ControllerError> {
         self.refresh().await?;
-        Ok(status::status(&self.state.lock(), self.now()))
+        Ok(status::status(&self.state.lock(), self.now(), access))
     }
 
     /// Returns the release that a module's nodes return to if a rollout fails.

@@ -1,5 +1,6 @@
 //! The comparison of the nodes' reports with the desired state.
 
+use mesh_core::manifest::Inspect;
 use mesh_core::name::NodeName;
 
 use super::plan::NodePlan;
@@ -34,9 +35,11 @@ impl Obstacle {
     }
 }
 
-pub(super) fn status(state: &State, now: Now) -> Status {
+/// Returns the status. Text that modules have written needs the `access` to contents.
+pub(super) fn status(state: &State, now: Now, access: Inspect) -> Status {
     let names = state.desired.mesh.nodes().iter();
-    let nodes = names.filter_map(|name| Some(node(state, name, state.plans.get(name)?, now)));
+    let nodes =
+        names.filter_map(|name| Some(node(state, name, state.plans.get(name)?, now, access)));
     let errors = state.errors.iter().map(|(action, error)| format!("cannot {action}: {error}"));
     let tasks = state.attempts.iter().filter(|(task, attempt)| match task {
         Task::CallProvider(name, key) => {
@@ -49,46 +52,47 @@ pub(super) fn status(state: &State, now: Now) -> Status {
     });
     let mut releases = Vec::from_iter(rollout::steps(state, now).map(|step| step.status));
     releases.retain(|release| release.is_active || release.failure.is_some());
-    let warnings = errors.chain(tasks.filter_map(|(task, _)| task_error(state, task)));
-    Status {
+    let warnings = errors.chain(tasks.filter_map(|(task, _)| task_error(state, task, access)));
+    let mut status = Status {
         nodes: nodes.collect(),
         warnings: warnings.take(MAX_WARNINGS).collect(),
         releases,
         refusals: state.refusals.iter().cloned().collect(),
+    };
+    if access < Inspect::Contents {
+        remove_contents(&mut status);
     }
+    status
 }
 
-impl Status {
-    /// Removes the text that modules have written: their output, and the errors of providers.
-    #[doc(hidden)]
-    pub fn remove_contents(&mut self) {
-        let details = self.nodes.iter_mut().filter_map(|node| node.detail.as_mut());
-        // This is how `task_error` describes a failed `Task::CallProvider`.
-        for error in details.chain(&mut self.warnings).filter(|it| it.starts_with("cannot call ")) {
-            error.truncate(error.find(':').unwrap_or(0));
-        }
-        for module in self.nodes.iter_mut().flat_map(|node| &mut node.modules) {
-            module.output.clear();
-        }
-        for failure in self.releases.iter_mut().filter_map(|release| release.failure.as_mut()) {
-            failure.output.clear();
-        }
-        // A refusal can quote the message.
-        self.refusals.clear();
+fn remove_contents(status: &mut Status) {
+    for module in status.nodes.iter_mut().flat_map(|node| &mut node.modules) {
+        module.output.clear();
     }
+    for failure in status.releases.iter_mut().filter_map(|release| release.failure.as_mut()) {
+        failure.output.clear();
+    }
+    // A refusal can quote the message.
+    status.refusals.clear();
 }
 
-fn task_error(state: &State, task: &Task) -> Option<String> {
-    Some(format!("cannot {task}: {}", state.attempts.get(task)?.error.as_ref()?))
+fn task_error(state: &State, task: &Task, access: Inspect) -> Option<String> {
+    let error = state.attempts.get(task)?.error.as_ref()?;
+    Some(match task {
+        // The provider, which is a module, has written this error.
+        Task::CallProvider(..) if access < Inspect::Contents => format!("cannot {task}"),
+        _ => format!("cannot {task}: {error}"),
+    })
 }
 
-fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now) -> NodeStatus {
+fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now, access: Inspect) -> NodeStatus {
     let host = state.host(name);
     let mut node_state = NodeState::NotEnrolled;
     let mut detail = None;
     let mut is_current = false;
     if let Some((record, host)) = state.nodes.get(name).zip(host) {
-        let applied = check_declaration(plan, host).and(check_secrets(state, name, plan, record));
+        let applied =
+            check_declaration(plan, host).and(check_secrets(state, name, plan, record, access));
         is_current = applied.is_ok();
         let confirmed = applied.and(check_heartbeat(state, name, host));
         let running = check_node(state, name, now).and_then(|()| check_modules(state, plan, host));
@@ -187,6 +191,7 @@ fn check_secrets(
     name: &NodeName,
     plan: &NodePlan,
     node: &NodeRecord,
+    access: Inspect,
 ) -> Result<(), Obstacle> {
     if let Some((module, _)) =
         plan.modules.iter().find(|(it, user)| it.release.is_some() && user.is_none())
@@ -196,7 +201,8 @@ fn check_secrets(
     for key @ GrantKey { module, provision, .. } in plan.missing_grants(node) {
         let is_managed =
             plan.modules.iter().any(|(it, _)| it.name == *module && it.release.is_some());
-        let detail = match task_error(state, &Task::CallProvider(name.clone(), key.clone())) {
+        let task = Task::CallProvider(name.clone(), key.clone());
+        let detail = match task_error(state, &task, access) {
             // The operator starts this module, and may start its provider after the rollout.
             Some(_) if !is_managed => continue,
             Some(error) => error,

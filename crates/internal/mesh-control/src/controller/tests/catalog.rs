@@ -5,8 +5,6 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::controller::records::GrantKey;
-use crate::controller::state::Task;
 
 const PEOPLE: &str = "nodes = [{ name = 'n1' }]
     assignments = [{ module = 'web', manifest = 'web', nodes = ['n1'] }]
@@ -138,17 +136,4 @@ async fn flood_of_queries_causes_few_readings_and_lets_others_through() {
     assert_eq!(*f.ports.calls.lock(), ["inspect 1", "inspect 5000000"]);
     let oversized = inspect(&f, "cat", json!({ "query": 5_000_000, "reading": reading })).await;
     assert_eq!(oversized.unwrap_err().message, "the answer exceeds 8 MiB");
-}
-
-#[test]
-fn error_of_a_provider_counts_as_contents() {
-    let key = GrantKey {
-        module: module_name("web"),
-        provision: "account".parse().unwrap(),
-        provider: module_name("db"),
-    };
-    let failure = format!("cannot {}", Task::CallProvider("n1".parse().unwrap(), key));
-    let mut status = Status { warnings: vec![format!("{failure}: secret")], ..Status::default() };
-    status.remove_contents();
-    assert_eq!(status.warnings, [failure]);
 }

@@ -141,11 +141,7 @@ impl Deployment for FakePorts {
     }
 
     /// Takes a second, and returns the grant and as many `é` as the query says.
-    async fn inspect(
-        &self,
-        query: serde_json::Value,
-        grant: mesh_core::manifest::Inspect,
-    ) -> Result<String, PortError> {
+    async fn inspect(&self, query: serde_json::Value, grant: Inspect) -> Result<String, PortError> {
         self.calls.lock().push(format!("inspect {query}"));
         sleep(Duration::from_secs(1)).await;
         Ok(format!("{} {}", grant.as_str(), "é".repeat(serde_json::from_value(query)?)))

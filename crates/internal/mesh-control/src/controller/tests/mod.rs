@@ -214,8 +214,8 @@ async fn grants_follow_requirements_and_nodes() {
     assert!(!f.ports.store.load().await.unwrap().contains_key("node/n1"));
 }
 
-/// Returns the status of `n1` after its provider has sent this reply to a request for a grant.
-async fn status_after_grant_reply(headers: Headers, body: Vec<u8>) -> NodeStatus {
+/// Returns the fixture after the provider has sent this reply to a request for a grant.
+async fn after_grant_reply(headers: Headers, body: Vec<u8>) -> Fixture {
     let mut f = Fixture::joined().await;
     let provider = f.bus.connect(mesh_testkit::fixtures::module("n2", "db")).unwrap();
     let tool = filter("mesh.tools.db.provision_grant");
@@ -223,21 +223,33 @@ async fn status_after_grant_reply(headers: Headers, body: Vec<u8>) -> NodeStatus
     f.apply(desired("2", NEEDS_DB));
     calls.next().await.unwrap().unwrap().reply(headers, body.into()).await.unwrap();
     f.run(2).await;
-    f.n1().await
+    f
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_provider_counts_as_contents() {
+    let mut headers = Headers::default();
+    let body = ToolFailure::new("failed", "s3cr3t").encode(&mut headers);
+    let f = after_grant_reply(headers, body.into()).await;
+    for access in [Inspect::Status, Inspect::Contents] {
+        let status = format!("{:?}", f.controller.status_for(access).await.unwrap());
+        assert!(status.contains("cannot call"), "{status}");
+        assert_eq!(status.contains("s3cr3t"), access == Inspect::Contents, "{status}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn long_provider_error_is_truncated() {
     let mut headers = Headers::default();
     let body = ToolFailure::new("hostile", "\u{7f}".repeat(500_000)).encode(&mut headers);
-    let detail = status_after_grant_reply(headers, body.into()).await.detail.unwrap();
+    let detail = after_grant_reply(headers, body.into()).await.n1().await.detail.unwrap();
     assert!(detail.contains("hostile") && detail.len() < 1024, "{} bytes", detail.len());
 }
 
 #[tokio::test(start_paused = true)]
 async fn grant_that_the_host_cannot_open_is_not_declared() {
     let body = serde_json::json!({ "credential": { "url": "x".repeat(70_000) } }).to_string();
-    let n1 = status_after_grant_reply(Headers::default(), body.into()).await;
+    let n1 = after_grant_reply(Headers::default(), body.into()).await.n1().await;
     assert!(n1.detail.as_ref().is_some_and(|it| it.ends_with("the limit is 65536")), "{n1:?}");
 }
 
