@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::{
     ChainBuilder, ChainCounters, Decision, Guard, GuardConfig, GuardCounters, GuardResult, Inbound,
-    Now, Outcome, Reservation, Step, StepResult, Trace,
+    Mode, Now, Outcome, Reservation, Step, StepResult, Trace,
 };
 use crate::mx::DecodeError;
 
@@ -207,39 +207,4 @@ impl ChainEntry {
             ..GuardCounters::new(self.guard.name(), self.guard.stage(), self.mode)
         }
     }
-}
-
-/// A guard's position in the order of protocol §8. The chain sorts by stage, and guards of the same
-/// stage keep their insertion order.
-///
-/// A custom guard runs after the standard guard of its stage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
-pub enum Stage {
-    /// 1. Checks the destination realm.
-    Addressed,
-    /// 2. Checks the expiry time.
-    Expiry,
-    /// 3. Checks that the reply goes to the sender's realm.
-    Relay,
-    /// 4. Authenticates the sender.
-    Security,
-    /// 5. Detects duplicates.
-    Replay,
-    /// 6. Applies rate limits.
-    Rate,
-    /// 7. Applies the access policy.
-    Policy,
-    /// 8. Uses a store. This stage is last, so that rejected messages cause no storage access.
-    Storage,
-}
-
-/// The effect of a guard's rejection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Mode {
-    /// The message is rejected.
-    Enforce,
-    /// The rejection is counted and traced, but the message continues. The guard still updates its
-    /// state.
-    Shadow,
 }

@@ -295,7 +295,7 @@ fn assigned_nodes(
     nodes
 }
 
-pub(super) fn error(manifest: &ModuleManifest, field: &str, kind: DiagnosticKind) -> Diagnostic {
+fn error(manifest: &ModuleManifest, field: &str, kind: DiagnosticKind) -> Diagnostic {
     manifest.source.diagnostic(Severity::Error, field, kind)
 }
 

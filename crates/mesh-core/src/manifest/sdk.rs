@@ -7,8 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::bus::read_choice;
 use super::diagnostic::Suggestions;
 use super::field::{Field, expect_unique, strings_at_key};
-use super::resolve::error;
-use super::{Diagnostic, DiagnosticKind, MeshFile, ModuleManifest};
+use super::{Diagnostic, DiagnosticKind, MeshFile, ModuleManifest, Severity};
 use crate::name::SdkName;
 
 /// The name of the Rust SDK, which has passed every capability and needs no entry in `sdks`.
@@ -163,14 +162,14 @@ pub(super) fn check_sdk(
         let suggestion = suggestions.similar_name(sdk.as_str(), known);
         let suggestion = suggestion.and_then(|name| name.parse().ok());
         let kind = DiagnosticKind::UnknownSdk { sdk: sdk.clone(), suggestion };
-        return vec![error(manifest, "sdk", kind)];
+        return vec![manifest.source.diagnostic(Severity::Error, "sdk", kind)];
     };
     let missing = SdkCapability::ALL.into_iter().filter(|it| !passed.contains(it));
     let diagnostics = missing.filter_map(|capability| {
         let module = manifest.name.clone();
         let sdk = sdk.clone();
         let kind = DiagnosticKind::MissingCapability { module, sdk, capability };
-        Some(error(manifest, manifest.field_using(capability)?, kind))
+        Some(manifest.source.diagnostic(Severity::Error, manifest.field_using(capability)?, kind))
     });
     diagnostics.collect()
 }

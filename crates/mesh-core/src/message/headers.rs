@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 
-use crate::event;
 use crate::text::impl_display;
 
 /// Message headers in insertion order. Received messages may repeat a name, but sent ones may not.
@@ -312,7 +311,7 @@ impl HeaderValue {
     /// # Errors
     /// Returns [`HeaderError`] with the byte offset of the error.
     pub fn received(name: &HeaderName, text: String) -> Result<Self, HeaderError> {
-        let is_free_text = matches!(name.as_str(), event::EVENT_ID | event::SOURCE | event::NODE);
+        let is_free_text = [names::EVENT_ID, names::SOURCE, names::NODE].contains(name);
         Self::new(if is_free_text { Self::escape(text.into()) } else { text.into() })
     }
 

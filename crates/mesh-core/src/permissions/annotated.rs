@@ -1,6 +1,8 @@
 //! The permissions of each kind of principal, annotated with the origin of each rule (protocol §4).
 
-use super::{ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule};
+use super::{
+    Direction, Effect, ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget, Rule,
+};
 use crate::catalog;
 use crate::cutover::{self, Answer, Request};
 use crate::dead_letter::FailureRecord;
@@ -13,24 +15,6 @@ use crate::topology::{
     Account, AckAddress, ConsumerRef, DeliverySubject, Export, Inbox, MeshSubject, PullSubjects,
     ReplyAddress, StreamName, api_filter,
 };
-
-/// The operation that a rule applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Direction {
-    /// Publishing.
-    Publish,
-    /// Subscribing.
-    Subscribe,
-}
-
-/// Whether a rule allows or denies. A denial takes precedence.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Effect {
-    /// Allows the operation.
-    Allow,
-    /// Denies the operation.
-    Deny,
-}
 
 /// The source of a rule: a field of a manifest or mesh file, or the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

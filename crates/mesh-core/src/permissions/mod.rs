@@ -21,8 +21,10 @@ mod rules;
 #[cfg(test)]
 mod tests;
 
+pub use annotated::Origin;
 #[doc(hidden)]
 pub use annotated::{AnnotatedPermissions, AnnotatedRule};
-pub use annotated::{Direction, Effect, Origin};
 pub use principals::{ModuleGrants, PersonGrants, RealmGrants};
-pub use rules::{AccessDecision, Permissions, ReplyMode, ResponseBudget, Rule, Rules};
+pub use rules::{
+    AccessDecision, Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rule, Rules,
+};

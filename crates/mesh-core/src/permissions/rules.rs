@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::{Direction, Effect};
 use crate::port::QueueGroup;
 use crate::subject::{Filter, Subject, normalise};
 use crate::topology::Inbox;
@@ -66,6 +65,24 @@ impl Permissions {
 pub struct Rules {
     allow: Vec<Rule>,
     deny: Vec<Filter>,
+}
+
+/// The operation that a rule applies to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Direction {
+    /// Publishing.
+    Publish,
+    /// Subscribing.
+    Subscribe,
+}
+
+/// Whether a rule allows or denies. A denial takes precedence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Effect {
+    /// Allows the operation.
+    Allow,
+    /// Denies the operation.
+    Deny,
 }
 
 /// An allowed filter, optionally restricted to a queue group.
