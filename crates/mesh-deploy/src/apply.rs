@@ -46,7 +46,7 @@ use crate::plan::{self, Facts, Plan};
 use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
 use crate::releases::transition;
 use crate::rollout::Follower;
-use crate::{issued, target};
+use crate::{connect, issued, target};
 
 /// How far a plan has been applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -697,7 +697,7 @@ impl BrokerUpdate<'_> {
             let controller = plan::connect(self.new, broker).await?;
             let discarded =
                 self.new.genesis().retire(&controller, &consumer, Pending::Discard).await;
-            plan::close(controller).await;
+            connect::close(controller).await;
             let backlog = discarded.map_err(|error| {
                 Error::unavailable(
                     format!("cannot delete {consumer}: {error}"),
@@ -729,7 +729,7 @@ pub(crate) async fn reconcile(
             }
         }
     }
-    plan::close(controller).await;
+    connect::close(controller).await;
     if let Some(error) = report.error {
         return Err(error.into());
     }

@@ -17,10 +17,11 @@ use crate::error::{Error, ErrorKind, Result, error_chain};
 use crate::history::RESTORED;
 use crate::issued;
 use crate::project::{Project, remove};
-use crate::restore::REPLACED;
 
 /// Where a backup keeps the files of a `credentials` directory that the mesh file names.
 pub(crate) const EXTERNAL: &str = "external-credentials";
+/// Where a restore keeps the state that it replaces. A backup leaves it out.
+pub(crate) const REPLACED: &str = "replaced";
 
 impl Project {
     /// Copies the state directory to the new directory `dir`, also while the mesh runs. The copy has

@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::project::BrokerKind::Nats;
 use crate::project::{Project, remove};
 use crate::tls::{self, Pem};
-use crate::{issued, plan};
+use crate::{connect, issued};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -251,7 +251,7 @@ impl Rotation {
     async fn handshake(&self, certificate: &Pem) -> Result<()> {
         let controller = read_credential(&self.deployment.project.controller_credential(Nats))?;
         let endpoint = self.endpoint(certificate.fingerprint.into())?;
-        plan::close(issued::connect_at(&controller, &endpoint).await?).await;
+        connect::close(issued::connect_at(&controller, &endpoint).await?).await;
         Ok(())
     }
 

@@ -57,6 +57,10 @@ where
     }
 }
 
+pub(crate) async fn close(connection: Connection) {
+    connection.transport().close(Duration::from_secs(5)).await;
+}
+
 /// Adds a hint and the path of the credential file to a connection error.
 #[must_use]
 pub fn explain(error: &ConnectError, credential: &Path) -> Error {

@@ -31,7 +31,7 @@ use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result, error_chain};
 use crate::event::Event;
 use crate::project::{BrokerKind, Project, remove};
-use crate::{broker, issued, plan, status};
+use crate::{broker, connect, issued, status};
 
 /// How often the controller looks for an interrupted rollback, and how long it waits after a failure.
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
@@ -443,7 +443,7 @@ struct Session {
 impl Session {
     async fn close<T>(&self, result: Result<T, CutoverError>) -> Result<T> {
         for connection in &self.connections {
-            plan::close(connection.clone()).await;
+            connect::close(connection.clone()).await;
         }
         Ok(result?)
     }

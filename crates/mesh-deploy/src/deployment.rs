@@ -17,7 +17,6 @@ use mesh_cutover::Phase;
 use mesh_policy::compose::User;
 
 use crate::broker::adopted::Adopted;
-use crate::broker::growth;
 use crate::error::{Error, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, never_applied};
@@ -184,7 +183,7 @@ impl Deployment {
     /// Returns whether the NATS streams have been created. A restored backup has no floors.
     pub(crate) fn has_streams(&self) -> bool {
         let has_run_on_nats = !self.is_on_amqp() && self.project.controller_dir().exists();
-        let is_growing = growth::marker(&self.project).exists();
+        let is_growing = self.project.growth_marker().exists();
         !is_growing && (has_run_on_nats || self.project.floors_file().exists())
     }
 

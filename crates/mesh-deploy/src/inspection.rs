@@ -22,10 +22,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::connect;
 use crate::error::{Error, Result, error_chain};
 use crate::event::Event;
 use crate::files::MeshFiles;
-use crate::plan;
 use crate::project::Project;
 use crate::status::{Scope, Status, TIMEOUT};
 
@@ -196,7 +196,7 @@ async fn live_status(
 async fn preview(project: &Project, grant: Inspect) -> Result<dead_letters::Preview> {
     let controller = project.connect().await?;
     let preview = dead_letters::preview(&controller, grant).await;
-    plan::close(controller).await;
+    connect::close(controller).await;
     let mut preview = preview.map_err(|error| scan_error(&error))?;
     for group in preview.groups.iter().skip(SAMPLED_GROUPS) {
         preview.samples.remove(&group.id);
@@ -215,7 +215,7 @@ async fn letters(project: &Project, query: LetterQuery, grant: Inspect) -> Resul
     let controller = project.connect().await?;
     let page = dead_letters::page(&controller, &selection, after, grant, with_events).await;
     let mut notes = Vec::from_iter(cutover_note(project, controller.system()));
-    plan::close(controller).await;
+    connect::close(controller).await;
 
     let page = page.map_err(|error| scan_error(&error))?;
     if grant < Inspect::Contents && !page.entries.is_empty() {

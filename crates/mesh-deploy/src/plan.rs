@@ -9,8 +9,6 @@
 //! 4. Add the differences from each broker.
 //! 5. Add a loss for each backlog that a moved or renamed module would leave behind.
 
-use std::time::Duration;
-
 use futures_util::future::BoxFuture;
 use mesh_admin::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_admin::secrets::read_credential;
@@ -25,6 +23,7 @@ use crate::broker::adopted::Adopted;
 use crate::broker::amqp::Amqp;
 use crate::broker::{growth, own, queues};
 use crate::change::{Approval, Change};
+use crate::connect::close;
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::MeshFiles;
@@ -664,10 +663,6 @@ pub(crate) async fn connect(deployment: &Deployment, broker: BrokerKind) -> Resu
 async fn connect_as_configured(deployment: &Deployment, broker: BrokerKind) -> Result<Connection> {
     let credential = read_credential(&deployment.project.controller_credential(broker))?;
     issued::connect_at(&credential, &deployment.endpoint(broker)?).await
-}
-
-pub(crate) async fn close(connection: Connection) {
-    connection.transport().close(Duration::from_secs(5)).await;
 }
 
 #[cfg(test)]

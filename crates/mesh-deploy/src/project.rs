@@ -157,6 +157,12 @@ impl Project {
         self.state_dir().join("mesh-accounts.installed")
     }
 
+    /// Returns the path of the file that exists from the end of the old server until the cluster
+    /// has its streams.
+    pub(crate) fn growth_marker(&self) -> PathBuf {
+        self.bus_dir().path().join("growing")
+    }
+
     pub(crate) fn store_dir(&self, broker: BrokerKind) -> PathBuf {
         self.state_dir().join(match broker {
             BrokerKind::Amqp => "secrets/amqp",

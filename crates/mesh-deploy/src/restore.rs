@@ -24,8 +24,8 @@ use serde::Serialize;
 
 use crate::accounts::Stores;
 use crate::backup::{
-    EXTERNAL, copy_dir, copy_file, data_paths, excluded_paths, is_same_file, restore_credentials,
-    save_credentials, sync,
+    EXTERNAL, REPLACED, copy_dir, copy_file, data_paths, excluded_paths, is_same_file,
+    restore_credentials, save_credentials, sync,
 };
 use crate::broker::amqp::{Amqp, Export};
 use crate::broker::own;
@@ -35,7 +35,6 @@ use crate::files::{MeshFiles, Sources};
 use crate::project::{BrokerKind, FORMAT, Project, check_format, lock_process, now, remove};
 use crate::{target, tls};
 
-pub(crate) const REPLACED: &str = "replaced";
 const STAGING: &str = "restoring";
 
 /// What stays in place besides the data, if it exists.

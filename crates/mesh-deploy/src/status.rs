@@ -30,7 +30,7 @@ use crate::change::Change;
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, never_applied};
-use crate::{plan, rollout, target, tls};
+use crate::{connect, rollout, target, tls};
 
 /// Lost data cannot be repaired, so its alarm is critical for a time, and then a notice.
 const LOSS_CRITICAL_TIME: Duration = Duration::from_secs(60 * 60);
@@ -256,7 +256,7 @@ async fn other_broker_alarm(
     };
     match deployment.project.connect_to(other).await {
         Ok(connection) => {
-            plan::close(connection).await;
+            connect::close(connection).await;
             None
         }
         Err(error) => {
@@ -290,7 +290,7 @@ async fn inspect_broker(
             }
         }
     }
-    plan::close(controller).await;
+    connect::close(controller).await;
     Ok((status, leftovers))
 }
 

@@ -8,9 +8,9 @@ use mesh_cutover::Phase;
 use tokio::time::{sleep, timeout};
 
 use crate::broker::own;
+use crate::connect;
 use crate::deployment::Deployment;
 use crate::error::Result;
-use crate::plan;
 use crate::project::{BrokerKind, Project};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -67,7 +67,7 @@ pub(crate) async fn stranded_events(deployment: &Deployment) -> Option<Alarm> {
 async fn backlog(deployment: &Deployment) -> Result<u64> {
     let controller = deployment.project.connect_to(BrokerKind::Nats).await?;
     let status = Status::inspect(&deployment.genesis(), &controller, None).await;
-    plan::close(controller).await;
+    connect::close(controller).await;
     let consumers = status?.consumers.into_iter();
     let events = consumers.filter(|it| it.consumer.stream == StreamName::Events);
     Ok(events.filter_map(|it| it.pending).sum())

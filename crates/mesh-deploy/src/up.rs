@@ -402,7 +402,7 @@ impl Up {
                 drift.field
             );
         }
-        remove(&growth::marker(&self.project))?;
+        remove(&self.project.growth_marker())?;
         apply::record_seat(None, deployment).await?;
         drop(stores);
         Ok(())

@@ -7,14 +7,13 @@
 //! |---|---|---|
 //! | Add the members to every credential, and wait for the nodes | `apply` | Only the old server can tell a node where the cluster is. |
 //! | Fence EVENTS, and check again that the bus is drained | `apply` | No event is confirmed after that check. |
-//! | Create the [marker](marker), and apply the files | `apply` | The cluster counts as new, although the mesh is not. |
+//! | Create the [marker](Project::growth_marker), and apply the files | `apply` | The cluster counts as new, although the mesh is not. |
 //! | Stop the controller and the old server | `up` | Clients look for the members. |
 //! | Wait for all members, create the streams and remove the marker | `up` | As for any new cluster. |
 //!
 //! A failure in the first two steps undoes them. After a crash, genesis removes the fence.
 
 use std::fs;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use mesh_admin::genesis::{Status, set_events_fenced};
@@ -27,7 +26,7 @@ use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::BrokerKind::Nats;
 use crate::project::{Project, lock_process, remove};
-use crate::{issued, plan};
+use crate::{connect, issued, plan};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the events that are being handled may take.
@@ -41,12 +40,6 @@ pub(crate) fn is_growth(old: &Deployment, new: &Deployment) -> bool {
     is_single && !new.bus().servers.is_empty()
 }
 
-/// Returns the path of the file that exists from the end of the old server until the cluster has
-/// its streams.
-pub(crate) fn marker(project: &Project) -> PathBuf {
-    project.bus_dir().path().join("growing")
-}
-
 /// Checks that `up` is running and that its bus is drained.
 pub(crate) async fn check(old: &Deployment) -> Result<()> {
     let project = &old.project;
@@ -58,7 +51,7 @@ pub(crate) async fn check(old: &Deployment) -> Result<()> {
     }
     let controller = plan::connect(old, Nats).await?;
     let result = wait_until_drained(old, &controller).await;
-    plan::close(controller).await;
+    connect::close(controller).await;
     result
 }
 
@@ -74,7 +67,7 @@ pub(crate) async fn leave_server(old: &Deployment, new: &Deployment) -> Result<(
         old.wait_for_nodes("the addresses of the members").await?;
         let controller = plan::connect(old, Nats).await?;
         let fenced = fence(old, &controller).await;
-        plan::close(controller).await;
+        connect::close(controller).await;
         fenced
     };
     if let Err(error) = result.await {
@@ -95,7 +88,7 @@ async fn fence(old: &Deployment, controller: &Connection) -> Result<()> {
     let topology = old.files.composition().topology();
     set_events_fenced(admin, topology, true).await.map_err(failed)?;
 
-    let marker = marker(&old.project);
+    let marker = old.project.growth_marker();
     let drained = wait_until_drained(old, controller).await;
     let result = drained.and_then(|()| fs::write(&marker, "").map_err(Error::io(&marker)));
     if result.is_err() {
@@ -155,7 +148,7 @@ fn remaining_work(status: &Status) -> Vec<String> {
 /// Returns when `apply` has replaced the single server in the applied files.
 pub(crate) async fn until_applied(project: &Project) {
     let has_members = || project.applied_deployment().is_ok_and(|it| !it.bus().servers.is_empty());
-    while !(marker(project).exists() && has_members()) {
+    while !(project.growth_marker().exists() && has_members()) {
         sleep(POLL_INTERVAL).await;
     }
 }
