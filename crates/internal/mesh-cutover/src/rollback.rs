@@ -18,14 +18,11 @@ use mesh_core::port::{ErrorKind, Operation, Resource, Restrictions, TransportErr
 use mesh_core::topology::{ConsumerRef, StreamName};
 
 use crate::observation::{Observation, STOP};
-use crate::status::Survey;
+use crate::status::{Survey, UNORDERED};
 use crate::{
     ACCOUNTS, Command, Cutover, Phase, Record, Result, Round, Status, TARGET, all, blocked, broker,
     storage,
 };
-
-pub(crate) const UNORDERED: &str =
-    "order is given up: new events can overtake those that are still on the target";
 
 /// How long one round waits for the target to count its last events, and how often it checks.
 const MAX_COUNT_DELAY: Duration = Duration::from_secs(5);

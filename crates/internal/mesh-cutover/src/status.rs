@@ -11,7 +11,6 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 
 use crate::observation::Observation;
-use crate::rollback::UNORDERED;
 use crate::{
     ACCOUNTS, Command, ConsumerStatus, Cutover, CutoverError, Finding, Load, Phase, Record, Result,
     SOURCE, Status, TARGET, User, UserState, UserStatus, Waiting, WaitingKind, all, blocked,
@@ -20,6 +19,9 @@ use crate::{
 
 /// RabbitMQ takes more than 30 s to report that a queue's node is down.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(crate) const UNORDERED: &str =
+    "order is given up: new events can overtake those that are still on the target";
 
 /// The observations of all users, and the status that follows from them.
 pub(crate) struct Survey<'a> {

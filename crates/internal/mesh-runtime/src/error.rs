@@ -4,10 +4,10 @@ use std::fmt::Display;
 
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::text::error_chain;
+use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::{ConnectError, HandleError, PublishError, RequestError, SubscribeError};
-use serde::Serialize;
-
-use crate::protocol::Failure;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 const METHOD_NOT_FOUND: i32 = -32601;
 const INVALID_PARAMS: i32 = -32602;
@@ -26,6 +26,31 @@ struct Data {
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     failure: Option<Failure>,
+}
+
+/// A [`ToolFailure`] with its details as text.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Failure {
+    code: String,
+    message: String,
+    details: Option<String>,
+}
+
+impl From<&ToolFailure> for Failure {
+    fn from(ToolFailure { code, message, details, .. }: &ToolFailure) -> Self {
+        let details = details.as_ref().map(ToString::to_string);
+        Self { code: code.clone(), message: message.clone(), details }
+    }
+}
+
+impl From<Failure> for ToolFailure {
+    fn from(Failure { code, message, details }: Failure) -> Self {
+        match details.map(RawValue::from_string) {
+            None => Self::new(code, message),
+            Some(Ok(details)) => Self::new(code, message).with_details(details),
+            Some(Err(error)) => Self::new(codes::FAILED, format!("details: {error}")),
+        }
+    }
 }
 
 impl Error {

@@ -4,12 +4,11 @@
 //! bytes, and keeps its line breaks from ending a message.
 
 use mesh_core::event::{EventId, TraceContext};
-use mesh_core::tool::{ToolFailure, codes};
 use mesh_sdk::HandlerContext;
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 
 use crate::declaration::Declaration;
+use crate::error::Failure;
 
 pub(crate) const VERSION: u64 = 2;
 
@@ -158,29 +157,4 @@ pub(crate) struct Call<'a> {
 pub(crate) struct CallResult {
     pub(crate) body: Option<String>,
     pub(crate) failure: Option<Failure>,
-}
-
-/// A [`ToolFailure`] with its details as text.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Failure {
-    code: String,
-    message: String,
-    details: Option<String>,
-}
-
-impl From<&ToolFailure> for Failure {
-    fn from(ToolFailure { code, message, details, .. }: &ToolFailure) -> Self {
-        let details = details.as_ref().map(ToString::to_string);
-        Self { code: code.clone(), message: message.clone(), details }
-    }
-}
-
-impl From<Failure> for ToolFailure {
-    fn from(Failure { code, message, details }: Failure) -> Self {
-        match details.map(RawValue::from_string) {
-            None => Self::new(code, message),
-            Some(Ok(details)) => Self::new(code, message).with_details(details),
-            Some(Err(error)) => Self::new(codes::FAILED, format!("details: {error}")),
-        }
-    }
 }

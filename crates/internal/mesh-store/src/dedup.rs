@@ -18,7 +18,6 @@ use rusqlite::{Connection, OptionalExtension as _, Result};
 use crate::key::{Digest, RunDigest};
 use crate::locks::{Locks, OwnerId};
 use crate::options::DedupLimits;
-use crate::store::DedupStats;
 use crate::time::millis;
 
 /// `runs` holds the runs in progress, which have an `owner`, and the history of unsuccessful runs.
@@ -54,6 +53,19 @@ INSERT INTO totals VALUES (0, 0, 0, 0, 0)";
 
 /// The maximum number of rows in `runs`. With the longest error messages, these take about 60 MB.
 const MAX_RUNS: i64 = 100_000;
+
+/// Statistics of the deduplication entries in a file. The counts include expired entries that have
+/// not been deleted yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DedupStats {
+    /// The number of recorded successes.
+    pub entries: u64,
+    /// The number of events with an unfinished or unsuccessful run.
+    pub runs: u64,
+    /// The number of entries evicted before their expiry since the file was created.
+    pub evicted: u64,
+}
 
 /// The deduplication tables during one transaction. Other processes write to the same tables, so
 /// nothing is cached between transactions.

@@ -15,7 +15,8 @@ mod writer_thread;
 #[cfg(test)]
 mod tests;
 
+pub use dedup::DedupStats;
 pub use error::OpenError;
 pub use kv::{BucketOptions, StoreBucket};
 pub use options::{DedupLimits, Durability, StoreOptions};
-pub use store::{DedupStats, Store};
+pub use store::Store;

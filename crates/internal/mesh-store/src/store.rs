@@ -9,6 +9,7 @@ use mesh_core::store::{
     BucketName, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError,
 };
 
+use crate::dedup::DedupStats;
 use crate::error::OpenError;
 use crate::key::{Digest, RunDigest};
 use crate::kv::{BucketOptions, StoreBucket};
@@ -32,19 +33,6 @@ pub struct Store {
     clock: Arc<dyn Clock>,
     window: Duration,
     durability: Durability,
-}
-
-/// Statistics of the deduplication entries in a file. The counts include expired entries that have
-/// not been deleted yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct DedupStats {
-    /// The number of recorded successes.
-    pub entries: u64,
-    /// The number of events with an unfinished or unsuccessful run.
-    pub runs: u64,
-    /// The number of entries evicted before their expiry since the file was created.
-    pub evicted: u64,
 }
 
 impl Store {

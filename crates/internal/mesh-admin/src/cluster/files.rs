@@ -11,12 +11,10 @@ use mesh_policy::compose::ROUTE_DENY;
 
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
 use super::term::{self, Stamp, Term};
-use super::{Cluster, read_member};
+use super::{Cluster, UPDATE_LOCK, read_member};
 use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, read_file, read_required, try_lock, write_private};
 
-/// Locked in a member's directory while a file is compared and replaced.
-pub(super) const UPDATE_LOCK: &str = ".update.lock";
 /// Each attempt waits about 50 ms for the lock.
 const UPDATE_ATTEMPTS: usize = 40;
 

@@ -42,6 +42,8 @@ const MEMBERS_FILE: &str = "cluster.json";
 const MEMBERS_DIR: &str = "members";
 /// A member's own entry, in its directory.
 const MEMBER_FILE: &str = "member.json";
+/// Locked in a member's directory while a file is compared and replaced.
+const UPDATE_LOCK: &str = ".update.lock";
 
 /// The operator's view of a cluster.
 #[derive(Clone, Debug)]

@@ -24,8 +24,7 @@ use mesh_core::time::Timestamp;
 use mesh_transport_util::SystemClock;
 use serde::{Deserialize, Serialize};
 
-use super::files::UPDATE_LOCK;
-use super::{Cluster, write_json};
+use super::{Cluster, UPDATE_LOCK, write_json};
 use crate::dir::{BusDir, FileError, read_json, try_lock};
 use crate::history::History;
 

@@ -13,14 +13,12 @@
 //! | All such consumers together keep a tenth of the limit stored | Otherwise, something else fills the stream |
 //! | The event is delivered, and in the older half of those events | Trimming then reaches 50% |
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
-use mesh_core::name::ConsumerName;
 use mesh_core::port::{AckFloor, Position, Reason, Resource, StoredMessage, TransportError};
 use mesh_core::subject::Subject;
-use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 
 use super::Maintenance;
@@ -32,8 +30,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const LISTING_COST: Duration = Duration::from_millis(2);
 /// The time after which evicting pauses, so that trimming can free the space.
 const TIME_SLICE: Duration = Duration::from_secs(2);
-/// The largest window of a consumer.
-const MAX_REMEMBERED: usize = 10_000;
 
 #[derive(Default)]
 pub(super) struct Evictor {
@@ -268,48 +264,4 @@ async fn store_dead_letter(
         forwarder.evictions.add(letter, events);
     }
     Ok(is_stored)
-}
-
-/// The latest evicted events, which must not get a second dead letter.
-#[derive(Default)]
-pub(super) struct Evictions {
-    /// The sequence number and the consumer of each, and the creation time of their stream.
-    events: VecDeque<(u64, ConsumerName, Timestamp)>,
-    /// The last sequence number that was read from EVENTS_DEAD.
-    scanned: u64,
-}
-
-impl Evictions {
-    pub(super) fn contains(&self, consumer: &ConsumerName, sequence: u64, events: &Log) -> bool {
-        self.events.contains(&(sequence, consumer.clone(), events.created))
-    }
-
-    /// Adds the evictions of other tasks, from the latest dead letters, for up to one time slice.
-    pub(super) async fn scan(
-        &mut self,
-        task: &Maintenance,
-        events: &Log,
-    ) -> Result<(), TransportError> {
-        let last = task.inspect(StreamName::EventsDead).await?.last;
-        self.scanned = self.scanned.clamp(last.saturating_sub(MAX_REMEMBERED as u64), last);
-        let deadline = task.clock().monotonic() + TIME_SLICE;
-        while self.scanned < last && task.clock().monotonic() < deadline {
-            let next = Position::Next { from: self.scanned + 1, filter: None };
-            let Some(stored) = task.admin.read(StreamName::EventsDead, next).await? else { break };
-            if let Ok(letter) = DeadLetter::parse(&stored.message)
-                && letter.reason == DeadLetterReason::Evicted
-                && stored.time >= events.created
-            {
-                self.add(letter, events);
-            }
-            self.scanned = stored.sequence;
-        }
-        Ok(())
-    }
-
-    fn add(&mut self, letter: DeadLetter, events: &Log) {
-        let Some(sequence) = letter.sequence else { return };
-        self.events.push_front((sequence, letter.consumer.consumer, events.created));
-        self.events.truncate(MAX_REMEMBERED);
-    }
 }

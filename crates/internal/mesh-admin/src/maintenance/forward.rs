@@ -12,7 +12,6 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
 use metrics::{counter, gauge};
 
-use super::evict::Evictions;
 use super::{DEAD_LETTERS, FORGED, Maintenance, QUEUED};
 use crate::genesis::floors::{Log, consumer_name};
 
@@ -22,6 +21,10 @@ const TIME_SLICE: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The time allowed for each read of repeated work, which limits it to 100 reads per second.
 const READ_COST: Duration = Duration::from_millis(10);
+/// The time after which the search for the evictions of other tasks pauses.
+const SCAN_TIME_SLICE: Duration = Duration::from_secs(2);
+/// The largest window of a consumer.
+const MAX_REMEMBERED: usize = 10_000;
 
 /// An in-memory index of the records in ADVISORIES.
 #[derive(Default)]
@@ -338,5 +341,45 @@ impl Shares {
             *self = Self { started: now, ..Self::default() };
         }
         Ok(has_room)
+    }
+}
+
+/// The latest evicted events, which must not get a second dead letter.
+#[derive(Default)]
+pub(super) struct Evictions {
+    /// The sequence number and the consumer of each, and the creation time of their stream.
+    events: VecDeque<(u64, ConsumerName, Timestamp)>,
+    /// The last sequence number that was read from EVENTS_DEAD.
+    scanned: u64,
+}
+
+impl Evictions {
+    pub(super) fn contains(&self, consumer: &ConsumerName, sequence: u64, events: &Log) -> bool {
+        self.events.contains(&(sequence, consumer.clone(), events.created))
+    }
+
+    /// Adds the evictions of other tasks, from the latest dead letters, for up to one time slice.
+    async fn scan(&mut self, task: &Maintenance, events: &Log) -> Result<(), TransportError> {
+        let last = task.inspect(StreamName::EventsDead).await?.last;
+        self.scanned = self.scanned.clamp(last.saturating_sub(MAX_REMEMBERED as u64), last);
+        let deadline = task.clock().monotonic() + SCAN_TIME_SLICE;
+        while self.scanned < last && task.clock().monotonic() < deadline {
+            let next = Position::Next { from: self.scanned + 1, filter: None };
+            let Some(stored) = task.admin.read(StreamName::EventsDead, next).await? else { break };
+            if let Ok(letter) = DeadLetter::parse(&stored.message)
+                && letter.reason == DeadLetterReason::Evicted
+                && stored.time >= events.created
+            {
+                self.add(letter, events);
+            }
+            self.scanned = stored.sequence;
+        }
+        Ok(())
+    }
+
+    pub(super) fn add(&mut self, letter: DeadLetter, events: &Log) {
+        let Some(sequence) = letter.sequence else { return };
+        self.events.push_front((sequence, letter.consumer.consumer, events.created));
+        self.events.truncate(MAX_REMEMBERED);
     }
 }
