@@ -7,7 +7,7 @@ use mesh_core::port::Reason;
 use mesh_core::text::error_chain;
 use serde::de::DeserializeOwned;
 
-use crate::observe::HandlerContext;
+use crate::observe::{HandlerContext, HandlerFailure};
 
 /// An event passed to a handler.
 #[derive(Debug, Clone)]
@@ -135,6 +135,16 @@ impl HandlerError {
             Action::Retry { delay } => delay,
             Action::Reject | Action::Cancel | Action::AwaitStore => None,
         }
+    }
+}
+
+impl HandlerFailure for HandlerError {
+    fn from_panic(message: String) -> Self {
+        Self::retry(message)
+    }
+
+    fn kind(&self) -> &'static str {
+        if self.is_retry() { "retry" } else { "reject" }
     }
 }
 

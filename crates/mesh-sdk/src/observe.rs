@@ -29,7 +29,6 @@ use rand::{RngCore as _, SeedableRng as _};
 use tracing::{Instrument as _, Span};
 
 use crate::error::PublishError;
-use crate::event::HandlerError;
 
 /// Wraps each run of an event or tool handler. The result must poll the run to completion.
 pub(crate) type HandlerWrapper = Arc<dyn Fn(BoxFuture<'_, ()>) -> BoxFuture<'_, ()> + Send + Sync>;
@@ -331,16 +330,6 @@ pub(crate) trait HandlerFailure {
 
     /// Returns the value of the `error.type` attribute.
     fn kind(&self) -> &'static str;
-}
-
-impl HandlerFailure for HandlerError {
-    fn from_panic(message: String) -> Self {
-        Self::retry(message)
-    }
-
-    fn kind(&self) -> &'static str {
-        if self.is_retry() { "retry" } else { "reject" }
-    }
 }
 
 impl HandlerFailure for ToolFailure {
