@@ -1,17 +1,13 @@
-//! What [`Edge`] asks its caller to do.
+//! What [`Edge`](super::Edge) asks its caller to do.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mesh_core::guard::Now;
 use mesh_core::message::Message;
 use mesh_core::mx::{Envelope, MailboxKind, MsgType, RemoteReply, ReplyId};
 use mesh_core::name::RealmName;
-use mesh_core::port::Clock;
 
-use super::admission::Rejected;
-use super::engine::Edge;
 use super::guard_set::GuardContext;
 use super::pending::Caller;
 use crate::limiter::Permit;
@@ -58,7 +54,8 @@ pub struct DroppedMessage {
 }
 
 /// A request to publish on the local bus. It is already registered as pending, so even an immediate
-/// reply is matched. Call [`Edge::request_failed`] if publishing fails.
+/// reply is matched. Call [`Edge::request_failed`](super::Edge::request_failed) if publishing
+/// fails.
 #[derive(Debug)]
 #[must_use]
 pub struct LocalRequest<'a> {
@@ -69,7 +66,8 @@ pub struct LocalRequest<'a> {
     pub(super) context: Box<GuardContext<'a>>,
 }
 
-/// An event to publish on the local bus. Call [`Edge::event_failed`] if publishing fails.
+/// An event to publish on the local bus. Call [`Edge::event_failed`](super::Edge::event_failed) if
+/// publishing fails.
 #[derive(Debug)]
 #[must_use]
 pub struct LocalEvent<'a> {
@@ -95,7 +93,7 @@ pub struct OutgoingReply {
     pub(super) bytes: Bytes,
 }
 
-/// The result of [`Edge::handle_reply`].
+/// The result of [`Edge::handle_reply`](super::Edge::handle_reply).
 #[derive(Debug)]
 #[must_use]
 #[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
@@ -109,8 +107,8 @@ pub enum ReplyOutcome {
     Unknown,
 }
 
-/// The result of [`Edge::request_failed`]. Both fields are `None` if the request may have been
-/// delivered.
+/// The result of [`Edge::request_failed`](super::Edge::request_failed). Both fields are `None` if
+/// the request may have been delivered.
 #[derive(Debug, Default)]
 #[must_use]
 #[non_exhaustive]
@@ -137,26 +135,6 @@ impl Action<'_> {
             return None;
         };
         context.incoming.envelope().filter(|envelope| envelope.kind == MsgType::Evt)
-    }
-}
-
-impl<'a> PendingCheck<'a> {
-    /// Runs the asynchronous guard and the guards after it. If the message is refused, all of its
-    /// reservations are released before this returns.
-    pub async fn run(self, edge: &Edge, clock: &dyn Clock) -> Action<'a> {
-        let Self { mut context, permit } = self;
-        // The clock is read again after each wait, since a guard may take seconds.
-        let now = || Now::from_clock(clock);
-        let mut rejected = match context.check_async(now()).await {
-            Ok(()) => match edge.advance(context, permit, now()) {
-                Ok(action) => return action,
-                Err(rejected) => rejected,
-            },
-            Err(outcome) => Rejected { context, outcome },
-        };
-        // Release before replying, or an immediate retry could be taken for a duplicate.
-        rejected.context.release().await;
-        edge.reject(rejected, now())
     }
 }
 

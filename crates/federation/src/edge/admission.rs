@@ -7,6 +7,7 @@ use mesh_core::mx::{
     EdgeCode, Envelope, ErrorBody, InternalRequest, MsgType, Plane, Profile, RemoteReply, ReplyId,
     ReplyRoute, Topic, without_mx,
 };
+use mesh_core::port::Clock;
 use mesh_core::subject::Subject;
 
 use super::action::{
@@ -36,8 +37,28 @@ enum Route<'a> {
 
 /// A refused message, which may still hold reservations.
 pub(super) struct Rejected<'a> {
-    pub(super) context: Box<GuardContext<'a>>,
-    pub(super) outcome: Outcome,
+    context: Box<GuardContext<'a>>,
+    outcome: Outcome,
+}
+
+impl<'a> PendingCheck<'a> {
+    /// Runs the asynchronous guard and the guards after it. If the message is refused, all of its
+    /// reservations are released before this returns.
+    pub async fn run(self, edge: &Edge, clock: &dyn Clock) -> Action<'a> {
+        let Self { mut context, permit } = self;
+        // The clock is read again after each wait, since a guard may take seconds.
+        let now = || Now::from_clock(clock);
+        let mut rejected = match context.check_async(now()).await {
+            Ok(()) => match edge.advance(context, permit, now()) {
+                Ok(action) => return action,
+                Err(rejected) => rejected,
+            },
+            Err(outcome) => Rejected { context, outcome },
+        };
+        // Release before replying, or an immediate retry could be taken for a duplicate.
+        rejected.context.release().await;
+        edge.reject(rejected, now())
+    }
 }
 
 impl Edge {
