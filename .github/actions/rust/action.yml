@@ -9,5 +9,3 @@ runs:
         version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
         rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
         rustup default "$version"
-        # These save time and disk space in a build from scratch.
-        printf 'CARGO_INCREMENTAL=0\nCARGO_PROFILE_DEV_DEBUG=false\n' >> "$GITHUB_ENV"
