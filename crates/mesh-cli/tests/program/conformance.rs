@@ -70,8 +70,8 @@ fn rust_sdk_passes_every_capability() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn python_sdk_passes_two_capabilities_and_check_refuses_a_tool() {
+#[ignore = "full tier"]
+fn full_tier_python_sdk_passes_two_capabilities_and_check_refuses_a_tool() {
     let output = run(0, python_suite(&[], &[DRIVER, "connection", "events"]));
     assert_statuses(&output, ["passed", "passed", "not claimed", "not claimed"]);
 
@@ -199,8 +199,8 @@ fn grant_with_node_and_module_swapped_fails() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn broken_drivers_fail_with_the_cause_and_leave_nothing_behind() {
+#[ignore = "full tier"]
+fn full_tier_broken_drivers_fail_with_the_cause_and_leave_nothing_behind() {
     let hello = r#"echo '{"type":"hello","protocol":1,"sdk":"a","capabilities":["connection"]}'"#;
     for (script, timeout, message) in [
         ("wait".to_owned(), "1s", "timed out after 1s waiting for the driver's `hello`"),

@@ -46,8 +46,8 @@ fn signal_stops_the_private_server() {
 }
 
 #[tokio::test]
-#[ignore = "requires a broker"]
-async fn rust_driver_passes_on_rabbitmq_and_nothing_remains() {
+#[ignore = "full tier"]
+async fn full_tier_rust_driver_passes_on_rabbitmq_and_nothing_remains() {
     let dir = TestDir::new("conformance-rabbitmq");
     let server = rabbit::shared().await.unwrap();
     dir.write("api.json", json!({ "url": server.management().url() }).to_string());

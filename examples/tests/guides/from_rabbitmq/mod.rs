@@ -51,7 +51,7 @@ async fn work_queue_loses_nothing_to_a_kill() {
 }
 
 #[tokio::test]
-async fn messages_wait_for_the_mesh() {
+async fn full_tier_messages_wait_for_the_mesh() {
     let mut fixture = Fixture::new("work-queue").await;
     let mut consumer = fixture.consumer().await;
     let mut bridge = fixture.bridge(TAKE_WORK).await;
@@ -154,7 +154,7 @@ async fn unconvertible_messages_are_kept_outside_the_retry_loop() {
 }
 
 #[tokio::test]
-async fn one_name_is_bridged_in_both_directions_through_the_retry_loop() {
+async fn full_tier_one_name_is_bridged_in_both_directions_through_the_retry_loop() {
     let mut fixture = Fixture::new("topic-retry").await;
     let key = "msg.return.requested";
     let outward = format!(

@@ -29,8 +29,8 @@ async fn waiting_retries_do_not_delay_healthy_events(kind: Kind) {
     fixture.run_until(|journal| journal.finished.len() == 20).await;
 }
 
-on_servers!(retries_of_a_whole_backlog_are_not_spaced_out);
-async fn retries_of_a_whole_backlog_are_not_spaced_out(kind: Kind) {
+on_servers!(full_tier_retries_of_a_whole_backlog_are_not_spaced_out);
+async fn full_tier_retries_of_a_whole_backlog_are_not_spaced_out(kind: Kind) {
     let setup = Setup { delivery: "initial_delay = '100ms'", ..Setup::default() };
     let mut fixture = Fixture::start(kind, setup).await;
     fixture.publish(1000, 0, |_| Work::FailOnce).await;

@@ -49,8 +49,8 @@ fn crash_first(number: u64) -> Work {
     if number == 0 { Work::Crash } else { Work::Take(5) }
 }
 
-on_servers!(clean_restarts_use_no_attempts);
-async fn clean_restarts_use_no_attempts(kind: Kind) {
+on_servers!(full_tier_clean_restarts_use_no_attempts);
+async fn full_tier_clean_restarts_use_no_attempts(kind: Kind) {
     // With a single attempt, any restart that used one would produce a dead letter.
     let setup = Setup { delivery: "max_attempts = 1", ..Setup::default() };
     let mut fixture = Fixture::start(kind, setup).await;
@@ -79,8 +79,8 @@ async fn only_the_crashing_event_is_dead_lettered(kind: Kind) {
     assert_eq!(letters[0].reason, reason);
 }
 
-on_servers!(postgres_isolates_a_crashing_event_without_a_volume);
-async fn postgres_isolates_a_crashing_event_without_a_volume(kind: Kind) {
+on_servers!(full_tier_postgres_isolates_a_crashing_event_without_a_volume);
+async fn full_tier_postgres_isolates_a_crashing_event_without_a_volume(kind: Kind) {
     let database = PostgresServer::launch().await.unwrap();
     let mut fixture = Fixture::start(kind, Setup::default()).await;
     fixture.publish(501, 0, crash_first).await;
@@ -114,8 +114,8 @@ async fn only_interrupted_runs_are_repeated_after_a_kill(kind: Kind) {
     }
 }
 
-on_servers!(lost_connections_use_no_attempts_and_repeat_no_handler);
-async fn lost_connections_use_no_attempts_and_repeat_no_handler(kind: Kind) {
+on_servers!(full_tier_lost_connections_use_no_attempts_and_repeat_no_handler);
+async fn full_tier_lost_connections_use_no_attempts_and_repeat_no_handler(kind: Kind) {
     let setup = Setup { delivery: "max_attempts = 1", ..Setup::default() };
     let mut fixture = Fixture::start(kind, setup).await;
     fixture.publish(500, 0, |_| Work::Take(100)).await;
@@ -131,8 +131,8 @@ async fn lost_connections_use_no_attempts_and_repeat_no_handler(kind: Kind) {
     assert_eq!(fixture.journal.runs(), 500);
 }
 
-on_servers!(hung_handlers_time_out_and_another_replica_takes_over);
-async fn hung_handlers_time_out_and_another_replica_takes_over(kind: Kind) {
+on_servers!(full_tier_hung_handlers_time_out_and_another_replica_takes_over);
+async fn full_tier_hung_handlers_time_out_and_another_replica_takes_over(kind: Kind) {
     let delivery = "max_attempts = 50\ninitial_delay = '10ms'\nmax_delay = '10ms'";
     let mut fixture = Fixture::start(kind, Setup { delivery, ..Setup::default() }).await;
     fixture.publish(1000, 0, |_| Work::Take(0)).await;
@@ -158,8 +158,8 @@ async fn full_tier_hung_replica_returns_what_it_read_ahead_before_the_handler_ti
     fixture.finish(3000, &[]).await;
 }
 
-on_servers!(fast_replica_takes_the_backlog_from_a_slow_one);
-async fn fast_replica_takes_the_backlog_from_a_slow_one(kind: Kind) {
+on_servers!(full_tier_fast_replica_takes_the_backlog_from_a_slow_one);
+async fn full_tier_fast_replica_takes_the_backlog_from_a_slow_one(kind: Kind) {
     let mut fixture = Fixture::start(kind, Setup::default()).await;
     fixture.publish(600, 0, |_| Work::Take(0)).await;
     let slow = fixture.spawn(slowed_by(Duration::from_secs(3)));

@@ -332,8 +332,8 @@ async fn renewed_certificate_of_a_shared_server_must_be_pinned_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
+#[ignore = "full tier"]
+async fn full_tier_adopted_target_stays_idle_until_a_cutover_that_needs_no_controller() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
     let monitor =
@@ -424,8 +424,8 @@ impl RemoteCluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it() {
+#[ignore = "full tier"]
+async fn full_tier_remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it() {
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
     project.edit("mesh.toml", "[bus]", "[bus]\nevents.max_messages_per_subject = 4");
@@ -464,8 +464,8 @@ async fn remote_cluster_needs_one_reload_per_change_and_every_member_confirms_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn member_that_misses_the_first_step_is_awaited_and_its_imports_are_checked() {
+#[ignore = "full tier"]
+async fn full_tier_member_that_misses_the_first_step_is_awaited_and_its_imports_are_checked() {
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
     let third = &remote.cluster.members()[2];
@@ -484,8 +484,8 @@ async fn member_that_misses_the_first_step_is_awaited_and_its_imports_are_checke
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn members_that_cannot_be_reached_are_reported_as_unchecked() {
+#[ignore = "full tier"]
+async fn full_tier_members_that_cannot_be_reached_are_reported_as_unchecked() {
     let remote = RemoteCluster::start().await;
     // With a list of addresses, a client ignores those that the cluster announces.
     let urls = remote.cluster.urls();
@@ -496,8 +496,8 @@ async fn members_that_cannot_be_reached_are_reported_as_unchecked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn streams_that_no_longer_listen_are_reported_with_one_account_too() {
+#[ignore = "full tier"]
+async fn full_tier_streams_that_no_longer_listen_are_reported_with_one_account_too() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
     let accept = mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
@@ -511,8 +511,8 @@ async fn streams_that_no_longer_listen_are_reported_with_one_account_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn fewer_replicas_on_a_remote_cluster_need_approval() {
+#[ignore = "full tier"]
+async fn full_tier_fewer_replicas_on_a_remote_cluster_need_approval() {
     let remote = RemoteCluster::start().await;
     let project = &remote.project;
     remote.follow(&[INSTALL]).await;
@@ -531,8 +531,8 @@ async fn fewer_replicas_on_a_remote_cluster_need_approval() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn broken_path_from_the_modules_to_the_streams_is_reported_and_repaired() {
+#[ignore = "full tier"]
+async fn full_tier_broken_path_from_the_modules_to_the_streams_is_reported_and_repaired() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
     shared.follow(&[INSTALL]).await;
@@ -558,8 +558,8 @@ async fn broken_path_from_the_modules_to_the_streams_is_reported_and_repaired() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn only_the_current_directory_writes_accounts_until_another_is_restored() {
+#[ignore = "full tier"]
+async fn full_tier_only_the_current_directory_writes_accounts_until_another_is_restored() {
     let mut remote = RemoteCluster::start().await;
     let checkout = remote.project.copy();
     remote.follow(&[INSTALL]).await;
@@ -736,8 +736,8 @@ async fn jwt_accounts_are_exported_and_verified_once_the_owner_has_issued_them()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn cutover_moves_a_mesh_to_jwt_accounts() {
+#[ignore = "full tier"]
+async fn full_tier_cutover_moves_a_mesh_to_jwt_accounts() {
     let mut jwts = JwtServer::start().await;
     let _host = start_on_rabbitmq(&jwts.project, "jwt").await;
     jwts.assert_waits_for("issue the JWTs");
@@ -757,8 +757,8 @@ async fn cutover_moves_a_mesh_to_jwt_accounts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn removal_of_a_jwt_user_fails_unless_every_member_can_confirm_it() {
+#[ignore = "full tier"]
+async fn full_tier_removal_of_a_jwt_user_fails_unless_every_member_can_confirm_it() {
     let mut jwts = JwtServer::start().await;
     let config = JwtServer::config(&jwts.project, &jwts.operator.configuration([]));
     let cluster = Cluster::launch(config).await.unwrap();

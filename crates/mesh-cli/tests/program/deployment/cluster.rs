@@ -22,8 +22,8 @@ fn guide_with(ports: &[Port; 13]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn guide_works_as_written() {
+#[ignore = "full tier"]
+async fn full_tier_guide_works_as_written() {
     let project = Project::empty();
     let ports = [(); 13].map(|()| Port::reserve().unwrap());
     let guide = guide_with(&ports);

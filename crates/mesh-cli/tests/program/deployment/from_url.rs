@@ -173,8 +173,8 @@ impl Services {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn services_get_a_mesh_file_and_move_to_nats_under_traffic() {
+#[ignore = "full tier"]
+async fn full_tier_services_get_a_mesh_file_and_move_to_nats_under_traffic() {
     let mut services = Services::start("by-url").await;
     let project = &services.project;
     let address = rabbit::shared().await.unwrap().address();

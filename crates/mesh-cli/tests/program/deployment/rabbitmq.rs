@@ -108,8 +108,8 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn credentials_change_on_rabbitmq_and_on_a_target_that_is_named_later() {
+#[ignore = "full tier"]
+async fn full_tier_credentials_change_on_rabbitmq_and_on_a_target_that_is_named_later() {
     let mesh = OnRabbit::new("rotate").await;
     let project = &mesh.project;
     let file = &mesh.mail_file();
@@ -281,8 +281,8 @@ async fn outdated_copy_is_refused_until_it_is_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn backup_from_before_a_cutover_reaches_the_events_on_nats() {
+#[ignore = "full tier"]
+async fn full_tier_backup_from_before_a_cutover_reaches_the_events_on_nats() {
     let mesh = OnRabbit::new("early").await;
     let project = &mesh.project;
     // The mesh reaches RabbitMQ only through this, so that it can lose the shared broker.

@@ -346,14 +346,14 @@ async fn python_guide_and_tests_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn typescript_conforms_on_both_brokers() {
+#[ignore = "full tier"]
+async fn full_tier_typescript_conforms_on_both_brokers() {
     pass_conformance(Sdk::TypeScript).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn python_conforms_on_both_brokers() {
+#[ignore = "full tier"]
+async fn full_tier_python_conforms_on_both_brokers() {
     pass_conformance(Sdk::Python).await;
 }
 

@@ -26,13 +26,13 @@ macro_rules! on_both_brokers {
     )+};
 }
 
-// Starting RabbitMQ is slow, and the cutover test also has declarations and reports on it.
+// Starting RabbitMQ is slow, so the default tier runs only one of these on it.
 on_both_brokers!(
     source_change_is_built_as_requested => rabbitmq,
     person_on_call_sees_only_what_is_granted => full_tier_rabbitmq,
-    no_call_fails_during_a_good_or_a_stuck_rollout => full_tier_rabbitmq,
-    installation_completes_only_with_the_right_digest => full_tier_rabbitmq,
-    unreachable_node_keeps_its_modules_and_catches_up_on_its_reports => full_tier_rabbitmq,
+    full_tier_no_call_fails_during_a_good_or_a_stuck_rollout => rabbitmq,
+    full_tier_installation_completes_only_with_the_right_digest => rabbitmq,
+    full_tier_unreachable_node_keeps_its_modules_and_catches_up_on_its_reports => rabbitmq,
     full_tier_request_of_a_killed_builder_is_redelivered => rabbitmq
 );
 
@@ -107,7 +107,7 @@ fn write_artefact(plane: &Plane, version: &str) -> (String, String) {
     (format!("file://{}", path.display()), sha256(&script))
 }
 
-async fn installation_completes_only_with_the_right_digest(mut plane: Plane) {
+async fn full_tier_installation_completes_only_with_the_right_digest(mut plane: Plane) {
     let assign = |plane: &mut Plane, version: &str, url: &str, digest: &str| {
         let artefact = format!("artefact = {{ url = '{url}', sha256 = '{digest}' }}");
         plane.assign_with("web", version, NODES, WEB, &artefact);
@@ -129,7 +129,9 @@ async fn installation_completes_only_with_the_right_digest(mut plane: Plane) {
     plane.expect_next("n1.web", "handled n2");
 }
 
-async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut plane: Plane) {
+async fn full_tier_unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(
+    mut plane: Plane,
+) {
     plane.assign("web", "1", NODES, WEB);
     plane.start();
     match &plane.rabbit {
@@ -160,7 +162,7 @@ async fn unreachable_node_keeps_its_modules_and_catches_up_on_its_reports(mut pl
     assert_eq!(plane.starts("n1.web"), ["1"]);
 }
 
-async fn no_call_fails_during_a_good_or_a_stuck_rollout(mut plane: Plane) {
+async fn full_tier_no_call_fails_during_a_good_or_a_stuck_rollout(mut plane: Plane) {
     const THREE: &[&str] = &["n1", "n2", "n3"];
     plane.assign("web", "1", THREE, WEB);
     plane.assign("client", "1", &["n1"], "calls = ['web.node']");

@@ -199,8 +199,8 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn certificate_is_not_switched_until_an_offline_node_has_received_it() {
+#[ignore = "full tier"]
+fn full_tier_certificate_is_not_switched_until_an_offline_node_has_received_it() {
     let mut plane = Plane::on_nats();
     plane.up();
     plane.join("n1");

@@ -9,8 +9,8 @@ const CALL_AS_BOB: &str =
     "tool call web.node --credential .mesh/credentials/person.bob.json.age --identity bob.key";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected() {
+#[ignore = "full tier"]
+async fn full_tier_mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_connected() {
     let port = Port::reserve().unwrap();
     let config = RabbitConfig::new().plain_listener(port.address());
     let mut plane = Plane::on_rabbitmq(config.definitions(Predecessor::definitions())).await;

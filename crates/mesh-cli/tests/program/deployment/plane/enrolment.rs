@@ -44,8 +44,8 @@ async fn node_enrols_over_tls_once_and_its_token_cannot_read_a_declaration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn enrolment_held_by_naks_is_answered_at_the_inbox_in_its_payload() {
+#[ignore = "full tier"]
+async fn full_tier_enrolment_held_by_naks_is_answered_at_the_inbox_in_its_payload() {
     let mut plane = Plane::on_nats();
     plane.up();
     let text = plane.token("n2");

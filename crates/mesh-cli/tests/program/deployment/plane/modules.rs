@@ -29,8 +29,8 @@ fn tool_is_called_from_another_node_only_with_permission() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn backlog_follows_a_module_that_is_renamed_moved_and_shared() {
+#[ignore = "full tier"]
+fn full_tier_backlog_follows_a_module_that_is_renamed_moved_and_shared() {
     const CONSUMES: &str = "consumes = ['shop.tick']";
     let mut plane = Plane::on_nats();
     plane.assign("shop", "1", &["n2"], "emits = ['tick']");

@@ -29,8 +29,8 @@ fn upgrade_rolls_out_to_two_nodes_although_the_controller_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn push_is_held_while_the_store_is_stopped_and_then_applies_once() {
+#[ignore = "full tier"]
+async fn full_tier_push_is_held_while_the_store_is_stopped_and_then_applies_once() {
     let mut plane = web_on_both_nodes();
     let store = plane.stop_store();
     plane.assign("web", "2", &["n1"], WEB);
@@ -59,8 +59,8 @@ async fn declaration(controller: &Connection) -> (u64, Message) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_one() {
+#[ignore = "full tier"]
+async fn full_tier_returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_one() {
     let mut plane = web_on_both_nodes();
     let controller = plane.connect_as_controller().await;
     plane.stop("n2", Signal::TERM);
@@ -94,8 +94,8 @@ async fn returning_node_gets_only_the_newest_declaration_and_refuses_a_replayed_
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn rollout_reaches_the_nodes_after_a_restore_from_an_older_backup() {
+#[ignore = "full tier"]
+fn full_tier_rollout_reaches_the_nodes_after_a_restore_from_an_older_backup() {
     let mut plane = web_on_both_nodes();
     let fresh = tempfile::tempdir().unwrap();
     plane.project.ok(&["controller backup", fresh.path().join("backup").to_str().unwrap()]);
@@ -117,8 +117,8 @@ fn rollout_reaches_the_nodes_after_a_restore_from_an_older_backup() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn removals_wait_for_a_release_that_stays_up_and_a_failed_one_remains_unapplied() {
+#[ignore = "full tier"]
+fn full_tier_removals_wait_for_a_release_that_stays_up_and_a_failed_one_remains_unapplied() {
     const PROVIDES: &str = "provides = [{ name = 'account', credential = ['user'] }]";
     const OLD: &str = "emits = ['tick']\nrequires = [{ provision = 'account' }]";
     let mut plane = Plane::on_nats();
@@ -145,8 +145,8 @@ fn removals_wait_for_a_release_that_stays_up_and_a_failed_one_remains_unapplied(
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn events_that_a_removed_pattern_collects_during_a_rollout_need_prune() {
+#[ignore = "full tier"]
+fn full_tier_events_that_a_removed_pattern_collects_during_a_rollout_need_prune() {
     let mut plane = Plane::on_nats();
     plane.assign("shop", "1", &["n2"], "emits = ['tock', 'late']");
     plane.assign("stock", "1", &["n1"], "consumes = ['shop.tock', 'shop.late']");
@@ -171,8 +171,8 @@ fn events_that_a_removed_pattern_collects_during_a_rollout_need_prune() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn superseded_apply_does_not_report_success() {
+#[ignore = "full tier"]
+fn full_tier_superseded_apply_does_not_report_success() {
     let mut plane = web_on_both_nodes();
     plane.assign("web", "stuck", NODES, WEB);
     plane.spawn_apply();
@@ -183,8 +183,8 @@ fn superseded_apply_does_not_report_success() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn previous_release_that_no_longer_starts_is_not_reported_as_restored() {
+#[ignore = "full tier"]
+fn full_tier_previous_release_that_no_longer_starts_is_not_reported_as_restored() {
     let mut plane = Plane::on_nats();
     let script = plane.machines.path().join("web.sh");
     let run = format!("command = ['sh', '{}']", script.display());
@@ -282,8 +282,8 @@ async fn replies_that_a_module_redirects_to_a_host_are_ignored() {
 }
 
 #[test]
-#[ignore = "requires a broker"]
-fn release_that_breaks_a_tool_halts_on_the_first_node() {
+#[ignore = "full tier"]
+fn full_tier_release_that_breaks_a_tool_halts_on_the_first_node() {
     let mut plane = Plane::on_nats();
     plane.assign("web", "1", NODES, WEB);
     plane.assign("caller", "1", &["n2"], "calls = ['web.node']");
