@@ -75,6 +75,13 @@ pub fn poll_every<T, C: Check<T>>(
     }
 }
 
+/// Like [`wait_until`], for a check that calls RabbitMQ's management API. Its statistics lag by
+/// seconds, and frequent requests would keep a core busy meanwhile.
+#[track_caller]
+pub fn poll_api<T, C: Check<T>>(check: impl AsyncFnMut() -> C) -> impl Future<Output = T> {
+    poll_every(Duration::from_millis(200), check)
+}
+
 /// Like [`wait_until`], but blocks the thread.
 ///
 /// Many checks run a command. Each is followed by a pause of three times its duration, up to a

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use mesh_conformance::adapter::kv::{self, StoreHarness, StoreHook, TestStore};
-use mesh_conformance::adapter::suite::StartError;
+use mesh_conformance::adapter::suite::{Outcome, StartError};
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
@@ -138,9 +138,12 @@ impl TestStore for KvServer {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bucket_passes_the_conformance_suite() {
-    let report = kv::run(&NatsHarness).await;
-    report.assert_passed();
-    assert!(report.summary().starts_with("25 passed"), "{}", report.summary());
+    // Each case has its own server, and many of them wait for entries to expire.
+    let run = async |case: kv::StoreCase| {
+        let outcome = kv::run_case(&NatsHarness, &case).await;
+        assert_eq!(outcome, Outcome::Passed, "{}", case.name());
+    };
+    futures_util::stream::iter(kv::cases()).for_each_concurrent(3, run).await;
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
 use mesh_core::topology::StreamName;
 use mesh_tests::amqp::assert_contains;
-use mesh_tests::wait::{wait, wait_until};
+use mesh_tests::wait::{poll_api, wait, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
@@ -92,8 +92,8 @@ async fn tail_on_rabbitmq_uses_a_bounded_queue_that_ends_with_the_process() {
     let queues = async || host.management().get(&path).await.unwrap().to_string();
     let tail = start_tail(&project.dir.0, "", Stdio::null()).await;
     let limit = r#""x-max-length-bytes":67108864,"x-overflow":"drop-head""#;
-    wait(async { while !queues().await.contains(limit) {} }).await;
+    poll_api(async || queues().await.contains(limit)).await;
     publish_and_tail(&project).await;
     drop(tail);
-    wait(async { while queues().await.contains("live.") {} }).await;
+    poll_api(async || !queues().await.contains("live.")).await;
 }

@@ -81,12 +81,12 @@ async fn users_are_listed_disconnected_and_removed_by_virtual_host() {
     let marked = AmqpOptions { cutover: true, ..AmqpOptions::default() };
     let _sessions = (session(&fixture, name).await, session_with(&fixture, name, &marked).await);
     let expected = Processes { live: 1, restart_only: 1 };
-    wait(async { while api.processes().await.unwrap().get(&user) != Some(&expected) {} }).await;
+    poll_api(async || api.processes().await.unwrap().get(&user) == Some(&expected)).await;
     assert!(other_api.activity().await.unwrap().connections.contains(&name.to_owned()));
     assert_eq!(api.connections(&user).await.unwrap().len(), 4);
     assert_eq!(other_api.connections(&user).await.unwrap().len(), 0);
     api.disconnect(&user).await.unwrap();
-    wait(async { while !api.connections(&user).await.unwrap().is_empty() {} }).await;
+    poll_api(async || api.connections(&user).await.unwrap().is_empty()).await;
     for (api, is_kept) in [(&api, true), (&other_api, false), (&other_api, false)] {
         api.remove_user(&user).await.unwrap();
         assert_eq!(api.restrictions(&user).await.unwrap(), None);
@@ -108,13 +108,13 @@ async fn queue_combines_arguments_and_policy() {
         )
         .await;
     let queue = async || api.queue(&events_of("n1_mail")).await.unwrap().unwrap();
-    wait(async { while queue().await.dead_letter_exchange.is_none() {} }).await;
+    poll_api(async || queue().await.dead_letter_exchange.is_some()).await;
     let queue = queue().await;
     assert_eq!((queue.max_age, queue.delivery_limit), (Some(Duration::from_secs(5)), Some(4)));
     assert_eq!(api.inventory().await.unwrap().bindings.len(), 1);
     append(&fixture.connect("n1.mail").await, "mesh.events.mail.sold", "1").await;
     let name = format!("{}/n1.mail.events", fixture.host.name());
-    wait(async { while api.remains().await.unwrap().messages[&name] != Some(1) {} }).await;
+    poll_api(async || api.remains().await.unwrap().messages[&name] == Some(1)).await;
 }
 
 #[tokio::test]

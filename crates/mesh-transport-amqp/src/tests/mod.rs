@@ -23,7 +23,7 @@ use mesh_core::port::{DriftMode, ErrorKind, Operation, ReceiveError, RefusalReas
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::{self, filter, message};
 use mesh_tests::amqp::*;
-use mesh_tests::wait::{wait, wait_until};
+use mesh_tests::wait::{poll_api, wait, wait_until};
 use serde_json::json;
 use tokio::time::Instant;
 

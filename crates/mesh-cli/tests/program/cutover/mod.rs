@@ -64,7 +64,6 @@ async fn move_to(rig: &mut Rig, verb: &str, backend: Backend) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn runbook_moves_a_running_mesh_of_three_languages() {
-    schedule::declare(Weight::Heavy);
     // Each SDK has an ordered module and an unordered one. `shop`, `ledger` and `cron` use Rust.
     let programs = [
         ("stock", Sdk::TypeScript),
@@ -74,6 +73,8 @@ async fn runbook_moves_a_running_mesh_of_three_languages() {
         ("mail", Sdk::Python),
     ];
     let programs = programs.map(|(process, sdk)| (process, sdk.program("ring"))).into();
+    // Installing the SDKs can take a minute, during which other tests may use the machine.
+    schedule::declare(Weight::Heavy);
     let source = SourceKind::FromEnvironment;
     let mut rig = Rig::start(Setup { source, programs, ..setup(4, 60) }).await;
     let printed = rig.dir.path().join("tail.log");

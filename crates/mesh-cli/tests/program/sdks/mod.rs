@@ -40,7 +40,8 @@ static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
     let dir = Sdk::Python.copy();
     write_files(Sdk::Python.guide(), &dir.join("tests"));
     run(Command::new(find_python().unwrap()).args(["-m", "venv", "venv"]).current_dir(&dir));
-    for arguments in ["pip install --requirement tests/requirements.txt .", "mypy meshbus tests"] {
+    let install = "pip install --no-compile --requirement tests/requirements.txt .";
+    for arguments in [install, "mypy meshbus tests"] {
         let mut python = Command::new(dir.join("venv/bin/python"));
         run(python.arg("-m").args(arguments.split(' ')).current_dir(&dir));
     }
