@@ -125,6 +125,7 @@ impl Driver {
         status.map_err(|error| format!("cannot wait for the driver: {error}"))
     }
 
+    #[cfg_attr(not(unix), expect(unused_variables, reason = "only Unix has process groups"))]
     fn kill_group(&mut self) {
         let group = self.group.take();
         #[cfg(unix)]
