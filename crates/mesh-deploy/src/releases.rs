@@ -55,6 +55,7 @@ fn release(
 pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<String>> {
     let applied = project.applied_sources()?.unwrap_or_default();
     let old = &applied.releases;
+    // A cutover freezes the releases. If they are lost, an empty set would stop every module.
     let is_frozen = project.cutover_phase()?.is_active() && project.applied_file().exists();
     if is_frozen {
         files.sources.releases = applied.releases;

@@ -1,7 +1,7 @@
 //! The format numbers of state directories and control messages (protocol §6).
 //!
 //! A reader refuses any number but its own before it reads or changes anything else, so that a
-//! program never rewrites data that it understands only in part. Data without a number has format 1.
+//! program never rewrites data that it understands only in part.
 
 use std::path::Path;
 use std::{fs, io};

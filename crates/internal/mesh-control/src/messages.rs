@@ -103,7 +103,7 @@ pub enum DecodeError {
         /// The column, from 1.
         column: usize,
     },
-    /// The sender runs a later version.
+    /// The sender runs another version.
     #[error(transparent)]
     Format(#[from] UnsupportedFormat),
     /// The signature is missing or invalid.

@@ -89,7 +89,11 @@ impl ClientArgs {
         let address =
             |files: &CredentialFiles| Some(ServerAddress::from(files.read().ok()?.url().server()?));
         let is_default = self.credential.is_none() && self.context.is_none();
-        is_default && local_operator().is_some_and(|local| address(&local) != address(selected))
+        is_default
+            && local_operator()
+                .ok()
+                .flatten()
+                .is_some_and(|local| address(&local) != address(selected))
     }
 
     fn select(&self, role: Role) -> Result<CredentialFiles, Failure> {
@@ -109,15 +113,24 @@ impl ClientArgs {
         }
         let hint = format!("pass {} to --credential or `mesh context add`", role.description());
         let missing = Failure::new("no credential and no current context", hint);
-        let operator = || local_operator().filter(|_| role == Role::PersonOrOperator);
-        Contexts::load()?.current().cloned().or_else(operator).ok_or(missing)
+        match Contexts::load()?.current() {
+            Some(current) => Ok(current.clone()),
+            None if role == Role::PersonOrOperator => local_operator()?.ok_or(missing),
+            None => Err(missing),
+        }
     }
 }
 
 /// Returns the credential of the person `operator`, if the current directory's mesh has one.
-fn local_operator() -> Option<CredentialFiles> {
-    let project = Project::open(find_mesh_file(None).ok()?).ok()?;
-    let credential =
-        project.credential_file(Project::OPERATOR).ok().filter(|file| file.exists())?;
-    Some(CredentialFiles { credential, identity: None })
+/// Fails if that mesh's state has the format of another version.
+fn local_operator() -> Result<Option<CredentialFiles>, Failure> {
+    let Ok(mesh_file) = find_mesh_file(None) else { return Ok(None) };
+    let project = Project::open(mesh_file)?;
+    if let Err(error) = project.files()
+        && error.kind == mesh_deploy::ErrorKind::Refused
+    {
+        return Err(error.into());
+    }
+    let file = project.credential_file(Project::OPERATOR).ok().filter(|file| file.exists());
+    Ok(file.map(|credential| CredentialFiles { credential, identity: None }))
 }

@@ -28,7 +28,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::error::{self, Error, Result};
-use crate::project::Project;
+use crate::project::{Project, check_format};
 use crate::read;
 
 const SOCKET: &str = "admin.sock";
@@ -153,12 +153,13 @@ impl ControllerClient {
 
     async fn call<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
         // In a fresh checkout, the controller is most likely running elsewhere.
-        if !self.dir.parent().is_some_and(Path::exists) {
+        let Some(state_dir) = self.dir.parent().filter(|dir| dir.exists()) else {
             let hint =
                 "run this command on the controller's machine; only for a new mesh, run `mesh up`";
             let message = "the controller is not running in this directory, which has no state";
             return Err(Error::new(error::ErrorKind::NotRunning, message, hint));
-        }
+        };
+        check_format(state_dir)?;
         let client = self.clone();
         Ok(spawn_blocking(move || client.call_blocking(&request)).await??)
     }

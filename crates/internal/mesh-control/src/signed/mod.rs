@@ -58,7 +58,7 @@ pub enum VerifyError {
     /// The signature does not match the body, or was made for another kind of message.
     #[error("cannot verify message: invalid signature")]
     BadSignature,
-    /// The signature is valid, but the controller runs a later version.
+    /// The signature is valid, but the controller runs another version.
     #[error("cannot read the declaration: {0}")]
     Format(UnsupportedFormat),
     /// The signature is valid, but the body is not a declaration.

@@ -148,6 +148,13 @@ fn cutover_freezes_the_mesh() {
     assert_contains!(project.ok(&["apply"]), "max_age", "applied");
     project.write(".mesh/cutover/journal.json", journal.replacen("armed", "switched", 1));
     project.ok(&["dlq replay --all"]);
+
+    // Without the applied files, the releases come from the manifests, and secrets need approval.
+    fs::remove_file(project.path(".mesh/applied.json")).unwrap();
+    project.write("key", "s3cr3t");
+    let run = "run = { command = ['true'], env.KEY.file = '../key' }";
+    project.write(SHOP, format!("{run}\n{}", project.read(SHOP)));
+    assert_contains!(project.run(1, &["apply"]), "the file key", "not applied");
 }
 
 #[test]
@@ -537,7 +544,7 @@ fn other_formats_are_refused() {
     for (dir, commands) in [
         ("backup", &["controller restore backup"][..]),
         (".mesh/host", &["up --join"]),
-        (".mesh", &[APPLY, "up", "status", "credential revoke mail"]),
+        (".mesh", &[APPLY, "up", "status", "credential revoke mail", "node list", "tool list"]),
     ] {
         let file = format!("{dir}/format");
         let current: u64 = project.read(&file).trim().parse().unwrap();
