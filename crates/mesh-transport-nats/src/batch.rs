@@ -222,7 +222,9 @@ async fn commit(session: &Arc<Session>, batch: Vec<Waiting>) {
             tracing::debug!(%error, "a batch failed; sending its events singly");
             let is_disabled = error_code(&error).is_some_and(|code| code.0 == DISABLED);
             state.lock().allowed_from = (!is_disabled).then(|| deadline(FAILURE_PAUSE));
-            for event in batch.into_iter().filter(|event| !event.caller.is_closed()) {
+            let now = Instant::now();
+            let is_awaited = |event: &Waiting| !event.caller.is_closed() && now < event.deadline;
+            for event in batch.into_iter().filter(is_awaited) {
                 start_single(session, event, !is_refusal(&error));
             }
         }
@@ -233,7 +235,7 @@ async fn commit(session: &Arc<Session>, batch: Vec<Waiting>) {
 async fn send_batch(session: &Session, batch: &[Waiting]) -> Ack {
     // Another module could add to a batch whose ID it can guess.
     let id = random_id();
-    let deadline = deadline(RESEND_INTERVAL);
+    let deadline = batch.iter().map(|event| event.deadline).fold(Instant::now(), Instant::max);
     let message = |index: usize| {
         let mut message = batch[index].message.clone();
         let headers = message.headers.get_or_insert_default();
@@ -246,7 +248,13 @@ async fn send_batch(session: &Session, batch: &[Waiting]) -> Ack {
     }
     let mut last = message(batch.len() - 1);
     last.headers.get_or_insert_default().insert("Nats-Batch-Commit", "1");
-    let response = session.request(APPEND, last, Inbox::confirmation, deadline).await?;
+    let response = tokio::select! {
+        biased;
+        response = session.request(APPEND, last, Inbox::confirmation, deadline) => response?,
+        () = session.wait_until_lost(APPEND, RESEND_INTERVAL) => {
+            return Err(error(ErrorKind::TimedOut, APPEND, "batch"));
+        }
+    };
     parse_ack("batch", &response.payload)
 }
 

@@ -28,7 +28,7 @@ pub struct NatsOptions {
     /// because a restarted server verifies the passwords of all its clients sequentially.
     pub connect_timeout: Duration,
     /// Idle time before the client sends a `PING`. The connection is dropped after two unanswered
-    /// pings, or when a flush gets no response for two intervals. Default: 10 s.
+    /// pings, or when a flush makes no progress for two intervals. Default: 10 s.
     ///
     /// A member of a cluster is pinged four times as often, and so is left after 7.5 s of silence.
     pub ping_interval: Duration,

@@ -18,6 +18,7 @@ use mesh_transport_util::Queue;
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
 
 use crate::convert::is_delivery;
 use crate::error::{error, interrupted};
@@ -111,6 +112,9 @@ struct State {
     entries: FxHashMap<Key, Entry>,
     next_sequence: u64,
     next_batch: Batch,
+    /// The sequence of the last operation ahead of the barrier in flight.
+    barrier_sequence: u64,
+    barrier_progress: Option<Instant>,
     /// Subjects on which the server has accepted a publish in this session.
     allowed: HashSet<Box<str>>,
     replies: VecDeque<SentReply>,
@@ -156,12 +160,36 @@ impl Pending {
         }
     }
 
+    /// Requests a barrier, and returns its outcome. It causes no denial, so it needs no permit.
+    pub(crate) fn barrier(self: &Arc<Self>, operation: Operation) -> Registration {
+        let key = rand::random();
+        let outcome = self.register(key, operation, Subject::from(""), Kind::Barrier);
+        self.state.lock().next_batch.keys.push(key);
+        self.barrier_requested.notify_one();
+        outcome
+    }
+
+    /// Returns when the barrier in flight was sent, or a request ahead of it was last answered.
+    pub(crate) fn barrier_progress(&self) -> Option<Instant> {
+        self.state.lock().barrier_progress
+    }
+
+    /// Waits until the barrier in flight has made no progress for `limit`. Its total time is not
+    /// limited, because a new session would send the whole backlog of a slow link again.
+    pub(crate) async fn barrier_stalled(&self, limit: Duration) {
+        while let Some(progress) = self.barrier_progress().filter(|time| time.elapsed() < limit) {
+            sleep_until(progress + limit).await;
+        }
+    }
+
     /// Waits until a barrier is requested and returns the operations that it will cover.
     pub(crate) async fn next_batch(&self) -> Batch {
         loop {
             let _ = tokio::time::timeout(BARRIER_INTERVAL, self.barrier_requested.notified()).await;
             let mut state = self.state.lock();
-            if !state.next_batch.permits.is_empty() {
+            if !state.next_batch.permits.is_empty() || !state.next_batch.keys.is_empty() {
+                state.barrier_sequence = state.next_sequence;
+                state.barrier_progress = Some(Instant::now());
                 return std::mem::take(&mut state.next_batch);
             }
         }
@@ -170,6 +198,7 @@ impl Pending {
     /// Completes the operations of a batch that have not already failed.
     pub(crate) fn complete(&self, batch: Batch) {
         let mut state = self.state.lock();
+        state.barrier_progress = None;
         for key in batch.keys {
             if let Some(entry) = state.entries.remove(&key) {
                 let _ = entry.sender.send(Ok(None));
@@ -188,6 +217,9 @@ impl Pending {
         });
         let entry =
             if expected && !is_delivery(&message) { state.entries.remove(&key) } else { None };
+        if entry.as_ref().is_some_and(|entry| entry.sequence <= state.barrier_sequence) {
+            state.barrier_progress = state.barrier_progress.map(|_| Instant::now());
+        }
         drop(state);
         entry.is_some_and(|entry| entry.sender.send(Ok(Some(message))).is_ok())
     }
@@ -344,12 +376,8 @@ mod tests {
         registration.now_or_never().map(|outcome| outcome.unwrap_err().kind())
     }
 
-    #[test]
-    fn response_must_match_the_whole_reply_subject() {
-        let pending = Arc::<Pending>::default();
-        let kind = Kind::Publish { reply: Some("_INBOX.mail.n1.crm.0a".into()) };
-        let _request = pending.register(10, Operation::Request, "a".into(), kind);
-        let response = |subject: &str| Message {
+    fn response(subject: &str) -> Message {
+        Message {
             subject: subject.into(),
             reply: None,
             payload: "".into(),
@@ -357,7 +385,34 @@ mod tests {
             status: None,
             description: None,
             length: 0,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_responses_to_earlier_requests_extend_a_barrier() {
+        let pending = Arc::<Pending>::default();
+        let request = |key: Key| {
+            let kind = Kind::Publish { reply: Some(key.to_string().into()) };
+            pending.register(key, Operation::Append, "a".into(), kind)
         };
+        let started = Instant::now();
+        let _earlier = request(1);
+        let _barrier = pending.barrier(Operation::Append);
+        let _batch = pending.next_batch().await;
+        let _later = request(2);
+        for subject in ["1", "2"] {
+            tokio::time::advance(Duration::from_secs(5)).await;
+            assert!(pending.respond(response(subject)));
+        }
+        pending.barrier_stalled(Duration::from_secs(20)).await;
+        assert_eq!(started.elapsed().as_secs(), 25);
+    }
+
+    #[test]
+    fn response_must_match_the_whole_reply_subject() {
+        let pending = Arc::<Pending>::default();
+        let kind = Kind::Publish { reply: Some("_INBOX.mail.n1.crm.0a".into()) };
+        let _request = pending.register(10, Operation::Request, "a".into(), kind);
         for other in ["_INBOX.mail.n1.evil.0a", "_INBOX.mail.n1.crm.0A", "_INBOX.mail.n1.crm.x"] {
             assert!(!pending.respond(response(other)), "{other}");
         }

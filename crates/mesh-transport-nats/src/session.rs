@@ -18,9 +18,21 @@
 //! as a real subscription. The session then switches to a *marker*: a publish with a reserved reply
 //! subject. The server denies and logs that publish, and its error names the subject, so it can be
 //! recognised.
+//!
+//! # Resends
+//!
+//! An election loses JetStream requests without an error, so they must be sent again. However, an
+//! unanswered request may still be on a slow link, where a copy would delay the next request until
+//! that is copied too. A request therefore counts as lost only after a barrier has followed it:
+//!
+//! ```text
+//! queued ── 1 s ──▶ barrier sent ── any time ──▶ barrier returned ── grace period ──▶ lost
+//! ```
 
+use std::convert::Infallible;
 use std::fmt;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
@@ -39,7 +51,7 @@ use mesh_transport_util::{NatsFeature, deadline};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::batch::Batcher;
 use crate::convert::is_ack_subject;
@@ -52,7 +64,9 @@ use crate::server_error::{Denial, ServerError};
 /// Maximum number of operations that wait for a barrier. Each may cause a denial, and the event
 /// channel of async-nats drops events beyond 128 (protocol §4).
 const MAX_AWAITING_BARRIER: usize = 100;
-/// How long a publish or a query goes without a response before it is sent again.
+/// How long a JetStream request goes without a response before a barrier follows it.
+const BARRIER_DELAY: Duration = Duration::from_secs(1);
+/// The shortest time between two copies of a publish or a query, including [`BARRIER_DELAY`].
 pub(crate) const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Counters and timers that span all sessions of a connection.
@@ -213,7 +227,8 @@ impl Session {
         message: OutboundMessage,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        self.publish(Operation::Publish, rand::random(), message, Until::Barrier, deadline).await?;
+        let key = rand::random();
+        self.publish(Operation::Publish, key, message, Until::Barrier, pending(), deadline).await?;
         Ok(())
     }
 
@@ -227,7 +242,7 @@ impl Session {
         let key = rand::random();
         self.check_inbox(operation, &message.subject)?;
         message.reply = Some(self.inbox.echo(key).as_str().into());
-        self.publish(operation, key, message, Until::Barrier, deadline).await.map(drop)
+        self.publish(operation, key, message, Until::Barrier, pending(), deadline).await.map(drop)
     }
 
     /// Sends a request and waits for the first response. `reply` builds the reply subject from a
@@ -245,12 +260,13 @@ impl Session {
         let key = rand::random();
         self.check_inbox(operation, &message.subject)?;
         message.reply = Some(reply(&self.inbox, key).as_str().into());
-        let response = self.publish(operation, key, message, Until::Response, deadline).await?;
+        let response =
+            self.publish(operation, key, message, Until::Response, pending(), deadline).await?;
         response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
     }
 
-    /// Sends an idempotent JetStream request, and again after each `interval` without a response,
-    /// because an election loses requests. The copies share a reply subject, so any response counts.
+    /// Sends an idempotent JetStream request, and again whenever it counts as lost, which takes at
+    /// least `interval`. The copies share a reply subject, so any response counts.
     pub(crate) async fn request_with_resends(
         &self,
         operation: Operation,
@@ -265,28 +281,42 @@ impl Session {
         };
         let first = copy();
         self.check_inbox(operation, &first.subject)?;
-        let resend = async {
+        let resend = pin!(async {
+            let mut interval = interval;
             loop {
-                tokio::time::sleep(interval).await;
+                self.wait_until_lost(operation, interval).await;
                 self.record_availability(operation, true);
                 // The first copy reports a lost connection or the deadline.
                 let _ = Box::pin(self.send(operation, copy(), deadline)).await;
+                // A barrier does not cover a slow disk or a leaf node's link, so the grace period
+                // doubles. On a cluster, that would keep a request waiting long after an election.
+                if self.info.cluster.is_none() {
+                    interval = interval.saturating_add(interval.saturating_sub(BARRIER_DELAY));
+                }
             }
-        };
-        let response = tokio::select! {
-            biased;
-            response = self.publish(operation, key, first, Until::Response, deadline) => response?,
-            never = resend => never,
-        };
+        });
+        let response =
+            self.publish(operation, key, first, Until::Response, resend, deadline).await?;
         response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
     }
 
+    /// Waits until a request that has just been queued counts as lost: for `interval`, and for as
+    /// long as a barrier takes.
+    pub(crate) async fn wait_until_lost(&self, operation: Operation, interval: Duration) {
+        sleep(BARRIER_DELAY).await;
+        // The request itself reports the end of the session.
+        let _ = self.pending.barrier(operation).await;
+        sleep(interval.saturating_sub(BARRIER_DELAY)).await;
+    }
+
+    /// Sends a message and waits for its outcome. `resend` runs once the message is queued.
     async fn publish(
         &self,
         operation: Operation,
         key: Key,
         message: OutboundMessage,
         until: Until,
+        resend: impl Future<Output = Infallible> + Send,
         deadline: Instant,
     ) -> Outcome {
         let subject = message.subject.clone();
@@ -304,7 +334,11 @@ impl Session {
             if let Some(permit) = permit {
                 self.pending.request_barrier((until == Until::Barrier).then_some(key), permit);
             }
-            outcome.await
+            tokio::select! {
+                biased;
+                outcome = outcome => outcome,
+                never = resend => match never {},
+            }
         };
         let response = with_deadline(operation, &subject, deadline, sending).await?;
         if !allowed {
@@ -355,11 +389,9 @@ impl Session {
         deadline: Instant,
     ) -> Result<(), TransportError> {
         with_deadline(operation, "", deadline, async {
-            let permit = self.barrier_permit(operation).await?;
-            let key = rand::random();
-            let outcome = self.pending.register(key, operation, Subject::from(""), Kind::Barrier);
-            self.pending.request_barrier(Some(key), permit);
-            outcome.await.map(drop)
+            // Operations that are already waiting for a permit go first.
+            let _permit = self.barrier_permit(operation).await?;
+            self.pending.barrier(operation).await.map(drop)
         })
         .await
     }
@@ -381,6 +413,11 @@ impl Session {
         operation: Operation,
         result: &Result<T, TransportError>,
     ) {
+        // The request may not have reached the member yet. Pings detect one that is silent.
+        let timed_out = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+        if timed_out && self.pending.barrier_progress().is_some() {
+            return;
+        }
         // An isolated leader reports that a repeated message is still in process.
         let failed = result.as_ref().is_err_and(|error| match error.kind() {
             ErrorKind::Broker => error.is_retryable(),
@@ -604,10 +641,10 @@ impl Events {
             loop {
                 let batch = self.pending.next_batch().await;
                 // The probe's rejection is lost if denials overflow the event channel.
-                match timeout(probe_timeout, self.probe(&client, &mut limit_errors)).await {
-                    Ok(Some(())) => {}
-                    Ok(None) => return None,
-                    Err(_) => {
+                tokio::select! {
+                    biased;
+                    probed = self.probe(&client, &mut limit_errors) => probed?,
+                    () = self.pending.barrier_stalled(probe_timeout) => {
                         return Some(format!("no response from the server in {probe_timeout:?}"));
                     }
                 }

@@ -13,7 +13,7 @@ use tokio::task::coop::unconstrained;
 use crate::fixture::*;
 
 /// Stores the event `1`, and returns a subscriber that sees all later attempts.
-async fn start_observing(fixture: &Fixture, client: &Client) -> RawNats {
+pub(crate) async fn start_observing(fixture: &Fixture, client: &Client) -> RawNats {
     client.append(1).await;
     let mut observer = fixture.raw(USER).await;
     observer.subscribe(EVENT, None).await.unwrap();
@@ -33,7 +33,7 @@ async fn burst(client: &Client, ids: Range<u64>) -> Vec<Result<AppendAck, Transp
 }
 
 /// Asserts that each event is new, and has its ID as its sequence number.
-async fn store_in_order(client: &Client, ids: Range<u64>) {
+pub(crate) async fn store_in_order(client: &Client, ids: Range<u64>) {
     for (id, ack) in ids.clone().zip(burst(client, ids).await) {
         assert_eq!(ack.map(|ack| (ack.sequence, ack.duplicate)).unwrap(), (Some(id), false));
     }
@@ -82,10 +82,12 @@ async fn batch_without_room_stores_the_events_that_fit() {
 #[tokio::test]
 async fn stream_that_forbids_batches_is_sent_only_one() {
     let fixture = Fixture::start().await;
-    change_stream(&fixture, "allow_atomic", false.into()).await;
     let client = fixture.connect("mail").await;
     let mut observer = start_observing(&fixture, &client).await;
-    store_in_order(&client, 2..250).await;
+    store_in_order(&client, 2..100).await;
+    observer.flush().await.unwrap();
+    change_stream(&fixture, "allow_atomic", false.into()).await;
+    store_in_order(&client, 100..250).await;
     assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
     // Other refusals are remembered for this long.
     tokio::time::sleep(Duration::from_secs(1)).await;

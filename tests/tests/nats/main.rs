@@ -22,5 +22,6 @@ mod kv;
 mod network;
 mod permissions;
 mod reconnect;
+mod resends;
 mod seats;
 mod split_accounts;

@@ -17,6 +17,7 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DirectionState {
     pub(super) stalled: bool,
+    pub(super) time_per_byte: Duration,
     /// The number of times that a test has closed this direction. Each connection records the count
     /// when it opens, and closes this direction when the count changes.
     pub(super) close_count: u64,
@@ -93,6 +94,11 @@ impl Gate {
         } else {
             IoAttempt::Done(operation())
         }
+    }
+
+    pub(super) fn transfer_time(&self, bytes: usize) -> Duration {
+        let time_per_byte = self.state.borrow().directions[self.direction as usize].time_per_byte;
+        time_per_byte * u32::try_from(bytes).unwrap_or(u32::MAX)
     }
 
     pub(super) fn delay(&self) -> Duration {

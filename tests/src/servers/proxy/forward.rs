@@ -42,6 +42,7 @@ pub(super) async fn run(
         while let Some((due, bytes)) = chunks.recv().await
             && let Some(bytes) = bytes?
         {
+            let due = Instant::max(due, Instant::now() + write_gate.transfer_time(bytes.len()));
             if due > Instant::now() {
                 sleep_until(due).await;
             }

@@ -133,6 +133,12 @@ impl Proxy {
         self.shared.control.update(|state| state.delay = delay);
     }
 
+    /// Limits the rate of each connection in one direction.
+    pub fn throttle(&self, direction: Direction, bytes_per_second: u32) {
+        let time = Duration::from_secs(1) / bytes_per_second;
+        self.shared.control.update(|state| state.direction_mut(direction).time_per_byte = time);
+    }
+
     /// Forwards new connections to another address, such as an impostor or a relocated server.
     pub fn set_target(&self, target: SocketAddr) {
         *self.shared.target.lock() = target;
