@@ -187,6 +187,47 @@ impl Bus {
     }
 }
 
+fn starting_from(name: &str, start: &str) -> Topology {
+    let manifest = "name = 'a'\nversion = '1'\nconsumes = ['shop.sold']";
+    let manifests = [ModuleManifest::parse("a", manifest).unwrap()];
+    let file = format!(
+        "nodes = [{{ name = 'n1' }}]\n[[assignments]]\nmodule = 'a'\nmanifest = 'a'\n\
+         nodes = ['n1']\nconsumer = '{name}'\nstart_from = '{start}'"
+    );
+    let mesh = Mesh::resolve(&MeshFile::parse("mesh.toml", &file).unwrap(), &manifests);
+    mesh.unwrap().topology().unwrap()
+}
+
+#[tokio::test]
+async fn new_consumer_is_told_when_trimmed_history_begins() {
+    let mut bus = Bus::with(Topology::new()).await;
+    bus.publish(SOLD, 1).await;
+    bus.wait(60).await;
+    let time = bus.controller.clock().now();
+    let exact = time.to_string();
+    bus.publish(SOLD, 3).await;
+    bus.wait(60).await;
+    for (deleted, start, expected) in [
+        (vec![], "oldest", None),
+        (vec![1], "oldest", Some((Some(time), false))),
+        (vec![], &exact, None),
+        (vec![3], &exact, Some((Some(time), true))),
+        (vec![2, 4], "new", None),
+        (vec![], "2200-01-01T00:00:00Z", None),
+        (vec![], "oldest", Some((None, false))),
+    ] {
+        for sequence in deleted {
+            bus.admin().delete(Events, sequence).await.unwrap();
+        }
+        bus.topology = starting_from("n1_a", start);
+        let report = bus.genesis().run(&bus.controller, Mode::DryRun).await;
+        assert_eq!(report.trimmed.first().map(|it| (it.begins, it.has_gaps)), expected, "{start}");
+    }
+    assert!(bus.apply().await.trimmed[0].to_string().starts_with("n1.a may not"));
+    bus.admin().retire(&consumer(Events, "n1_a")).await.unwrap();
+    assert!(bus.apply().await.trimmed.is_empty());
+}
+
 #[tokio::test]
 async fn new_consumer_starts_where_its_assignment_says() {
     let mut bus = Bus::with(Topology::new()).await;
@@ -195,18 +236,11 @@ async fn new_consumer_starts_where_its_assignment_says() {
     let time = bus.controller.clock().now().to_string();
     bus.publish(SOLD, 2).await;
 
-    let manifest = "name = 'a'\nversion = '1'\nconsumes = ['shop.sold']";
-    let manifests = [ModuleManifest::parse("a", manifest).unwrap()];
     // The last row shows that the setting does not move an existing consumer.
     for (name, start, first) in
         [("a", "new", 5), ("b", "oldest", 1), ("c", &time, 3), ("a", "oldest", 6)]
     {
-        let file = format!(
-            "nodes = [{{ name = 'n1' }}]\n[[assignments]]\nmodule = 'a'\nmanifest = 'a'\n\
-             nodes = ['n1']\nconsumer = '{name}'\nstart_from = '{start}'"
-        );
-        let mesh = Mesh::resolve(&MeshFile::parse("mesh.toml", &file).unwrap(), &manifests);
-        bus.topology = mesh.unwrap().topology().unwrap();
+        bus.topology = starting_from(name, start);
         assert!(bus.apply().await.is_converged());
         bus.publish(SOLD, 1).await;
         assert_eq!(bus.ack(name, 1).await, [first], "{start}");

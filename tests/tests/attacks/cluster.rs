@@ -36,7 +36,8 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
             recover,
         ),
     ];
-    for &attack in attacks {
+    // A cluster allows no batches, as `request_atomic_batch` shows.
+    for &attack in attacks.iter().filter(|attack| attack.name != "flood_invalid_batches") {
         let differs = table.expected(attack.name, scoped) != table.expected(attack.name, responses);
         let modes = [Some(("", scoped)), differs.then_some(("_allow_responses", responses))];
         for (suffix, mode) in modes.into_iter().flatten() {

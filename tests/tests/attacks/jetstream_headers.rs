@@ -23,6 +23,8 @@ pub const ATTACKS: &[Attack] = &[
         "puts a forbidden subject, a roll-up or too many messages into an atomic batch"),
     attack!(abandon_batches, by "module",
         "opens ever more atomic batches, to fill the disk or stop other publishers"),
+    attack!(flood_invalid_batches, by "module",
+        "delays all publishers on a single server with batches whose commit is invalid"),
     attack!(request_counter, by "module",
         "turns its event into a counter with `Nats-Incr`",
         |mode| expect_rejected(mode, EVIL, "EVENTS", &[&[("Nats-Incr", "+1")]], &[10168])),
@@ -173,6 +175,24 @@ async fn abandon_batches(mode: Mode) -> AttackResult {
         (Some(10210 | 10174), Some(100)) => Ok(Outcome::Rejected),
         other => Err(format!("{other:?}").into()),
     }
+}
+
+/// The server syncs a batch's files before it checks the commit, while other events wait. The delay
+/// depends on the disk, so this only shows that the limit of eight batches does not stop the flood.
+async fn flood_invalid_batches(mode: Mode) -> AttackResult {
+    let fixture = start_fixture(mode).await?;
+    let mut client = fixture.raw(EVIL.0).await?;
+    for id in ["1", "2", "3", "4", "5", "6", "7", "8", "9"] {
+        let headers =
+            [("Nats-Batch-Id", id), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "x")];
+        let response = append(&fixture, &mut client, EVIL.0, EVIL.1, &headers, b"{}").await?;
+        match response["error"]["err_code"].as_u64() {
+            Some(10200) => {}
+            Some(10210 | 10174) => return Ok(Outcome::Rejected),
+            _ => return Err(response.to_string().into()),
+        }
+    }
+    Ok(Outcome::Succeeds)
 }
 
 /// The server only sends a trace to a subject that the sender may publish to.

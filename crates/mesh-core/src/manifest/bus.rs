@@ -127,6 +127,8 @@ pub struct EventLimits {
     /// The number of stored events per subject, above which new events on that subject are
     /// rejected. Default: 250,000. It has no effect on RabbitMQ.
     pub max_messages_per_subject: u64,
+    /// Whether publishers may send batches, on a bus where that is faster. Default: `true`.
+    pub batches: bool,
 }
 
 impl EventLimits {
@@ -163,7 +165,8 @@ impl Bus {
     /// Returns whether busy publishers send their events in batches. That is faster only on a single
     /// server that syncs every event, and safe only with the limits that mesh configures.
     pub(crate) fn allows_batches(&self) -> bool {
-        self.adopted.is_none()
+        self.events.batches
+            && self.adopted.is_none()
             && self.servers.is_empty()
             && self.sync_interval == SyncInterval::Always
     }
@@ -241,6 +244,7 @@ impl Default for EventLimits {
             max_bytes: 1024 * 1024 * 1024,
             max_age: Self::MAX_AGE,
             max_messages_per_subject: 250_000,
+            batches: true,
         }
     }
 }
@@ -422,7 +426,7 @@ fn read_reply_mode(table: &Field<'_>) -> Option<ReplyMode> {
 }
 
 fn read_events(table: &Field<'_>) -> EventLimits {
-    table.expect_keys(&[], &["max_bytes", "max_age", "max_messages_per_subject"]);
+    table.expect_keys(&[], &["max_bytes", "max_age", "max_messages_per_subject", "batches"]);
     let default = EventLimits::default();
     EventLimits {
         max_bytes: table
@@ -437,6 +441,7 @@ fn read_events(table: &Field<'_>) -> EventLimits {
             .get("max_messages_per_subject")
             .integer(1..=i64::MAX)
             .unwrap_or(default.max_messages_per_subject),
+        batches: table.get("batches").bool().unwrap_or(default.batches),
     }
 }
 

@@ -14,6 +14,7 @@ mod alarms {
 mod drift;
 mod fence;
 pub(crate) mod floors;
+mod history;
 mod plan;
 mod replication;
 mod resources;
@@ -28,6 +29,7 @@ pub use drift::{
 };
 pub use fence::{events_fenced, set_events_fenced};
 pub use floors::{FloorFile, Unsettled, oldest_unsettled};
+pub use history::TrimmedHistory;
 pub use replication::Replication;
 pub use resources::{ConsumerStatus, DeadLetterGroup, DeadLetters, StreamStatus};
 pub use run::{Genesis, GenesisError, Mode, Pending, Report, RetireError, SkippedCheck, Unmanaged};

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::drift::{Approval, DriftReport, DriftStatus, Usage};
 use super::fence::is_events_subjects;
 use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers, floor_at};
+use super::history::{TrimmedHistory, find_trimmed};
 use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
 use super::serde_text;
 
@@ -49,6 +50,9 @@ pub struct Report {
     pub unmanaged: Vec<Unmanaged>,
     /// The checks that this broker does not support.
     pub unsupported: Vec<SkippedCheck>,
+    /// The new consumers that ask for events which may no longer be stored.
+    #[serde(skip)]
+    pub trimmed: Vec<TrimmedHistory>,
     /// The error that ended the run. Running genesis again continues from where it stopped.
     #[serde(serialize_with = "serde_text::optional", skip_deserializing)]
     pub error: Option<GenesisError>,
@@ -211,6 +215,7 @@ impl<'a> Genesis<'a> {
         report.missing =
             resources(topology).filter(|resource| !existing.contains(resource)).collect();
         report.existing = resources(topology).count() - report.missing.len();
+        report.trimmed = find_trimmed(self, connection, &report.missing).await?;
 
         // A new EVENTS stays closed until its consumers exist (see `plan`). An interrupted run may
         // have left it closed.

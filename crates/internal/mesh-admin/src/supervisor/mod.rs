@@ -24,6 +24,7 @@
 //! [`ReloadReport`]: crate::dir::ReloadReport
 
 mod lint;
+mod memory;
 mod process;
 mod run;
 mod server;

@@ -14,6 +14,7 @@ use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::memory;
 use super::process::{ExitStatus, Process, Reaper};
 use crate::Version;
 use crate::digest::Digest;
@@ -161,6 +162,7 @@ impl Server {
         // No other flags: a reload would discard some of them.
         command.arg("-c").arg(dir.running_file()).current_dir(dir.path()).stderr(Stdio::piped());
         command.stdin(server_lock).stdout(streams_lock.map_or_else(Stdio::null, Stdio::from));
+        memory::set_limit(&mut command);
         let (child, process) = reaper.spawn(&mut command, Signal::INT)?;
         let (state, log) = watch::channel(LogState::default());
         if let Some(stderr) = child.stderr {

@@ -348,7 +348,7 @@ struct FieldValue {
 }
 
 /// Returns all settings except the limits, in a fixed order.
-fn setting_values(bus: &Bus) -> [FieldValue; 15] {
+fn setting_values(bus: &Bus) -> [FieldValue; 16] {
     let value = |field, value: String| FieldValue { field, value };
     [
         value("isolation", isolation_name(bus.isolation).to_owned()),
@@ -366,6 +366,7 @@ fn setting_values(bus: &Bus) -> [FieldValue; 15] {
         value("store_dir", bus.store_dir.to_string()),
         value("sync_interval", sync_interval_name(bus.sync_interval)),
         value("events.max_age", format!("{:?}", bus.events.max_age)),
+        value("events.batches", bus.events.batches.to_string()),
     ]
 }
 

@@ -328,6 +328,20 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
     assert_contains!(project.ok(&["apply"]), "permissions are unchanged", "applied");
 }
 
+#[test]
+#[ignore = "requires a broker"]
+fn running_server_has_a_memory_limit_and_apply_turns_its_batches_off() {
+    let project = Project::initialised();
+    let _up = project.up();
+    assert_contains!(get(&project.ports[1], "/varz"), "gomemlimit");
+    let streams = || get(&project.ports[1], "/jsz?streams=true&config=true");
+    assert_contains!(streams(), "allow_atomic");
+    project.edit("mesh.toml", "[bus.events]", "[bus.events]\nbatches = false");
+    assert_contains!(project.ok(&["apply"]), "bus.events.batches");
+    assert!(!streams().contains("allow_atomic"));
+    assert!(!project.ok(&["status"]).contains("allow_atomic"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn renewed_certificate_is_not_activated_as_a_side_effect() {
