@@ -29,7 +29,7 @@ pub(crate) async fn run(buses: &[Bus], counts: &[u16]) -> Result {
 }
 
 async fn print_row(bus: Bus, count: usize) -> Result {
-    let (project, up) = timed(async { Project::ring(count, bus) }).await?;
+    let (project, up) = timed(async { Project::ring(count, bus, None) }).await?;
     let connector = Connector::Credentials(&project.credentials());
     let (ring, connect) = timed(Ring::start(&connector, Some(project.path()), count)).await?;
     let ring = Arc::new(ring);

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mesh_core::manifest::ModuleManifest;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
+use mesh_tests::servers::install;
+use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -28,13 +30,22 @@ enum Event {
     Healthy { key: u8, sent_at: SystemTime },
 }
 
-/// Prints one row for an unordered consumer, and one for an ordered one.
+/// Prints a row for an unordered and for an ordered consumer on each broker.
 pub(crate) async fn run() -> Result {
     println!(
         "| Consumer | Healthy p50 ms | Healthy p99 ms | Pause after `kill -9` |\n|---|--:|--:|--:|"
     );
-    for (name, settings) in [("Default", ""), ("Ordered", "delivery.ordered = true")] {
-        let project = Project::ring(2, Bus::Default)?;
+    install::ensure_rabbitmq()?;
+    for (name, is_rabbitmq, settings) in [
+        ("NATS", false, ""),
+        ("NATS, ordered", false, "delivery.ordered = true"),
+        ("RabbitMQ", true, ""),
+        // The failing events would fill the default window, and stop the module.
+        ("RabbitMQ, ordered", true, "delivery = { ordered = true, max_in_flight = 4096 }"),
+    ] {
+        let rabbitmq =
+            if is_rabbitmq { Some(RabbitServer::launch(RabbitConfig::new()).await?) } else { None };
+        let project = Project::ring(2, Bus::Default, rabbitmq.as_ref())?;
         fs::write(project.path().join("m1.toml"), manifest(1, 2) + settings)?;
         project.mesh("apply --yes")?;
         let credential = project.credentials().join("n1.m0.json");

@@ -53,7 +53,7 @@ pub(crate) fn run(runtime: &tokio::runtime::Runtime, count: usize) -> Result {
     let nodes = Vec::from_iter((1..=count).map(|n| format!("n{n}")));
     write_manifest(dir.path(), "1")?;
     let project =
-        timed("start `mesh up`", || Project::start(dir, &mesh_file(&nodes), Bus::Default))?;
+        timed("start `mesh up`", || Project::start(dir, &mesh_file(&nodes), Bus::Default, None))?;
     let dir = project.path();
     let hosts: Vec<_> = timed(&format!("register {count} hosts"), || {
         nodes.iter().map(|node| register(dir, node)).collect()

@@ -1,7 +1,9 @@
 //! A temporary project directory, and the `mesh` processes that serve it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -11,8 +13,9 @@ use std::{env, io, thread};
 use clap::ValueEnum;
 use mesh_admin::dir::BusDir;
 use mesh_admin::monitor::Monitor;
+use mesh_tests::servers::rabbit::RabbitServer;
 use mesh_tests::servers::{Port, install};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::Result;
@@ -57,15 +60,25 @@ pub(crate) struct Project {
 }
 
 impl Project {
-    /// Runs `mesh up` in `dir`. `mesh_file` names no NATS server.
-    pub(crate) fn start(dir: TempDir, mesh_file: &str, bus: Bus) -> Result<Self> {
+    /// Runs `mesh up` in `dir`. `mesh_file` names no broker. With `rabbitmq`, the mesh runs there,
+    /// and `bus` is the target of a cutover.
+    pub(crate) fn start(
+        dir: TempDir,
+        mesh_file: &str,
+        bus: Bus,
+        rabbitmq: Option<&RabbitServer>,
+    ) -> Result<Self> {
         let members: &[_] = if bus == Bus::Cluster { &MEMBERS } else { &[] };
         let mut ports = Vec::new();
         for _ in 0..members.len().max(1) {
             ports.push([Port::reserve()?, Port::reserve()?, Port::reserve()?, Port::reserve()?]);
         }
-        fs::write(dir.path().join("mesh.toml"), mesh_file.to_owned() + &bus_tables(bus, &ports))?;
-        if mesh_file.contains("[bus.amqp]") {
+        let tables = bus_tables(bus, &ports) + &rabbitmq.map(amqp_table).unwrap_or_default();
+        fs::write(dir.path().join("mesh.toml"), mesh_file.to_owned() + &tables)?;
+        if let Some(rabbitmq) = rabbitmq {
+            DirBuilder::new().mode(0o700).create(dir.path().join(".mesh"))?;
+            let login = json!({ "url": rabbitmq.management().url() });
+            write_secret(&dir.path().join(".mesh/management.json"), &login.to_string())?;
             run_mesh(dir.path(), "apply --first-install")?;
         }
 
@@ -80,7 +93,7 @@ impl Project {
     }
 
     /// Starts a mesh of `count` modules with the [`manifest`] of a ring.
-    pub(crate) fn ring(count: usize, bus: Bus) -> Result<Self> {
+    pub(crate) fn ring(count: usize, bus: Bus, rabbitmq: Option<&RabbitServer>) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let mut mesh_file = "nodes = [{ name = 'n1' }]\n".to_owned();
         for index in 0..count {
@@ -89,7 +102,7 @@ impl Project {
                 "[[assignments]]\nmodule = 'm{index}'\nmanifest = 'm{index}.toml'\nnodes = ['n1']\n"
             );
         }
-        Self::start(dir, &mesh_file, bus)
+        Self::start(dir, &mesh_file, bus, rabbitmq)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -171,6 +184,17 @@ fn bus_tables(bus: Bus, ports: &[[Port; 4]]) -> String {
         tables += &format!("monitor = '{monitor}'\n");
     }
     tables
+}
+
+fn amqp_table(rabbitmq: &RabbitServer) -> String {
+    let address = rabbitmq.address();
+    let fingerprint = rabbitmq.fingerprint();
+    format!("[bus.amqp]\nurl = 'amqps://{address}/mesh'\nfingerprint = '{fingerprint}'\n")
+}
+
+pub(crate) fn write_secret(path: &Path, text: &str) -> Result {
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    Ok(file.write_all(text.as_bytes())?)
 }
 
 /// A `mesh` command that runs until this value is dropped.

@@ -219,7 +219,7 @@ fn print_row(group: &str, client: &str, samples: &[Sample], reference: Option<&[
 async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Result<Sample> {
     match job.backend {
         Backend::MeshUp => {
-            let project = Project::ring(2, Bus::Default)?;
+            let project = Project::ring(2, Bus::Default, None)?;
             job.dir = project.credentials();
             job.broker = project.servers()?.pop();
             job.spawn().await

@@ -35,6 +35,7 @@ pub(crate) async fn fill_store(file: &Path) -> Result {
             consumer: "n1_m1".parse()?,
             handler: "m0.placed".parse()?,
             module: "m0".parse()?,
+            name: "placed".parse()?,
             event: EventId::v7(Timestamp::from_millis(millis), rand::random()),
         };
         Ok(store.finish(&RunKey { key, replay: None }, RunOutcome::Succeeded).await?)

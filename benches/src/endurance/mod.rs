@@ -13,16 +13,13 @@ mod module;
 mod timeline;
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs;
 use std::path::Path;
 use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use mesh_tests::servers::install;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
-use serde_json::json;
 use tokio::runtime::Runtime;
 
 use self::check::{Kill, Report, Victim};
@@ -30,7 +27,7 @@ use self::log::{Logs, Millis, Outcome, Record, now};
 use self::memory::Sampler;
 pub(crate) use self::module::run as run_module;
 use crate::Result;
-use crate::project::{Bus, Daemon, Project, run_mesh};
+use crate::project::{Bus, Daemon, Project, run_mesh, write_secret};
 use crate::usage::Process;
 
 /// The ring. A name gives the module's language, and whether it is ordered.
@@ -152,8 +149,7 @@ impl<'a> Mesh<'a> {
         let dir = tempfile::Builder::new().prefix("mesh-endurance-").tempdir()?;
         let logs = Logs::create(dir.path())?;
         write_manifests(dir.path(), 1, interval)?;
-        write_management_login(dir.path(), &rabbitmq)?;
-        let project = Project::start(dir, &mesh_file(&rabbitmq), Bus::Cluster)?;
+        let project = Project::start(dir, &mesh_file(), Bus::Cluster, Some(&rabbitmq))?;
         let hosts = NODES.iter().map(|node| start_host(&project, node)).collect::<Result<_>>()?;
         Ok(Self {
             _hosts: hosts,
@@ -321,7 +317,7 @@ fn is_ordered(module: &str) -> bool {
     module.ends_with("-ordered")
 }
 
-fn mesh_file(rabbitmq: &RabbitServer) -> String {
+fn mesh_file() -> String {
     let mut file = String::new();
     for node in NODES {
         file += &format!("[[nodes]]\nname = '{node}'\n");
@@ -329,9 +325,7 @@ fn mesh_file(rabbitmq: &RabbitServer) -> String {
     for (module, node) in MODULES.iter().zip(NODES.iter().cycle()) {
         file += &assignment(module, &only_on(node));
     }
-    let address = rabbitmq.address();
-    let fingerprint = rabbitmq.fingerprint();
-    file + &format!("[bus.amqp]\nurl = 'amqps://{address}/mesh'\nfingerprint = '{fingerprint}'\n")
+    file
 }
 
 fn assignment(module: &str, placement: &str) -> String {
@@ -340,17 +334,6 @@ fn assignment(module: &str, placement: &str) -> String {
 
 fn only_on(node: &str) -> String {
     format!("nodes = ['{node}']")
-}
-
-fn write_management_login(dir: &Path, rabbitmq: &RabbitServer) -> Result {
-    DirBuilder::new().mode(0o700).create(dir.join(".mesh"))?;
-    let login = json!({ "url": rabbitmq.management().url() });
-    write_secret(&dir.join(".mesh/management.json"), &login.to_string())
-}
-
-fn write_secret(path: &Path, text: &str) -> Result {
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    Ok(file.write_all(text.as_bytes())?)
 }
 
 fn write_manifests(dir: &Path, release: u32, interval: Millis) -> Result {
