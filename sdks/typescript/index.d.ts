@@ -295,8 +295,8 @@ export interface Broker {
 
 export interface PublishOptions {
   /**
-   * The event's ID. Consumers handle each ID of a module once, so it must be unique among all of the
-   * module's events, whatever their names. Default: derived or random.
+   * The event's ID. Consumers skip an event whose name and ID they have handled, so it must be unique
+   * among the events of one name. Default: derived or random.
    */
   id?: string;
   /** The version of the data's schema. */

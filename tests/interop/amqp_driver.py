@@ -121,7 +121,7 @@ class Driver:
                 return channel.basic_reject(delivery.delivery_tag, requeue=False)
             headers = properties.headers
             claims = {"id": headers["x-event-id"], "source": headers["x-source"], "node": headers["x-node"]}
-            if (key := (module, claims["id"])) not in self.handled:
+            if (key := (module, event, claims["id"])) not in self.handled:
                 write("event", pattern=command["pattern"], module=module, event=event, body=body.decode(), **claims)
                 self.handled.add(key)
             channel.basic_ack(delivery.delivery_tag)

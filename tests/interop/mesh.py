@@ -305,7 +305,7 @@ class Broker:
 
     async def run(self, pattern, handler, event, replay_id):
         """Runs a handler unless it has finished with the event, and returns its `Progress`."""
-        progress = self.store.setdefault((pattern, event.module, event.id), Progress())
+        progress = self.store.setdefault((pattern, event.module, event.name, event.id), Progress())
         async with progress.lock:
             if progress.replay_id != replay_id:
                 progress.reset(replay_id)

@@ -126,27 +126,29 @@ fault("accepts-uncovered-pattern", "events/refuses-unusable-subscription", "step
 
 # Deduplication (protocol §3)
 
-KEY = "(pattern, event.module, event.id)"
+KEY = "(pattern, event.module, event.name, event.id)"
 NEW_REPLAY = "progress.replay_id != replay_id"
 
 fault("does-not-deduplicate", "events/handles-duplicate-once", "step 8: the line differs", (KEY, "object()"))
 fault("remembers-last-id-only", "events/handles-duplicate-once", "step 12: the line differs",
       ("progress.handled = True",
        "progress.handled = True; self.store = {key: it for key, it in self.store.items() "
-       "if key[2] == event.id or not it.handled}"))
+       "if key[3] == event.id or not it.handled}"))
 fault("dead-letters-duplicate", "events/handles-duplicate-once", "step 14: the message differs",
       ("causation_id.set(event.id)",
        'if any(event.id in key for key in self.store): return await self.dead_letter(message, "duplicate")'))
 fault("deduplicates-without-handler", "events/runs-matching-handlers", "step 9: timed out",
-      (KEY, "(event.module, event.id)"))
+      (KEY, "(event.module, event.name, event.id)"))
 fault("deduplicates-without-emitter", "events/deduplicates-per-emitter", "step 7: timed out",
-      (KEY, "(pattern, event.id)"))
+      (KEY, "(pattern, event.name, event.id)"))
+fault("deduplicates-without-name", "events/deduplicates-per-name", "step 7: timed out",
+      (KEY, "(pattern, event.module, event.id)"))
 fault("deduplicates-by-x-source", "events/deduplicates-per-emitter", "step 7: timed out",
-      (KEY, "(pattern, event.source, event.id)"))
+      (KEY, "(pattern, event.source, event.name, event.id)"))
 fault("percent-decodes-ids", "events/compares-ids-exactly", "step 9: timed out",
-      (KEY, "(pattern, event.module, unquote(event.id))"))
+      (KEY, "(pattern, event.module, event.name, unquote(event.id))"))
 fault("folds-case-of-ids", "events/compares-ids-exactly", "step 9: timed out",
-      (KEY, "(pattern, event.module, event.id.lower())"))
+      (KEY, "(pattern, event.module, event.name, event.id.lower())"))
 fault("deduplicates-failures", "events/retries-failing-handler", "step 6: timed out",
       ("progress.attempts += 1",
        "progress.attempts += 1; asyncio.get_running_loop().call_soon(setattr, progress, 'handled', True)"))
@@ -159,7 +161,7 @@ fault("keeps-replay-prefix", "events/replay-has-fresh-attempts", "step 9: timed 
       (r"replay\.[^.]+)", "replay)"))
 fault("replay-keeps-attempts", "events/replay-has-fresh-attempts", "step 9: timed out", (NEW_REPLAY, "False"))
 fault("replay-forgets-success", "events/replay-skips-succeeded-handler", "step 10: the line differs",
-      (KEY, "(pattern, event.module, event.id, replay_id)"))
+      (KEY, "(pattern, event.module, event.name, event.id, replay_id)"))
 
 # Settling (protocol §2, §3)
 

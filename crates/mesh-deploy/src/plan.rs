@@ -293,6 +293,7 @@ impl Plan {
         checked?;
         let has_found_events = !report.missing.contains(&Resource::Stream(StreamName::Events));
         self.check_address(has_found_events)?;
+        self.notes.extend(report.trimmed.iter().map(ToString::to_string));
 
         // A target that has never been used follows the files without anything to decide.
         if self.new.is_on_amqp() && !self.facts.may_hold_events {
@@ -327,7 +328,7 @@ fn reordered_consumers(
     broker: BrokerKind,
 ) -> Vec<ConsumerName> {
     let window =
-        |it: DeliverySettings| it.max_in_flight.unwrap_or(DeliverySettings::ORDERED_PREFETCH);
+        |it: DeliverySettings| it.max_in_flight.unwrap_or(DeliverySettings::FIXED_PREFETCH);
     let may_reorder = |before: DeliverySettings, after: DeliverySettings| {
         match (before.ordered, after.ordered) {
             (was_ordered, false) => was_ordered,
@@ -784,8 +785,8 @@ mod tests {
         for (old, new, expected) in [
             (ordered, "", [1, 1]),
             ("", ordered, [0, 1]),
-            (ordered, "ordered = true, max_in_flight = 255", [0, 1]),
-            (ordered, "ordered = true, max_in_flight = 256", [0, 0]),
+            (ordered, "ordered = true, max_in_flight = 1023", [0, 1]),
+            (ordered, "ordered = true, max_in_flight = 1024", [0, 0]),
             ("", "max_in_flight = 1", [0, 0]),
         ] {
             let with = |keys| mesh("", &format!("consumes = ['b.>']\ndelivery = {{ {keys} }}"));

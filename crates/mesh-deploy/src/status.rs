@@ -307,8 +307,16 @@ async fn inspect_queues(
         status.alarms.push(Alarm::new(Kind::Server, message, "see `rabbitmq-diagnostics alarms`"));
     }
     let deliveries = amqp.deliveries().await?;
+    let unacknowledged = amqp.api.unacknowledged().await.map_err(api_error)?;
     for consumer in &mut status.consumers {
         consumer.deliveries = deliveries.get(&consumer.consumer).copied();
+        // AMQP counts only ready events, but a running module can hold thousands for their retries.
+        if consumer.consumer.stream == StreamName::Events && consumer.has_subscriber == Some(true) {
+            let queues = consumer.consumer.amqp_queues();
+            consumer.in_flight = queues.iter().map(|queue| unacknowledged.get(queue)).sum();
+            consumer.pending =
+                consumer.pending.map(|ready| ready + consumer.in_flight.unwrap_or(0));
+        }
     }
     if let Some(events) = status.streams.iter_mut().find(|it| it.stream == StreamName::Events) {
         events.published = amqp.api.published(AmqpExchange::Events.as_str()).await.ok().flatten();

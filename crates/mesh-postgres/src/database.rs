@@ -10,7 +10,10 @@ use sqlx::{ConnectOptions as _, Executor as _, PgConnection, PgPool};
 
 use crate::{Error, Options};
 
-const MIGRATIONS: &[&str] = &[include_str!("../migrations/1.sql")];
+/// The version that the first migration creates. An older schema is refused, because its keys are
+/// hashes of other fields, and every handled event would look new.
+const FIRST_VERSION: i32 = 2;
+const MIGRATIONS: &[&str] = &[include_str!("../migrations/2.sql")];
 
 pub(crate) const RECONNECT_BACKOFF: Backoff =
     Backoff { min: Duration::from_millis(50), max: Duration::from_secs(1) };
@@ -65,7 +68,15 @@ async fn apply_migrations(pool: &PgPool) -> sqlx::Result<()> {
     }
     let current = sqlx::query_scalar("SELECT coalesce(max(version), 0) FROM _mesh.migrations");
     let current: i32 = current.fetch_one(&mut *tx).await?;
-    for (version, migration) in (1..).zip(MIGRATIONS) {
+    if (1..FIRST_VERSION).contains(&current) {
+        let message = format!(
+            "schema version is {current}, expected at least {FIRST_VERSION}; use the version of mesh \
+             that created it or, once `_mesh.outbox` is empty, drop the schema to start without a \
+             record of handled events"
+        );
+        return Err(sqlx::Error::Configuration(message.into()));
+    }
+    for (version, migration) in (FIRST_VERSION..).zip(MIGRATIONS) {
         if version > current {
             tx.execute(*migration).await?;
             tx.execute(sqlx::query("INSERT INTO _mesh.migrations VALUES ($1)").bind(version))

@@ -149,6 +149,7 @@ where
             consumer: received.consumer.clone(),
             handler: self.name.clone().ok_or("the event's name is invalid")?,
             module: received.module.clone(),
+            name: received.name.clone(),
             event: received.event.id().clone(),
         });
 

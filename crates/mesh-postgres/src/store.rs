@@ -33,7 +33,8 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(15);
 pub(crate) type Digest = [u8; 16];
 
 pub(crate) fn digest(key: &DedupKey) -> Digest {
-    hash(&[key.consumer.as_str(), key.handler.as_str(), key.module.as_str(), key.event.as_str()])
+    let DedupKey { consumer, handler, module, name, event } = key;
+    hash(&[consumer.as_str(), handler.as_str(), module.as_str(), name.as_str(), event.as_str()])
 }
 
 /// A [`DedupStore`] that processes on different machines share. [`attach`](crate::attach) gives a
@@ -54,6 +55,7 @@ pub struct PostgresStore {
     calls: mpsc::Sender<Call>,
     /// Each call in progress holds a clone, so a cancelled one is no longer counted.
     call_counter: Arc<()>,
+    location: String,
     pub(crate) shared: Arc<Shared>,
 }
 
@@ -123,7 +125,10 @@ impl PostgresStore {
         let session = Session::open(&connector, &shared).await.map_err(Error::Connect)?;
         let (calls, receiver) = mpsc::channel(MAX_BATCH);
         tokio::spawn(run(session, connector, receiver));
-        Ok(Self { calls, call_counter: Arc::default(), shared })
+        let server = pool.connect_options();
+        let database = server.get_database().unwrap_or_else(|| server.get_username());
+        let location = format!("postgres://{}:{}/{database}", server.get_host(), server.get_port());
+        Ok(Self { calls, call_counter: Arc::default(), location, shared })
     }
 
     /// Returns whether the store has a connection. A closed one is noticed within a second, and an
@@ -189,6 +194,10 @@ impl DedupStore for PostgresStore {
 
     async fn mark_stopping(&self, run: &RunKey) -> Result<(), StoreError> {
         self.call(Action::Stop, run, RunHistory::default()).await.map(drop)
+    }
+
+    fn location(&self) -> String {
+        self.location.clone()
     }
 
     fn window(&self) -> Duration {

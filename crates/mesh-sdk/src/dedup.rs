@@ -108,6 +108,10 @@ impl DedupStore for MemoryDedupStore {
         Ok(())
     }
 
+    fn location(&self) -> String {
+        "memory".to_owned()
+    }
+
     fn window(&self) -> Duration {
         self.0.lock().processed.ttl
     }

@@ -45,6 +45,7 @@ use parking_lot::Mutex;
 
 use crate::broker::Inner;
 use crate::event::ReceivedEvent;
+use crate::failing_keys::FailingKeys;
 use crate::health::WINDOW_FULL;
 use crate::keyed::Ticket;
 use crate::observe::{self, Gauge, HandlerContext, Labels};
@@ -84,6 +85,7 @@ pub(crate) struct Dispatcher {
     window: usize,
     /// The monotonic time before which a full window is not logged again.
     next_warning: Mutex<Duration>,
+    failing_keys: Mutex<FailingKeys>,
 
     pub(crate) labels: Labels,
     destinations: Vec<(Filter, DestinationLabels)>,
@@ -121,6 +123,7 @@ impl Dispatcher {
             streams,
             window,
             next_warning: Mutex::default(),
+            failing_keys: Mutex::default(),
             destinations: consumes
                 .iter()
                 .map(|filter| (filter.clone(), destination(filter.as_str())))
@@ -171,13 +174,19 @@ impl Dispatcher {
             Err(_) => &self.other_destination,
         };
         receive_labels.increment(observe::CONSUMED);
-        if delivery.info().delivery_count > 1 {
+        let is_repeat = delivery.info().delivery_count > 1;
+        if is_repeat {
             labels.increment(observe::REDELIVERED);
         }
 
+        let ordered = queued.as_ref().ok().filter(|_| delivery.info().ordered);
+        let arrival = ordered
+            .and_then(|queued| self.failing_keys.lock().take_arrival(&queued.decoded))
+            .unwrap_or_else(|| self.clock.monotonic());
+
         // The tickets in `matches` are held until the event is settled.
         let mut matches = Vec::new();
-        let mut task = Task { delivery: &delivery, slot: &slot, permit };
+        let mut task = Task { delivery: &delivery, slot: &slot, permit, arrival, is_repeat };
         let work = async {
             let ack = match &queued {
                 Ok(queued) => self.handle(queued, &mut matches, labels, &mut task).await?,
@@ -191,6 +200,9 @@ impl Dispatcher {
             never = self.report_progress(&delivery) => match never {},
         };
         let outcome = if decision.is_ok() { Outcome::Finished } else { Outcome::Released };
+        if let (Outcome::Released, Some(queued)) = (outcome, ordered) {
+            self.failing_keys.lock().record_release(&queued.decoded, arrival);
+        }
 
         // The permit is held until the acknowledgement is queued, so that an event that runs alone
         // can flush it.
@@ -306,6 +318,7 @@ impl Dispatcher {
             for matched in matches.iter_mut() {
                 matched.ticket.take_if(|ticket| ticket.is_ok());
             }
+            task.is_repeat = true;
             self.report_retry(labels);
             self.runner.wait_for_retry(delay, task).await?;
         }
@@ -423,9 +436,14 @@ impl Dispatcher {
             let _ordering_blocked = self.ordering_blocked.enter();
             task.wait(ticket.wait()).await?;
         }
+        let backoff = self.failing_keys.lock().backoff(ticket.key(), handler, task.arrival);
         loop {
-            let state = self.runner.run(handler, decoded, Backoff::Wait, task).await?;
-            let HandlerState::Retry { delay, .. } = state else { return Ok(state) };
+            let state = self.runner.run(handler, decoded, backoff, task).await?;
+            let HandlerState::Retry { delay, .. } = state else {
+                let now = self.clock.monotonic();
+                self.failing_keys.lock().record_result(ticket, handler, &state, now);
+                return Ok(state);
+            };
             self.report_retry(labels);
             self.runner.wait_for_retry(delay, task).await?;
         }

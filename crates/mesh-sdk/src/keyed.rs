@@ -51,6 +51,16 @@ pub(crate) struct Ticket<K: Eq + Hash> {
 }
 
 impl<K: Eq + Hash + Send + Sync> Ticket<K> {
+    pub(crate) fn key(&self) -> &K {
+        &self.key
+    }
+
+    pub(crate) fn is_last(&self) -> bool {
+        let queues = self.queues.lock();
+        let last = queues.get(&self.key).and_then(VecDeque::back);
+        last.is_some_and(|last| Arc::ptr_eq(last, &self.waiter))
+    }
+
     pub(crate) fn is_first(&self) -> bool {
         let queues = self.queues.lock();
         let first = queues.get(&self.key).and_then(VecDeque::front);

@@ -9,6 +9,7 @@ mod dedup;
 mod dispatch;
 mod error;
 mod event;
+mod failing_keys;
 mod health;
 mod keyed;
 mod observe;

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use mesh_core::event::{EventId, TraceContext};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::ToolRef;
-use mesh_core::name::EventName;
+use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{Clock, Connection, ErrorKind, Operation};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
@@ -309,6 +309,9 @@ pub trait Propagator: Send + Sync {
 pub struct HandlerContext {
     /// The ID of the handled event or, in a tool handler, of the event that caused the call.
     pub cause: Option<EventId>,
+    /// The emitter and name of the handled event, which tell it from others with the same ID. It is
+    /// `None` in a tool handler.
+    pub cause_name: Option<(ModuleName, EventName)>,
     /// The trace context of the handled message.
     pub trace: TraceContext,
 }
@@ -520,7 +523,7 @@ impl Observer {
     ) -> Result<T, E> {
         let received = context.trace.sanitised();
         self.propagate(|propagator| propagator.extract(&received, &span));
-        let context = HandlerContext { cause: context.cause, trace: received };
+        let context = HandlerContext { trace: received, ..context };
         if let Some(parent) = context.trace.parent() {
             span.record("trace_id", format_args!("{:032x}", parent.trace_id()));
             span.record("span_id", format_args!("{:016x}", parent.span_id()));

@@ -42,8 +42,8 @@ impl OutgoingEvent {
     /// Sets the event ID. Default: a new UUIDv7.
     ///
     /// Use this for an outbox: if the same ID is published again, for example after a crash, the
-    /// broker stores both copies and each consumer handles one. The ID must be unique among all
-    /// events of the module, on all nodes.
+    /// broker stores both copies and each consumer handles one. The ID must be unique among the
+    /// module's events of this name, on all nodes.
     ///
     /// ```
     /// use mesh_sdk::OutgoingEvent;
@@ -191,11 +191,10 @@ impl<S: Has<Events>> Broker<S> {
         );
         let timer = observer.start_send(&subject, &observer.other_events, span.clone());
         let message = Message::new(subject, body).with_headers(headers(&event)?);
-        let trace = observer.outgoing_trace(outgoing.trace, context.trace, &span);
+        let trace = observer.outgoing_trace(outgoing.trace, context.trace.clone(), &span);
         let message = with_trace_headers(message, &trace)?;
 
-        let handled = context.cause.as_ref();
-        let appended = self.append(message, &event, &random_id, handled).instrument(span).await;
+        let appended = self.append(message, &event, &random_id, &context).instrument(span).await;
         // Health reports whether the events that handlers publish are stored.
         if event.causation().is_some() {
             observer.record_handler_publish(appended.as_ref().err());
@@ -215,19 +214,19 @@ impl<S: Has<Events>> Broker<S> {
     /// ```
     #[must_use]
     pub fn current_context(&self) -> HandlerContext {
-        let HandlerContext { cause, trace } = HandlerContext::current();
+        let HandlerContext { cause, cause_name, trace } = HandlerContext::current();
         let trace = self.0.observer.outgoing_trace(None, trace, &tracing::Span::current());
-        HandlerContext { cause, trace }
+        HandlerContext { cause, cause_name, trace }
     }
 
-    /// Appends with retries, which the broker deduplicates by `random_id`. `handled` is the event
-    /// whose handler is publishing.
+    /// Appends with retries, which the broker deduplicates by `random_id`. `context` belongs to
+    /// the handler that is publishing.
     async fn append(
         &self,
         message: Message,
         event: &Event,
         random_id: &EventId,
-        handled: Option<&EventId>,
+        context: &HandlerContext,
     ) -> Result<AppendAck, PublishError> {
         let streams = &self.scope::<Events>().streams;
         let mut id = event.publish_id(random_id)?;
@@ -249,7 +248,7 @@ impl<S: Has<Events>> Broker<S> {
                 }
                 Ok(appended) => {
                     if attempt > 0 {
-                        self.set_refused(handled, false);
+                        self.set_refused(context, false);
                     }
                     return Ok(appended);
                 }
@@ -257,7 +256,7 @@ impl<S: Has<Events>> Broker<S> {
             };
 
             if error.kind() == ErrorKind::Full {
-                self.set_refused(handled, true);
+                self.set_refused(context, true);
             }
             let delay = PUBLISH_BACKOFF.max_delay(attempt);
             let is_out_of_time = clock.monotonic().saturating_add(delay) >= deadline;
@@ -276,9 +275,9 @@ impl<S: Has<Events>> Broker<S> {
         }
     }
 
-    fn set_refused(&self, handled: Option<&EventId>, is_refused: bool) {
-        if let Some((handled, consumer)) = handled.zip(self.0.consumer.get()) {
-            consumer.dispatcher.runner.set_refused(handled, is_refused);
+    fn set_refused(&self, context: &HandlerContext, is_refused: bool) {
+        if let Some(consumer) = self.0.consumer.get() {
+            consumer.dispatcher.runner.set_refused(context, is_refused);
         }
     }
 

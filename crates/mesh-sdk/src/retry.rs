@@ -6,8 +6,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
 use mesh_core::event::EventId;
+use mesh_core::name::{EventName, ModuleName};
 pub(crate) use mesh_core::port::DEFAULT_TIMEOUT;
 use mesh_core::port::{self, Clock, ErrorKind, Operation, TransportError};
+use mesh_core::store::DedupKey;
 use mesh_core::time::Backoff;
 
 /// How far a transport may overrun a timeout before the SDK abandons the call.
@@ -73,7 +75,7 @@ pub(crate) struct OutageDetector {
     /// In monotonic time.
     last_success: Option<Duration>,
     /// The first events that have failed since then.
-    failed: HashSet<EventId>,
+    failed: HashSet<(ModuleName, EventName, EventId)>,
 }
 
 impl OutageDetector {
@@ -86,9 +88,9 @@ impl OutageDetector {
         self.failed.clear();
     }
 
-    pub(crate) fn record_failure(&mut self, event: &EventId) {
+    pub(crate) fn record_failure(&mut self, key: &DedupKey) {
         if self.failed.len() < Self::MIN_EVENTS {
-            self.failed.insert(event.clone());
+            self.failed.insert((key.module.clone(), key.name.clone(), key.event.clone()));
         }
     }
 

@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use mesh_core::event::EventId;
 use mesh_core::manifest::{EventPattern, PatternError, RetryPolicy};
 use mesh_core::port::{Clock, Delivery, Reason, Transport, timeout};
 use mesh_core::store::{
@@ -54,6 +53,8 @@ const POSTPONEMENT: Duration = Duration::from_secs(1);
 /// An event is dead-lettered after this many interruptions. Only its last run is alone, so that a
 /// single kill does not slow down the next process.
 const MAX_INTERRUPTIONS: u32 = 3;
+/// The minimum time between warnings about skipped events. An outbox can repeat thousands at once.
+const SKIP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Handler {
     /// Identifies the handler in the store, in metrics and in health.
@@ -122,6 +123,9 @@ enum Start {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Backoff {
     Wait,
+    /// Like `Wait`, but the event gives up as early as if its attempts had begun at this monotonic
+    /// time.
+    Since(Duration),
     Skip,
 }
 
@@ -130,6 +134,10 @@ pub(crate) struct Task<'a> {
     pub(crate) delivery: &'a Delivery,
     pub(crate) slot: &'a Slot,
     pub(crate) permit: Permit,
+    /// The monotonic time at which this process first received the event.
+    pub(crate) arrival: Duration,
+    /// Whether the event was redelivered, or its handlers are being retried in this process.
+    pub(crate) is_repeat: bool,
 }
 
 impl Task<'_> {
@@ -176,6 +184,8 @@ pub(crate) struct Runner {
     running: KeyedQueue<DedupKey>,
     /// The runs that the store may have recorded as started.
     unfinished: Mutex<HashMap<RunKey, Unfinished>>,
+    /// In monotonic time.
+    next_skip_warning: Mutex<Duration>,
     pub(crate) observer: Arc<Observer>,
     pub(crate) awaiting_store: Gauge,
 }
@@ -192,6 +202,7 @@ impl Runner {
             handler_timeout: broker.settings.delivery.handler_timeout,
             running: KeyedQueue::new(),
             unfinished: Mutex::default(),
+            next_skip_warning: Mutex::default(),
             observer: Arc::clone(&broker.observer),
             awaiting_store: Gauge::new(observe::AWAITING_STORE, labels),
         }
@@ -210,6 +221,7 @@ impl Runner {
             consumer: event.consumer.clone(),
             handler: handler.name.clone(),
             module: event.module.clone(),
+            name: event.name.clone(),
             event: event.event.id().clone(),
         };
         // Copies of an event take turns, so that each finds the result of the previous one.
@@ -229,7 +241,7 @@ impl Runner {
             let attempt = history.failures.saturating_add(1);
             let interrupted = history.interruptions > 0 || history.cancelled;
             // A run that fails slowly can outlast the outage that caused its failure.
-            let began_in_outage = self.outage_allows_retry(attempt, task);
+            let began_in_outage = self.outage_allows_retry(attempt);
             let event = ReceivedEvent { attempt, interrupted, ..event.clone() };
             let Err(error) = self.call_handler(handler, event).await else {
                 self.outage.lock().record_success(self.clock.monotonic());
@@ -245,7 +257,10 @@ impl Runner {
                 self.postpone(&run, &error, postponements, task).await?;
                 continue;
             }
-            let is_outage = began_in_outage || self.outage_allows_retry(attempt, task);
+            if error.is_retry() {
+                self.outage.lock().record_failure(&run.key);
+            }
+            let is_outage = began_in_outage || self.outage_allows_retry(attempt);
             let delay = self.retry_delay(&error, attempt, backoff, is_outage);
             return Ok(self.fail(&run, attempt, &error, delay, task).await);
         }
@@ -272,6 +287,10 @@ impl Runner {
                 DedupStatus::Started => return Ok(Start::Recorded),
                 DedupStatus::Processed => {
                     handler.labels.increment(observe::DUPLICATES);
+                    // Redeliveries and replays routinely reach handlers that have succeeded.
+                    if !task.is_repeat && run.replay.is_none() {
+                        self.warn_of_skip(&run.key);
+                    }
                     return Ok(Start::Refused(HandlerState::Processed));
                 }
                 DedupStatus::Running => task.wait(self.clock.sleep(POLL_INTERVAL)).await?,
@@ -288,6 +307,26 @@ impl Runner {
                 }
             }
         }
+    }
+
+    /// Reports an event that is new to the broker but not to the store. Either it was published
+    /// twice, or the store has also served another broker. Only the user can tell which.
+    fn warn_of_skip(&self, key: &DedupKey) {
+        let now = self.clock.monotonic();
+        let mut next = self.next_skip_warning.lock();
+        if now < *next {
+            return;
+        }
+        *next = now.saturating_add(SKIP_WARNING_INTERVAL);
+        drop(next);
+        tracing::warn!(
+            consumer = %key.consumer,
+            name = %format_args!("{}.{}", key.module, key.name),
+            event = %Printable(key.event.as_str()),
+            store = %self.store.location(),
+            "skipping an event whose name and ID were already handled; if it is not a repeat, \
+             use a new ID, or a separate store for each environment"
+        );
     }
 
     /// Records a failure, which is final if there is no `delay`.
@@ -308,9 +347,6 @@ impl Runner {
             error = %Printable(&message),
             "handler failed"
         );
-        if error.is_retry() {
-            self.outage.lock().record_failure(&run.key.event);
-        }
         if error.delay().is_some() {
             task.permit.pause_retry_place();
         }
@@ -356,11 +392,15 @@ impl Runner {
         self.wait_for_retry(self.retry.delay_after(postponements), task).await
     }
 
-    /// Records whether a full stream refuses what the handler of `cause` publishes. The handler's
+    /// Records whether a full stream refuses what the handler of `context` publishes. The handler's
     /// error cannot show this, because it may be wrapped or come from another language.
-    pub(crate) fn set_refused(&self, cause: &EventId, is_refused: bool) {
+    pub(crate) fn set_refused(&self, context: &HandlerContext, is_refused: bool) {
+        let Some((id, (module, name))) = context.cause.as_ref().zip(context.cause_name.as_ref())
+        else {
+            return;
+        };
         for (run, unfinished) in self.unfinished.lock().iter_mut() {
-            if run.key.event == *cause {
+            if (&run.key.module, &run.key.name, &run.key.event) == (module, name, id) {
                 unfinished.is_refused = is_refused;
             }
         }
@@ -444,8 +484,20 @@ impl Runner {
         if !error.is_retry() || attempt >= self.retry.max_attempts.unwrap_or(default_limit) {
             return None;
         }
+        if let Backoff::Since(start) = backoff
+            && error.delay().is_none()
+            && self.retry.max_attempts.is_none()
+        {
+            let retry_time: Duration =
+                (1..default_limit).map(|attempt| self.retry.delay_after(attempt)).sum();
+            if self.clock.monotonic().saturating_sub(start) >= retry_time {
+                return None;
+            }
+        }
         let delay = match backoff {
-            Backoff::Wait => error.delay().unwrap_or_else(|| self.retry.delay_after(attempt)),
+            Backoff::Wait | Backoff::Since(_) => {
+                error.delay().unwrap_or_else(|| self.retry.delay_after(attempt))
+            }
             Backoff::Skip => Duration::ZERO,
         };
         if delay > RetryPolicy::MAX_DELAY {
@@ -455,13 +507,8 @@ impl Runner {
     }
 
     /// Returns whether an outage gives the event another attempt beyond the usual ones.
-    fn outage_allows_retry(&self, attempt: u32, task: &Task<'_>) -> bool {
-        // RabbitMQ has no ack wait. Bad events could fill its small window, and stop the module for
-        // all the extra attempts.
-        if attempt < RetryPolicy::DEFAULT_ATTEMPTS || task.delivery.info().ack_wait.is_none() {
-            return false;
-        }
-        if attempt == RetryPolicy::DEFAULT_ATTEMPTS {
+    fn outage_allows_retry(&self, attempt: u32) -> bool {
+        if attempt <= RetryPolicy::DEFAULT_ATTEMPTS {
             return self.is_outage();
         }
         // A process that has restarted during the outage may not have seen other failures yet.
@@ -485,7 +532,11 @@ impl Runner {
             );
         }
         let span = self.process_span(handler, &received);
-        let context = HandlerContext { cause: Some(cause), trace: received.event.trace().clone() };
+        let context = HandlerContext {
+            cause: Some(cause),
+            cause_name: Some((received.module.clone(), received.name.clone())),
+            trace: received.event.trace().clone(),
+        };
         let call = async move {
             let limit = self.handler_timeout;
             // `Observer::process` has made `context` current, with the trace of this run's span.

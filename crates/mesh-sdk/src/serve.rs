@@ -272,7 +272,8 @@ impl Server {
         let input = JsonText::new(call.message().payload().clone())
             .map_err(|error| ToolFailure::new(codes::BAD_REQUEST, format!("input: {error}")))?;
         let cause = headers.value(event::CAUSATION_ID).and_then(|value| EventId::new(value).ok());
-        let context = HandlerContext { cause, trace: TraceContext::read(headers.iter()) };
+        let trace = TraceContext::read(headers.iter());
+        let context = HandlerContext { cause, cause_name: None, trace };
         let span = operation_span!(
             "handle",
             parent: None,

@@ -29,9 +29,9 @@ use crate::scope::{Events, Has};
 use crate::subscribe_options::{Handlers, SubscribeOptions};
 use crate::worker::{Source, Status, Worker};
 
-/// On a broker that limits unsettled events per subscriber, the number of events to prefetch beyond
-/// the handler concurrency. It keeps events that wait for a retry from blocking the others.
-const RETRY_ALLOWANCE: usize = 64;
+/// How many events RabbitMQ may send ahead for each handler. Fewer would leave handlers waiting for
+/// the network, and more would keep a short backlog from the other replicas.
+const READ_AHEAD_PER_HANDLER: usize = 5;
 
 /// The module's consumer, while a worker reads it.
 pub(crate) struct RunningConsumer {
@@ -177,13 +177,14 @@ impl<S: Has<Events>> Broker<S> {
         let name = events.consumer();
         let options = ConsumeOptions {
             patterns: Topology::event_filters(&name, consumes)?,
-            prefetch: self.prefetch(),
+            // The consumer has its own limit, which on NATS can change while the module runs.
+            prefetch: const { NonZeroUsize::new(DeliverySettings::MAX_IN_FLIGHT as usize).unwrap() },
+            read_ahead: NonZeroUsize::new(self.read_ahead()),
             config: Some(self.0.settings.delivery.consumer_config()),
             timeout: self.subscribe_timeout(),
             ..ConsumeOptions::default()
         };
-        let consumer_limit = self.0.settings.delivery.consumer_config().max_ack_pending;
-        let window = options.prefetch.get().min(consumer_limit);
+        let window = self.window();
         let dispatcher =
             Arc::new(Dispatcher::new(name.clone(), &self.0, Arc::clone(&events.streams), window)?);
 
@@ -218,22 +219,30 @@ impl<S: Has<Events>> Broker<S> {
 
     fn subscribe_timeout(&self) -> Duration {
         // RabbitMQ, which has no ack wait, needs 12 round trips, or about 25 with an election.
-        let has_ack_wait = self.0.connection.transport().capabilities().has(Capability::AckWait);
-        if has_ack_wait { DEFAULT_TIMEOUT } else { 5 * DEFAULT_TIMEOUT }
+        if self.has_ack_wait() { DEFAULT_TIMEOUT } else { 5 * DEFAULT_TIMEOUT }
     }
 
-    /// Returns how many unsettled events the transport may pass to this process.
-    fn prefetch(&self) -> NonZeroUsize {
+    fn read_ahead(&self) -> usize {
         let Settings { concurrency, delivery, .. } = self.0.settings;
-        let prefetch = if self.0.connection.transport().capabilities().has(Capability::AckWait) {
-            // The consumer has its own limit, which can change while the module runs.
-            DeliverySettings::MAX_IN_FLIGHT.into()
-        } else if delivery.ordered {
-            delivery.max_in_flight.unwrap_or(DeliverySettings::ORDERED_PREFETCH)
+        if delivery.ordered {
+            delivery.max_in_flight.unwrap_or(DeliverySettings::FIXED_PREFETCH)
         } else {
-            delivery.max_in_flight.unwrap_or(concurrency.saturating_add(RETRY_ALLOWANCE))
-        };
-        NonZeroUsize::new(prefetch).unwrap_or(NonZeroUsize::MIN)
+            concurrency.saturating_mul(READ_AHEAD_PER_HANDLER)
+        }
+    }
+
+    /// Returns the number of unsettled events at which the broker stops delivering.
+    fn window(&self) -> usize {
+        let delivery = self.0.settings.delivery;
+        if delivery.ordered && !self.has_ack_wait() {
+            self.read_ahead()
+        } else {
+            delivery.consumer_config().max_ack_pending
+        }
+    }
+
+    fn has_ack_wait(&self) -> bool {
+        self.0.connection.transport().capabilities().has(Capability::AckWait)
     }
 }
 

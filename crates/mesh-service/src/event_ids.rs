@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use mesh_core::event::EventId;
 use mesh_core::json::JsonText;
-use mesh_core::name::{ConsumerName, ModuleName};
+use mesh_core::name::{ConsumerName, EventName, ModuleName};
 use mesh_sdk::{PublishError, ReceivedEvent};
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -18,6 +18,7 @@ pub struct EventIds {
     consumer: ConsumerName,
     pattern: String,
     emitter: ModuleName,
+    cause_name: EventName,
     cause: EventId,
     /// The number of IDs so far, by the hash of everything else that determines them.
     counts: Mutex<HashMap<[u8; 32], u64>>,
@@ -31,9 +32,16 @@ impl EventIds {
             consumer: cause.consumer.clone(),
             pattern: pattern.to_owned(),
             emitter: cause.module.clone(),
+            cause_name: cause.name.clone(),
             cause: cause.event.id().clone(),
             counts: Mutex::default(),
         }
+    }
+
+    /// Returns the emitter and name of the handled event.
+    #[must_use]
+    pub fn cause_name(&self) -> (ModuleName, EventName) {
+        (self.emitter.clone(), self.cause_name.clone())
     }
 
     /// Returns the next ID for the event `<module>.<event>` with this payload.
@@ -51,10 +59,18 @@ impl EventIds {
     }
 
     fn next(&self, name: &str, kind: &str, value: &str) -> EventId {
-        let Self { consumer, pattern, emitter, cause, counts } = self;
+        let Self { consumer, pattern, emitter, cause_name, cause, counts } = self;
         let mut hash = Sha256::new();
-        let fields =
-            [consumer.as_str(), pattern, emitter.as_str(), cause.as_str(), name, kind, value];
+        let fields = [
+            consumer.as_str(),
+            pattern,
+            emitter.as_str(),
+            cause_name.as_str(),
+            cause.as_str(),
+            name,
+            kind,
+            value,
+        ];
         for field in fields {
             // With its length in front, a field cannot run into the next one.
             hash.update((field.len() as u64).to_be_bytes());
@@ -88,12 +104,13 @@ mod tests {
     fn derived_id_matches_the_example_in_the_protocol() {
         let ids = EventIds {
             consumer: "n1_stock".parse().unwrap(),
-            pattern: "shop.order.placed".to_owned(),
+            pattern: "shop.order.*".to_owned(),
             emitter: "shop".parse().unwrap(),
+            cause_name: "order.placed".parse().unwrap(),
             cause: "e1".parse().unwrap(),
             counts: Mutex::default(),
         };
         let id = ids.for_key("stock.reserved", "lamp");
-        assert_eq!(id.as_str(), "0b8221dd-c026-89a0-bfff-890f8eeeb16c");
+        assert_eq!(id.as_str(), "65423a1e-fdc7-8c55-9cd2-bd55f93de34e");
     }
 }

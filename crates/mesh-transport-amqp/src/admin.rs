@@ -38,7 +38,8 @@ const STREAM_ARGUMENTS: [&str; 4] =
     [AmqpArgument::MAX_BYTES, AmqpArgument::MAX_LENGTH, AmqpArgument::OVERFLOW, AmqpArgument::TTL];
 
 /// The other properties and arguments in which a queue or exchange can differ.
-const OTHER_ARGUMENTS: [&str; 19] = [
+const OTHER_ARGUMENTS: [&str; 20] = [
+    AmqpArgument::CONSUMER_TIMEOUT,
     AmqpArgument::TYPE,
     AmqpArgument::DELIVERY_LIMIT,
     AmqpArgument::DEAD_LETTER_EXCHANGE,
@@ -103,7 +104,7 @@ impl Admin {
             };
             for found in differences {
                 // The queues of one stream report the same stream-level drift.
-                if !drift.contains(&found) {
+                if !drift.contains(&found) && found.field != AmqpArgument::CONSUMER_TIMEOUT {
                     drift.push(found);
                 }
             }
@@ -407,13 +408,13 @@ async fn assert_lavinmq_queue(
 /// exactly, so no queue type is added to the composed ones.
 fn lavinmq_arguments(queue: &DurableQueue) -> Vec<Arguments> {
     let composed = arguments_of(queue);
-    if queue.consumer.stream != StreamName::EventsDead {
-        return vec![composed];
+    let mut adapted = composed.clone();
+    adapted.remove(AmqpArgument::CONSUMER_TIMEOUT);
+    if queue.consumer.stream == StreamName::EventsDead {
+        // LavinMQ destroys a dead letter that a full queue refuses.
+        adapted.remove(AmqpArgument::MAX_BYTES);
     }
-    // LavinMQ destroys a dead letter that a full queue refuses.
-    let mut unlimited = composed.clone();
-    unlimited.remove(AmqpArgument::MAX_BYTES);
-    vec![unlimited, composed]
+    if adapted == composed { vec![composed] } else { vec![adapted, composed] }
 }
 
 /// Declares a durable queue, and returns how an existing one differs.

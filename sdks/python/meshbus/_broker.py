@@ -189,8 +189,8 @@ class Broker:
 
         `data` can contain JSON values, dataclasses, pydantic models, enums, UUIDs, dates, times and decimals.
 
-        Consumers handle each `id` of a module once, so it must be unique among all of the module's events, whatever
-        their names. In an event handler, the default is derived from the handled event and `data`, so a retry that
+        Consumers skip an event whose name and `id` they have handled, so an `id` must be unique among the events of
+        one name. In an event handler, the default is derived from the handled event and `data`, so a retry that
         publishes the same data causes no duplicate. Elsewhere it is random.
         `context` overrides the active trace, and what is inherited from the running handler.
 

@@ -45,6 +45,16 @@ async fn concurrent_migrations_succeed_and_need_no_privileges_afterwards() {
 }
 
 #[tokio::test]
+async fn older_schema_is_refused() {
+    let server = PostgresServer::launch().await.unwrap();
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    mesh_postgres::migrate(&pool).await.unwrap();
+    sqlx::raw_sql("UPDATE _mesh.migrations SET version = 1").execute(&pool).await.unwrap();
+    let error = mesh_postgres::migrate(&pool).await.unwrap_err().to_string();
+    assert!(error.contains("schema version is 1, expected at least 2"), "{error}");
+}
+
+#[tokio::test]
 async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
     let mut server = PostgresServer::launch().await.unwrap();
     let proxy = Proxy::start(server.address()).await.unwrap();

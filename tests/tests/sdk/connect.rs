@@ -161,6 +161,7 @@ async fn module_connections_share_a_store_on_real_brokers(kind: Kind) {
         consumer: "n1_audit".parse().unwrap(),
         handler: filter("mail.sent"),
         module: module_name("mail"),
+        name: "sent".parse().unwrap(),
         event: "1".parse().unwrap(),
     };
     let run = RunKey { key, replay: None };

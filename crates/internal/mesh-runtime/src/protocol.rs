@@ -94,7 +94,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn new(run: u64, HandlerContext { cause, trace }: HandlerContext) -> Self {
+    pub(crate) fn new(run: u64, HandlerContext { cause, trace, .. }: HandlerContext) -> Self {
         let TraceContext { traceparent, tracestate, baggage, .. } = trace;
         let causation_id = cause.map(|id| id.to_string());
         Self { run: Some(run), causation_id, traceparent, tracestate, baggage }
@@ -108,7 +108,8 @@ impl From<Context> for HandlerContext {
         trace.traceparent = context.traceparent;
         trace.tracestate = context.tracestate;
         trace.baggage = context.baggage;
-        Self { cause: context.causation_id.and_then(|id| EventId::new(id).ok()), trace }
+        let cause = context.causation_id.and_then(|id| EventId::new(id).ok());
+        Self { cause, cause_name: None, trace }
     }
 }
 

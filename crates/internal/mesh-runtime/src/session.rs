@@ -12,7 +12,10 @@ use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, ModuleManifest, ToolRef};
 use mesh_core::name::{EventName, ToolName};
 use mesh_core::port::{Connection, ErrorKind};
-use mesh_sdk::{Broker, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState, ToolRequest};
+use mesh_sdk::{
+    Broker, HandlerContext, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState,
+    ToolRequest,
+};
 use mesh_service::Endpoints;
 use mesh_service::internal::{EventIds, IfUnavailable};
 use serde_json::value::RawValue;
@@ -212,8 +215,10 @@ impl Module {
         let body = parse_body(params.body)?;
         let context = params.context.unwrap_or_default();
         let event_ids = context.run.and_then(|run| self.handlers.event_ids(run));
+        let cause_name = event_ids.as_deref().map(EventIds::cause_name);
+        let context = HandlerContext { cause_name, ..context.into() };
 
-        let mut event = OutgoingEvent::new(name.clone()).context(context.into());
+        let mut event = OutgoingEvent::new(name.clone()).context(context);
         if let Some(id) = params.id {
             event = event.id(EventId::new(id).map_err(Error::invalid)?);
         } else if let Some(ids) = event_ids {

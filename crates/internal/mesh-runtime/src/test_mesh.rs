@@ -134,7 +134,7 @@ impl TestMesh {
             let event = event.map_err(Error::invalid)?;
             // A retried handler publishes the same ID again, which consumers would skip.
             if let Some(bodies) = published.get_mut(&event_name(message.subject()))
-                && ids.insert(event.id().clone())
+                && ids.insert((event_name(message.subject()), event.id().clone()))
             {
                 bodies.push(event.data().as_str().to_owned());
             }

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::faults::{Fault, InjectionPoint};
 
-/// Identifies a mesh event. IDs are only unique within the emitting module.
+/// Identifies a mesh event. Events of different modules or names can share an ID.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct EventKey {

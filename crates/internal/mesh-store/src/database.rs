@@ -12,7 +12,7 @@ use crate::{dedup, kv};
 /// The SQLite `application_id` of a mesh store: `mesh` in ASCII.
 const APPLICATION_ID: i64 = 0x6d65_7368;
 /// The schema version. Files of any other version are rejected.
-const SCHEMA_VERSION: i64 = 6;
+const SCHEMA_VERSION: i64 = 7;
 /// The length of the write-ahead log at which it is copied to the database. Each such checkpoint
 /// makes the handlers wait for the disk.
 const CHECKPOINT_BYTES: i64 = 4_000_000;

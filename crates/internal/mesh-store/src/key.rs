@@ -18,8 +18,9 @@ pub(crate) struct RunDigest {
 
 impl RunDigest {
     pub(crate) fn new(run: &RunKey) -> Self {
-        let DedupKey { consumer, handler, module, event } = &run.key;
-        let parts = [consumer.as_str(), handler.as_str(), module.as_str(), event.as_str()];
+        let DedupKey { consumer, handler, module, name, event } = &run.key;
+        let parts =
+            [consumer.as_str(), handler.as_str(), module.as_str(), name.as_str(), event.as_str()];
         let timestamp = uuid_v7_timestamp(event.as_str());
         let event = digest_parts(parts);
         let success = timestamp.into_iter().flatten().chain(event).collect();

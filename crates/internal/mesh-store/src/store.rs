@@ -149,6 +149,10 @@ impl DedupStore for Store {
         mark.await
     }
 
+    fn location(&self) -> String {
+        self.path.display().to_string()
+    }
+
     fn window(&self) -> Duration {
         self.window
     }

@@ -223,7 +223,9 @@ impl Output {
 fn is_progress_unknown(status: &ConsumerStatus) -> bool {
     let is_read =
         status.consumer.stream == StreamName::Events && status.has_subscriber == Some(true);
-    is_read && status.pending > Some(0) && status.in_flight.is_none()
+    // Without the management API, the events that a module holds are not even counted.
+    let may_have_backlog = status.pending > Some(0) || status.in_flight.is_none();
+    is_read && may_have_backlog && status.redelivered.is_none()
 }
 
 fn consumer_row(status: &ConsumerStatus) -> [String; 5] {

@@ -70,6 +70,7 @@ pub fn key(event: impl std::fmt::Display) -> RunKey {
         consumer: "n1_audit".parse().unwrap(),
         handler: filter("mail.>"),
         module: module_name("mail"),
+        name: "sent".parse().unwrap(),
         event: event.to_string().parse().unwrap(),
     };
     RunKey { key, replay: None }
@@ -154,8 +155,9 @@ pub async fn every_key_component_is_significant<H: DedupHarness>() {
         DedupKey { consumer: "n2_audit".parse().unwrap(), ..key(1).key },
         DedupKey { handler: filter("mail.*"), ..key(1).key },
         DedupKey { module: module_name("ledger"), ..key(1).key },
+        DedupKey { name: "lost".parse().unwrap(), ..key(1).key },
         // These fields concatenate to the same string as the fields of `key(1)`.
-        DedupKey { module: module_name("mai"), ..key("l1").key },
+        DedupKey { name: "sen".parse().unwrap(), ..key("t1").key },
         key(2).key,
     ];
     for key in others {

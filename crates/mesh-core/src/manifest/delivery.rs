@@ -15,8 +15,8 @@ pub struct DeliverySettings {
     /// The maximum number of events that are delivered and not yet settled, including those that
     /// wait for a retry. From 1 to 10,000.
     ///
-    /// On NATS, the limit applies to the consumer, and defaults to 4,096. On AMQP, it is the prefetch
-    /// of each process, and defaults to the number of concurrent handlers plus 64, or 256 if `ordered`.
+    /// The limit applies to the consumer on NATS, and to each process on AMQP. Default: 4,096, or
+    /// 1,024 for an ordered module on AMQP, whose process keeps that many events in memory.
     pub max_in_flight: Option<usize>,
     /// Whether one process handles the events while the others stand by. Ordering by key requires
     /// this. Default: `false`.
@@ -33,7 +33,7 @@ impl DeliverySettings {
     /// The default `max_in_flight` of an ordered module on AMQP. It is fixed, because a process with
     /// a smaller one takes only some of its predecessor's events, and returns those behind the others.
     #[doc(hidden)]
-    pub const ORDERED_PREFETCH: usize = 256;
+    pub const FIXED_PREFETCH: usize = 1024;
 
     /// Returns the settings of the module's consumer.
     #[must_use]
@@ -69,7 +69,7 @@ pub struct RetryPolicy {
     /// [`MAX_ATTEMPTS`](Self::MAX_ATTEMPTS).
     ///
     /// The default, `None`, allows [`DEFAULT_ATTEMPTS`](Self::DEFAULT_ATTEMPTS). It allows the
-    /// maximum while the handler chooses the delay, or on NATS while every event fails (protocol §3).
+    /// maximum while the handler chooses the delay, or while every event fails (protocol §3).
     pub max_attempts: Option<u32>,
     /// The delay after the first attempt. Default: 1 s.
     pub initial_delay: Duration,
@@ -96,7 +96,7 @@ impl RetryPolicy {
     pub const MAX_ATTEMPTS: u32 = 50;
 
     /// The upper limit of any retry delay: 15 minutes. On RabbitMQ the subscriber holds the event
-    /// for the whole delay, and the broker closes a channel that holds a delivery for 30 minutes.
+    /// for the whole delay, and the broker can close a channel that holds a delivery for 30 minutes.
     pub const MAX_DELAY: Duration = Duration::from_secs(15 * 60);
 
     /// Returns the delay after attempt number `attempt`, counted from 1.

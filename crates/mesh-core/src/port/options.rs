@@ -132,6 +132,12 @@ pub struct ConsumeOptions {
     pub patterns: Vec<Filter>,
     /// The maximum number of unsettled deliveries. Default: 50.
     pub prefetch: NonZeroUsize,
+    /// How many messages a broker that pushes them, such as RabbitMQ, may send at a time. A small
+    /// number leaves the backlog to other subscribers.
+    ///
+    /// A subscriber that holds this many and asks for another gets as many again, if they fit within
+    /// `prefetch` and the consumer is not ordered. Default: `None`, which means `prefetch`.
+    pub read_ahead: Option<NonZeroUsize>,
     /// Whether to start by delivering one message at a time, for as long as the messages have used
     /// half of the delivery limit. If one of them kills the process, the others then do not reach
     /// that limit. Set it only for the first subscription of a process.
@@ -151,6 +157,7 @@ impl Default for ConsumeOptions {
         Self {
             patterns: Vec::new(),
             prefetch: nonzero(50),
+            read_ahead: None,
             isolate_redeliveries: false,
             config: None,
             timeout: DEFAULT_TIMEOUT,

@@ -21,12 +21,15 @@ pub use key_value::{
 };
 
 use crate::event::EventId;
-use crate::name::{ConsumerName, ModuleName};
+use crate::name::{ConsumerName, EventName, ModuleName};
 use crate::subject::Filter;
 use crate::time::Timestamp;
 
-/// The deduplication key of one event for one handler of one consumer (protocol §3). It includes
-/// the verified emitting module, because event IDs are unique only per emitter.
+/// The deduplication key of one event for one handler of one consumer (protocol §3).
+///
+/// Publishers choose IDs, so an ID alone does not identify an event. The verified module keeps one
+/// emitter from suppressing another's events, and the name lets `order.placed` and `order.paid` both
+/// use the order's number.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct DedupKey {
     /// The consumer, by default `<node>_<module>`.
@@ -35,7 +38,9 @@ pub struct DedupKey {
     pub handler: Filter,
     /// The emitting module.
     pub module: ModuleName,
-    /// The event.
+    /// The event's name, without the module.
+    pub name: EventName,
+    /// The event's ID.
     pub event: EventId,
 }
 
@@ -157,6 +162,12 @@ pub trait DedupStore: Send + Sync + fmt::Debug {
 
     /// Returns how long a record is kept, unless the store reaches its capacity.
     fn window(&self) -> Duration;
+
+    /// Returns where the records are kept, such as a file's path. It is logged, so it must not
+    /// contain a secret. Default: the name of the type.
+    fn location(&self) -> String {
+        std::any::type_name::<Self>().to_owned()
+    }
 }
 
 /// A store failure with its kind, a description and an optional cause.

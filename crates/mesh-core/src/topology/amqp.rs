@@ -400,6 +400,9 @@ impl AmqpArgument {
     /// The [`DELIVERY_LIMIT`](Self::DELIVERY_LIMIT) of a queue that has no limit. Without the argument,
     /// RabbitMQ 4 discards a message after 20 redeliveries, and only RabbitMQ 4 supports `-1`.
     pub const UNLIMITED_DELIVERIES: u64 = i32::MAX as u64;
+    /// How long a delivery may stay unacknowledged, in milliseconds. A queue also works without this
+    /// argument, so it is never reported as drift.
+    pub const CONSUMER_TIMEOUT: &'static str = "x-consumer-timeout";
     /// The dead-letter exchange.
     pub const DEAD_LETTER_EXCHANGE: &'static str = "x-dead-letter-exchange";
     /// The delivery guarantee for dead-lettering.
@@ -513,6 +516,8 @@ impl AmqpQueue {
                     let dead = AmqpExchange::EventsDead.as_str();
                     arguments.insert(AmqpArgument::DEAD_LETTER_EXCHANGE, Text(dead));
                     arguments.insert(AmqpArgument::DEAD_LETTER_STRATEGY, Text("at-least-once"));
+                    // In an outage, an ordered module holds events beyond the default of 30 minutes.
+                    arguments.insert(AmqpArgument::CONSUMER_TIMEOUT, Number(24 * 60 * 60 * 1000));
                 }
             }
             AmqpQueueKind::SingleActive => {

@@ -1,6 +1,5 @@
 //! Selects the broker for each operation.
 
-use std::num::NonZeroUsize;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -176,7 +175,6 @@ impl Streams for Ports {
     }
 
     async fn consume(&self, consumer: ConsumerRef, options: ConsumeOptions) -> Result<Deliveries> {
-        let declares_ack_wait = self.0.capabilities.has(Capability::AckWait);
         let is_ordered = options.config.is_some_and(|config| config.ordered);
         let events = (consumer.stream == StreamName::Events)
             .then(|| Events::new(&self.0, consumer.clone(), is_ordered));
@@ -185,12 +183,6 @@ impl Streams for Ports {
             let consumer = consumer.clone();
             let mut options = options.clone();
             options.isolate_redeliveries &= history == History::NeverOpened;
-            // The prefetch was chosen for the source. A broker with an ack wait limits the
-            // consumer itself.
-            if side.has(Capability::AckWait) && !declares_ack_wait {
-                let limit = options.config.and_then(|c| NonZeroUsize::new(c.max_ack_pending));
-                options.prefetch = limit.unwrap_or(options.prefetch);
-            }
             async move {
                 let opened = side.connection.streams()?.consume(consumer, options).await;
                 let deliveries = match events {

@@ -7,6 +7,7 @@ use mesh_core::store::{
     StoreErrorKind,
 };
 
+use super::log::Log;
 use super::*;
 use crate::{BuildError, MemoryDedupStore};
 
@@ -39,6 +40,27 @@ async fn successful_handler_does_not_run_again_while_another_is_retried() {
 }
 
 #[tokio::test]
+async fn only_skipped_first_deliveries_are_logged_at_most_once_a_minute() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let runs = listen(&audit, "mail.sent", attempt, ok).await;
+    listen(&audit, "mail.*", attempt, failing(1, retry())).await;
+    Log::start_capture();
+    let warnings =
+        || Log::read().warnings.iter().filter(|it| it.ends_with("mail.sent 7 memory")).count();
+    // The first round has only the other handler's retry and the replay.
+    for (copies, expected) in [(1, 0), (3, 1), (3, 2)] {
+        for _ in 0..copies {
+            fixture.append(fixture.event("mail", "7")).await;
+        }
+        fixture.run_until_idle().await;
+        fixture.advance(61 * SECOND).await;
+        fixture.replay("7", 1).await;
+        fixture.run_until_idle().await;
+        assert_eq!((warnings(), runs.read().len()), (expected, 1));
+    }
+}
+
+#[tokio::test]
 async fn store_with_short_window_is_rejected() {
     let fixture = Fixture::new().await;
     let store = |window| MemoryDedupStore::with_limits(Arc::new(fixture.clock.clone()), 10, window);
@@ -54,6 +76,7 @@ fn run_key(id: &str) -> RunKey {
         consumer: "n1_audit".parse().unwrap(),
         handler: filter("mail.sent"),
         module: module_name("mail"),
+        name: "sent".parse().unwrap(),
         event: EventId::new(id).unwrap(),
     };
     RunKey { key, replay: None }

@@ -13,6 +13,7 @@ use mesh_core::port::{
     Replier, Requests, ServeOptions, Streams, SubscribeOptions, Transport, TransportError,
 };
 use mesh_core::topology::ConsumerRef;
+use tokio::sync::Notify;
 
 use super::*;
 
@@ -23,6 +24,8 @@ pub(super) struct FakeTransport {
     pub(super) faults: Arc<Mutex<Faults>>,
     /// A log of appends, settlements, progress reports, and the opening and dropping of consumers.
     pub(super) calls: Recorder,
+    /// Revokes the deliveries that are waiting.
+    pub(super) channel_lost: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -45,7 +48,8 @@ pub(super) struct Faults {
 impl FakeTransport {
     pub(super) fn new(inner: Connection) -> Self {
         let capabilities = inner.transport().capabilities().clone();
-        Self { inner, capabilities, faults: Arc::default(), calls: Recorder::default() }
+        let (faults, calls, channel_lost) = Default::default();
+        Self { inner, capabilities, faults, calls, channel_lost }
     }
 
     pub(super) fn without(mut self, hidden: &[Capability]) -> Self {
@@ -244,7 +248,10 @@ impl Acker for Wrapped<Delivery> {
 
     async fn revoked(&self) {
         if !self.1.faults.lock().revoked {
-            self.0.revoked().await;
+            tokio::select! {
+                () = self.0.revoked() => {}
+                () = self.1.channel_lost.notified() => {}
+            }
         }
     }
 

@@ -128,6 +128,33 @@ async fn full_stream_uses_attempts_only_in_an_ordered_module() {
 }
 
 #[tokio::test]
+async fn full_stream_does_not_postpone_another_event_with_the_same_id() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 4).await;
+    let client = audit.clone();
+    let clock = fixture.clock.clone();
+    let handler = move |event: ReceivedEvent| {
+        let client = client.clone();
+        let clock = clock.clone();
+        async move {
+            if event.name.as_str() == "sent" {
+                client.publish("seen", &()).await?;
+            }
+            clock.sleep(2 * SECOND).await;
+            Err(retry())
+        }
+    };
+    let describe = |event: &ReceivedEvent| format!("{} {}", event.name, event.attempt);
+    let runs = listen(&audit, "mail.*", describe, handler).await;
+    fake.faults.lock().append_errors = vec![ErrorKind::Full; 100].into();
+    for name in ["sent", "lost"] {
+        let event = OutgoingEvent::new(event_name(name)).id(EventId::new("7").unwrap());
+        fixture.mail.publish(event, &()).await.unwrap();
+    }
+    fixture.advance(10 * SECOND).await;
+    assert_eq!((runs.count("lost 1"), runs.count("lost 2")), (1, 1));
+}
+
+#[tokio::test]
 async fn permanent_disconnect_is_not_retried() {
     let Fixture { clock, broker, mail, .. } = Fixture::new().await;
     broker.disconnect(mail.principal());

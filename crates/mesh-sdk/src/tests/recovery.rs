@@ -5,7 +5,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mesh_core::manifest::DeliverySettings;
 use mesh_core::time::Timestamp;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::*;
@@ -38,8 +40,19 @@ impl Clock for PausedClock {
 enum Kind {
     Nats,
     Ordered,
-    /// RabbitMQ's window, and no ack wait.
+    /// No ack wait. The adapter's tests show that renewals give it the same window.
     Rabbit,
+    OrderedRabbit,
+}
+
+const UNORDERED: [Kind; 2] = [Kind::Nats, Kind::Rabbit];
+const ORDERED: [Kind; 2] = [Kind::Ordered, Kind::OrderedRabbit];
+const ALL: [Kind; 4] = [Kind::Nats, Kind::Rabbit, Kind::Ordered, Kind::OrderedRabbit];
+
+impl Kind {
+    fn is_rabbit(self) -> bool {
+        matches!(self, Self::Rabbit | Self::OrderedRabbit)
+    }
 }
 
 /// Decides the result of a run from the event's number and the time.
@@ -54,6 +67,7 @@ struct Scenario {
     broker: InMemoryDurableBroker,
     controller: Connection,
     mail: Broker,
+    channel_lost: Arc<Notify>,
     /// The time from the publishing of each handled event to its success.
     latencies: Arc<Mutex<BTreeMap<u32, Duration>>>,
 }
@@ -66,12 +80,13 @@ impl Scenario {
         let clock: Arc<dyn Clock> = Arc::new(PausedClock(Instant::now()));
         let broker = InMemoryDurableBroker::builder(Arc::clone(&clock)).seed(1).build();
         let controller = broker.connect(controller(), Permissions::allow_all()).unwrap();
-        configure(&controller, |spec| match kind {
-            Kind::Nats => {}
-            Kind::Ordered => spec.config.ordered = true,
-            Kind::Rabbit => {
-                spec.config.max_ack_pending = 80;
-                spec.config.ack_wait = 30 * MINUTE;
+        configure(&controller, |spec| {
+            spec.config.ordered = ORDERED.contains(&kind);
+            if kind.is_rabbit() {
+                spec.config.ack_wait = 24 * 60 * MINUTE;
+            }
+            if kind == Kind::OrderedRabbit {
+                spec.config.max_ack_pending = DeliverySettings::FIXED_PREFETCH;
             }
         })
         .await;
@@ -83,6 +98,7 @@ impl Scenario {
             clock,
             broker,
             controller,
+            channel_lost: Arc::default(),
             latencies: Arc::default(),
         }
     }
@@ -94,13 +110,13 @@ impl Scenario {
     async fn start_with(&self, change: impl FnOnce(BrokerBuilder) -> BrokerBuilder) -> Broker {
         let connection = self.broker.connect(module("n1", "audit"), Permissions::allow_all());
         let mut transport = FakeTransport::new(connection.unwrap());
+        transport.channel_lost = Arc::clone(&self.channel_lost);
         let mut options = SubscribeOptions::new(filter("mail.>"));
-        match self.kind {
-            Kind::Nats => {}
-            Kind::Ordered => {
-                options = options.ordered_by(|event| event.decode::<u32>().unwrap() % KEYS);
-            }
-            Kind::Rabbit => transport = transport.without(&[Capability::AckWait]),
+        if ORDERED.contains(&self.kind) {
+            options = options.ordered_by(|event| event.decode::<u32>().unwrap() % KEYS);
+        }
+        if self.kind.is_rabbit() {
+            transport = transport.without(&[Capability::AckWait]);
         }
         let shared = (Arc::clone(&self.rule), Arc::clone(&self.clock), Arc::clone(&self.latencies));
         let failure_time = self.failure_time;
@@ -122,7 +138,7 @@ impl Scenario {
         audit
     }
 
-    async fn publish(&self, numbers: Range<u32>) {
+    async fn publish(&self, numbers: impl IntoIterator<Item = u32>) {
         for number in numbers {
             self.mail.publish("sent", &number).await.unwrap();
         }
@@ -153,7 +169,7 @@ fn fail_if(condition: bool) -> HandlerResult {
 
 #[tokio::test(start_paused = true)]
 async fn backlog_clears_within_seconds_of_a_short_outage() {
-    for kind in [Kind::Nats, Kind::Ordered, Kind::Rabbit] {
+    for kind in ALL {
         let scenario = Scenario::new(kind, |_, now| fail_if(now < 13 * SECOND)).await;
         scenario.publish(0..2000).await;
         let _audit = scenario.start().await;
@@ -162,7 +178,7 @@ async fn backlog_clears_within_seconds_of_a_short_outage() {
 }
 
 async fn outage_leaves_no_dead_letter(seconds: u32) {
-    for kind in [Kind::Nats, Kind::Ordered] {
+    for kind in ALL {
         let end = seconds * SECOND;
         let scenario =
             Scenario::new(kind, move |_, now| fail_if((SECOND..end).contains(&now))).await;
@@ -211,23 +227,28 @@ async fn thousands_of_bad_events_do_not_delay_healthy_ones() {
 #[tokio::test(start_paused = true)]
 #[ignore = "full tier"]
 async fn full_tier_slow_bad_events_delay_healthy_ones_only_with_their_first_attempts() {
-    let mut scenario = Scenario::new(Kind::Nats, |number, _| fail_if(number < 3000)).await;
-    scenario.failure_time = 200 * MILLISECOND;
-    scenario.publish(0..3000).await;
-    let _audit = scenario.start().await;
-    scenario.publish_at_rate(3000..3600, 1).await;
-    assert_eq!(scenario.counts_at(12 * MINUTE).await, (600, 3000));
-    assert!(scenario.max_latency(0) < 75 * SECOND, "{:?}", scenario.max_latency(0));
-    assert_eq!(scenario.max_latency(3100), WORK);
+    for kind in UNORDERED {
+        let mut scenario = Scenario::new(kind, |number, _| fail_if(number < 3000)).await;
+        scenario.failure_time = 200 * MILLISECOND;
+        scenario.publish(0..3000).await;
+        let _audit = scenario.start().await;
+        scenario.publish_at_rate(3000..3600, 1).await;
+        assert_eq!(scenario.counts_at(12 * MINUTE).await, (600, 3000));
+        assert!(scenario.max_latency(0) < 75 * SECOND, "{:?}", scenario.max_latency(0));
+        assert_eq!(scenario.max_latency(3100), WORK);
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_many_bad_events_on_nats_look_like_an_outage() {
+async fn only_many_bad_events_look_like_an_outage() {
     for (kind, events, max_attempts, minutes) in [
         (Kind::Nats, 7, None, 6),
         (Kind::Nats, 20, None, 44),
         (Kind::Nats, 20, Some(12), 6),
-        (Kind::Rabbit, 20, None, 6),
+        (Kind::Rabbit, 20, None, 44),
+        // The retry times of each key's five events do not add up.
+        (Kind::Ordered, 100, None, 44),
+        (Kind::OrderedRabbit, 100, None, 44),
     ] {
         let scenario = Scenario::new(kind, |_, _| Err(retry())).await;
         let policy = RetryPolicy { max_attempts, ..RetryPolicy::default() };
@@ -241,7 +262,7 @@ async fn only_many_bad_events_on_nats_look_like_an_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn backlog_passes_at_the_rate_limit_of_another_service() {
-    for kind in [Kind::Nats, Kind::Ordered, Kind::Rabbit] {
+    for kind in ALL {
         let calls = Mutex::new(BTreeMap::new());
         let twenty_per_second = move |_, now: Duration| {
             let count = *calls.lock().entry(now.as_secs()).and_modify(|it| *it += 1).or_insert(1);
@@ -256,12 +277,14 @@ async fn backlog_passes_at_the_rate_limit_of_another_service() {
 
 #[tokio::test(start_paused = true)]
 async fn steady_failures_do_not_delay_the_other_events() {
-    let scenario = Scenario::new(Kind::Nats, |number, _| fail_if(number % 2 == 0)).await;
-    let _audit = scenario.start().await;
-    scenario.publish_at_rate(0..6 * 480, 6).await;
-    // Each bad event leaves after 363 s, so they never fill the window.
-    assert_eq!(scenario.counts_at(480 * SECOND + WORK).await, (3 * 480, 3 * 118));
-    assert_eq!(scenario.max_latency(0), WORK);
+    for kind in UNORDERED {
+        let scenario = Scenario::new(kind, |number, _| fail_if(number % 2 == 0)).await;
+        let _audit = scenario.start().await;
+        scenario.publish_at_rate(0..6 * 480, 6).await;
+        // Each bad event leaves after 363 s, so they never fill the window.
+        assert_eq!(scenario.counts_at(480 * SECOND + WORK).await, (3 * 480, 3 * 118));
+        assert_eq!(scenario.max_latency(0), WORK);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -276,5 +299,92 @@ async fn replicas_with_separate_stores_give_up_within_the_delivery_limit() {
         let stored = admin.read(StreamName::EventsDead, Position::Sequence(sequence)).await;
         let letter = DeadLetter::parse(&stored.unwrap().unwrap().message).unwrap();
         assert_eq!(letter.reason, DeadLetterReason::MaxAttempts);
+    }
+}
+
+/// Returns the numbers of the first `count` events of key 0.
+fn of_one_key(count: u32) -> impl Iterator<Item = u32> {
+    (0..count).map(|index| index * KEYS)
+}
+
+#[tokio::test(start_paused = true)]
+async fn bad_events_of_one_key_share_their_retry_time() {
+    for kind in ORDERED {
+        for (has_traffic, minutes) in [(true, 6), (false, 44)] {
+            let is_bad = |number| number % KEYS == 0 && number < 100 * KEYS;
+            let scenario = Scenario::new(kind, move |number, _| fail_if(is_bad(number))).await;
+            scenario.publish(of_one_key(101)).await;
+            let _audit = scenario.start().await;
+            sleep(MINUTE).await;
+            scenario.publish(has_traffic.then_some(1)).await;
+            assert_eq!(scenario.counts_at((minutes + 1) * MINUTE).await.1, 100, "{kind:?}");
+            assert_eq!(scenario.max_latency(0).as_secs() / 60, u64::from(minutes), "{kind:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_time_is_shared_only_behind_an_exhausted_event() {
+    let busy = || Err(HandlerError::retry_after("busy", 10 * SECOND));
+    // Each row has the results of one key's events, and the dead letters after seven minutes.
+    for (results, max_attempts, dead) in [
+        (vec![Err(retry()), Err(retry())], None, 2),
+        (vec![Err(retry()), Err(retry())], Some(12), 1),
+        (vec![Err(retry()), Ok(()), Err(retry())], None, 1),
+        (vec![Err(retry()), busy()], None, 1),
+        (vec![Err(HandlerError::reject("invalid")), Err(retry())], None, 1),
+    ] {
+        let row = format!("{results:?}");
+        let events = of_one_key(results.len().try_into().unwrap());
+        let rule = move |number, now| {
+            fail_if(now < 6 * MINUTE)?;
+            results[(number / KEYS) as usize].clone()
+        };
+        let scenario = Scenario::new(Kind::Ordered, rule).await;
+        scenario.publish(events).await;
+        let policy = RetryPolicy { max_attempts, ..RetryPolicy::default() };
+        let _audit = scenario.start_with(|builder| builder.retry(policy)).await;
+        assert_eq!(scenario.counts_at(7 * MINUTE).await.1, dead, "{row}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_that_fails_briefly_a_day_later_gets_no_dead_letter() {
+    let day = 24 * 60 * MINUTE;
+    let scenario = Scenario::new(Kind::Ordered, move |_, now| fail_if(now < day + MINUTE)).await;
+    let _audit = scenario.start().await;
+    scenario.publish(of_one_key(3)).await;
+    assert_eq!(scenario.counts_at(day).await, (0, 3));
+    scenario.publish(of_one_key(10)).await;
+    assert_eq!(scenario.counts_at(day + 2 * MINUTE).await, (10, 3));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_channel_does_not_restart_the_retry_time_of_a_key() {
+    let scenario = Scenario::new(Kind::OrderedRabbit, |_, _| Err(retry())).await;
+    scenario.publish(of_one_key(100)).await;
+    let _audit = scenario.start().await;
+    assert_eq!(scenario.counts_at(30 * MINUTE).await, (0, 7));
+    scenario.channel_lost.notify_waiters();
+    assert_eq!(scenario.counts_at(45 * MINUTE).await, (0, 100));
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "full tier"]
+async fn full_tier_ordered_module_dead_letters_only_events_older_than_the_retry_time() {
+    // The dead letters are those on NATS and on RabbitMQ, whose smaller window shields later events.
+    for (failing_keys, minutes, dead) in
+        [(1, 8, [18, 18]), (1, 30, [216, 216]), (18, 8, [312, 312]), (KEYS, 60, [2868, 1024])]
+    {
+        for (kind, dead) in ORDERED.into_iter().zip(dead) {
+            let end = minutes * MINUTE;
+            let rule = move |number, now| fail_if(number % KEYS < failing_keys && now < end);
+            let scenario = Scenario::new(kind, rule).await;
+            let _audit = scenario.start().await;
+            let events = 3 * 60 * minutes;
+            scenario.publish_at_rate(0..events, 3).await;
+            let counts = scenario.counts_at(end + 2 * MINUTE).await;
+            assert_eq!(counts, (events - dead, u64::from(dead)), "{kind:?}");
+        }
     }
 }

@@ -16,7 +16,7 @@ use mesh_service::Event;
 use serde::de::DeserializeOwned;
 
 use super::fail;
-use crate::trace::{RequestOutcome, TraceEvent, TraceKind};
+use crate::trace::{EventKey, RequestOutcome, TraceEvent, TraceKind};
 
 /// The history of a mesh up to a call of [`settle`](super::TestMesh::settle). `Display` prints all of it.
 ///
@@ -47,11 +47,25 @@ impl History {
     }
 
     /// Returns the trace of the event with this ID.
+    ///
+    /// # Panics
+    /// Panics if events with different names have the ID. Use [`events`](Self::events) for those.
+    #[track_caller]
     #[must_use]
     pub fn event(&self, id: &EventId) -> EventTrace<'_> {
-        let entries =
-            self.entries.iter().filter(|entry| entry.key.as_ref().is_some_and(|key| key.id == *id));
-        EventTrace { id: id.clone(), entries: entries.collect(), history: self }
+        let mut keys =
+            self.entries.iter().filter_map(|entry| entry.key.as_ref()).filter(|key| key.id == *id);
+        let Some(key) = keys.next() else {
+            return EventTrace { id: id.clone(), entries: Vec::new(), history: self };
+        };
+        let is_unique = keys.all(|other| other == key);
+        assert!(is_unique, "several events have the ID {id}; select one by its name\n{self}");
+        self.trace(key)
+    }
+
+    fn trace(&self, key: &EventKey) -> EventTrace<'_> {
+        let entries = self.entries.iter().filter(|entry| entry.key.as_ref() == Some(key));
+        EventTrace { id: key.id.clone(), entries: entries.collect(), history: self }
     }
 
     /// Returns the traces of all events with a name such as `shop.order.placed`, in publishing order.
@@ -66,7 +80,7 @@ impl History {
             matches!(entry.kind, TraceKind::Appended(appended) if !appended.duplicate)
                 && (name == ">" || is_named(entry, name))
         });
-        published.filter_map(|entry| Some(self.event(&entry.key.as_ref()?.id))).collect()
+        published.filter_map(|entry| Some(self.trace(entry.key.as_ref()?))).collect()
     }
 
     /// Returns the payloads of the events of type `E`, in publishing order. An event that was

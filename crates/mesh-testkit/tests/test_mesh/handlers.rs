@@ -264,6 +264,17 @@ fn acknowledged_events_do_not_fill_the_stream() {
 }
 
 #[tokio::test]
+async fn events_that_share_an_id_have_separate_traces() {
+    let mesh = single_node_mesh(&[("shop", "emits = ['placed', 'paid']")]).await;
+    let shop = mesh.broker("shop");
+    for name in ["placed", "paid"] {
+        let event = mesh_sdk::OutgoingEvent::try_from(name).unwrap().id("7".parse().unwrap());
+        shop.publish(event, name).await.unwrap();
+    }
+    assert_eq!(mesh.settle().await.single_event("shop.paid").payload::<String>(), "paid");
+}
+
+#[tokio::test]
 async fn real_io_takes_no_virtual_time() {
     let mail = "consumes = ['shop.*']\ndelivery.handler_timeout = '1s'";
     let mesh = single_node_mesh(&[("shop", "emits = ['sold']"), ("mail", mail)]).await;

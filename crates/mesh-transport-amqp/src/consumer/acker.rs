@@ -82,6 +82,9 @@ impl AmqpAcker {
         if !consumer.send(state, self.id, action) {
             return Err(consumer.channel_lost(Operation::Settle));
         }
+        if consumer.needs_renewal(state) {
+            consumer.changed.notify_one();
+        }
         result
     }
 

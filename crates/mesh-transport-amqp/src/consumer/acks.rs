@@ -36,6 +36,11 @@ impl AckBatch {
         self.unsettled.insert(tag);
     }
 
+    /// Returns the tags that were received and are not settled, including delayed naks.
+    pub(super) fn unsettled(&self) -> &BTreeSet<u64> {
+        &self.unsettled
+    }
+
     /// Records that a delivery was requeued or rejected.
     pub(super) fn rejected(&mut self, tag: u64) {
         self.unsettled.remove(&tag);

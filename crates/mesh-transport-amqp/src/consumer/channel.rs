@@ -1,6 +1,6 @@
 //! The channel on which a durable consumer receives and settles deliveries.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -9,6 +9,7 @@ use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::{Channel, Consumer};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
+use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
 use super::acks::AckBatch;
@@ -22,7 +23,7 @@ use crate::session::{Session, declare_passive};
 pub(super) struct ConsumerChannel {
     pub(super) session: Arc<Session>,
     pub(super) channel: Channel,
-    /// One lapin consumer for each queue. Empty during isolation.
+    /// One lapin consumer for each queue. Empty during isolation or a renewal.
     pub(super) sources: Vec<Consumer>,
     next_source: usize,
     pub(super) isolation: Option<Isolation>,
@@ -31,14 +32,17 @@ pub(super) struct ConsumerChannel {
     /// Whether the broker has cancelled a consumer or closed the channel.
     pub(super) cancelled: bool,
     pub(super) acks: AckBatch,
-    pub(super) delayed: Vec<Delayed>,
+    pub(super) delayed: BTreeSet<Delayed>,
     pub(super) newest_tag: u64,
+    /// The value of `newest_tag` at the latest renewal, or 0. Only later tags occupy the prefetch.
+    pub(super) renewed_after: u64,
 }
 
 /// A delivery to requeue later. RabbitMQ has no delayed nak, so it stays unacknowledged until then.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Delayed {
-    pub(super) tag: u64,
     pub(super) due: Instant,
+    pub(super) tag: u64,
     /// Whether the delay continues after the delivery stream is dropped.
     pub(super) outlives_stream: bool,
 }
@@ -98,14 +102,22 @@ impl ConsumerChannel {
             isolation,
             fetched: VecDeque::new(),
             cancelled: false,
-            delayed: Vec::new(),
+            delayed: BTreeSet::new(),
             newest_tag: 0,
+            renewed_after: 0,
         })
     }
 
     /// Returns a delivery if one is ready.
     pub(super) fn poll_delivery(&mut self, cx: &mut Context<'_>) -> Option<Delivery> {
         let delivery = self.fetched.pop_front().or_else(|| self.poll_sources(cx))?;
+        if self.renewed_after > 0 {
+            // lapin discards a delivery that follows the cancellation of its consumer. The next
+            // batched acknowledgement would cover it.
+            for skipped in self.newest_tag + 1..delivery.delivery_tag {
+                self.requeue(skipped);
+            }
+        }
         self.newest_tag = delivery.delivery_tag;
         self.acks.received(delivery.delivery_tag);
         if let Some(isolation) = &mut self.isolation {
@@ -159,7 +171,8 @@ impl ConsumerChannel {
     /// Returns when the next batch of acknowledgements, delayed nak or fetch is due.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let fetch = self.isolation.as_ref().and_then(|isolation| isolation.deadline);
-        self.delayed.iter().map(|delayed| delayed.due).chain(self.acks.deadline).chain(fetch).min()
+        let nak = self.delayed.first().map(|delayed| delayed.due);
+        [self.acks.deadline, nak, fetch].into_iter().flatten().min()
     }
 
     /// Sends the acknowledgements and delayed naks that are due, and ends an expired isolation wait.
@@ -167,12 +180,24 @@ impl ConsumerChannel {
         if self.acks.deadline.take_if(|deadline| *deadline <= now).is_some() {
             self.send_acks();
         }
-        let due: Vec<_> = self.delayed.extract_if(.., |delayed| delayed.due <= now).collect();
-        for delayed in due {
+        while self.delayed.first().is_some_and(|delayed| delayed.due <= now)
+            && let Some(delayed) = self.delayed.pop_first()
+        {
             self.requeue(delayed.tag);
         }
         if let Some(isolation) = &mut self.isolation {
             isolation.expire(now);
+        }
+    }
+}
+
+/// Moves the deliveries that have already arrived to `buffer`. Returns `false` if `source` has ended.
+pub(super) fn take_buffered(source: &mut Consumer, buffer: &mut VecDeque<Delivery>) -> bool {
+    loop {
+        match unconstrained(source.next()).now_or_never() {
+            Some(Some(Ok(delivery))) => buffer.push_back(delivery),
+            Some(_) => return false,
+            None => return true,
         }
     }
 }

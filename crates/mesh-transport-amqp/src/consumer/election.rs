@@ -93,12 +93,11 @@ impl Consumer {
         if subscribers(&session, queues, deadline).await? > 0 {
             return Ok(());
         }
-        let prefetch = self.prefetch();
         let opened = ConsumerChannel::open(
             Arc::clone(&session),
             deadline,
             queues,
-            prefetch,
+            self.prefetch,
             Start::Consuming,
         )
         .await?;

@@ -3,7 +3,8 @@
 //! The application's delivery stream polls lapin directly. A background [`task`] sends batched
 //! acknowledgements and delayed naks, and opens a new channel when the current one is lost. The
 //! broker then redelivers everything that was unsettled, and settling an old delivery fails with
-//! `Disconnected`. During [isolation], the task also fetches the messages.
+//! `Disconnected`. During [isolation], the task also fetches the messages. When waiting events fill the
+//! prefetch, it makes room with a [renewal].
 //!
 //! The subscribers of an ordered consumer hold an [election]. A standby has no channel.
 
@@ -15,18 +16,21 @@ mod declare;
 mod decode;
 mod election;
 mod isolation;
+mod renewal;
 mod task;
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
+use std::num::NonZeroUsize;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
 use acker::AmqpAcker;
 use acks::AckCounter;
-use channel::{ConsumerChannel, Delayed, Start};
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use channel::{ConsumerChannel, Delayed, Start, take_buffered};
+use futures_util::Stream;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
+use mesh_core::manifest::DeliverySettings;
 use mesh_core::port::{
     ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
     ReceiveError, RefusalReason, SubscriberState, TransportError,
@@ -62,10 +66,20 @@ impl Consumers {
         let deadline = deadline(options.timeout);
         let session = client.session(CONSUME, deadline).await?;
         let config = options.config.unwrap_or_else(|| ConsumerConfig::for_stream(reference.stream));
-        let max_in_flight = match reference.stream {
+        let limit = match reference.stream {
             // A newer declaration must be delivered while an older one is still unsettled.
             StreamName::Nodes => options.prefetch.get(),
             _ => options.prefetch.get().min(config.max_ack_pending.max(1)),
+        };
+        let read_ahead = options.read_ahead.map_or(limit, NonZeroUsize::get).min(limit);
+        let (prefetch, max_in_flight) = if config.ordered {
+            (read_ahead, read_ahead)
+        } else if session.consuming.is_lavinmq() {
+            // Renewal is untested there, so the prefetch must have room for the waiting events.
+            let fixed = read_ahead.max(DeliverySettings::FIXED_PREFETCH).min(limit);
+            (fixed, fixed)
+        } else {
+            (read_ahead, limit)
         };
         // Only event queues have a delivery limit. The election cannot see a channel that fetches.
         let isolating = options.isolate_redeliveries
@@ -77,6 +91,7 @@ impl Consumers {
             reference,
             config,
             patterns: options.patterns,
+            prefetch: prefetch.try_into().unwrap_or(u16::MAX),
             max_in_flight,
             state: Mutex::new(State { isolating, ..State::default() }),
             subscribing: tokio::sync::Mutex::default(),
@@ -102,11 +117,10 @@ impl Consumers {
     pub(crate) fn state(&self, reference: &ConsumerRef) -> Option<SubscriberState> {
         let consumer = self.active().into_iter().rfind(|other| other.reference == *reference)?;
         let state = consumer.state.lock();
-        let delayed = state.channel.as_ref().map_or(0, |current| current.delayed.len());
         Some(SubscriberState {
             ordered: consumer.config.ordered,
             standby: consumer.config.ordered && state.channel.is_none(),
-            full: state.in_flight.len() + delayed >= consumer.max_in_flight,
+            full: consumer.is_full(&state),
             filters: None,
             error: state.lock_error.clone(),
         })
@@ -119,9 +133,12 @@ pub(crate) struct Consumer {
     reference: ConsumerRef,
     config: ConsumerConfig,
     patterns: Vec<Filter>,
+    /// The limit of unsettled deliveries for one AMQP consumer. At least 1.
+    prefetch: u16,
+    /// The limit across renewals. If it equals the prefetch, there are none.
     max_in_flight: usize,
     state: Mutex<State>,
-    /// Makes `close` wait for a fetch or a cancellation that is already in progress.
+    /// Makes `close` wait for a fetch, renewal or cancellation that is already in progress.
     subscribing: tokio::sync::Mutex<()>,
     /// Wakes the background task.
     changed: Notify,
@@ -156,6 +173,8 @@ struct State {
     owns_queue: bool,
     /// Set when the stream has ended. Holds the error until the stream has yielded it.
     end: Option<Option<TransportError>>,
+    /// Whether the application's latest poll found no message.
+    is_awaited: bool,
     waker: Option<Waker>,
 }
 
@@ -200,10 +219,6 @@ impl State {
 }
 
 impl Consumer {
-    fn prefetch(&self) -> u16 {
-        u16::try_from(self.max_in_flight).unwrap_or(u16::MAX)
-    }
-
     /// Opens the first channel. Later channels declare nothing, so deleting the queue ends the stream.
     async fn start(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
         let declared = declare::own_queue(self, &session, deadline).await;
@@ -219,7 +234,7 @@ impl Consumer {
             return self.try_attach(session, &queues, deadline).await.map_err(with_context);
         }
         let start = if self.state.lock().isolating { Start::Isolated } else { Start::Consuming };
-        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch(), start);
+        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch, start);
         let channel = channel.await.map_err(with_context)?;
         self.state.lock().set_channel(Some(channel));
         // The first fetch reports a missing permission.
@@ -343,7 +358,7 @@ impl Consumer {
             // A lost nak has the same effect as a delivered one, so naks are not counted.
             Action::Requeue => return channel.requeue(id.tag),
             Action::RequeueAt { due, outlives_stream } => {
-                channel.delayed.push(Delayed { tag: id.tag, due, outlives_stream });
+                channel.delayed.insert(Delayed { due, tag: id.tag, outlives_stream });
                 self.changed.notify_one();
                 return true;
             }
@@ -356,13 +371,13 @@ impl Consumer {
     /// to [`Client::requeued`].
     async fn cancel(&self, deadline: Instant) {
         let Ok(_guard) = timeout_at(deadline, self.subscribing.lock()).await else { return };
-        let mut tags = Vec::new();
+        let mut unreceived = VecDeque::new();
         let (generation, session, channel, sources) = {
             let state = &mut *self.state.lock();
             let Some(current) = &mut state.channel else { return };
             current.send_acks();
             current.isolation = None;
-            tags.extend(current.fetched.drain(..).map(|delivery| delivery.delivery_tag));
+            unreceived.append(&mut current.fetched);
             let sources = std::mem::take(&mut current.sources);
             (state.generation, Arc::clone(&current.session), current.channel.clone(), sources)
         };
@@ -370,10 +385,9 @@ impl Consumer {
             // If this fails, the broker requeues the deliveries when the channel closes.
             let cancel = channel.basic_cancel(source.tag(), BasicCancelOptions::default());
             let _ = session.call(CONSUME, deadline, cancel).await;
-            while let Some(Some(Ok(delivery))) = source.next().now_or_never() {
-                tags.push(delivery.delivery_tag);
-            }
+            take_buffered(&mut source, &mut unreceived);
         }
+        let tags = unreceived.into_iter().map(|delivery| delivery.delivery_tag).collect();
         let count = self.state.lock().requeue_unreceived(generation, tags);
         *self.client.requeued.lock().entry(self.reference.clone()).or_default() += count;
         let _ = self.round_trip(&session, &channel, CONSUME, deadline).await;
@@ -392,7 +406,7 @@ impl Consumer {
         let state = &mut *self.state.lock();
         let mut unsettled = Vec::from_iter(state.in_flight.drain());
         let generation = state.generation;
-        let delayed = state.channel.iter_mut().flat_map(|current| current.delayed.drain(..));
+        let delayed = state.channel.iter_mut().flat_map(|it| std::mem::take(&mut it.delayed));
         unsettled.extend(delayed.map(|delayed| DeliveryId { generation, tag: delayed.tag }));
         // The broker receives them back in the order in which it sent them.
         unsettled.sort_unstable_by_key(|id| id.tag);
@@ -443,7 +457,7 @@ impl Consumer {
         operation: Operation,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let qos = channel.basic_qos(self.prefetch(), BasicQosOptions::default());
+        let qos = channel.basic_qos(self.prefetch, BasicQosOptions::default());
         session.call(operation, deadline, qos).await
     }
 
@@ -486,6 +500,7 @@ impl Stream for DeliveryStream {
         if let Some(end) = &mut state.end {
             return Poll::Ready(end.take().map(|error| Err(ReceiveError::Ended(error))));
         }
+        state.is_awaited = false;
         while state.in_flight.len() < consumer.max_in_flight
             && let Some(delivery) =
                 state.channel.as_mut().and_then(|current| current.poll_delivery(cx))
@@ -500,10 +515,11 @@ impl Stream for DeliveryStream {
             }
         }
         state.waker = Some(cx.waker().clone());
+        state.is_awaited = true;
         if let Some(current) = &mut state.channel {
             // The application is idle, so the batch would not grow.
             current.send_acks();
-            if current.cancelled {
+            if current.cancelled || consumer.needs_renewal(state) {
                 consumer.changed.notify_one();
             }
         }

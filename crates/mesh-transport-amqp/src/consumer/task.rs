@@ -3,7 +3,7 @@
 //! | State | Work | Next state |
 //! |---|---|---|
 //! | Standing by | An ordered subscriber without a channel takes part in the election | Attached, when it wins |
-//! | Attached | Sends the acknowledgements and naks that are due, and fetches during isolation | Reopening if the channel is lost; draining if the stream is dropped |
+//! | Attached | Sends the acknowledgements and naks that are due, fetches during isolation, and renews | Reopening if the channel is lost; draining if the stream is dropped |
 //! | Reopening | Waits for a session, and opens a channel | Attached or standing by |
 //! | Draining | Keeps the channel open, because a delivery can be settled only there | None, once all deliveries are settled |
 //!
@@ -37,6 +37,7 @@ struct ChannelStatus {
     is_settled: bool,
     /// Whether isolation allows the next fetch.
     may_fetch: bool,
+    needs_renewal: bool,
 }
 
 impl Task {
@@ -108,7 +109,12 @@ impl Task {
                     self.registration.unregister();
                 }
                 _ = session.status.closed() => {}
-                () = std::future::ready(()), if status.may_fetch => self.fetch().await,
+                () = std::future::ready(()), if status.may_fetch => {
+                    self.check(consumer.fetch(consumer.client.default_deadline()).await);
+                }
+                () = std::future::ready(()), if status.needs_renewal => {
+                    self.check(consumer.renew(consumer.client.default_deadline()).await);
+                }
                 () = consumer.changed.notified() => {}
                 () = timer => {}
             }
@@ -122,20 +128,21 @@ impl Task {
         current.send_due(Instant::now());
         let held = state.in_flight.len() + current.delayed.len() + current.fetched.len();
         let has_turn = current.isolation.as_ref().is_some_and(|isolation| !isolation.is_waiting());
+        let has_room = current.fetched.len() < self.consumer.prefetch.into();
         Some(ChannelStatus {
             next_deadline: current.next_deadline(),
             is_cancelled: current.cancelled,
             is_settled: held == 0,
-            may_fetch: has_turn && held < self.consumer.max_in_flight,
+            may_fetch: has_turn && has_room && held < self.consumer.max_in_flight,
+            needs_renewal: self.consumer.needs_renewal(state),
         })
     }
 
-    /// Fetches one message. A failure makes the task replace the channel.
-    async fn fetch(&self) {
-        let consumer = &self.consumer;
-        if let Err(error) = consumer.fetch(consumer.client.default_deadline()).await {
-            tracing::debug!(%error, "fetch failed");
-            if let Some(current) = &mut consumer.state.lock().channel {
+    /// Makes the task replace the channel after a failed fetch or renewal.
+    fn check(&self, result: Result<(), TransportError>) {
+        if let Err(error) = result {
+            tracing::debug!(%error, "failed to request more messages");
+            if let Some(current) = &mut self.consumer.state.lock().channel {
                 current.cancelled = true;
             }
         }

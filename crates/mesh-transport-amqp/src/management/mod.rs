@@ -136,11 +136,27 @@ impl ManagementApi {
     /// # Errors
     /// The errors of [`definitions`](Self::definitions).
     pub async fn deliveries(&self) -> Result<BTreeMap<String, u64>, TransportError> {
-        let columns = Some("columns=name,message_stats");
-        let queues: Vec<Value> = self.http.get(&["queues", &self.vhost], columns).await?;
-        let count = |queue: &Value| {
-            Some((text(&queue["name"]), queue["message_stats"]["deliver_get"].as_u64()?))
-        };
+        self.counts("message_stats", "/deliver_get").await
+    }
+
+    /// Like [`deliveries`](Self::deliveries), but counts those that are not yet acknowledged.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn unacknowledged(&self) -> Result<BTreeMap<String, u64>, TransportError> {
+        self.counts("messages_unacknowledged", "").await
+    }
+
+    /// Returns the number at the JSON `pointer` in one column of each queue's statistics.
+    async fn counts(
+        &self,
+        column: &str,
+        pointer: &str,
+    ) -> Result<BTreeMap<String, u64>, TransportError> {
+        let columns = format!("columns=name,{column}");
+        let queues: Vec<Value> = self.http.get(&["queues", &self.vhost], Some(&columns)).await?;
+        let count =
+            |queue: &Value| Some((text(&queue["name"]), queue[column].pointer(pointer)?.as_u64()?));
         Ok(queues.iter().filter_map(count).collect())
     }
 

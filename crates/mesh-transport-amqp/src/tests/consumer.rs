@@ -269,6 +269,43 @@ async fn delayed_nak_outlives_its_stream_and_close_counts_it_with_prefetched_del
 
 #[tokio::test]
 #[ignore = "requires a broker"]
+async fn waiting_deliveries_renew_the_prefetch_on_demand_and_up_to_the_limit() {
+    for queue_type in ["quorum", "classic"] {
+        let fixture = Fixture::new().await.with_exchanges().await;
+        fixture.event_queue(json!({ "x-queue-type": queue_type })).await;
+        let mail = fixture.connect("n1.mail").await;
+        for number in 0..8 {
+            append(&mail, SOLD, &number.to_string()).await;
+        }
+        let options = ConsumeOptions {
+            prefetch: 6.try_into().unwrap(),
+            read_ahead: 2.try_into().ok(),
+            ..ConsumeOptions::default()
+        };
+        let (streams, consumer) = (mail.streams().unwrap(), events_of("n1_mail"));
+        let mut deliveries = streams.consume(consumer.clone(), options).await.unwrap();
+        let taken = async || streams.backlog(&consumer, TIMEOUT).await.unwrap().unsettled;
+        let is_full = || streams.subscriber_state(&consumer).unwrap().full;
+
+        let held = [next(&mut deliveries, "0").await, next(&mut deliveries, "1").await];
+        assert_eq!((taken().await, is_full()), (2, false));
+        for body in ["2", "3", "4", "5"] {
+            next(&mut deliveries, body).await.nak(Some(5 * TIMEOUT)).await.unwrap();
+        }
+        assert!(deliveries.next().now_or_never().is_none());
+        assert_eq!((taken().await, is_full()), (6, true));
+
+        // These belong to a cancelled consumer, and make room for another one.
+        join_all(held.map(ack)).await;
+        for body in ["6", "7"] {
+            ack(next(&mut deliveries, body).await).await;
+        }
+        assert_eq!(mail.transport().close(TIMEOUT).await.released, 4);
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
 async fn abandoned_consume_keeps_no_message() {
     let (fixture, _controller) = set_up("mail.>").await;
     let mail = fixture.connect("n1.mail").await;

@@ -6,6 +6,7 @@ use mesh_core::dead_letter::DeadLetterReason;
 use mesh_sdk::Broker;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use mesh_tests::wait::wait;
+use serde_json::json;
 
 use super::fixture::{Fixture, Setup};
 use super::module::{KEYS, Options, Work};
@@ -14,9 +15,7 @@ use crate::backend::{Kind, Server};
 
 /// Starts a module whose retries outlast the test.
 async fn with_slow_retries(kind: Kind, delivery: &str) -> Fixture {
-    // On RabbitMQ, each waiting event occupies the prefetch.
-    let window = if kind == Kind::Amqp { "max_in_flight = 400" } else { "" };
-    let delivery = &format!("initial_delay = '10m'\n{window}\n{delivery}");
+    let delivery = &format!("initial_delay = '10m'\n{delivery}");
     let mut fixture = Fixture::start(kind, Setup { delivery, ..Setup::default() }).await;
     fixture.spawn(Options::default());
     fixture
@@ -27,6 +26,27 @@ async fn waiting_retries_do_not_delay_healthy_events(kind: Kind) {
     let mut fixture = with_slow_retries(kind, "").await;
     fixture.publish(320, 0, |number| if number < 300 { Work::Fail } else { Work::Take(0) }).await;
     fixture.run_until(|journal| journal.finished.len() == 20).await;
+}
+
+on_servers!(full_tier_crashes_dead_letter_none_of_the_waiting_events);
+async fn full_tier_crashes_dead_letter_none_of_the_waiting_events(kind: Kind) {
+    let setup = Setup { delivery: "initial_delay = '45s'", ..Setup::default() };
+    let mut fixture = Fixture::start(kind, setup).await;
+    let work = |number| if number == 3999 { Work::Crash } else { Work::FailOnce };
+    fixture.publish(4000, 0, work).await;
+    fixture.spawn(Options::default());
+    fixture.finish(4000, &[3999]).await;
+    assert_eq!((fixture.killed.len(), fixture.unexpected_repeats()), (3, vec![]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn short_backlog_on_rabbitmq_reaches_every_worker() {
+    let mut fixture = Fixture::start(Kind::Amqp, Setup::default()).await;
+    fixture.publish(30, 0, |_| Work::Take(600_000)).await;
+    for _ in 0..3 {
+        let process = fixture.spawn(Options { concurrency: Some(1), ..Options::default() });
+        fixture.run_until_started(process).await;
+    }
 }
 
 on_servers!(full_tier_retries_of_a_whole_backlog_are_not_spaced_out);
@@ -66,15 +86,23 @@ async fn full_tier_order_survives_a_retry_that_outlasts_rabbitmqs_consumer_timeo
     let config = RabbitConfig::new().with("consumer_timeout = 2000");
     let rabbit = RabbitServer::launch(config).await.unwrap();
     let delivery = "ordered = true\ninitial_delay = '70s'";
-    let setup = Setup { delivery, rabbit: Some(&rabbit), ..Setup::default() };
-    let mut fixture = Fixture::start(Kind::Amqp, setup).await;
-    fixture
-        .publish(600, 0, |number| if number < 15 { Work::FailOnce } else { Work::Take(0) })
-        .await;
-    fixture.spawn(Options::default());
-    fixture.finish(600, &[]).await;
-    assert_eq!(fixture.journal.out_of_order(&[]), [0_u64; 0]);
-    assert!(rabbit.log().contains("timed out"));
+    let run = async |has_argument: bool| {
+        let setup = Setup { delivery, rabbit: Some(&rabbit), ..Setup::default() };
+        let mut fixture = Fixture::start(Kind::Amqp, setup).await;
+        if !has_argument {
+            fixture
+                .replace_queue(json!({ "x-queue-type": "quorum", "x-delivery-limit": 99 }))
+                .await;
+        }
+        let work = |number| if number < 15 { Work::FailOnce } else { Work::Take(0) };
+        fixture.publish(2000, 0, work).await;
+        fixture.spawn(Options::default());
+        fixture.finish(2000, &[]).await;
+        assert_eq!(fixture.journal.out_of_order(&[]), [0_u64; 0]);
+        rabbit.log().contains("timed out")
+    };
+    // `x-consumer-timeout` lifts the broker's limit, but an existing queue cannot gain it.
+    assert_eq!([run(true).await, run(false).await], [false, true]);
 }
 
 on_servers!(failing_key_blocks_only_itself);

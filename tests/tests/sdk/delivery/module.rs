@@ -54,6 +54,7 @@ pub(super) struct Options {
     /// Added to every handler run.
     pub(super) delay: Duration,
     pub(super) handler_timeout: Option<Duration>,
+    pub(super) concurrency: Option<usize>,
     pub(super) memory_store: bool,
     /// Whether the process has a store of its own, like a new container.
     pub(super) own_store: bool,
@@ -134,6 +135,9 @@ async fn run() {
     }
     if let Some(timeout) = options.handler_timeout {
         builder = builder.handler_timeout(timeout);
+    }
+    if let Some(concurrency) = options.concurrency {
+        builder = builder.concurrency(concurrency);
     }
     let broker = builder.build().unwrap();
     let shared = write.clone();

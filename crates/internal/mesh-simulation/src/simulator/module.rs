@@ -148,6 +148,7 @@ impl Module {
             consumer: self.world.composition.mesh().consumer_name(&self.instance),
             handler: handler.clone(),
             module: event.module.clone(),
+            name: event.name.clone(),
             event: event.id.clone(),
         };
         self.interruptions.lock().get(&RunKey { key, replay: None }).copied().unwrap_or(0)

@@ -98,7 +98,7 @@ async fn foreign_database_is_rejected() {
 async fn other_schema_versions_are_rejected() {
     let fixture = Fixture::new();
     fixture.populate(1).await;
-    for version in [5, 7] {
+    for version in [6, 8] {
         fixture.execute_sql(&format!("PRAGMA user_version = {version}"));
         let error = fixture.open_error().await;
         assert!(

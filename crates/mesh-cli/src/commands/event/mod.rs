@@ -49,7 +49,7 @@ struct PublishArgs {
     event: EventName,
     #[command(flatten)]
     data: JsonInput,
-    /// The event ID. Consumers skip an ID that they have already handled. Default: a new UUID.
+    /// The event ID. Consumers skip a repeat of the same name and ID. Default: a new UUID.
     #[arg(long)]
     id: Option<EventId>,
     #[command(flatten)]

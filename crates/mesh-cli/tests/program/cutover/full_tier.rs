@@ -240,7 +240,7 @@ async fn ordered_modules_that_crash_during_switch_keep_their_order() {
     // `ledger` hangs before it crashes, so it restarts with a backlog on each broker. The one on
     // RabbitMQ exceeds the prefetch, so newer events could overtake it.
     rig.signal("ledger", Signal::STOP);
-    wait_for_events_of_shop(&mut rig, Backend::RabbitMq, 300).await;
+    wait_for_events_of_shop(&mut rig, Backend::RabbitMq, 1100).await;
     let line = "mesh cutover switch --without n1.ledger";
     let switch = run_until(&rig, line, |step| step.contains("\"opened\"")).await.unwrap();
     wait_for_events_of_shop(&mut rig, Backend::Nats, 10).await;

@@ -202,6 +202,11 @@ impl Definitions {
     #[must_use]
     pub fn for_lavinmq(mut self) -> Self {
         self.sections.remove("topic_permissions");
+        // It compares all arguments, so an existing queue without this one would conflict.
+        let queues = self.sections.get_mut("queues").into_iter().flatten();
+        for arguments in queues.filter_map(|queue| queue["arguments"].as_object_mut()) {
+            arguments.remove(AmqpArgument::CONSUMER_TIMEOUT);
+        }
         // LavinMQ destroys a dead letter that a full queue refuses.
         if let Some(arguments) =
             self.table("queues", AmqpExchange::EventsDead.as_str(), "arguments")
@@ -337,11 +342,12 @@ fn row_matches(section: &str, actual: &Value, expected: &Value) -> bool {
     }
 }
 
-/// Returns a queue's arguments with an explicit queue type. RabbitMQ 4 exports `x-queue-type` for a
-/// classic queue that was declared without it, and RabbitMQ 3 does not.
+/// Returns the arguments that must match, with an explicit queue type. RabbitMQ 4 exports
+/// `x-queue-type` for a classic queue that was declared without it, and RabbitMQ 3 does not.
 fn queue_arguments(queue: &Value) -> Map<String, Value> {
     let mut arguments = queue["arguments"].as_object().cloned().unwrap_or_default();
     arguments.entry("x-queue-type").or_insert_with(|| "classic".into());
+    arguments.remove(AmqpArgument::CONSUMER_TIMEOUT);
     arguments
 }
 

@@ -95,9 +95,9 @@ fn floats_are_parsed_exactly() {
 }
 
 #[test]
-fn exported_default_queue_type_is_not_a_difference() {
+fn default_queue_type_and_missing_consumer_timeout_are_no_differences() {
     let queue = |arguments| Definitions::new().queue("v", "q", &arguments);
-    let expected = queue(json!({}));
+    let expected = queue(json!({ "x-consumer-timeout": 1 }));
     let exported = |kind| queue(json!({ "x-queue-type": kind })).to_json();
     assert!(expected.missing_in(&exported("classic"), ALL).is_empty());
     assert_eq!(expected.missing_in(&exported("quorum"), ALL).len(), 1);
