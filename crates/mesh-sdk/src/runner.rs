@@ -324,8 +324,8 @@ impl Runner {
             name = %format_args!("{}.{}", key.module, key.name),
             event = %Printable(key.event.as_str()),
             store = %self.store.location(),
-            "skipping an event whose name and ID were already handled; if it is not a repeat, \
-             use a new ID, or a separate store for each environment"
+            "skipping an event whose name and ID were already handled; that is normal if its \
+             publisher retried, but otherwise use a new ID, or a separate store for each environment"
         );
     }
 

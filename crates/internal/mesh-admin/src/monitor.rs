@@ -106,7 +106,11 @@ impl Monitor {
     /// # Errors
     /// Fails if the port is unreachable.
     pub async fn health(&self) -> Result<Health, MonitorError> {
-        self.health_at("/healthz").await
+        match self.health_at("/healthz").await? {
+            // The server allows its own readiness check 1 ms, which a busy machine can exceed.
+            Health::Unhealthy(_) => self.health_at("/healthz").await,
+            health => Ok(health),
+        }
     }
 
     pub(crate) async fn health_at(&self, path: &str) -> Result<Health, MonitorError> {
@@ -372,7 +376,25 @@ pub(crate) struct ConnectionInfo {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn server_is_unhealthy_only_after_two_failed_checks() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let monitor = Monitor::new(listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for status in [500, 200, 500, 500] {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                write!(stream, "HTTP/1.0 {status} -\r\n\r\n").unwrap();
+            }
+        });
+        assert!(matches!(monitor.health().await, Ok(Health::Healthy)));
+        assert!(matches!(monitor.health().await, Ok(Health::Unhealthy(_))));
+    }
 
     #[test]
     fn write_error_is_distinguished_from_other_failures() {

@@ -52,6 +52,8 @@ const MAX_OUTPUT_BYTES: u64 = 4096;
 fn version_output(path: &Path) -> Result<String, String> {
     let mut command = Command::new(path);
     command.arg("--version").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    // A malformed limit would look like a missing server. Starting the server reports it instead.
+    command.env_remove("GOMEMLIMIT");
     let run_error = |error: std::io::Error| format!("cannot run the program: {error}");
     let mut child = command.spawn().map_err(run_error)?;
     let (sender, receiver) = mpsc::channel();

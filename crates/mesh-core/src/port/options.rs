@@ -135,8 +135,8 @@ pub struct ConsumeOptions {
     /// How many messages a broker that pushes them, such as RabbitMQ, may send at a time. A small
     /// number leaves the backlog to other subscribers.
     ///
-    /// A subscriber that holds this many and asks for another gets as many again, if they fit within
-    /// `prefetch` and the consumer is not ordered. Default: `None`, which means `prefetch`.
+    /// A subscriber that holds this many and asks for another gets as many again, unless it has
+    /// reached `prefetch` or the consumer is ordered. Default: `None`, which means `prefetch`.
     pub read_ahead: Option<NonZeroUsize>,
     /// Whether to start by delivering one message at a time, for as long as the messages have used
     /// half of the delivery limit. If one of them kills the process, the others then do not reach

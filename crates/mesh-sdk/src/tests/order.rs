@@ -69,9 +69,9 @@ async fn dead_lettered_event_unblocks_its_key() {
 }
 
 #[tokio::test]
-async fn blocked_events_are_bounded_by_prefetch() {
+async fn blocked_events_are_bounded_by_the_window() {
     let (fixture, audit, _) = Fixture::with_fake(&[Capability::AckWait], 1).await;
-    fixture.make_ordered().await;
+    fixture.configure(|spec| (spec.config.ordered, spec.config.max_ack_pending) = (true, 65)).await;
     let runs = listen_in_order(&audit).await;
     publish_series(&fixture, 200).await;
     assert_eq!((fixture.backlog().await, audit.health().ordering_blocked_events), ((65, 135), 64));

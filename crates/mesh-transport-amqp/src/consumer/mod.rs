@@ -117,10 +117,11 @@ impl Consumers {
     pub(crate) fn state(&self, reference: &ConsumerRef) -> Option<SubscriberState> {
         let consumer = self.active().into_iter().rfind(|other| other.reference == *reference)?;
         let state = consumer.state.lock();
+        let delayed = state.channel.as_ref().map_or(0, |current| current.delayed.len());
         Some(SubscriberState {
             ordered: consumer.config.ordered,
             standby: consumer.config.ordered && state.channel.is_none(),
-            full: consumer.is_full(&state),
+            full: state.in_flight.len() + delayed >= consumer.max_in_flight,
             filters: None,
             error: state.lock_error.clone(),
         })
@@ -133,9 +134,10 @@ pub(crate) struct Consumer {
     reference: ConsumerRef,
     config: ConsumerConfig,
     patterns: Vec<Filter>,
-    /// The limit of unsettled deliveries for one AMQP consumer. At least 1.
+    /// The limit of unsettled deliveries for one AMQP consumer.
     prefetch: u16,
-    /// The limit across renewals. If it equals the prefetch, there are none.
+    /// The number of unsettled deliveries at which renewals stop. If it equals the prefetch, there
+    /// are none.
     max_in_flight: usize,
     state: Mutex<State>,
     /// Makes `close` wait for a fetch, renewal or cancellation that is already in progress.

@@ -17,31 +17,21 @@ use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
 use mesh_core::port::TransportError;
 use tokio::time::Instant;
 
-use super::channel::{ConsumerChannel, take_buffered};
+use super::channel::take_buffered;
 use super::{CONSUME, Consumer, State};
 
 impl Consumer {
     /// Returns whether the application waits for a message that only a renewal can bring.
     pub(super) fn needs_renewal(&self, state: &State) -> bool {
-        let Some(current) = &state.channel else { return false };
-        state.is_awaited && self.has_full_prefetch(current) && self.may_renew(current)
-    }
-
-    /// Returns whether no more messages arrive until some are settled.
-    pub(super) fn is_full(&self, state: &State) -> bool {
-        let delayed = state.channel.as_ref().map_or(0, |current| current.delayed.len());
-        let is_stuck = |current| self.has_full_prefetch(current) && !self.may_renew(current);
-        state.in_flight.len() + delayed >= self.max_in_flight
-            || state.channel.as_ref().is_some_and(is_stuck)
-    }
-
-    fn has_full_prefetch(&self, current: &ConsumerChannel) -> bool {
-        let mut unsettled = current.acks.unsettled().range(current.renewed_after + 1..);
-        current.sources.len() == 1 && unsettled.nth(usize::from(self.prefetch) - 1).is_some()
-    }
-
-    fn may_renew(&self, current: &ConsumerChannel) -> bool {
-        current.acks.unsettled().len() + usize::from(self.prefetch) <= self.max_in_flight
+        // The channel has no source during isolation or a renewal, or once the stream is dropped.
+        let Some(current) = state.channel.as_ref().filter(|it| it.sources.len() == 1) else {
+            return false;
+        };
+        let unsettled = current.acks.unsettled();
+        let prefetch = usize::from(self.prefetch);
+        state.is_awaited
+            && (prefetch..self.max_in_flight).contains(&unsettled.len())
+            && unsettled.range(current.renewed_after + 1..).count() >= prefetch
     }
 
     /// Replaces the AMQP consumer. After an error, the channel must be replaced.

@@ -278,7 +278,7 @@ async fn waiting_deliveries_renew_the_prefetch_on_demand_and_up_to_the_limit() {
             append(&mail, SOLD, &number.to_string()).await;
         }
         let options = ConsumeOptions {
-            prefetch: 6.try_into().unwrap(),
+            prefetch: 5.try_into().unwrap(),
             read_ahead: 2.try_into().ok(),
             ..ConsumeOptions::default()
         };
