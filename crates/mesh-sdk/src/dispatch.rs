@@ -58,6 +58,8 @@ use crate::worker::{Outcome, Release, Slot};
 /// How long after the first subscription events wait for further handlers (protocol §3).
 const STARTUP: Duration = Duration::from_secs(30);
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of instants in each interval at which progress is reported.
+const PROGRESS_BURSTS: u32 = 4;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const REQUEUE: AckKind = AckKind::Nak { delay: None };
 
@@ -279,11 +281,17 @@ impl Dispatcher {
     }
 
     /// Keeps extending the ack wait, if the delivery has one.
+    ///
+    /// An ordered module with a backlog holds its whole window, and so sends about 2,500 reports a
+    /// second. One at a time, each would be a separate write on every member of a cluster, which slows
+    /// the module further. Each report is therefore brought forward to share an instant with others.
     async fn report_progress(&self, delivery: &Delivery) -> Infallible {
         let Some(ack_wait) = delivery.info().ack_wait else { return pending().await };
         let interval = (ack_wait / 3).max(MIN_PROGRESS_INTERVAL);
+        let burst_spacing = interval / PROGRESS_BURSTS;
         loop {
-            self.clock.sleep(interval).await;
+            let since_burst = self.clock.monotonic().as_nanos() % burst_spacing.as_nanos();
+            self.clock.sleep(interval.saturating_sub(Duration::from_nanos_u128(since_burst))).await;
             let report = delivery.progress();
             if let Err(error) =
                 with_timeout(&*self.clock, interval, Operation::Progress, report).await

@@ -118,3 +118,22 @@ async fn early_redelivery_waits_for_its_delay_without_blocking_a_handler() {
     fixture.advance(MILLISECOND).await;
     assert_eq!((runs.count("#2"), fixture.backlog().await), (2, (0, 0)));
 }
+
+#[tokio::test]
+async fn held_events_report_progress_in_bursts() {
+    let (fixture, audit, fake) = Fixture::with_fake(&[], 100).await;
+    let gate = Gate::default();
+    listen(&audit, "mail.sent", data, gate.handler()).await;
+    let mut bursts = Vec::new();
+    // An event arrives every 100 ms, and must report within 3.33 s, a third of the ack wait.
+    for tick in 0..66 {
+        if tick < 33 {
+            fixture.publish(tick).await;
+        }
+        let before = fake.calls.count("progress");
+        fixture.advance(100 * MILLISECOND).await;
+        bursts.push(fake.calls.count("progress") - before);
+    }
+    bursts.retain(|reports| *reports > 0);
+    assert_eq!((bursts.len(), bursts.iter().sum()), (4, 33));
+}
