@@ -282,7 +282,7 @@ impl<S: Has<Events>> Broker<S> {
     }
 
     /// Returns whether the connection may recover, the stream be trimmed or a leader be elected.
-    /// Retrying is safe because the broker or the consumer deduplicates by ID.
+    /// Retrying is safe because the broker or the consumer discards the second copy.
     fn is_retryable(&self, error: &TransportError) -> bool {
         use ErrorKind::{Broker, Disconnected, Full, NoQuorum, TimedOut};
         let is_transient = match error.kind() {

@@ -135,7 +135,7 @@ pub mod names {
     }
 
     header_names! {
-        /// The unique ID of an event (protocol §3).
+        /// The ID of an event, unique among the events of one name (protocol §3).
         EVENT_ID = "x-event-id";
         /// The module, context or node that the emitter names as the source of the event.
         SOURCE = "x-source";

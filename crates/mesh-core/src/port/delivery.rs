@@ -152,7 +152,7 @@ impl Delivery {
     ///
     /// # Errors
     /// Fails if the acknowledgement cannot be sent. The message is then redelivered, so handlers
-    /// should deduplicate by ID.
+    /// should deduplicate by emitter, name and ID.
     pub async fn ack(self) -> Result<(), TransportError> {
         self.settle(AckKind::Ack).await
     }
