@@ -290,7 +290,7 @@ impl Session {
                 let _ = Box::pin(self.send(operation, copy(), deadline)).await;
                 // A barrier does not cover a slow disk or a leaf node's link, so the grace period
                 // doubles. On a cluster, that would keep a request waiting long after an election.
-                if self.info.cluster.is_none() {
+                if !has_other_members(&self.info) {
                     interval = interval.saturating_add(interval.saturating_sub(BARRIER_DELAY));
                 }
             }
@@ -429,7 +429,7 @@ impl Session {
     }
 
     fn record_availability(&self, operation: Operation, failed: bool) {
-        if self.info.cluster.is_none() || self.pending.has_ended() {
+        if !has_other_members(&self.info) || self.pending.has_ended() {
             return;
         }
         let mut outages = self.events.counters.outages.lock();
@@ -686,5 +686,25 @@ impl Events {
         }
         *limit_errors = after.subscription_limit;
         Some(())
+    }
+}
+
+/// Returns whether a client could move from this server to another member of its cluster. A single
+/// leaf node also reports a cluster, which has the server's own name.
+fn has_other_members(server: &ServerInfo) -> bool {
+    server.cluster.as_ref().is_some_and(|cluster| *cluster != server.server_name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn named_leaf_node_has_no_other_members() {
+        for (cluster, expected) in [(None, false), (Some("edge"), false), (Some("east"), true)] {
+            let cluster = cluster.map(str::to_owned);
+            let server = ServerInfo { server_name: "edge".to_owned(), cluster, ..<_>::default() };
+            assert_eq!(has_other_members(&server), expected);
+        }
     }
 }
