@@ -229,6 +229,21 @@ async fn new_consumer_is_told_when_trimmed_history_begins() {
 }
 
 #[tokio::test]
+async fn trimmed_history_ignores_an_older_event_of_another_subject() {
+    let mut bus = Bus::with(Topology::new()).await;
+    bus.publish(CLOSED, 1).await;
+    bus.wait(60).await;
+    let time = bus.controller.clock().now();
+    bus.publish(SOLD, 2).await;
+    bus.topology = starting_from("n1_a", "oldest");
+    for (deleted, expected) in [(2, Some(time)), (3, None)] {
+        bus.admin().delete(Events, deleted).await.unwrap();
+        let report = bus.genesis().run(&bus.controller, Mode::DryRun).await;
+        assert_eq!(report.trimmed[0].begins, expected);
+    }
+}
+
+#[tokio::test]
 async fn new_consumer_starts_where_its_assignment_says() {
     let mut bus = Bus::with(Topology::new()).await;
     bus.publish(SOLD, 2).await;

@@ -251,9 +251,17 @@ pub async fn oldest_unsettled(
     admin: &dyn Administration,
     floor: &AckFloor,
 ) -> Result<Option<Unsettled>, TransportError> {
+    first_match(admin, &floor.filters, floor.sequence.saturating_add(1)).await
+}
+
+/// Returns the first stored event at or after the sequence number `from` that matches a filter.
+pub(super) async fn first_match(
+    admin: &dyn Administration,
+    filters: &[Filter],
+    from: u64,
+) -> Result<Option<Unsettled>, TransportError> {
     let mut found = BTreeSet::new();
-    for filter in &floor.filters {
-        let from = floor.sequence.saturating_add(1);
+    for filter in filters {
         let filter = Some(filter.clone());
         if let Some(event) = admin.read(StreamName::Events, Position::Next { from, filter }).await?
         {
