@@ -34,6 +34,10 @@ const EVENTS: usize = 100_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Handlers reject the events whose number is a multiple of this.
 const REJECTED: usize = 999;
+/// How long a former leader may lag after a partition. nats-server discards its uncommitted log
+/// entries at about one every two seconds, until the new leader's next snapshot replaces them all.
+/// That snapshot was up to 155 s away in measurements, which is beyond the usual [`TIMEOUT`].
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs the proxies, so that busy modules do not delay the routes.
 static NETWORK: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
@@ -138,12 +142,16 @@ impl Fixture {
             let name = group.leader.as_deref().filter(|_| group.lagging.is_empty());
             (0..3).find(|index| Some(self.member(*index).name()) == name)
         };
-        poll_every(POLL_INTERVAL * 10, async || {
-            let groups = self.admin().replica_groups(StreamName::Events).await.ok()?;
-            let leaders: Vec<_> = groups.iter().filter_map(leader).collect();
-            (leaders.len() == 3).then_some(leaders)
-        })
-        .await
+        let start = Instant::now();
+        loop {
+            let groups = self.admin().replica_groups(StreamName::Events).await;
+            let leaders: Vec<_> = groups.iter().flatten().filter_map(leader).collect();
+            if leaders.len() == 3 {
+                return leaders;
+            }
+            assert!(start.elapsed() < CATCH_UP_TIMEOUT, "some replicas still lag: {groups:?}");
+            sleep(POLL_INTERVAL * 10).await;
+        }
     }
 
     async fn inject(&self, fault: Fault, leaders: &[usize]) {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 /// The longest silence of a current follower, in nanoseconds. It sends a reply every second.
 const MAX_SILENCE: u64 = 3_000_000_000;
 /// The number of log entries by which a follower may trail under load. An entry is a batch of
-/// messages. After a partition, a former leader can respond for a minute without storing any.
+/// messages. After a partition, a former leader can respond for minutes without storing any.
 const MAX_LAG: u64 = 8;
 
 #[derive(Deserialize)]
