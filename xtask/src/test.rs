@@ -134,6 +134,8 @@ fn select(filters: &[&str], skipped: &[&str]) -> Result<Command> {
 fn oldest_rabbitmq() -> Result {
     let broker_tests = "--test conformance --test amqp";
     timed(tests("--oldest", broker_tests)?.args(["--skip", "full_tier"]))?;
+    // Waiting events take another path through the adapter on an older broker.
+    timed(tests("--oldest", "--test sdk")?.args(["waiting_", "--skip", "nats"]))?;
     timed(tests("--oldest", "--test program")?.arg("cutover::"))
 }
 

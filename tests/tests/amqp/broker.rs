@@ -1,12 +1,13 @@
 //! Broker failures and configurations. Each test starts its own RabbitMQ node.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
+use lapin::options::QueueDeclareOptions;
 use mesh_core::event::{Event, EventId};
 use mesh_core::identity::Responder;
 use mesh_core::json::JsonText;
@@ -14,12 +15,14 @@ use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
     AppendOptions, Connection, ConsumeOptions, DriftMode, ErrorKind, PublishOptions, ReceiveError,
 };
-use mesh_core::topology::Topology;
+use mesh_core::topology::{ConsumerConfig, StreamName, Topology};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
 use mesh_testkit::fixtures::{self, filter, message, module_name, node};
 use mesh_tests::amqp::*;
+use mesh_tests::servers::Proxy;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use mesh_tests::wait::{wait, wait_until};
+use mesh_transport_amqp::{Endpoint, connect_lapin};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -65,6 +68,92 @@ async fn appends_subscriptions_and_requests_resume_after_a_kill() {
     let mut stored = fixture.drain(EVENT_QUEUE).await;
     stored.dedup();
     assert_eq!(stored, ["before", "during"]);
+}
+
+/// Delays the retries of `count` events, and then loses the connection. Returns the number of
+/// consumers that the queue had before that.
+async fn hold_and_disconnect(fixture: &Fixture, count: usize, consuming: ConsumeOptions) -> u32 {
+    let proxy = Proxy::start(fixture.address).await.unwrap();
+    let mail = fixture.connect_with("n1.mail", proxy.address(), options()).await;
+    let mut deliveries =
+        mail.streams().unwrap().consume(events_of("n1_mail"), consuming).await.unwrap();
+    let mut held = BTreeSet::new();
+    while held.len() < count {
+        let delivery = receive(&mut deliveries).await;
+        held.insert(delivery.message().payload().clone());
+        delivery.nak(Some(5 * TIMEOUT)).await.unwrap();
+    }
+    let endpoint = Endpoint::from_credential(&fixture.credential("n1.mail")).unwrap();
+    let observer = connect_lapin(&endpoint).await.unwrap();
+    let channel = observer.create_channel().await.unwrap();
+    let passive = QueueDeclareOptions { passive: true, ..<_>::default() };
+    let queue = channel.queue_declare(EVENT_QUEUE.into(), passive, <_>::default()).await.unwrap();
+    proxy.cut().await;
+    queue.consumer_count()
+}
+
+/// Receives `count` events, acknowledges those at the selected positions, and returns their payloads.
+/// The others go back to the queue.
+async fn acknowledge(
+    fixture: &Fixture,
+    count: usize,
+    is_selected: fn(usize) -> bool,
+) -> BTreeSet<Vec<u8>> {
+    let mail = fixture.connect("n1.mail").await;
+    let mut deliveries =
+        mail.streams().unwrap().consume(events_of("n1_mail"), with_prefetch(count)).await.unwrap();
+    let mut payloads = BTreeSet::new();
+    for position in 0..count {
+        let delivery = receive(&mut deliveries).await;
+        if is_selected(position) {
+            payloads.insert(delivery.message().payload().to_vec());
+            ack(delivery).await;
+        } else {
+            delivery.nak(Some(5 * TIMEOUT)).await.unwrap();
+        }
+    }
+    assert_eq!(mail.transport().close(TIMEOUT).await.lost, 0);
+    payloads
+}
+
+fn with_prefetch(prefetch: usize) -> ConsumeOptions {
+    ConsumeOptions { prefetch: prefetch.try_into().unwrap(), timeout: TIMEOUT, ..<_>::default() }
+}
+
+/// Renewals and isolation both add AMQP consumers to a channel. RabbitMQ 3.10 replays its log
+/// incorrectly if a queue has had more than 32, so this matters most in the `oldest-rabbitmq` stage.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_keeps_the_events_that_a_lost_channel_held() {
+    const COUNT: usize = 100;
+    let renewing = ConsumeOptions { read_ahead: 1.try_into().ok(), ..with_prefetch(COUNT) };
+    // With this limit, every redelivery is isolated.
+    let config =
+        ConsumerConfig { max_deliver: Some(1), ..ConsumerConfig::for_stream(StreamName::Events) };
+    let isolating =
+        ConsumeOptions { isolate_redeliveries: true, config: Some(config), ..with_prefetch(COUNT) };
+    let server = launch("").await;
+    let mut cases = Vec::new();
+    for consuming in [renewing, isolating] {
+        let fixture = with_event_queue(Fixture::on(&server).await).await;
+        let mail = fixture.connect("n1.mail").await;
+        for number in 0..COUNT {
+            append(&mail, EVENT, &number.to_string()).await;
+        }
+        acknowledge(&fixture, COUNT, |_| false).await;
+        let consumers = hold_and_disconnect(&fixture, COUNT, consuming).await;
+        // The loss itself depends on a hash, and shows in only some runs.
+        assert!(consumers <= 32 || !server.version().starts_with("3."), "{consumers} consumers");
+        let handled = acknowledge(&fixture, COUNT, |position| position % 2 == 1).await;
+        cases.push((fixture, handled));
+    }
+
+    server.restart().await.unwrap();
+    let mut lost = Vec::new();
+    for (fixture, mut handled) in cases {
+        handled.extend(acknowledge(&fixture, COUNT / 2, |_| true).await);
+        lost.push(COUNT - handled.len());
+    }
+    assert_eq!(lost, [0, 0]);
 }
 
 fn event_id(number: u64) -> EventId {

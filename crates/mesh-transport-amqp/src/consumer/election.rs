@@ -97,7 +97,7 @@ impl Consumer {
             Arc::clone(&session),
             deadline,
             queues,
-            self.prefetch,
+            self.prefetch(),
             Start::Consuming,
         )
         .await?;
@@ -160,7 +160,7 @@ async fn look_up(
     }
 }
 
-async fn subscribers(
+pub(super) async fn subscribers(
     session: &Session,
     queues: &[String],
     deadline: Instant,

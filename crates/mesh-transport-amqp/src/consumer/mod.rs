@@ -22,6 +22,7 @@ mod task;
 use std::collections::{HashSet, VecDeque};
 use std::num::NonZeroUsize;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 
@@ -91,7 +92,7 @@ impl Consumers {
             reference,
             config,
             patterns: options.patterns,
-            prefetch: prefetch.try_into().unwrap_or(u16::MAX),
+            prefetch: AtomicU16::new(prefetch.try_into().unwrap_or(u16::MAX)),
             max_in_flight,
             state: Mutex::new(State { isolating, ..State::default() }),
             subscribing: tokio::sync::Mutex::default(),
@@ -134,8 +135,9 @@ pub(crate) struct Consumer {
     reference: ConsumerRef,
     config: ConsumerConfig,
     patterns: Vec<Filter>,
-    /// The limit of unsettled deliveries for one AMQP consumer.
-    prefetch: u16,
+    /// The limit of unsettled deliveries for one AMQP consumer. On an older broker, a [renewal] can
+    /// raise it.
+    prefetch: AtomicU16,
     /// The number of unsettled deliveries at which renewals stop. If it equals the prefetch, there
     /// are none.
     max_in_flight: usize,
@@ -221,6 +223,10 @@ impl State {
 }
 
 impl Consumer {
+    fn prefetch(&self) -> u16 {
+        self.prefetch.load(Ordering::Relaxed)
+    }
+
     /// Opens the first channel. Later channels declare nothing, so deleting the queue ends the stream.
     async fn start(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {
         let declared = declare::own_queue(self, &session, deadline).await;
@@ -236,7 +242,7 @@ impl Consumer {
             return self.try_attach(session, &queues, deadline).await.map_err(with_context);
         }
         let start = if self.state.lock().isolating { Start::Isolated } else { Start::Consuming };
-        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch, start);
+        let channel = ConsumerChannel::open(session, deadline, &queues, self.prefetch(), start);
         let channel = channel.await.map_err(with_context)?;
         self.state.lock().set_channel(Some(channel));
         // The first fetch reports a missing permission.
@@ -247,17 +253,24 @@ impl Consumer {
     /// isolation and starts consuming with the full prefetch.
     async fn fetch(&self, deadline: Instant) -> Result<(), TransportError> {
         let _guard = self.subscribing.lock().await;
-        let (session, channel, queue) = {
+        let (session, channel, queue, holds_others) = {
             let state = &mut *self.state.lock();
             let Some(current) = &mut state.channel else { return Ok(()) };
             let Some(isolation) = &current.isolation else { return Ok(()) };
             let queue = isolation.queue.clone();
             // The broker processes these before it replies to `basic.get`.
             current.send_acks();
-            (Arc::clone(&current.session), current.channel.clone(), queue)
+            let holds_others = !current.acks.unsettled().is_empty() || !current.fetched.is_empty();
+            (Arc::clone(&current.session), current.channel.clone(), queue, holds_others)
         };
-        let get = channel.basic_get(queue.as_str().into(), BasicGetOptions { no_ack: false });
-        let delivery = session.call(CONSUME, deadline, get).await?.map(|message| message.delivery);
+        // A quorum queue counts each fetched message as a consumer until it is settled.
+        let may_continue = !holds_others || self.may_add_consumer(&session, deadline).await?;
+        let delivery = if may_continue {
+            let get = channel.basic_get(queue.as_str().into(), BasicGetOptions { no_ack: false });
+            session.call(CONSUME, deadline, get).await?.map(|message| message.delivery)
+        } else {
+            None
+        };
         let source = match &delivery {
             Some(delivery) if self.is_near_limit(delivery) => None,
             _ => {
@@ -459,7 +472,7 @@ impl Consumer {
         operation: Operation,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let qos = channel.basic_qos(self.prefetch, BasicQosOptions::default());
+        let qos = channel.basic_qos(self.prefetch(), BasicQosOptions::default());
         session.call(operation, deadline, qos).await
     }
 

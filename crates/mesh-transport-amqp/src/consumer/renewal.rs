@@ -10,15 +10,37 @@
 //!
 //! An ordered subscriber never does this. After a crash, RabbitMQ returns the messages of each
 //! consumer separately, which reorders them. The election also relies on the number of consumers.
+//!
+//! # Older brokers
+//!
+//! A cancelled consumer stays in a quorum queue until its deliveries are settled. If the queue has
+//! more than 32, older versions of RabbitMQ return the messages of a lost channel's consumers in an
+//! arbitrary order. That order can differ when the broker replays its log after a restart, and the
+//! logged acknowledgements then remove the wrong messages ([upstream fix]).
+//!
+//! On those versions, the subscriber first counts the queue's consumers, including those of other
+//! processes. If there are too many, it moves to a new channel with a larger prefetch instead. That
+//! is the last resort, because the broker then redelivers everything that the old channel held.
+//!
+//! [upstream fix]: https://github.com/rabbitmq/rabbitmq-server/pull/13971
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions};
 use mesh_core::port::TransportError;
 use tokio::time::Instant;
 
-use super::channel::take_buffered;
+use super::channel::{ConsumerChannel, Start, take_buffered};
+use super::election::subscribers;
 use super::{CONSUME, Consumer, State};
+use crate::session::Session;
+
+/// The number of consumers at which an older broker's queue gets no more. If nine processes all
+/// renew at once, and then all open a new channel, the queue still has fewer than 32.
+const MAX_CONSUMERS: u32 = 10;
+/// The factor by which each new channel raises the prefetch.
+const PREFETCH_GROWTH: usize = 4;
 
 impl Consumer {
     /// Returns whether the application waits for a message that only a renewal can bring.
@@ -28,20 +50,75 @@ impl Consumer {
             return false;
         };
         let unsettled = current.acks.unsettled();
-        let prefetch = usize::from(self.prefetch);
+        let prefetch = usize::from(self.prefetch());
         state.is_awaited
             && (prefetch..self.max_in_flight).contains(&unsettled.len())
             && unsettled.range(current.renewed_after + 1..).count() >= prefetch
     }
 
-    /// Replaces the AMQP consumer. After an error, the channel must be replaced.
-    pub(super) async fn renew(&self, deadline: Instant) -> Result<(), TransportError> {
+    /// Makes room for more deliveries. After an error, the channel must be replaced.
+    pub(super) async fn renew(
+        &self,
+        session: &Arc<Session>,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
         let _guard = self.subscribing.lock().await;
-        let (session, channel, mut old) = {
+        // `close` may have cancelled the consumer while this waited for the lock.
+        if !self.needs_renewal(&self.state.lock()) {
+            return Ok(());
+        }
+        if self.may_add_consumer(session, deadline).await? {
+            self.replace_consumer(session, deadline).await
+        } else {
+            self.replace_channel(session, deadline).await
+        }
+    }
+
+    /// Returns whether a channel that holds deliveries can safely start another AMQP consumer.
+    pub(super) async fn may_add_consumer(
+        &self,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<bool, TransportError> {
+        if session.consuming.broker.as_deref().is_some_and(allows_many_consumers) {
+            return Ok(true);
+        }
+        Ok(subscribers(session, &self.reference.amqp_queues(), deadline).await? < MAX_CONSUMERS)
+    }
+
+    async fn replace_channel(
+        &self,
+        session: &Arc<Session>,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let raised = (usize::from(self.prefetch()) * PREFETCH_GROWTH).min(self.max_in_flight);
+        let prefetch = raised.try_into().unwrap_or(u16::MAX);
+        self.prefetch.store(prefetch, Ordering::Relaxed);
+        tracing::info!(
+            consumer = %self.reference,
+            prefetch,
+            "raising the prefetch because many events are waiting; they will be redelivered"
+        );
+        let queues = self.reference.amqp_queues();
+        let session = Arc::clone(session);
+        let channel =
+            ConsumerChannel::open(session, deadline, &queues, prefetch, Start::Consuming).await?;
+        // Unconfirmed acknowledgements would be reported as lost with the old channel.
+        self.flush(CONSUME, deadline).await?;
+        self.state.lock().set_channel(Some(channel));
+        Ok(())
+    }
+
+    async fn replace_consumer(
+        &self,
+        session: &Session,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
+        let (channel, mut old) = {
             let Some(current) = &mut self.state.lock().channel else { return Ok(()) };
             let Some(old) = current.sources.pop() else { return Ok(()) };
             current.renewed_after = current.newest_tag;
-            (Arc::clone(&current.session), current.channel.clone(), old)
+            (current.channel.clone(), old)
         };
         // The new consumer comes first. Without any, a queue whose messages are all unacknowledged
         // would look empty and unused to a command that is about to delete it.
@@ -60,5 +137,27 @@ impl Consumer {
         current.fetched.make_contiguous().sort_unstable_by_key(|delivery| delivery.delivery_tag);
         current.sources.push(new);
         Ok(())
+    }
+}
+
+/// Returns whether `broker`, a product name and version, is RabbitMQ 4.2 or newer. The fix was also
+/// intended for 4.1, on which it has not been tested.
+fn allows_many_consumers(broker: &str) -> bool {
+    let Some(version) = broker.strip_prefix("RabbitMQ ") else { return false };
+    version.split('.').map_while(|part| part.parse::<u32>().ok()).ge([4, 2])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_rabbitmq_4_2_or_newer_allows_many_consumers() {
+        for broker in ["RabbitMQ 4.2.0", "RabbitMQ 4.10.1-rc.1", "RabbitMQ 5.0.0"] {
+            assert!(allows_many_consumers(broker), "{broker}");
+        }
+        for broker in ["RabbitMQ 3.13.7", "RabbitMQ 4.1.8", "RabbitMQ x", "RabbitMQ", "Other 9.0"] {
+            assert!(!allows_many_consumers(broker), "{broker}");
+        }
     }
 }

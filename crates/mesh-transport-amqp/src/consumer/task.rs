@@ -113,7 +113,7 @@ impl Task {
                     self.check(consumer.fetch(consumer.client.default_deadline()).await);
                 }
                 () = std::future::ready(()), if status.needs_renewal => {
-                    self.check(consumer.renew(consumer.client.default_deadline()).await);
+                    self.check(consumer.renew(&session, consumer.client.default_deadline()).await);
                 }
                 () = consumer.changed.notified() => {}
                 () = timer => {}
@@ -128,7 +128,7 @@ impl Task {
         current.send_due(Instant::now());
         let held = state.in_flight.len() + current.delayed.len() + current.fetched.len();
         let has_turn = current.isolation.as_ref().is_some_and(|isolation| !isolation.is_waiting());
-        let has_room = current.fetched.len() < self.consumer.prefetch.into();
+        let has_room = current.fetched.len() < self.consumer.prefetch().into();
         Some(ChannelStatus {
             next_deadline: current.next_deadline(),
             is_cancelled: current.cancelled,
