@@ -253,19 +253,17 @@ impl Consumer {
     /// isolation and starts consuming with the full prefetch.
     async fn fetch(&self, deadline: Instant) -> Result<(), TransportError> {
         let _guard = self.subscribing.lock().await;
-        let (session, channel, queue, holds_others) = {
+        let (session, channel, queue) = {
             let state = &mut *self.state.lock();
             let Some(current) = &mut state.channel else { return Ok(()) };
             let Some(isolation) = &current.isolation else { return Ok(()) };
             let queue = isolation.queue.clone();
             // The broker processes these before it replies to `basic.get`.
             current.send_acks();
-            let holds_others = !current.acks.unsettled().is_empty() || !current.fetched.is_empty();
-            (Arc::clone(&current.session), current.channel.clone(), queue, holds_others)
+            (Arc::clone(&current.session), current.channel.clone(), queue)
         };
         // A quorum queue counts each fetched message as a consumer until it is settled.
-        let may_continue = !holds_others || self.may_add_consumer(&session, deadline).await?;
-        let delivery = if may_continue {
+        let delivery = if self.may_add_consumer(&session, deadline).await? {
             let get = channel.basic_get(queue.as_str().into(), BasicGetOptions { no_ack: false });
             session.call(CONSUME, deadline, get).await?.map(|message| message.delivery)
         } else {

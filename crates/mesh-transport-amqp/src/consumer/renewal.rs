@@ -74,7 +74,7 @@ impl Consumer {
         }
     }
 
-    /// Returns whether a channel that holds deliveries can safely start another AMQP consumer.
+    /// Returns whether a channel can safely have more than one AMQP consumer.
     pub(super) async fn may_add_consumer(
         &self,
         session: &Session,
@@ -94,7 +94,7 @@ impl Consumer {
         let raised = (usize::from(self.prefetch()) * PREFETCH_GROWTH).min(self.max_in_flight);
         let prefetch = raised.try_into().unwrap_or(u16::MAX);
         self.prefetch.store(prefetch, Ordering::Relaxed);
-        tracing::info!(
+        tracing::warn!(
             consumer = %self.reference,
             prefetch,
             "raising the prefetch because many events are waiting; they will be redelivered"
