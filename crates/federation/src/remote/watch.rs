@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use mesh_core::json::RawJson;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, MxPath, MxUri, Plane, Topic};
 use mesh_core::port::{ConnectionState, ConnectionStates, SubscribeOptions};
@@ -176,6 +177,7 @@ impl RealmClient {
             sink,
             duration: self.0.options.lease_duration.clamp(MIN_LEASE, MAX_LEASE),
             lease: None,
+            pending: None,
             notices,
             state: state.clone(),
             gaps,
@@ -264,6 +266,9 @@ struct LeaseTask {
     /// The requested lease duration.
     duration: Duration,
     lease: Option<Lease>,
+    /// The `subscribe` or `refresh` call in flight. It is kept here so that its reply can still be
+    /// read after the watch is stopped.
+    pending: Option<BoxFuture<'static, Result<RawJson<'static>, RemoteError>>>,
     notices: RetryingSubscription,
     state: watch::Sender<State>,
     gaps: watch::Sender<Gaps>,
@@ -317,14 +322,24 @@ impl LeaseTask {
             _ = stopped => {}
             Err(end) = self.maintain() => return end,
         }
-        // A lease that is granted after this point, or cannot be ended, expires by itself.
-        if let Some(lease) = &self.lease {
-            let params = LeaseParams { id: Some(&lease.id), ..LeaseParams::default() };
+        // A lease that cannot be ended expires by itself.
+        if let Some(id) = self.lease_to_end().await {
+            let params = LeaseParams { id: Some(&id), ..LeaseParams::default() };
             if let Err(error) = self.call("unsubscribe", &params).await {
                 tracing::debug!(uri = %self.uri, %error, "failed to end the lease");
             }
         }
         WatchEnd::Stopped
+    }
+
+    /// Returns the ID of the current lease, or waits for that of a lease that has been requested.
+    async fn lease_to_end(&mut self) -> Option<String> {
+        let pending = self.pending.take();
+        if let Some(lease) = self.lease.take() {
+            return Some(lease.id);
+        }
+        let reply = pending?.await.ok()?;
+        reply.decode().ok().map(|grant: Grant| grant.id)
     }
 
     async fn maintain(&mut self) -> Result<Infallible, WatchEnd> {
@@ -429,8 +444,10 @@ impl LeaseTask {
         }
         let start = self.now();
         let command = if id.is_some() { "refresh" } else { "subscribe" };
-        let reply = self.call(command, &params).await?;
-        let grant: Grant = reply.decode().map_err(|error| {
+        let call = self.call(command, &params).boxed();
+        let reply = self.pending.insert(call).await;
+        self.pending = None;
+        let grant: Grant = reply?.decode().map_err(|error| {
             ErrorBody::from_edge_code(
                 EdgeCode::HandlerError,
                 format!("invalid lease in reply: {error}"),

@@ -234,6 +234,32 @@ async fn dropping_watch_ends_its_lease_even_during_a_refresh() {
 }
 
 #[tokio::test]
+async fn stop_ends_a_replacement_lease_that_is_granted_afterwards() {
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
+    test.notice(r#"{"kind":"ended","reason":"evicted"}"#).await;
+    test.network.clock.advance(SECOND).await;
+    let request = test.expect("subscribe").await;
+    assert!(poll_now(test.watch.stop()).await.is_none());
+
+    grant(&test.network, &test.peer, &request, 60_000).await;
+    test.reply("unsubscribe", Ok("null")).await;
+    assert!(poll_now(test.watch.stop()).await.is_some());
+}
+
+#[tokio::test]
+async fn stop_does_not_wait_after_a_replacement_lease_was_refused() {
+    let mut test = WatchFixture::new(RealmOptions::default()).await;
+    test.notice(r#"{"kind":"ended","reason":"evicted"}"#).await;
+    test.network.clock.advance(SECOND).await;
+    test.reply("subscribe", Err("MX.SUB.UNAVAILABLE")).await;
+
+    poll_now(test.watch.stop()).await;
+    assert_eq!(poll(&mut test.watch).await.unwrap(), "missed 0");
+    assert_eq!(poll(&mut test.watch).await.unwrap(), "Stopped");
+    assert_eq!(test.peer.try_next().await, None);
+}
+
+#[tokio::test]
 async fn stop_waits_for_unsubscribe_and_keeps_buffered_events() {
     let mut test = WatchFixture::new(RealmOptions::default()).await;
     test.event("1").await;
