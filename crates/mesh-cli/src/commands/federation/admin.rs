@@ -32,6 +32,7 @@ use crate::shell::style::{ERROR, FAINT, GOOD, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input, json};
 
 const MAX_BODY_BYTES: usize = 1 << 20;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -292,8 +293,7 @@ fn refusal(error: AdminError, uri: &str) -> Result<Refusal, Failure> {
 }
 
 async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
-    let uri = args.uri.as_str();
-    validate_uri(uri)?;
+    validate_uri(&args.uri)?;
     let (realm, bus) = args.gateway.resolve(shell)?;
     let mut signals = Signals::new()?;
     let service = Service::start(&args.service).await?;
@@ -301,7 +301,23 @@ async fn watch(args: &Watch, shell: &mut Shell) -> Result<Exit, Failure> {
         connection = bus.connect_when_available() => connection?,
         exit = signals.any() => return Ok(exit),
     };
-    let client = AdminClient::new(realm, connection).await?;
+    let result = match AdminClient::new(realm, connection.clone()).await {
+        Ok(client) => run_watch(args, &client, &service, &mut signals, shell).await,
+        Err(error) => Err(error.into()),
+    };
+    connection.transport().close(CLOSE_TIMEOUT).await;
+    result
+}
+
+/// Starts the watch, and prints its events until it ends or a signal arrives.
+async fn run_watch(
+    args: &Watch,
+    client: &AdminClient,
+    service: &Service,
+    signals: &mut Signals,
+    shell: &mut Shell,
+) -> Result<Exit, Failure> {
+    let uri = args.uri.as_str();
     let mut watch = tokio::select! {
         biased;
         exit = signals.any() => return Ok(exit),
