@@ -22,7 +22,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::broker::Broker;
-use super::missing_realm;
+use super::{CLOSE_TIMEOUT, missing_realm};
 use crate::gateway_config::load_config;
 use crate::runtime::{self, until_interrupted};
 use crate::service::{Service, ServiceArgs};
@@ -32,7 +32,6 @@ use crate::shell::style::{ERROR, FAINT, GOOD, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input, json};
 
 const MAX_BODY_BYTES: usize = 1 << 20;
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -9,6 +9,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use mesh_federation::security::{Algorithm, generate};
@@ -16,6 +17,9 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
+
+/// How long a command waits at its exit for a broker to confirm the last messages.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run and administer a gateway, which connects one tenant's bus (a realm) to other realms.
 #[derive(Debug, Args)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mesh_core::manifest::{MAX_FILE_BYTES, Realm};
-use mesh_core::port::Clock;
+use mesh_core::port::{Clock, Connection};
 use mesh_core::store::{BucketName, KeyValue, StoreErrorKind};
 use mesh_core::text::Printable;
 use mesh_deploy::error_chain;
@@ -22,6 +22,7 @@ use mesh_transport_nats::{BucketSettings, NatsKv};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use super::CLOSE_TIMEOUT;
 use super::broker::{Broker, principal};
 use crate::gateway_config::parse_config;
 use crate::runtime::{self};
@@ -123,7 +124,7 @@ async fn serve(
     let mut signals = Signals::new()?;
     let path = args.file.as_path();
     let endpoints = Service::start(&args.service).await?;
-    let (service, storage, listening) = tokio::select! {
+    let (service, connections, storage, listening) = tokio::select! {
         started = start(config, brokers) => started?,
         exit = signals.shutdown() => return Ok(exit),
     };
@@ -161,6 +162,9 @@ async fn serve(
     endpoints.set_ready(false);
     let report = service.close(config.close_timeout()).await;
     storage.close(config.close_timeout()).await;
+    for connection in connections {
+        connection.transport().close(CLOSE_TIMEOUT).await;
+    }
     shell.print(&ServeEvent::Closed(report))?;
     Ok(exit)
 }
@@ -168,7 +172,7 @@ async fn serve(
 async fn start(
     config: &GatewayConfig,
     brokers: &Brokers,
-) -> Result<(GatewayService, Storage, ServeEvent), Failure> {
+) -> Result<(GatewayService, [Connection; 2], Storage, ServeEvent), Failure> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let in_memory = || principal(config.name().unwrap_or("gateway"));
     let backbone = match &brokers.backbone {
@@ -183,6 +187,7 @@ async fn start(
         bus.broker().unwrap_or_else(|| bus.system().trim_start_matches("mesh_")).to_owned()
     });
     let (storage, stores) = Storage::open(config, brokers.state.as_ref(), &clock).await?;
+    let connections = [backbone.clone(), local.clone()];
     let service = GatewayService::start(config, backbone, local, stores, clock).await?;
     let listening = ServeEvent::Listening {
         realm: config.realm().to_string(),
@@ -198,7 +203,7 @@ async fn start(
         },
         leases: service.lease_count(),
     };
-    Ok((service, storage, listening))
+    Ok((service, connections, storage, listening))
 }
 
 async fn reload(
