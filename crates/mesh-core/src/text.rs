@@ -123,6 +123,23 @@ macro_rules! impl_text {
 pub(crate) use impl_display;
 pub(crate) use impl_text;
 
+/// Returns the part of a chain of causes that follows the last one that `message` quotes.
+///
+/// Log lines show only an error's own message, which therefore quotes its cause. Reporters such as
+/// anyhow also print each `source`, and would repeat it.
+pub(crate) fn unquoted_cause<'a>(
+    message: &str,
+    cause: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a (dyn std::error::Error + 'static)> {
+    let is_quoted = |cause: &&(dyn std::error::Error + 'static)| {
+        // Libraries put their own prefixes, such as `IO error: `, before the text that matters.
+        let text = cause.to_string();
+        text.rsplit(": ").next().is_some_and(|end| !end.is_empty() && message.contains(end))
+    };
+    let causes = std::iter::successors(Some(cause), |&cause| cause.source());
+    causes.filter(is_quoted).last().map_or(Some(cause), |quoted| quoted.source())
+}
+
 /// Joins an error and its causes with `: `. A cause that the text already contains is omitted.
 #[must_use]
 pub fn error_chain(error: &dyn std::error::Error) -> String {

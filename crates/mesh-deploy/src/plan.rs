@@ -590,9 +590,8 @@ fn check_use_of_amqp(old: Option<&Deployment>, new: &Deployment) -> Result<()> {
         let hint = "remove `[bus.amqp]`, or start a mesh for RabbitMQ in another directory";
         return Err(Error::refused("this mesh already runs on NATS", hint));
     }
-    let needs_nats = |it: &&AssignedModule| it.consumer.is_some() || it.start_from.is_some();
     if new.is_on_amqp()
-        && let Some(module) = new.files.mesh().modules().find(needs_nats)
+        && let Some(module) = new.files.mesh().modules().find(|module| module.needs_nats())
     {
         let message = format!("the assignment of {} needs NATS", module.manifest.name);
         let hint =

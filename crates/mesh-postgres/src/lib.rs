@@ -47,13 +47,13 @@ pub enum Error {
     },
     /// The tables cannot be created or updated.
     #[error("cannot migrate the schema `_mesh`: {0}")]
-    Migrate(#[source] sqlx::Error),
+    Migrate(sqlx::Error),
     /// The store cannot open its own connection, or that connection leads to a pooler.
     #[error(
         "cannot open a session: {0}; behind a connection pooler, set `Options::direct` to the \
          same database without the pooler"
     )]
-    Connect(#[source] sqlx::Error),
+    Connect(sqlx::Error),
     /// A statement failed.
     #[error(transparent)]
     Database(#[from] sqlx::Error),

@@ -45,14 +45,14 @@ pub enum ConnectError {
     },
     /// The directory for the deduplication store cannot be created in `MESH_STATE`.
     #[error(
-        "cannot create the state directory {}: {source}; set MESH_STATE to a writable directory",
+        "cannot create the state directory {}: {cause}; set MESH_STATE to a writable directory",
         .path.display()
     )]
     StateDirectory {
         /// The path of the directory.
         path: PathBuf,
         /// The underlying error.
-        source: std::io::Error,
+        cause: std::io::Error,
     },
     /// The deduplication store cannot be opened.
     #[cfg(feature = "store")]

@@ -8,6 +8,7 @@ use mesh_core::message::{HeaderError, PublishIdError};
 use mesh_core::name::{ModuleName, NameError, ToolName};
 use mesh_core::port::{Capability, ErrorKind, TransportError};
 use mesh_core::subject::{Filter, SubjectError};
+use mesh_core::text::error_chain;
 use mesh_core::tool::ToolFailure;
 
 use crate::scope::can_request;
@@ -79,7 +80,9 @@ pub enum BuildError {
 fn scope_hint(principal: &Principal) -> &'static str {
     match principal {
         _ if can_request(principal) => "; use build_scoped::<RequestOnly>() to call tools",
-        Principal::Gateway { .. } => "; to run a module with only a URL, use mesh-service",
+        Principal::Gateway { .. } => {
+            "; to run a module with only a URL, pass it to `mesh_service::Service::url` and call `start`"
+        }
         _ => "",
     }
 }
@@ -181,17 +184,17 @@ pub enum HandleError {
 #[non_exhaustive]
 pub enum RequestError {
     /// The caller has no permission to call the tool.
-    #[error("denied: {0}")]
-    Denied(#[source] TransportError),
+    #[error("denied: {}", error_chain(.0))]
+    Denied(TransportError),
     /// No process is serving the tool.
-    #[error("unavailable: {0}")]
-    Unavailable(#[source] TransportError),
+    #[error("unavailable: {}", error_chain(.0))]
+    Unavailable(TransportError),
     /// No reply arrived before the timeout. The tool may have run.
-    #[error("timed out: {0}")]
-    TimedOut(#[source] TransportError),
+    #[error("timed out: {}", error_chain(.0))]
+    TimedOut(TransportError),
     /// The request exceeds the broker's maximum payload size.
-    #[error("too large: {0}")]
-    TooLarge(#[source] TransportError),
+    #[error("too large: {}", error_chain(.0))]
+    TooLarge(TransportError),
     /// The tool replied with a failure.
     #[error("tool failed: {0}")]
     Tool(ToolFailure),
@@ -203,13 +206,13 @@ pub enum RequestError {
     Subject(#[from] SubjectError),
     /// The input cannot be serialized as JSON.
     #[error("cannot serialize the input: {0}")]
-    Input(#[source] SerializeError),
+    Input(SerializeError),
     /// The reply is not valid JSON.
     #[error("invalid reply: {0}")]
-    Output(#[source] JsonError),
+    Output(JsonError),
     /// The reply cannot be deserialized as the requested type.
     #[error("cannot deserialize the reply: {0}")]
-    OutputType(#[source] serde_json::Error),
+    OutputType(serde_json::Error),
     /// A header name or value is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),

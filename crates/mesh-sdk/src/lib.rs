@@ -38,7 +38,6 @@ struct Observability;
 pub use broker::{Broker, BrokerBuilder, ShutdownReport};
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 pub use connect::{ConnectError, connect, connect_without_store, credential_path};
-#[doc(hidden)]
 pub use cutover::CutoverConnection;
 pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};

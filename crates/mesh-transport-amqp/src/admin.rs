@@ -472,7 +472,7 @@ struct Mismatch {
 
 impl Mismatch {
     fn from_error(error: &TransportError) -> Option<Self> {
-        match std::error::Error::source(error)?.downcast_ref::<lapin::Error>()?.kind() {
+        match error.downcast_source::<lapin::Error>()?.kind() {
             lapin::ErrorKind::ProtocolError(reply) if error.kind() == ErrorKind::Broker => {
                 Self::parse(reply.get_message().as_str())
             }

@@ -102,13 +102,18 @@ impl Ports {
             buffer: Mutex::default(),
         });
         self.0.add_subscriber(&subscriber)?;
-        let guard = SubscriptionGuard { client: Arc::clone(&self.0), subscriber };
-        Ok(Incoming::new(stream::poll_fn(move |context| {
-            let subscriber = &guard.subscriber;
+        let guard = Arc::new(SubscriptionGuard { client: Arc::clone(&self.0), subscriber });
+        let reader = Arc::clone(&guard);
+        let items = stream::poll_fn(move |context| {
+            let subscriber = &reader.subscriber;
             subscriber
                 .poll_next(context)
                 .map(|item| Some(item?.and_then(|m| convert(subscriber, m))))
-        })))
+        });
+        Ok(Incoming::with_drain(items, move |items| {
+            guard.client.remove_subscriber(&guard.subscriber, None);
+            items
+        }))
     }
 
     /// Checks the current permission to administer, which may have changed since connecting.

@@ -29,6 +29,7 @@ use crate::options::NatsOptions;
 use crate::relay::filter::Filter;
 use crate::relay::{Listener, Relay, Socket, read_line};
 use crate::server_error::ServerError;
+use crate::session::MIN_SUBSCRIPTION_CAPACITY;
 
 /// The maximum number of cluster members that are remembered.
 const MAX_MEMBERS: usize = 32;
@@ -98,7 +99,9 @@ impl Dialer<'_> {
             // The timeout below expires first.
             .connection_timeout(options.connect_timeout * 2)
             .client_capacity(options.client_capacity.get())
-            .subscription_capacity(options.subscription_capacity.get())
+            .subscription_capacity(
+                options.subscription_capacity.get().max(MIN_SUBSCRIPTION_CAPACITY),
+            )
             .event_callback(move |event| {
                 on_event(event);
                 ready(())

@@ -3,7 +3,6 @@
 //! async-nats' JetStream context is not used: it relies on `Client::request`, and its consumers need
 //! more `$JS.API` permissions than modules have (protocol §4).
 
-use std::error::Error as _;
 use std::time::Duration;
 
 #[cfg(any(feature = "admin", feature = "kv"))]
@@ -53,7 +52,7 @@ pub(crate) fn parse_ack(subject: &str, response: &[u8]) -> Result<PublishAck, Tr
 
 /// Returns the JetStream error code, if `error` is an API error.
 pub(crate) fn error_code(error: &TransportError) -> Option<ErrorCode> {
-    error.source()?.downcast_ref().map(ApiError::error_code)
+    error.downcast_source().map(ApiError::error_code)
 }
 
 /// Returns the kind of an API error and whether it is retryable.

@@ -41,7 +41,8 @@ pub struct NatsOptions {
     /// Number of messages that the client buffers for each subscription, allocated on demand. On
     /// overflow, messages are dropped and subscribers receive
     /// [`Interrupted`](mesh_core::port::ReceiveError::Interrupted). Must exceed what the client
-    /// reads from the socket in one poll (about 8 MiB). Default: 524,288.
+    /// reads from the socket in one poll (about 8 MiB). Values below 128 count as 128.
+    /// Default: 524,288.
     pub subscription_capacity: NonZeroUsize,
     /// Maximum number of JetStream publishes awaiting acknowledgement. Default: 256.
     pub append_window: NonZeroUsize,

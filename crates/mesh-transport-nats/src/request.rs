@@ -8,8 +8,8 @@ use bytes::Bytes;
 use mesh_core::identity::Responder;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    Call, Calls, ErrorKind, Incoming, Operation, ReceiveError, RefusalReason, Replier,
-    ServeOptions, TransportError,
+    Call, Calls, ErrorKind, Operation, ReceiveError, RefusalReason, Replier, ServeOptions,
+    TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{Inbox, ReplyAddress};
@@ -73,7 +73,7 @@ pub(crate) async fn serve(
         Some(call)
     };
     let interest = Interest::new(operation, filter, Some(&options.group));
-    Ok(Incoming::new(subscribe::start(handle, interest, queue, options.timeout, decode).await?))
+    subscribe::start(handle, interest, queue, options.timeout, decode).await
 }
 
 /// Accepts only a reply subject that is an inbox naming this responder.

@@ -8,11 +8,14 @@
 //! A *barrier* is a round trip that shows that the server has accepted or denied every earlier
 //! operation.
 //!
-//! The `flush` of async-nats cannot do this: it does not wait for the server, and `-ERR` messages
-//! arrive on an event channel that is not ordered with subscriptions. A barrier therefore sends a
-//! *probe*: a subscription to an invalid subject, which the server rejects without logging it. The
-//! rejection arrives on the event channel after the denials of all earlier operations. One probe is
-//! in flight at a time and covers every operation sent before it.
+//! The `flush` of async-nats cannot do this, because it does not wait for the server. A barrier
+//! therefore sends a *probe*: a subscription to an invalid subject, which the server rejects without
+//! logging it. That rejection follows the denials of all earlier operations, and all messages that
+//! the server has sent until then. One probe is in flight at a time and covers every operation sent
+//! before it.
+//!
+//! async-nats would log each rejection as a server error, so the relay delivers them as messages on
+//! [`REJECTIONS`] instead.
 //!
 //! Once the server's subscription limit is reached, it rejects the probe with the same error text
 //! as a real subscription. The session then switches to a *marker*: a publish with a reserved reply
@@ -59,11 +62,14 @@ use crate::dial::Dialer;
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::failover::Outages;
 use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
+use crate::relay::outgoing::REJECTIONS;
 use crate::server_error::{Denial, ServerError};
 
-/// Maximum number of operations that wait for a barrier. Each may cause a denial, and the event
-/// channel of async-nats drops events beyond 128 (protocol §4).
+/// Maximum number of operations that wait for a barrier.
 const MAX_AWAITING_BARRIER: usize = 100;
+/// Each of those operations may cause a denial, and the subscription to [`REJECTIONS`] must hold
+/// them all.
+pub(crate) const MIN_SUBSCRIPTION_CAPACITY: usize = 128;
 /// How long a JetStream request goes without a response before a barrier follows it.
 const BARRIER_DELAY: Duration = Duration::from_secs(1);
 /// The shortest time between two copies of a publish or a query, including [`BARRIER_DELAY`].
@@ -156,6 +162,9 @@ impl Session {
         }
 
         let operation = Operation::Connect;
+        // This comes first, because the server may reject the subscription to the inbox.
+        let errors = client.subscribe(REJECTIONS).await;
+        let errors = errors.map_err(|error| subscribe_error(error, operation, REJECTIONS))?;
         let filter = session.inbox.filter();
         let key = rand::random();
         let subject = Subject::from(filter.as_str());
@@ -164,7 +173,7 @@ impl Session {
         let responses = client.subscribe(subject.clone()).await;
         let responses = responses.map_err(|error| subscribe_error(error, operation, &subject))?;
         // The task does not hold the session, so cancelling this call closes the socket.
-        tokio::spawn(events.run(client, responses, options.ping_interval * 2));
+        tokio::spawn(events.run(client, responses, errors, options.ping_interval * 2));
         session.pending.request_barrier(Some(key), session.barrier_permit(operation).await?);
         match with_deadline(operation, &subject, deadline(options.connect_timeout), accepted).await
         {
@@ -624,8 +633,14 @@ impl Events {
         self.pending.end(&error.with_detail(detail));
     }
 
-    /// Dispatches responses and runs barriers until the session ends.
-    async fn run(self: Arc<Self>, client: Client, responses: Subscriber, probe_timeout: Duration) {
+    /// Dispatches responses and rejections, and runs barriers until the session ends.
+    async fn run(
+        self: Arc<Self>,
+        client: Client,
+        responses: Subscriber,
+        mut errors: Subscriber,
+        probe_timeout: Duration,
+    ) {
         let responses = Mutex::new(responses);
         let dispatch = |context: &mut Context<'_>| {
             let mut responses = responses.lock();
@@ -636,11 +651,16 @@ impl Events {
             }
             Poll::Ready(())
         };
+        let rejections = async {
+            while let Some(error) = errors.next().await {
+                self.handle_error(&String::from_utf8_lossy(&error.payload));
+            }
+        };
         let barriers = async {
             let mut limit_errors = 0;
             loop {
                 let batch = self.pending.next_batch().await;
-                // The probe's rejection is lost if denials overflow the event channel.
+                // The probe's rejection is lost if denials overflow their subscription.
                 tokio::select! {
                     biased;
                     probed = self.probe(&client, &mut limit_errors) => probed?,
@@ -655,14 +675,17 @@ impl Events {
             }
         };
         let reason = tokio::select! {
+            // A response completes its request before a later denial can be attributed to it.
+            biased;
             () = unconstrained(poll_fn(&dispatch)) => None,
+            () = unconstrained(rejections) => None,
             reason = barriers => reason,
             _ = self.pending.ended() => return,
         };
         self.disconnect(reason);
     }
 
-    /// Performs one round trip through the event channel. Returns `None` if the client has stopped.
+    /// Performs one round trip to the server. Returns `None` if the client has stopped.
     ///
     /// `limit_errors` is the number of subscription limit errors that earlier calls have handled.
     async fn probe(&self, client: &Client, limit_errors: &mut u64) -> Option<()> {

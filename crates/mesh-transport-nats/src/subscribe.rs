@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::client::{Handle, Shared};
 use crate::convert::Decoder;
-use crate::relay::DRAIN_LIMIT;
+use crate::relay::outgoing::DRAIN_LIMIT;
 use crate::session::{Session, Subscription};
 
 pub(crate) async fn subscribe(
@@ -39,7 +39,7 @@ pub(crate) async fn subscribe(
     };
     let interest = Interest::new(Operation::Subscribe, filter, options.group.as_ref());
     let queue = Arc::new(Queue::new(options.buffer.get()));
-    Ok(Incoming::new(start(handle, interest, queue, options.timeout, decode).await?))
+    start(handle, interest, queue, options.timeout, decode).await
 }
 
 /// Removes a reply subject that the application did not set: one that the publisher's adapter
@@ -92,7 +92,7 @@ pub(crate) async fn start<T: Send + 'static>(
     queue: Arc<Queue<T>>,
     timeout: Duration,
     decode: impl FnMut(async_nats::Message) -> Option<Result<T, ReceiveError>> + Send + 'static,
-) -> Result<Receiver<T>, TransportError> {
+) -> Result<Incoming<T>, TransportError> {
     let operation = interest.operation;
     let deadline = deadline(timeout);
     let attempt = |session| interest.subscribe(session, deadline);
@@ -100,27 +100,31 @@ pub(crate) async fn start<T: Send + 'static>(
     let active = active.await?;
     let id = handle.slot.next_id();
     handle.slot.register_subscription(id, &active.session);
-    let (alive, receiver_dropped) = watch::channel(());
+    let (stop, stopped) = watch::channel(());
     let task = Task {
         shared: Arc::clone(handle),
         id,
         interest,
         queue: Arc::clone(&queue),
         decode: Box::new(decode),
-        receiver_dropped,
+        stopped,
         drain_request: (operation == Operation::Serve).then(|| handle.drain_calls.subscribe()),
         error: Some(runtime_shutdown_error(operation)),
     };
     handle.slot.runtime().spawn(task.run(active));
-    Ok(Receiver { queue, id, handle: handle.clone(), _alive: alive })
+    let receiver = Receiver { queue, id, handle: handle.clone(), stop };
+    Ok(Incoming::with_drain(receiver, |receiver| {
+        receiver.stop.send_replace(());
+        receiver
+    }))
 }
 
 /// The receiving end of a subscription. Dropping it unsubscribes.
-pub(crate) struct Receiver<T> {
+struct Receiver<T> {
     queue: Arc<Queue<T>>,
     id: u64,
     handle: Handle,
-    _alive: watch::Sender<()>,
+    stop: watch::Sender<()>,
 }
 
 impl<T> Drop for Receiver<T> {
@@ -145,7 +149,8 @@ struct Task<T> {
     interest: Interest,
     queue: Arc<Queue<T>>,
     decode: Box<Decode<T>>,
-    receiver_dropped: watch::Receiver<()>,
+    /// Changes when the receiver is drained, and closes when it is dropped.
+    stopped: watch::Receiver<()>,
     /// Present while this task serves requests and has not drained them.
     drain_request: Option<watch::Receiver<bool>>,
     /// The error that the subscriber receives when this task is dropped. The initial value is the
@@ -176,7 +181,7 @@ impl<T: Send + 'static> Task<T> {
         };
     }
 
-    /// Forwards messages until the receiver is dropped or the connection closes. Fails if the session
+    /// Forwards messages until the receiver stops or the connection closes. Fails if the session
     /// ends or the server revokes the subscription.
     async fn forward(&mut self, active: &mut Active) -> Result<(), TransportError> {
         let Subscription { messages, ended } = &mut active.subscription;
@@ -189,17 +194,18 @@ impl<T: Send + 'static> Task<T> {
                 // The client reads more messages in one poll than tokio's budget would let through.
                 Some(message) = unconstrained(messages.next()) => self.push(message),
                 Err(error) = &mut *ended => return Err(error),
-                _ = self.receiver_dropped.changed() => break,
+                changed = self.stopped.changed() => {
+                    if changed.is_ok() {
+                        self.drain(&active.session, messages).await;
+                    }
+                    break;
+                }
                 () = &mut draining => {
                     self.push_arrived(messages);
                     break;
                 }
                 Some(_) = OptionFuture::from(drain_request) => {
-                    // Both fail only if the session has ended, and then nothing is in transit.
-                    let _ = messages.unsubscribe_after(*DRAIN_LIMIT).await;
-                    let deadline = deadline(shared.options.connect_timeout);
-                    let _ = active.session.barrier(Operation::Serve, deadline).await;
-                    self.push_arrived(messages);
+                    self.drain(&active.session, messages).await;
                     self.drain_request = None;
                 }
                 // The client does not report how many messages it dropped.
@@ -209,6 +215,15 @@ impl<T: Send + 'static> Task<T> {
         // This fails only if the session has ended, which also removes the subscription.
         let _ = messages.unsubscribe().await;
         Ok(())
+    }
+
+    /// Unsubscribes on the server, and forwards the messages that it had already sent.
+    async fn drain(&mut self, session: &Session, messages: &mut async_nats::Subscriber) {
+        // Both fail only if the session has ended, and then nothing is in transit.
+        let _ = messages.unsubscribe_after(DRAIN_LIMIT).await;
+        let deadline = deadline(self.shared.options.connect_timeout);
+        let _ = session.barrier(self.interest.operation, deadline).await;
+        self.push_arrived(messages);
     }
 
     fn push_arrived(&mut self, messages: &mut async_nats::Subscriber) {
@@ -230,7 +245,7 @@ impl<T: Send + 'static> Task<T> {
         loop {
             let session = tokio::select! {
                 session = self.shared.slot.session_after(last) => session,
-                _ = self.receiver_dropped.changed() => None,
+                _ = self.stopped.changed() => None,
             };
             let Some(session) = session else { return Ok(None) };
             last = session.id;

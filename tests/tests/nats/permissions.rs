@@ -102,23 +102,19 @@ async fn revoked_permission_is_counted_and_fails_later_calls() {
     client.flush().await;
     assert_eq!(client.counter("unmatched_denials"), 1);
     assert_eq!(client.publish(tool, "").await.unwrap_err().kind(), ErrorKind::Denied);
-    // These denials can overflow the client's event channel.
+    // These denials would overflow the event channel of async-nats.
     for result in join_all((0..CALLS).map(|_| client.try_append(event, "denied", TIMEOUT))).await {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::Denied);
     }
 }
 
 #[tokio::test]
-async fn connection_recovers_from_a_flood_of_denied_acks() {
+async fn connection_survives_a_flood_of_denied_acks() {
     let subscribe = [INBOX, "mesh.deliver.EVENTS.n1_mail.>"];
     let config = restricted(&["$JS.>", TOOLS], &subscribe);
     let fixture = Fixture::with_config(config, consumer_config(NEVER)).await;
-    // The adapter confirms its commands with a round trip. The flood of denials pushes that
-    // response out of the client's event channel, so the adapter reconnects after two ping
-    // intervals.
-    let options = NatsOptions { ping_interval: Duration::from_secs(2), ..options() };
     let endpoint = login(fixture.address(), module("n1", "mail"), "restricted", PASSWORD);
-    let client = Client::new(endpoint, options).await;
+    let client = Client::new(endpoint, options()).await;
     let events = client.consume(fixture.consumer_config, 1000).await;
     let publisher = fixture.connect("crm").await;
     join_all((0..500).map(|id| publisher.append(id))).await;
@@ -127,7 +123,7 @@ async fn connection_recovers_from_a_flood_of_denied_acks() {
     for delivery in held {
         delivery.unwrap().ack().await.unwrap();
     }
-    wait_until(async || client.publish("mesh.tools.good.open", "").await.is_ok()).await;
+    client.publish("mesh.tools.good.open", "").await.unwrap();
 }
 
 #[tokio::test]

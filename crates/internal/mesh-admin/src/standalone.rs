@@ -53,7 +53,7 @@ pub enum Error {
     Foreign(Box<Drift>),
     /// The server's or the account's storage limit is too low for the streams.
     #[error("{0}; the streams reserve 1.2 GiB per replica, so raise JetStream's storage limit")]
-    Storage(#[source] TransportError),
+    Storage(TransportError),
     /// The broker did not apply a change to the consumer.
     #[error("the broker kept `{}` of {} at {}, expected {}", .0.field, .0.object, .0.found, .0.expected)]
     NotUpdated(Box<Drift>),

@@ -113,7 +113,7 @@ fn check_integrity(path: &Path, db: &Connection) -> Result<(), OpenError> {
         found => {
             let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CORRUPT);
             let error = rusqlite::Error::SqliteFailure(code, Some(found.to_owned()));
-            Err(OpenError::Corrupt { path: path.to_owned(), source: store_error(error) })
+            Err(OpenError::Corrupt { path: path.to_owned(), cause: store_error(error) })
         }
     }
 }

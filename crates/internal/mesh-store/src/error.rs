@@ -38,21 +38,21 @@ pub enum OpenError {
     },
     /// The file is corrupt. Moving it aside lets a new, empty store be created, after which
     /// redelivered events are handled again.
-    #[error("cannot open {}: the store is corrupt; move the file away to start with an empty store: {source}", path.display())]
+    #[error("cannot open {}: the store is corrupt; move the file away to start with an empty store: {cause}", path.display())]
     Corrupt {
         /// The path of the store.
         path: PathBuf,
         /// The result of the integrity check.
-        source: StoreError,
+        cause: StoreError,
     },
     /// The file cannot be created, read or written, for example because of a missing directory,
     /// insufficient permissions or a full disk.
-    #[error("cannot open {}: {source}", mesh_core::credential::redact_url(&path.to_string_lossy()))]
+    #[error("cannot open {}: {cause}", mesh_core::credential::redact_url(&path.to_string_lossy()))]
     Io {
         /// The path of the store.
         path: PathBuf,
         /// The underlying error.
-        source: StoreError,
+        cause: StoreError,
     },
 }
 
@@ -62,8 +62,8 @@ impl OpenError {
         match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Self::Locked { path },
             Some(ErrorCode::NotADatabase) => Self::NotAStore { path },
-            Some(ErrorCode::DatabaseCorrupt) => Self::Corrupt { path, source: store_error(error) },
-            _ => Self::Io { path, source: store_error(error) },
+            Some(ErrorCode::DatabaseCorrupt) => Self::Corrupt { path, cause: store_error(error) },
+            _ => Self::Io { path, cause: store_error(error) },
         }
     }
 
@@ -74,7 +74,7 @@ impl OpenError {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreErrorKind::Full,
             _ => StoreErrorKind::Unavailable,
         };
-        Self::Io { path, source: StoreError::new(kind, error.to_string()).with_source(error) }
+        Self::Io { path, cause: StoreError::new(kind, error.to_string()).with_source(error) }
     }
 }
 

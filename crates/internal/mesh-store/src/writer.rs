@@ -129,7 +129,7 @@ impl Writer {
         };
         let spawned = std::thread::Builder::new().name("mesh-store".into()).spawn(run);
         spawned.map_err(|error| OpenError::from_io(path, error))?;
-        let thread_exited = || Err(OpenError::Io { path: path.to_owned(), source: closed_error() });
+        let thread_exited = || Err(OpenError::Io { path: path.to_owned(), cause: closed_error() });
         opened_rx.await.unwrap_or_else(|_| thread_exited())?;
         Ok(Self { commands, _exit: Arc::new(ExitGuard(Mutex::new(exit_rx))) })
     }

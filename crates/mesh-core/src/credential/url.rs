@@ -1,10 +1,4 @@
 //! A strict parser for broker URLs. Missing logins get no defaults, and errors never quote input.
-//!
-//! ```text
-//! amqps :// m : a%23b @ [::1] : 5671 / v%2Fw
-//! ──┬──     ┬   ──┬──   ──┬──   ──┬─   ──┬──
-//!   scheme  user  password host   port   virtual host
-//! ```
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,6 +11,12 @@ use crate::name::InstanceName;
 use crate::percent::{self, PercentError};
 
 /// A broker address and login.
+///
+/// ```text
+/// amqps :// m : a%23b @ [::1] : 5671 / v%2Fw
+/// ──┬──     ┬   ──┬──   ──┬──   ──┬─   ──┬──
+///   scheme  user  password host   port   virtual host
+/// ```
 ///
 /// `Display` and `Debug` redact the password. Use [`expose`](Self::expose) to include it.
 #[derive(Debug, Clone, PartialEq, Eq)]

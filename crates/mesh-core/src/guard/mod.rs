@@ -46,6 +46,9 @@ pub trait Guard: Send + Sync + fmt::Debug {
     fn name(&self) -> &'static str;
 
     /// Returns the stage, which determines the guard's position in the chain.
+    ///
+    /// Use [`Stage::Policy`] for a guard that restricts paths. A gateway asks only the guards of that
+    /// stage whether another realm may watch an event.
     fn stage(&self) -> Stage;
 
     /// Checks a message.
@@ -212,7 +215,8 @@ pub struct Inbound<'a> {
     /// requests.
     pub awaited: bool,
     /// Set by the gateway for an event or notice that is addressed to an active watch and comes from
-    /// the watched realm. A policy that denies by default must allow these for watches to work.
+    /// the watched realm. A gateway exempts these and all replies from its policy. A custom guard
+    /// that denies by default must allow both itself.
     pub watched: bool,
 }
 

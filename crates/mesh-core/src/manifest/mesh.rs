@@ -56,6 +56,12 @@ impl AssignedModule {
         }
     }
 
+    /// Returns whether the assignment uses a setting that RabbitMQ does not support.
+    #[must_use]
+    pub fn needs_nats(&self) -> bool {
+        self.consumer.is_some() || self.start_from.is_some()
+    }
+
     /// Returns the parts of the manifest and the assignment that determine the permissions.
     #[must_use]
     pub fn grants(&self) -> ModuleGrants {

@@ -1,27 +1,4 @@
 //! MXURI/1, the URI of a command or event in a realm (protocol §8).
-//!
-//! ```text
-//! matrix://acme.com/project/daemon.project.accepts.scan      compact
-//! matrix://acme.com/project/-/daemon/project/accepts/scan    segmented
-//! ──┬───   ───┬──── ───┬─── ──────┬─────── ───┬─── ──┬─
-//!  scheme    realm   mounts   component     plane  message
-//! ```
-//!
-//! A bare `-` segment selects the segmented form, so a mount named `-` is written `%2D`. Escapes
-//! are decoded after splitting. Both forms parse to the same value.
-//!
-//! ```
-//! use mesh_core::mx::MxUri;
-//!
-//! let compact = MxUri::parse("matrix://acme.com/project/daemon.project.accepts.scan")?;
-//! let segmented = MxUri::parse("MATRIX://acme.com/project/-/daemon/project/accepts/scan")?;
-//! assert_eq!(compact, segmented);
-//! assert_eq!(segmented.to_string(), "matrix://acme.com/project/daemon.project.accepts.scan");
-//!
-//! let error = MxUri::parse("matrix://acme.com:80/a.accepts.b").unwrap_err();
-//! assert_eq!(error.to_string(), "invalid federation URI: unexpected port at offset 17");
-//! # Ok::<(), mesh_core::mx::UriError>(())
-//! ```
 
 use std::borrow::Cow;
 use std::fmt;
@@ -30,9 +7,32 @@ use super::{MxPath, MxRealm, PathError};
 use crate::name::NameErrorKind;
 use crate::percent::{self, PercentError};
 
-/// A parsed MXURI.
+/// An MXURI: the address of a command or event in a realm (protocol §8).
 ///
 /// Equality compares the decoded parts. `Display` prints the compact form.
+///
+/// ```text
+/// matrix://acme.com/project/daemon.project.accepts.scan      compact
+/// matrix://acme.com/project/-/daemon/project/accepts/scan    segmented
+/// ──┬───   ───┬──── ───┬─── ──────┬─────── ───┬─── ──┬─
+///  scheme    realm   mounts   component     plane  message
+/// ```
+///
+/// A bare `-` segment selects the segmented form, so a mount named `-` is written `%2D`. Escapes
+/// are decoded after splitting. Both forms parse to the same value.
+///
+/// ```
+/// use mesh_core::mx::MxUri;
+///
+/// let compact = MxUri::parse("matrix://acme.com/project/daemon.project.accepts.scan")?;
+/// let segmented = MxUri::parse("MATRIX://acme.com/project/-/daemon/project/accepts/scan")?;
+/// assert_eq!(compact, segmented);
+/// assert_eq!(segmented.to_string(), "matrix://acme.com/project/daemon.project.accepts.scan");
+///
+/// let error = MxUri::parse("matrix://acme.com:80/a.accepts.b").unwrap_err();
+/// assert_eq!(error.to_string(), "invalid federation URI: unexpected port at offset 17");
+/// # Ok::<(), mesh_core::mx::UriError>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MxUri<'a> {
     realm: MxRealm<'a>,

@@ -4,11 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::message::MessageError;
+use crate::text::unquoted_cause;
 
 /// The error returned by the port methods.
 ///
 /// It holds the [`ErrorKind`], the failed [`Operation`], whether a retry may succeed, and
 /// optionally the subject, a description and the underlying cause.
+///
+/// [`Error::source`] omits a cause that the description quotes, so that a report of the whole chain
+/// shows it once. [`downcast_source`](Self::downcast_source) finds it in either case.
 #[derive(Clone)]
 pub struct TransportError(Box<Inner>);
 
@@ -231,6 +235,12 @@ impl TransportError {
         self.0.subject.as_deref()
     }
 
+    /// Returns the underlying cause if it is an `E`, such as a [`std::io::Error`].
+    #[must_use]
+    pub fn downcast_source<E: Error + 'static>(&self) -> Option<&E> {
+        self.0.source.as_deref()?.downcast_ref()
+    }
+
     /// Returns `true` if the same call may succeed later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
@@ -267,6 +277,6 @@ impl fmt::Debug for TransportError {
 
 impl Error for TransportError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.0.source.as_deref().map(|source| source as &(dyn Error + 'static))
+        unquoted_cause(&self.0.detail, self.0.source.as_deref()?)
     }
 }

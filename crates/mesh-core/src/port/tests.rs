@@ -29,6 +29,19 @@ fn error_displays_operation_subject_kind_and_detail() {
 }
 
 #[test]
+fn source_omits_only_the_causes_that_the_detail_quotes() {
+    let error = || TransportError::new(ErrorKind::Disconnected, Operation::Connect);
+    let reset = || std::io::Error::other("IO error: connection reset");
+    let quoting = error().with_detail("cannot log in: connection reset").with_source(reset());
+    assert!(quoting.source().is_none());
+    assert!(quoting.downcast_source::<std::io::Error>().is_some());
+
+    let lost = error().with_detail("the connection was lost").with_source(reset());
+    let outer = error().with_detail(lost.to_string()).with_source(lost);
+    assert_eq!(outer.source().unwrap().to_string(), reset().to_string());
+}
+
+#[test]
 fn reason_is_single_bounded_line() {
     assert_eq!(Reason::new("é".repeat(400)).as_str().len(), 512);
     assert_eq!(Reason::new("\n a \n").as_str(), "a");

@@ -104,6 +104,9 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// - `subscribe_groups_are_independent`: each group and each subscriber outside a group
     ///   receives its own copy. \[`QueueGroups`]
     /// - `subscribe_group_skips_dropped_member`. \[`QueueGroups`]
+    /// - `subscribe_group_loses_nothing_to_drained_member`: if a member [drains](Incoming::drain)
+    ///   while messages are published, its stream ends, and each message reaches one member.
+    ///   \[`QueueGroups`]
     /// - `subscribe_without_permission_is_denied`: the call itself fails. \[`Permissions`]
     /// - `subscribe_after_revocation_is_denied`: the next call fails, and other filters are
     ///   unaffected.

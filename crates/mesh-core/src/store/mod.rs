@@ -238,6 +238,6 @@ impl fmt::Display for StoreError {
 
 impl Error for StoreError {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.source.as_deref().map(|source| source as &(dyn Error + 'static))
+        crate::text::unquoted_cause(&self.detail, self.source.as_deref()?)
     }
 }

@@ -1,7 +1,6 @@
 //! Makes an AMQP connection follow its credential files to NATS.
 
 use std::convert::Infallible;
-use std::error::Error as _;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -118,7 +117,7 @@ impl Files {
 }
 
 fn is_missing(error: &TransportError) -> bool {
-    let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+    let cause = error.downcast_source::<io::Error>();
     cause.is_some_and(|cause| cause.kind() == io::ErrorKind::NotFound)
 }
 

@@ -74,8 +74,8 @@ async fn open(connection: &Connection, dir: PathBuf, file: &str) -> Result<Store
     let mut builder = DirBuilder::new();
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    if let Err(source) = builder.recursive(true).create(&dir) {
-        return Err(ConnectError::StateDirectory { path: dir, source });
+    if let Err(cause) = builder.recursive(true).create(&dir) {
+        return Err(ConnectError::StateDirectory { path: dir, cause });
     }
     let clock = Arc::clone(connection.clock());
     Ok(Store::open(dir.join(file), clock, StoreOptions::default()).await?)
@@ -84,8 +84,8 @@ async fn open(connection: &Connection, dir: PathBuf, file: &str) -> Result<Store
 fn is_unwritable(error: &ConnectError) -> bool {
     match error {
         ConnectError::StateDirectory { .. } => true,
-        ConnectError::Store(OpenError::Io { source, .. }) => {
-            source.kind() == StoreErrorKind::Unavailable
+        ConnectError::Store(OpenError::Io { cause, .. }) => {
+            cause.kind() == StoreErrorKind::Unavailable
         }
         _ => false,
     }

@@ -21,6 +21,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::stream::SelectAll;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _};
 use mesh_core::port::{ErrorKind, Incoming, Operation, ReceiveError, TransportError};
 use mesh_core::time::Backoff;
@@ -65,7 +66,7 @@ where
     };
     merged.follow_route();
     poll_fn(|context| merged.poll_started(context)).await?;
-    Ok(Incoming::new(merged))
+    Ok(Incoming::with_drain(merged, Merged::drain))
 }
 
 struct Merged<T> {
@@ -129,6 +130,15 @@ impl<T> Reader<T> {
 }
 
 impl<T: Send + 'static> Merged<T> {
+    /// Drains the subscription on each side, and opens no new ones.
+    fn drain(self) -> SelectAll<Incoming<T>> {
+        let drain = |reader: Reader<T>| match reader.state {
+            ReaderState::Open(incoming) => Some(incoming.drain()),
+            ReaderState::Waiting(_) | ReaderState::Opening(_) => None,
+        };
+        self.readers.into_iter().filter_map(drain).collect()
+    }
+
     /// Adds a reader for each new side, and retries failed readers at once, because their errors
     /// may be outdated.
     fn follow_route(&mut self) {

@@ -64,8 +64,11 @@ const NO_TARGET: &str = "the mesh has moved to the cutover's target, which is un
 
 /// A [`Connection`] decorator that moves from a source broker to a target broker without a restart.
 ///
+/// A service rarely needs this type: [`connect`](crate::connect) installs it on a connection to
+/// RabbitMQ, and `mesh cutover` drives it through the credential files.
+///
 /// The decorator uses only the source until it is [armed](Self::arm). It then uses both brokers, and
-/// follows the orchestrator's [marker](mesh_core::cutover::marker) (protocol §9):
+/// follows the *marker*, which `mesh cutover switch` stores on the target (protocol §9):
 ///
 /// | Operation | While armed |
 /// |---|---|
@@ -261,6 +264,7 @@ impl CutoverConnection {
     ///
     /// Set it even if the target cannot be connected. If the mesh may have moved there, `append`
     /// then fails with a retryable error, and `consume` waits.
+    #[doc(hidden)]
     pub fn set_phase(&self, phase: Option<UserPhase>) {
         if self.0.state.lock().phase == phase {
             return;
@@ -275,12 +279,14 @@ impl CutoverConnection {
     }
 
     /// Sets the [error that health reports](mesh_core::port::CutoverState::error).
+    #[doc(hidden)]
     pub fn set_error(&self, error: Option<TransportError>) {
         self.0.state.lock().error = error;
     }
 
     /// Returns `false` if the connection is closed, or if this value is the only reference to it.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.0) > 1 && !self.0.state.lock().closed
     }

@@ -83,7 +83,6 @@ pub enum ReadProvisionError {
         /// The path of the credential file.
         path: PathBuf,
         /// The I/O error.
-        #[source]
         error: io::Error,
     },
     /// The file is larger than [`MAX_HANDOVER_BYTES`].
@@ -98,7 +97,6 @@ pub enum ReadProvisionError {
         /// The path of the credential file.
         path: PathBuf,
         /// The parse error.
-        #[source]
         error: ProvisionError,
     },
     /// The file belongs to a different provision or consumer.
@@ -115,7 +113,6 @@ pub enum ReadProvisionError {
         /// The requested provision.
         provision: ProvisionName,
         /// The deserialization error.
-        #[source]
         error: CredentialDecodeError,
     },
 }

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::client::{Handle, Registration, StreamGuard, register};
+use crate::client::{Handle, Registration, register};
 use crate::convert;
 use crate::sender::{SenderPolicy, user_of};
 use crate::session::{Binding, IsOpen as _, Session, declare_passive};
@@ -120,7 +120,12 @@ impl Subscriptions {
         let (ready, subscribed) = oneshot::channel();
         handle.client.slot.runtime().spawn(task.run(session, ready));
         subscribed.await.unwrap_or_else(|_| Err(runtime_shutdown_error(operation)))?;
-        Ok(Incoming::new(Subscriber { buffer, _guard: guard }))
+        let subscriber = Subscriber { buffer, _handle: Arc::clone(handle) };
+        Ok(Incoming::with_drain(subscriber, move |subscriber| {
+            // The task cancels the consumer, buffers its last deliveries and ends the stream.
+            drop(guard);
+            subscriber
+        }))
     }
 
     /// Cancels the consumers of served requests, and waits until their last calls are buffered.
@@ -143,7 +148,8 @@ impl Subscriptions {
 
 struct Subscriber<T> {
     buffer: Arc<Queue<T>>,
-    _guard: StreamGuard,
+    /// Keeps the connection open.
+    _handle: Arc<Handle>,
 }
 
 impl<T> Stream for Subscriber<T> {
@@ -231,7 +237,7 @@ struct Task<T> {
 
 /// Why a task stopped reading its queue.
 enum Exit {
-    /// The stream was dropped or the client is closing.
+    /// The stream was dropped or drained, or the client is closing.
     Stopped,
     /// The session ended or the broker cancelled the consumer.
     Lost,

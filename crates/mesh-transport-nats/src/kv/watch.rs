@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use mesh_core::port::{Operation, ReceiveError};
+use mesh_core::port::{Incoming, Operation, ReceiveError};
 use mesh_core::store::{Change, Changes, Entry, Revision, StoreError, StoreErrorKind, StoreKey};
 use mesh_core::topology::BucketAddress;
 use mesh_transport_util::{Queue, deadline};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::stream::{BucketStream, KV_OPERATION, MARKER_REASON, Record};
 use crate::error::store_error;
-use crate::subscribe::{self, Interest, Receiver};
+use crate::subscribe::{self, Interest};
 
 /// Number of concurrent readers of the initial snapshot.
 const SNAPSHOT_CONCURRENCY: u64 = 16;
@@ -111,7 +111,7 @@ enum Phase {
 
 struct Watcher {
     bucket: Arc<BucketStream>,
-    updates: Receiver<Update>,
+    updates: Incoming<Update>,
     phase: Phase,
     /// The last sequence number covered by the snapshot or by an update.
     sequence: u64,

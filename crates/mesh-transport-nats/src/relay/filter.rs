@@ -3,11 +3,17 @@
 //! Invalid header lines are removed. That gives the publisher nothing, because it could have sent the
 //! message without them. Invalid characters in a subject or reply subject are replaced with a control
 //! character, so that the subscription refuses the message.
+//!
+//! An `-ERR` that rejects one operation becomes a message on [`REJECTIONS`].
 
 use std::io::{self, Write as _};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Buf, BytesMut};
 use memchr::memchr;
+
+use super::outgoing::REJECTIONS;
+use crate::server_error::ServerError;
 
 /// The maximum length of a protocol line. The server's default limit for clients is 4 KiB.
 pub(crate) const MAX_LINE_BYTES: usize = 1 << 20;
@@ -25,12 +31,14 @@ pub(crate) struct Filter<F> {
     /// The header block of the current message.
     headers: Vec<u8>,
     on_info: F,
+    /// The ID of the client's subscription to [`REJECTIONS`], once it has one.
+    pub(super) rejections_sid: Arc<OnceLock<String>>,
 }
 
 impl<F: FnMut(&[u8])> Filter<F> {
     /// Creates a filter that passes the JSON of each `INFO` to `on_info`.
     pub(crate) fn new(on_info: F) -> Self {
-        Self { remaining: 0, headers: Vec::new(), on_info }
+        Self { remaining: 0, headers: Vec::new(), on_info, rejections_sid: Arc::default() }
     }
 
     /// Moves bytes from `input` to `output`, leaving an incomplete line or header block in `input`.
@@ -62,7 +70,13 @@ impl<F: FnMut(&[u8])> Filter<F> {
             if let Some(info) = line.strip_prefix(b"INFO ") {
                 (self.on_info)(info);
             }
-            output.extend_from_slice(String::from_utf8_lossy(line).as_bytes());
+            let text = String::from_utf8_lossy(line);
+            match self.rejections_sid.get().zip(rejection(&text)) {
+                Some((sid, error)) => {
+                    write!(output, "MSG {REJECTIONS} {sid} {}\r\n{error}\r\n", error.len())?;
+                }
+                None => output.extend_from_slice(text.as_bytes()),
+            }
             return Ok(line.len());
         }
 
@@ -87,8 +101,16 @@ impl<F: FnMut(&[u8])> Filter<F> {
     }
 }
 
+/// Returns the text of an `-ERR` that rejects one operation and leaves the connection open.
+fn rejection(line: &str) -> Option<&str> {
+    use ServerError::{Denied, InvalidSubject, MaxSubscriptions};
+    let text = line.strip_prefix("-ERR ")?.trim_end().trim_matches('\'');
+    matches!(ServerError::parse(text), Denied(_) | InvalidSubject | MaxSubscriptions)
+        .then_some(text)
+}
+
 /// Splits a line into its start and the size at its end.
-fn split_size(line: &[u8]) -> io::Result<(&[u8], usize)> {
+pub(super) fn split_size(line: &[u8]) -> io::Result<(&[u8], usize)> {
     let space = line.iter().rposition(|byte| *byte == b' ').ok_or_else(violation)?;
     let size = str::from_utf8(&line[space + 1..]).ok().and_then(|size| size.parse::<u32>().ok());
     Ok((&line[..space], size.ok_or_else(violation)? as usize))
@@ -141,6 +163,7 @@ mod tests {
     fn filtered(bytes: &[u8]) -> io::Result<String> {
         let run = |chunk_size| {
             let mut filter = Filter::new(|_| ());
+            filter.rejections_sid.set("7".into()).unwrap();
             let mut input = BytesMut::new();
             let mut output = vec![];
             for chunk in bytes.chunks(chunk_size) {
@@ -163,8 +186,14 @@ mod tests {
     #[test]
     fn valid_traffic_is_unchanged() {
         let traffic = "INFO {}\r\nMSG a.\u{e9} 1 reply 12\r\nHMSG x 1 9\r\n\r\nMSG a 2 0\r\n\r\n\
-            HMSG a 3 16 16\r\nNATS/1.0 503\r\n\r\n\r\n-ERR 'Invalid Subject'\r\n";
+            HMSG a 3 16 16\r\nNATS/1.0 503\r\n\r\n\r\n-ERR 'Stale Connection'\r\n";
         assert_eq!(filtered(traffic.as_bytes()).unwrap(), traffic);
+    }
+
+    #[test]
+    fn rejection_becomes_a_message() {
+        let output = filtered(b"-ERR 'Invalid Subject'\r\n").unwrap();
+        assert_eq!(output, "MSG _RELAY.rejections 7 15\r\nInvalid Subject\r\n");
     }
 
     #[test]

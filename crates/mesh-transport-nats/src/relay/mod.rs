@@ -4,30 +4,29 @@
 //! subject and header block that a publisher sends. Incoming bytes therefore pass through a
 //! [`Filter`]. async-nats accepts no custom stream, so it connects to a loopback socket, and the
 //! relay copies between that socket and the server.
+//!
+//! The relay also gives the adapter two things that async-nats lacks: a drain that loses no message,
+//! and the server's rejections in order with its messages. [`outgoing`] explains how to ask for them.
 
 pub(crate) mod filter;
+pub(crate) mod outgoing;
 
 use std::future::pending;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::LazyLock;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use memchr::memmem::Finder;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use self::filter::{Filter, MAX_LINE_BYTES};
+use self::outgoing::CommandFilter;
 
 const BUFFER_BYTES: usize = 64 * 1024;
-
-/// A limit for `unsubscribe_after` that the relay removes from the `UNSUB` line. The server then
-/// unsubscribes at once, while async-nats still accepts the messages in transit, which its own
-/// `drain` drops. It is random, so that no payload contains it.
-pub(crate) static DRAIN_LIMIT: LazyLock<u64> = LazyLock::new(|| rand::random::<u64>() | 1 << 63);
 
 /// A plain or TLS connection to the server.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -93,6 +92,7 @@ impl<F: FnMut(&[u8]) + Send> Relay<F> {
     ) {
         let (mut from_server, mut to_server) = tokio::io::split(server);
         let (mut from_client, mut to_client) = client.split();
+        let rejections_sid = Arc::clone(&self.filter.rejections_sid);
         let incoming = async {
             let mut input = BytesMut::new();
             let mut output = Vec::new();
@@ -110,16 +110,12 @@ impl<F: FnMut(&[u8]) + Send> Relay<F> {
             }
         };
         let outgoing = async {
-            let mut buffer = login.into_bytes();
-            buffer.reserve(BUFFER_BYTES);
-            let drain_limit = format!(" {}", *DRAIN_LIMIT);
-            let finder = Finder::new(&drain_limit);
-            while !buffer.is_empty() {
-                while let Some(start) = finder.find(&buffer) {
-                    buffer.drain(start..start + drain_limit.len());
-                }
+            let mut commands = CommandFilter::default();
+            let mut input = BytesMut::new();
+            let mut output = login.into_bytes();
+            while commands.process(&mut input, &mut output, &rejections_sid).is_ok() {
                 let write = async {
-                    to_server.write_all(&buffer).await?;
+                    to_server.write_all(&output).await?;
                     to_server.flush().await
                 };
                 match timeout(self.write_timeout, write).await {
@@ -128,13 +124,13 @@ impl<F: FnMut(&[u8]) + Send> Relay<F> {
                     Ok(Err(_)) => return tokio::time::sleep(self.write_timeout).await,
                     Err(_) => return,
                 }
-                buffer.clear();
-                // After an error the buffer is empty, as it is at the end of the stream.
-                let _ = from_client.read_buf(&mut buffer).await;
-                if buffer.len() < BUFFER_BYTES {
+                output.clear();
+                input.reserve(BUFFER_BYTES);
+                let Ok(1..) = from_client.read_buf(&mut input).await else { break };
+                if input.len() < BUFFER_BYTES {
                     // Tasks that are ready to run can add their messages to the same write.
                     tokio::task::yield_now().await;
-                    let _ = from_client.try_read_buf(&mut buffer);
+                    let _ = from_client.try_read_buf(&mut input);
                 }
             }
             let _ = timeout(self.write_timeout, to_server.shutdown()).await;

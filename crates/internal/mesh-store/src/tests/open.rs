@@ -140,8 +140,8 @@ async fn missing_directory_error_names_path() {
     let path = fixture.dir.path().join("absent").join("store");
     let clock = Arc::new(fixture.clock.clone());
     let error = Store::open(&path, clock, StoreOptions::default()).await.unwrap_err();
-    let OpenError::Io { path: reported, source } = &error else { panic!("{error}") };
-    assert_eq!((reported, source.kind()), (&path, StoreErrorKind::Unavailable));
+    let OpenError::Io { path: reported, cause } = &error else { panic!("{error}") };
+    assert_eq!((reported, cause.kind()), (&path, StoreErrorKind::Unavailable));
 }
 
 #[tokio::test]

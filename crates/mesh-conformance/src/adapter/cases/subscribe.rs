@@ -2,9 +2,10 @@
 
 use std::num::NonZeroUsize;
 
+use futures_util::TryStreamExt as _;
 use mesh_core::permissions::{Permissions, Rules};
 use mesh_core::port::{
-    Capability, Connection, ErrorKind, ReceiveError, SubscribeOptions, Subscription,
+    Capability, Connection, ErrorKind, PublishOptions, ReceiveError, SubscribeOptions, Subscription,
 };
 use mesh_core::topology::Inbox;
 use mesh_testkit::fixtures::{filter, group, message, module};
@@ -27,6 +28,7 @@ pub(super) const CASES: &[Case] = &[
     case!(subscribe_group_delivers_to_one_member, QueueGroups, else queue_groups_are_unsupported),
     case!(subscribe_groups_are_independent, QueueGroups),
     case!(subscribe_group_skips_dropped_member, QueueGroups),
+    case!(subscribe_group_loses_nothing_to_drained_member, QueueGroups),
     case!(subscribe_reports_lag_to_slow_subscriber),
     case!(subscribe_isolates_slow_subscriber),
 ];
@@ -260,6 +262,28 @@ async fn subscribe_group_skips_dropped_member(context: &Context<'_>) -> CaseResu
     fixture.close(&closing).await?;
     publish_numbers(&fixture, 10).await?;
     expect_each_received_once(&fixture, vec![staying], 10).await
+}
+
+async fn subscribe_group_loses_nothing_to_drained_member(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let (_mail, mut leaving) = member(&fixture, "mail", member_of("g")).await?;
+    let (crm, staying) = member(&fixture, "crm", member_of("g")).await?;
+    let shop = fixture.connect_module("shop").await?;
+    for number in 0..200 {
+        if number == 100 {
+            leaving = leaving.drain();
+        }
+        let message = message("test.a", &number.to_string());
+        let publish = shop.transport().publish(message, PublishOptions::default());
+        fixture.with_timeout("publish", publish).await??;
+    }
+    fixture.flush(&shop).await?;
+
+    let mut received: Vec<_> = fixture.with_timeout("drain", leaving.try_collect()).await??;
+    fixture.flush(&crm).await?;
+    received.extend(fixture.close_and_drain(&crm, staying).await?);
+    ensure_eq!(received.len(), 200, "the number of messages of both members");
+    Ok(())
 }
 
 const SENT: u64 = 64;

@@ -63,6 +63,7 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("subscribe_group_delivers_to_one_member", "drops every third message"),
     ("subscribe_groups_are_independent", "merges all queue groups"),
     ("subscribe_group_skips_dropped_member", "keeps dropped subscriptions"),
+    ("subscribe_group_loses_nothing_to_drained_member", "keeps dropped subscriptions"),
     ("subscribe_reports_lag_to_slow_subscriber", "does not report lag"),
     ("subscribe_reports_lag_to_slow_subscriber", "drops the oldest buffered message"),
     ("subscribe_isolates_slow_subscriber", "lets a slow subscriber block others"),

@@ -33,7 +33,7 @@ impl Drop for Unsubscribe {
 impl Client {
     /// Adds a subscription. `convert` turns a message, its publisher's connection ID and its
     /// arrival time into an item.
-    pub fn add_subscription<T: 'static>(
+    pub fn add_subscription<T: Send + 'static>(
         &self,
         filter: Filter,
         group: Option<QueueGroup>,
