@@ -21,6 +21,7 @@ use super::pending::Caller;
 use crate::counters::increment;
 use crate::lease::via;
 use crate::limiter::{LimitReached, Permit};
+use crate::remote::is_watch_path;
 
 /// The guard name reported for checks made after the guards.
 const ROUTE: &str = "route";
@@ -315,7 +316,9 @@ impl Edge {
             return;
         }
         // The policy has not seen this event, and a notice must not reach a sink that it closes.
-        let is_recorded = context.is_allowed(now) && self.losses.record(event, at_least);
+        // The sink of a watch on another replica is exempt from the policy.
+        let is_open = is_watch_path(&event.to.path) || context.is_allowed(now);
+        let is_recorded = is_open && self.losses.record(event, at_least);
         if !is_recorded {
             increment(&self.counters.loss_notifications_failed);
         }

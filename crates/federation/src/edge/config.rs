@@ -7,10 +7,11 @@ use std::time::Duration;
 use mesh_core::guard::{Policy, ReplayLimits};
 use mesh_core::mx::DEFAULT_MAX_BYTES;
 use mesh_core::name::RealmName;
-use mesh_core::port::QueueGroup;
+use mesh_core::port::{Clock, Connection, QueueGroup};
 use mesh_core::time::Backoff;
+use parking_lot::RwLock;
 
-use super::facade_policy::FacadePolicy;
+use super::facade_policy::{FacadePolicy, FacadeRules};
 use super::guards::{EdgeRules, RulesError};
 use crate::{ListedRealms, OsRandom, PendingRequests, Random, Sign};
 
@@ -32,7 +33,7 @@ pub struct EdgeConfig {
     pub internal_timeout: Duration,
     /// Whether components also receive the original envelope, as `envelope`. Default: `false`.
     pub include_inbound_envelope: bool,
-    pub(super) facade_policy: Arc<FacadePolicy>,
+    pub(super) facade_rules: Arc<RwLock<FacadeRules>>,
     pub(super) listed: ListedRealms,
 }
 
@@ -47,7 +48,7 @@ impl EdgeConfig {
             limits: EdgeLimits::default(),
             internal_timeout: Duration::from_secs(5),
             include_inbound_envelope: false,
-            facade_policy: Arc::default(),
+            facade_rules: Arc::default(),
             listed: ListedRealms::default(),
         }
     }
@@ -55,13 +56,14 @@ impl EdgeConfig {
     /// Returns the policy for the lease and session facades. It starts from the current
     /// [`rules`](Self::rules) and follows every reload of the gateway that uses this configuration.
     ///
-    /// A lease requires access to both its source and `_federation.accepts.subscribe`. A session
-    /// requires a policy that allows the session commands, even in shadow mode, and a principal that
-    /// the realm [may assert](super::AsyncGuard::allows_principal).
+    /// A lease requires access to both its source and `_federation.accepts.subscribe`, from the policy
+    /// and from the [custom guards](EdgeRules::guards) of its stage. They take the time from `clock`.
+    /// A session requires a policy that allows the session commands, even in shadow mode, and a
+    /// principal that the realm [may assert](super::AsyncGuard::allows_principal).
     #[must_use]
-    pub fn facade_policy(&self) -> Arc<dyn Policy> {
-        *self.facade_policy.0.write() = (&self.rules).into();
-        Arc::clone(&self.facade_policy) as _
+    pub fn facade_policy(&self, clock: Arc<dyn Clock>) -> Arc<dyn Policy> {
+        *self.facade_rules.write() = (&self.rules).into();
+        Arc::new(FacadePolicy { rules: Arc::clone(&self.facade_rules), clock })
     }
 
     /// Returns the [listed](mesh_core::guard::RateLimits::listed) realms, for the lease facade and
@@ -129,6 +131,13 @@ impl Default for EdgeLimits {
 #[derive(Debug, Clone)]
 #[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct GatewayOptions {
+    /// A second backbone on which the gateway receives, but never sends. Default: none.
+    ///
+    /// It lets realms move to another broker one at a time. First, every realm adds the new broker
+    /// here. Each then swaps its two connections, and drops the old one when its peers have swapped
+    /// too. Messages from both backbones pass the same guards, so the less secure one determines who
+    /// can send.
+    pub also_listen: Option<Connection>,
     /// Whether to also subscribe to the legacy mailbox with the unescaped realm name (protocol §8).
     /// Default: `false`.
     pub legacy_raw_mailbox: bool,
@@ -172,6 +181,7 @@ pub struct GatewayOptions {
 impl Default for GatewayOptions {
     fn default() -> Self {
         Self {
+            also_listen: None,
             legacy_raw_mailbox: false,
             queue_group: QueueGroupMode::Auto,
             reply_subscription: ReplySubscriptionMode::Auto,

@@ -49,7 +49,7 @@ use super::action::{
 };
 use super::config::{EdgeConfig, EdgeLimits};
 use super::decisions::{DecisionRecord, DecisionStream};
-use super::facade_policy::{FacadePolicy, FacadeRules};
+use super::facade_policy::FacadeRules;
 use super::guard_set::{GuardContext, GuardSet};
 use super::guards::{EdgeRules, RulesError};
 use super::incoming::IncomingMessage;
@@ -102,7 +102,7 @@ pub struct Edge {
     pub(super) include_inbound_envelope: bool,
     pub(super) random: Arc<dyn Random>,
     guards: RwLock<Arc<GuardSet>>,
-    facade_policy: Arc<FacadePolicy>,
+    facade_rules: Arc<RwLock<FacadeRules>>,
     pub(super) listed: ListedRealms,
     /// Limits the messages that wait for an asynchronous guard.
     pub(super) waiting: RealmLimiter,
@@ -130,10 +130,10 @@ impl Edge {
             limits,
             internal_timeout: timeout,
             include_inbound_envelope,
-            facade_policy,
+            facade_rules,
             listed,
         } = config;
-        *facade_policy.0.write() = FacadeRules::from(&rules);
+        *facade_rules.write() = FacadeRules::from(&rules);
         limits.validate()?;
         listed.replace(rules.rate.listed.keys().cloned());
         let limiter = |total, per_realm| RealmLimiter::new(total, per_realm).with_listed(&listed);
@@ -149,7 +149,7 @@ impl Edge {
             pending_requests: None,
             decisions: OnceLock::new(),
             losses: Losses::new(&listed),
-            facade_policy,
+            facade_rules,
             listed,
             realm,
             limits,
@@ -307,7 +307,7 @@ impl Edge {
         let mut guards = self.guards.write();
         let facade_rules = FacadeRules::from(&rules);
         *guards = Arc::new(guards.reload(rules)?);
-        *self.facade_policy.0.write() = facade_rules;
+        *self.facade_rules.write() = facade_rules;
         self.listed.replace(listed);
         Ok(())
     }
@@ -357,6 +357,11 @@ impl Edge {
     #[must_use]
     pub fn realm(&self) -> &RealmName {
         &self.realm
+    }
+
+    /// Returns whether `name` is the policy or a custom guard of its stage.
+    pub(super) fn is_access_guard(&self, name: &str) -> bool {
+        self.guard_set().access.contains(name)
     }
 
     fn guard_set(&self) -> Arc<GuardSet> {

@@ -2,19 +2,23 @@
 
 use std::sync::Arc;
 
-use mesh_core::guard::{Inbound, Mode, Policy, PolicyDecision};
+use mesh_core::guard::{Inbound, Mode, Now, Policy, PolicyDecision};
+use mesh_core::port::Clock;
 use parking_lot::RwLock;
 
-use super::guards::{AsyncGuard, EdgeRules};
+use super::guards::{AccessRules, AsyncGuard, EdgeRules};
 use crate::session::facade::is_session_command;
 
 /// See [`EdgeConfig::facade_policy`](super::EdgeConfig::facade_policy).
-#[derive(Debug, Default)]
-pub(super) struct FacadePolicy(pub(super) RwLock<FacadeRules>);
+#[derive(Debug)]
+pub(super) struct FacadePolicy {
+    pub(super) rules: Arc<RwLock<FacadeRules>>,
+    pub(super) clock: Arc<dyn Clock>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct FacadeRules {
-    leases: Option<Arc<dyn Policy>>,
+    leases: AccessRules,
     sessions: Option<Arc<dyn Policy>>,
     guards: Vec<Arc<dyn AsyncGuard>>,
 }
@@ -23,7 +27,7 @@ impl From<&EdgeRules> for FacadeRules {
     fn from(rules: &EdgeRules) -> Self {
         let enforced = rules.async_guards.iter().filter(|(mode, _)| *mode == Mode::Enforce);
         Self {
-            leases: rules.enforced_policy(),
+            leases: rules.into(),
             sessions: rules.policy.clone(),
             guards: enforced.map(|(_, guard)| Arc::clone(guard)).collect(),
         }
@@ -32,7 +36,7 @@ impl From<&EdgeRules> for FacadeRules {
 
 impl Policy for FacadePolicy {
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        let rules = self.0.read();
+        let rules = self.rules.read();
         if inbound.to_path.is_some_and(is_session_command) {
             let asserted = rules.guards.iter().all(|guard| guard.allows_principal(inbound));
             return match rules.sessions.as_ref().filter(|_| asserted) {
@@ -40,14 +44,14 @@ impl Policy for FacadePolicy {
                 None => PolicyDecision::Deny("sessions are not open to this realm".into()),
             };
         }
-        let Some(policy) = &rules.leases else { return PolicyDecision::Allow };
+        let now = Now::from_clock(&*self.clock);
         // A realm that may no longer subscribe loses its leases. The gateway has already checked
         // the authentication of the original command.
         let mut subscribe = *inbound;
         (subscribe.to_path, subscribe.authenticated) =
             (Some("_federation.accepts.subscribe"), true);
-        match policy.decide(inbound) {
-            PolicyDecision::Allow => policy.decide(&subscribe),
+        match rules.leases.decide(inbound, now) {
+            PolicyDecision::Allow => rules.leases.decide(&subscribe, now),
             denied @ PolicyDecision::Deny(_) => denied,
         }
     }

@@ -18,15 +18,14 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use mesh_core::guard::{
     ChainCounters, DestinationGuard, ExpiryGuard, Guard, GuardChain, GuardCounters, GuardResult,
-    HashSecret, Mode, Now, Outcome, Policy, PolicyDecision, PolicyGuard, RateLimitGuard,
-    RateLimits, Refusal, RelayGuard, ReplayGuard, Reservation, Reservations, Stage, Step,
-    StepResult, Trace,
+    HashSecret, Mode, Now, Outcome, PolicyDecision, PolicyGuard, RateLimitGuard, RateLimits,
+    Refusal, RelayGuard, ReplayGuard, Reservation, Reservations, Stage, Step, StepResult, Trace,
 };
 use mesh_core::mx::DecodeError;
 use mesh_core::name::RealmName;
 use parking_lot::Mutex;
 
-use super::guards::{AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
+use super::guards::{AccessRules, AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
 use super::incoming::IncomingMessage;
 
 /// An immutable set of guards in execution order.
@@ -35,7 +34,7 @@ pub(super) struct GuardSet {
     /// `async_guards[n]` runs between `chains[n]` and `chains[n + 1]`.
     chains: Vec<GuardChain>,
     async_guards: Vec<AsyncEntry>,
-    enforced_policy: Option<Arc<dyn Policy>>,
+    pub(super) access: AccessRules,
     realm: RealmName,
     secret: HashSecret,
     replay: Arc<ReplayGuard>,
@@ -72,7 +71,7 @@ impl GuardSet {
 
         // The replay cache is shared with the current set, so only valid rules may change it.
         replay.grow_for(&rules.rate);
-        let enforced_policy = rules.enforced_policy();
+        let access = AccessRules::from(&rules);
         let mut async_guards = Vec::new();
         for (mode, guard) in rules.async_guards {
             let counters = GuardCounters::new(guard.name(), guard.stage(), mode);
@@ -82,7 +81,7 @@ impl GuardSet {
         Ok(Self {
             chains: split_into_chains(guards, &async_guards),
             async_guards,
-            enforced_policy,
+            access,
             realm,
             secret,
             replay,
@@ -153,8 +152,8 @@ fn sync_guards(
         (mode(Stage::Rate), Arc::clone(rate) as _),
         (Mode::Enforce, Arc::new(InternalPathGuard)),
     ];
-    if let Some(policy) = &rules.policy {
-        guards.push((mode(Stage::Policy), Arc::new(PolicyGuard::new(Arc::clone(policy)))));
+    if let Some(policy) = rules.message_policy() {
+        guards.push((mode(Stage::Policy), Arc::new(PolicyGuard::new(policy))));
     }
     guards.extend(rules.guards.iter().cloned());
     guards
@@ -262,14 +261,12 @@ impl<'a> GuardContext<'a> {
         Ok(())
     }
 
-    /// Returns whether [`InternalPathGuard`] and the policy allow the destination, without updating
+    /// Returns whether the guards of the policy stage allow the destination, without updating
     /// any counters.
     pub(super) fn is_allowed(&self, now: Now) -> bool {
         let inbound = self.incoming.inbound();
-        let decision = self.guards.enforced_policy.as_ref().map(|policy| policy.decide(&inbound));
-        let is_denied = matches!(decision, Some(PolicyDecision::Deny(_)));
         let is_open = InternalPathGuard.check(&inbound, now) == GuardResult::Pass;
-        is_open && !is_denied
+        is_open && self.guards.access.decide(&inbound, now) == PolicyDecision::Allow
     }
 
     /// Returns the time since the first copy of the message arrived, if `guard` refused the message

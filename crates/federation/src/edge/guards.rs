@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::guard::{
-    ExpiryGuard, Guard, GuardResult, Inbound, Mode, Now, Policy, RateLimits, Refusal, Reservation,
-    Stage,
+    ExpiryGuard, Guard, GuardResult, Inbound, Mode, Now, Policy, PolicyDecision, PolicyGuard,
+    RateLimits, Refusal, Reservation, Stage,
 };
 use mesh_core::mx::EdgeCode;
 
@@ -23,6 +23,9 @@ use super::incoming::IncomingMessage;
 /// - bound its memory and concurrent I/O for any input;
 /// - return [`GuardResult::Reserved`] if it stores state for the message (a *reservation*);
 /// - fail closed, by refusing the message when it cannot decide.
+///
+/// It sees a request to watch an event only as a command to `_federation.accepts.subscribe`. To
+/// restrict events by their path, use the policy or a [synchronous guard](EdgeRules::guards).
 #[async_trait]
 pub trait AsyncGuard: Send + Sync + fmt::Debug {
     /// Returns the name used in decisions and counters. It must be unique within a gateway.
@@ -105,8 +108,16 @@ pub struct EdgeRules {
     /// [`EdgeLimits`](super::EdgeLimits).
     pub rate: RateLimits,
     /// The access policy. Default: allow everything.
+    ///
+    /// It never sees replies or watched events, because this realm has asked for them.
     pub policy: Option<Arc<dyn Policy>>,
-    /// Custom guards. Each runs after the standard guard of its stage.
+    /// Custom guards. Each runs after the standard guard of its stage, and also sees replies and
+    /// [watched](Inbound::watched) events.
+    ///
+    /// The enforced guards of [`Stage::Policy`] also decide which events another realm may watch.
+    /// Like the policy, they see each lease as an **unauthenticated** `Cmd` from that realm to the
+    /// event's path. A stored lease has no message ID or principal. Any reservation for such a check
+    /// is released at once.
     pub guards: Vec<(Mode, Arc<dyn Guard>)>,
     /// Asynchronous guards. Each runs last in its stage.
     pub async_guards: Vec<(Mode, Arc<dyn AsyncGuard>)>,
@@ -130,9 +141,9 @@ impl Default for EdgeRules {
 }
 
 impl EdgeRules {
-    /// Returns the policy unless it is in shadow mode.
-    pub(super) fn enforced_policy(&self) -> Option<Arc<dyn Policy>> {
-        self.policy.clone().filter(|_| !self.shadow.contains(&Stage::Policy))
+    /// Returns the policy as it applies to incoming messages.
+    pub(crate) fn message_policy(&self) -> Option<Arc<dyn Policy>> {
+        Some(Arc::new(UnlessRequested(self.policy.clone()?)))
     }
 
     /// Sets the access policy.
@@ -161,6 +172,60 @@ impl EdgeRules {
     pub fn shadow(mut self, stage: Stage) -> Self {
         self.shadow.push(stage);
         self
+    }
+}
+
+/// Exempts replies and watched events from a policy.
+///
+/// A sender can mark any message as a reply, so this is safe only in a gateway, which never routes a
+/// reply by its path. `awaited` would be too strict, since a reply can arrive at another replica.
+#[derive(Debug)]
+struct UnlessRequested(Arc<dyn Policy>);
+
+impl Policy for UnlessRequested {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
+        let is_requested = inbound.kind.is_reply() || inbound.watched;
+        if is_requested { PolicyDecision::Allow } else { self.0.decide(inbound) }
+    }
+}
+
+/// The enforced policy and custom guards of [`Stage::Policy`]. They tell whether a path is open to a
+/// realm, without admitting or counting a message.
+#[derive(Debug, Default)]
+pub(super) struct AccessRules(Vec<Arc<dyn Guard>>);
+
+impl From<&EdgeRules> for AccessRules {
+    fn from(rules: &EdgeRules) -> Self {
+        let policy = rules.message_policy().filter(|_| !rules.shadow.contains(&Stage::Policy));
+        let mut guards =
+            Vec::from_iter(policy.map(|policy| Arc::new(PolicyGuard::new(policy)) as _));
+        for (mode, guard) in &rules.guards {
+            if *mode == Mode::Enforce && guard.stage() == Stage::Policy {
+                guards.push(Arc::clone(guard));
+            }
+        }
+        Self(guards)
+    }
+}
+
+impl AccessRules {
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.0.iter().any(|guard| guard.name() == name)
+    }
+
+    pub(super) fn decide(&self, inbound: &Inbound<'_>, now: Now) -> PolicyDecision {
+        for guard in &self.0 {
+            match guard.check(inbound, now) {
+                GuardResult::Pass => {}
+                GuardResult::Reserved(reservation) => guard.release(inbound, reservation),
+                GuardResult::Refuse(refusal) => {
+                    // The reason of a silent refusal is not meant for the sender.
+                    let reason = refusal.code().map_or("access denied", |_| refusal.reason());
+                    return PolicyDecision::Deny(reason.to_owned().into());
+                }
+            }
+        }
+        PolicyDecision::Allow
     }
 }
 

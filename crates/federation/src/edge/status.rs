@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt as _, unfold};
 use mesh_core::guard::ChainCounters;
 use mesh_core::message::Message;
@@ -105,19 +107,33 @@ impl EdgeStatus {
     #[must_use]
     pub fn lost(&self) -> u64 {
         let mailboxes =
-            self.subscriptions.iter().filter(|subscription| subscription.side == Side::Backbone);
+            self.subscriptions.iter().filter(|subscription| subscription.side != Side::Local);
         mailboxes.map(|subscription| subscription.lost).sum()
     }
 }
 
-/// One of a gateway's two connections.
+/// One of a gateway's connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a gateway has two connections")]
+#[expect(clippy::exhaustive_enums, reason = "a gateway has no other connections")]
 pub enum Side {
     /// The backbone that realms share.
     Backbone,
+    /// The [second backbone](super::GatewayOptions::also_listen), from which the gateway only receives.
+    AlsoListen,
     /// The realm's local bus.
     Local,
+}
+
+impl Side {
+    /// Returns the connection's key in a configuration file: `backbone`, `also_listen` or `local`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Backbone => "backbone",
+            Self::AlsoListen => "also_listen",
+            Self::Local => "local",
+        }
+    }
 }
 
 /// The state of one of a gateway's subscriptions.
@@ -128,6 +144,8 @@ pub struct SubscriptionStatus {
     pub filter: Filter,
     /// The connection.
     pub side: Side,
+    /// The kind of broker, such as `nats` or `rabbitmq`.
+    pub system: &'static str,
     /// Whether the subscription is active. The gateway resubscribes until the connection is closed.
     pub active: bool,
     /// Messages received.
@@ -161,10 +179,11 @@ impl MonitoredSubscription {
     ) -> Result<Self, TransportError> {
         let mut subscription =
             RetryingSubscription::open(connection.clone(), filter.clone(), options).await?;
-        subscription.untrusted = side == Side::Backbone;
+        subscription.untrusted = side != Side::Local;
         let status = SubscriptionStatus {
             filter,
             side,
+            system: connection.system(),
             active: true,
             received: 0,
             lost: 0,
@@ -180,6 +199,21 @@ impl MonitoredSubscription {
         unfold(self, |mut this| async move { Some((this.next().await?, this)) }).fuse().boxed()
     }
 
+    /// Like [`into_stream`](Self::into_stream), but unsubscribes when `stop` completes. The stream
+    /// then ends after the messages that were in transit.
+    pub(super) fn drain_on(self, stop: BoxFuture<'static, ()>) -> BoxStream<'static, Message> {
+        let messages = unfold((self, stop.fuse()), |(mut this, mut stop)| async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    () = &mut stop => this.subscription.drain(),
+                    message = this.next() => return Some((message?, (this, stop))),
+                }
+            }
+        });
+        messages.fuse().boxed()
+    }
+
     async fn next(&mut self) -> Option<Message> {
         loop {
             let item = self.subscription.next().await;
@@ -191,6 +225,7 @@ impl MonitoredSubscription {
                 pending_requests.report_mailbox_gap();
             }
             let mut status = self.status.lock();
+            let side = status.side.as_str();
             match item {
                 SubscriptionEvent::Message(message) => {
                     status.received += 1;
@@ -200,23 +235,23 @@ impl MonitoredSubscription {
                     // A flood causes many gaps, so warn only each time that the total doubles.
                     let total = status.lost + lost;
                     if total.checked_ilog2() > status.lost.checked_ilog2() {
-                        tracing::warn!(filter = %status.filter, total, "slow consumer: messages lost");
+                        tracing::warn!(side, filter = %status.filter, total, "slow consumer: messages lost");
                     }
                     status.lost = total;
                 }
                 SubscriptionEvent::Gap(None) => {
                     status.interrupted += 1;
-                    tracing::warn!(filter = %status.filter, "subscription interrupted: messages may be lost");
+                    tracing::warn!(side, filter = %status.filter, "subscription interrupted: messages may be lost");
                 }
                 SubscriptionEvent::Lost(error) => {
-                    tracing::warn!(filter = %status.filter, %error, "subscription lost");
+                    tracing::warn!(side, filter = %status.filter, %error, "subscription lost");
                     status.active = false;
                     status.ended += 1;
                     status.last_error = Some(error);
                 }
                 SubscriptionEvent::Resubscribed => {
                     status.active = true;
-                    tracing::info!(filter = %status.filter, "resubscribed");
+                    tracing::info!(side, filter = %status.filter, "resubscribed");
                 }
                 SubscriptionEvent::Closed => return None,
             }
@@ -302,8 +337,12 @@ impl Metrics {
             counter!(SHADOW_REFUSED, labels).absolute(guard.shadow_refused);
         }
         for subscription in &status.subscriptions {
-            let subject = subscription.filter.to_string();
-            let labels = with_label(Label::new("messaging.destination.name", subject));
+            let labels = vec![
+                Label::new("messaging.system", subscription.system),
+                Label::new("mx.realm", status.realm.to_string()),
+                Label::new("mx.side", subscription.side.as_str()),
+                Label::new("messaging.destination.name", subscription.filter.to_string()),
+            ];
             counter!(LOST, labels.clone()).absolute(subscription.lost);
             gauge!(SUBSCRIPTION_ACTIVE, labels).set(u8::from(subscription.active));
         }

@@ -163,6 +163,7 @@ impl FederationFacade {
             facade.tasks.push(Task::spawn(Arc::clone(&service).run_election()));
         }
         facade.tasks.push(Task::spawn(Arc::clone(&service).evict_denied(denied_leases)));
+        facade.tasks.push(Task::spawn(Arc::clone(&service).repeat_notices()));
         facade.tasks.push(Task::spawn(service.expire()));
         facade.accept("subscribe", LeaseService::subscribe).await?;
         facade.accept("refresh", LeaseService::refresh).await?;
@@ -325,6 +326,8 @@ fn new_service(
         counts: Arc::clone(&counts),
         queued_bytes: Arc::default(),
         missed: Mutex::default(),
+        unreported: Mutex::default(),
+        notice_failed: Notify::new(),
         listed,
         unlisted_publishes: Semaphore::new(UNLISTED_PUBLISHES),
         denied,

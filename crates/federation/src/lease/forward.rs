@@ -1,7 +1,7 @@
 //! Delivery of events and notices to sinks, through one bounded queue per sink realm.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, MxPath, PathError};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Connection, ErrorKind, PublishOptions, TransportError};
+use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions, TransportError};
 use mesh_core::time::Backoff;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::notice::{EndReason, Notice, NoticeKind, notice_path};
 use super::table::{Lease, LeaseId};
@@ -67,7 +67,7 @@ define_counters! {
         gaps,
         /// Notices sent.
         notices,
-        /// Notices that could not be sent.
+        /// Notices that could not be sent. A `missed` notice is tried again while its lease lasts.
         notices_lost,
         /// Invalid entries in the shared store, which were skipped.
         invalid_records,
@@ -98,7 +98,8 @@ pub struct OutboxLimits {
     pub bytes: usize,
     /// The maximum size of queued event bodies per realm. Default: 8 MiB.
     pub bytes_per_realm: usize,
-    /// How long a message is retried while the backbone is unavailable. Default: 30 s.
+    /// How long a message is retried while the backbone is unavailable or the sink's realm has no
+    /// gateway there. The time in the queue counts. Default: 30 s.
     pub retry_timeout: Duration,
 }
 
@@ -128,12 +129,26 @@ pub(super) struct SinkSender {
     pub(super) queued_bytes: Arc<AtomicUsize>,
     /// The number of missed events of each lease that has a [`QueueItem::Missed`] in its queue.
     pub(super) missed: Mutex<HashMap<LeaseId, u64>>,
+    /// The counts of the `missed` notices that could not be sent. The service queues them again for
+    /// as long as their leases last.
+    pub(super) unreported: Mutex<BTreeMap<LeaseId, u64>>,
+    pub(super) notice_failed: Notify,
     pub(super) listed: ListedRealms,
     pub(super) unlisted_publishes: Semaphore,
     /// The leases to end. If the channel is full, a lease is reported again by its next event.
     pub(super) denied: mpsc::Sender<LeaseId>,
     /// The earliest monotonic time of the next warning.
     pub(super) next_warning: Mutex<Duration>,
+}
+
+/// An event or notice in the queue of its sink's realm.
+pub(super) struct Queued {
+    id: LeaseId,
+    lease: Arc<Lease>,
+    item: QueueItem,
+    /// The monotonic time after which a failure is not retried. It starts when the item is queued,
+    /// or a full queue for a realm that has gone would be retried for hours.
+    deadline: Duration,
 }
 
 pub(super) enum QueueItem {
@@ -196,7 +211,8 @@ impl Outbox<SinkSender> {
                     && realm.bytes.saturating_add(size) <= limits.bytes_per_realm
                     && (is_listed || body_fits && total.items - total.control_items < limits.total)
             };
-            let item = (id, Arc::clone(lease), QueueItem::Event(Arc::clone(&payload)));
+            let event = QueueItem::Event(Arc::clone(&payload));
+            let item = self.sender.queued(id, Arc::clone(lease), event);
             if !self.push(&lease.sink_realm, item, size, has_room) {
                 increment(&counts.queue_full);
                 tracing::debug!(sink = %lease.sink_realm, lease = %id, "outbox full; event dropped");
@@ -225,8 +241,8 @@ impl Outbox<SinkSender> {
     fn push_notice(self: &Arc<Self>, id: LeaseId, lease: Arc<Lease>, notice: QueueItem) -> bool {
         let limit = self.sender.max_notices;
         let sink = lease.sink_realm.clone();
-        let queued =
-            self.push(&sink, (id, lease, notice), 0, |realm, _| realm.control_items < limit);
+        let notice = self.sender.queued(id, lease, notice);
+        let queued = self.push(&sink, notice, 0, |realm, _| realm.control_items < limit);
         if !queued {
             increment(&self.sender.counts.notices_lost);
             self.sender.warn(&sink, id, &"the outbox is full");
@@ -237,18 +253,19 @@ impl Outbox<SinkSender> {
 
 impl Sender for SinkSender {
     type Peer = RealmName;
-    type Item = (LeaseId, Arc<Lease>, QueueItem);
+    type Item = Queued;
 
-    async fn send(outbox: &Arc<Outbox<Self>>, sink: &RealmName, (id, lease, outgoing): Self::Item) {
+    async fn send(outbox: &Arc<Outbox<Self>>, sink: &RealmName, queued: Queued) {
+        let Queued { id, lease, item, deadline } = queued;
         let this = &outbox.sender;
-        let kind = match outgoing {
+        let kind = match item {
             QueueItem::Event(payload) => {
                 let event = Event {
                     trace_id: payload.trace_id.as_deref(),
                     via: &payload.via,
                     ..this.event(&lease, &payload.body)
                 };
-                match this.publish(event).await {
+                match this.publish(event, this.options(), deadline).await {
                     Ok(()) => increment(&this.counts.forwarded),
                     Err(error) => {
                         increment(&this.counts.undelivered);
@@ -267,18 +284,34 @@ impl Sender for SinkSender {
             QueueItem::Ended(reason) => NoticeKind::Ended(reason),
             QueueItem::Missed => NoticeKind::Missed(this.missed.lock().remove(&id).unwrap_or(0)),
         };
-        match this.publish_notice(&lease, kind).await {
+        match this.publish_notice(&lease, kind, deadline).await {
             Ok(()) => increment(&this.counts.notices),
-            // The sink is not notified of this loss: that notice would fail as well.
             Err(error) => {
                 increment(&this.counts.notices_lost);
                 this.warn(sink, id, &error);
+                // A sink learns of an end from its next refresh, but of a gap only from its notice.
+                if let (NoticeKind::Missed(events), SendError::Backbone(_)) = (kind, error) {
+                    *this.unreported.lock().entry(id).or_default() += events;
+                    this.notice_failed.notify_one();
+                }
             }
         }
     }
 }
 
 impl SinkSender {
+    fn queued(&self, id: LeaseId, lease: Arc<Lease>, item: QueueItem) -> Queued {
+        let deadline = self.backbone.clock().monotonic().saturating_add(self.limits.retry_timeout);
+        Queued { id, lease, item, deadline }
+    }
+
+    /// Returns options that require a receiver, if the backbone can detect that there is none.
+    fn options(&self) -> PublishOptions {
+        let require_receiver =
+            self.backbone.transport().capabilities().has(Capability::ReceiverCheck);
+        PublishOptions { require_receiver, ..PublishOptions::confirmed() }
+    }
+
     fn warn(&self, sink: &RealmName, id: LeaseId, error: &dyn std::fmt::Display) {
         let now = self.backbone.clock().monotonic();
         let mut next = self.next_warning.lock();
@@ -301,12 +334,22 @@ impl SinkSender {
         Some(Arc::new(Payload { body, trace_id: trace_id(message), via, queued_bytes }))
     }
 
-    async fn publish_notice(&self, lease: &Lease, kind: NoticeKind) -> Result<(), SendError> {
+    async fn publish_notice(
+        &self,
+        lease: &Lease,
+        kind: NoticeKind,
+        deadline: Duration,
+    ) -> Result<(), SendError> {
         let from = MxPath::new(NOTICE_SOURCE)?;
         let to = notice_path(&lease.sink_path)?;
         let body = Notice::new(lease, kind).to_json();
-        self.publish(Event { from_path: Some(&from), to_path: &to, ..self.event(lease, &body) })
-            .await
+        let event = Event { from_path: Some(&from), to_path: &to, ..self.event(lease, &body) };
+        let options = match kind {
+            NoticeKind::Missed(_) => self.options(),
+            // A lease usually expires because its realm has gone, so nobody awaits this notice.
+            NoticeKind::Ended(_) => PublishOptions::confirmed(),
+        };
+        self.publish(event, options, deadline).await
     }
 
     /// Addresses `body` from the source of `lease` to its sink.
@@ -323,12 +366,16 @@ impl SinkSender {
         }
     }
 
-    async fn publish(&self, event: Event<'_>) -> Result<(), SendError> {
+    async fn publish(
+        &self,
+        event: Event<'_>,
+        options: PublishOptions,
+        deadline: Duration,
+    ) -> Result<(), SendError> {
         let transport = self.backbone.transport();
         let clock = self.backbone.clock();
         // Retries reuse the message ID, so the receiver can discard duplicates.
         let id = self.random.id();
-        let deadline = clock.monotonic().saturating_add(self.limits.retry_timeout);
         let mut attempt = 0;
         loop {
             let permit = if self.listed.contains(event.to.as_str()) {
@@ -338,7 +385,7 @@ impl SinkSender {
             };
             // Each attempt encodes the event again, so that a waiting realm holds no copy of it.
             let message = event.to_message(&id, clock.now(), self.signer.as_deref())?;
-            let Err(error) = transport.publish(message, PublishOptions::confirmed()).await else {
+            let Err(error) = transport.publish(message, options.clone()).await else {
                 return Ok(());
             };
             drop(permit);

@@ -41,7 +41,7 @@ use crate::local::{RetryingSubscription, SubscriptionEvent, Task};
 use crate::outbox::Outbox;
 use crate::{Call, ComponentHost, Handler, HostError, Registration, Remote};
 
-/// The delay before retrying a failed expiry or command registration.
+/// The delay before retrying a failed expiry, notice or command registration.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
@@ -139,7 +139,7 @@ pub(crate) struct ActiveRegistration {
 
 impl ActiveRegistration {
     /// Stops accepting the command and waits up to `timeout` for running handlers.
-    pub(super) async fn close(self, timeout: Duration) {
+    pub(crate) async fn close(self, timeout: Duration) {
         drop(self.task);
         let registration = self.registration.lock().take();
         if let Some(registration) = registration {
@@ -311,6 +311,20 @@ impl LeaseService {
     pub(super) async fn evict_denied(self: Arc<Self>, mut denied: mpsc::Receiver<LeaseId>) {
         while let Some(id) = denied.recv().await {
             self.end(id, EndReason::Evicted).await;
+        }
+    }
+
+    /// Queues the `missed` notices that could not be sent again, unless their leases have ended.
+    pub(super) async fn repeat_notices(self: Arc<Self>) {
+        let sender = &self.outbox.sender;
+        loop {
+            sender.notice_failed.notified().await;
+            self.clock().sleep(RETRY_DELAY).await;
+            let unreported = std::mem::take(&mut *sender.unreported.lock());
+            for (id, events) in unreported {
+                let Some(lease) = self.state.lock().table.lease(id) else { continue };
+                self.outbox.notify_missed(id, &Arc::new(lease), events);
+            }
         }
     }
 

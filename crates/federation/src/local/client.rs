@@ -183,10 +183,19 @@ impl LocalRequestReplyClient {
         params: &RawJson<'_>,
         timeout: Duration,
     ) -> Result<RawJson<'static>, LocalError> {
-        let Inner { realm, local, options, requests, reader } = &*self.0;
         if path.plane() != Plane::Accepts {
             return Err(LocalError::Plane { path: path.clone().into_owned() });
         }
+        self.request_in_any_plane(path, params, timeout).await
+    }
+
+    pub(crate) async fn request_in_any_plane(
+        &self,
+        path: &MxPath<'_>,
+        params: &RawJson<'_>,
+        timeout: Duration,
+    ) -> Result<RawJson<'static>, LocalError> {
+        let Inner { realm, local, options, requests, reader } = &*self.0;
         let subject = Topic::internal(realm, path)?;
         let reply_id = options.random.reply_id();
         let id = reply_id.to_string();

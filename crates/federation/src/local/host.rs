@@ -143,7 +143,7 @@ define_counters! {
     }
 }
 
-/// The outcome of the calls that were running when [`Registration::close`] was called.
+/// The outcome of the calls that were under way when [`Registration::close`] was called.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostReport {
@@ -182,8 +182,18 @@ impl ComponentHost {
         path: MxPath<'static>,
         handler: impl Handler,
     ) -> Result<Registration, HostError> {
+        self.accept_in(Plane::Accepts, path, handler).await
+    }
+
+    /// Like [`accept`](Self::accept), for a path in `plane`.
+    pub(crate) async fn accept_in(
+        &self,
+        plane: Plane,
+        path: MxPath<'static>,
+        handler: impl Handler,
+    ) -> Result<Registration, HostError> {
         let Inner { local, options, paths, .. } = &*self.0;
-        let topic = self.topic(&path, Plane::Accepts)?;
+        let topic = self.topic(&path, plane)?;
         if !paths.lock().insert(path.clone()) {
             return Err(HostError::AlreadyRegistered { path });
         }
@@ -258,7 +268,8 @@ impl Registration {
         self.command.active.load(Ordering::Relaxed)
     }
 
-    /// Unsubscribes and waits up to `timeout` for the running handlers.
+    /// Unsubscribes, and waits up to `timeout` for the calls that the bus has already sent to this
+    /// host. Other hosts of the same path take over without a failed call.
     pub async fn close(mut self, timeout: Duration) -> HostReport {
         let before = self.counts();
         let deadline = self.command.host.local().clock().monotonic().saturating_add(timeout);
@@ -283,25 +294,55 @@ struct Command {
 }
 
 impl Command {
-    /// Dispatches calls until `stop` delivers a shutdown deadline or the connection closes.
+    /// Serves calls until `stop` delivers a shutdown deadline or the connection closes.
     async fn serve(
         self: Arc<Self>,
         handler: Arc<dyn Handler>,
         mut subscription: RetryingSubscription,
-        mut stop: oneshot::Receiver<Duration>,
+        stop: oneshot::Receiver<Duration>,
+    ) {
+        let mut running = JoinSet::new();
+        let deadline = tokio::select! {
+            biased;
+            deadline = stop => deadline.unwrap_or_default(),
+            // No reply can be sent, so there is no reason to wait for handlers.
+            () = self.dispatch(&handler, &mut subscription, &mut running) => Duration::ZERO,
+        };
+
+        self.active.store(false, Ordering::Relaxed);
+        subscription.drain();
+        let finish = async {
+            self.dispatch(&handler, &mut subscription, &mut running).await;
+            while running.join_next().await.is_some() {}
+        };
+        let clock = self.host.0.local.clock();
+        port::timeout(&**clock, deadline.saturating_sub(clock.monotonic()), finish).await;
+
+        running.abort_all();
+        while let Some(result) = running.join_next().await {
+            if result.is_err() {
+                increment(&self.counters.cancelled);
+            }
+        }
+    }
+
+    /// Starts a handler for each call, until the subscription ends. This method is cancel safe.
+    async fn dispatch(
+        self: &Arc<Self>,
+        handler: &Arc<dyn Handler>,
+        subscription: &mut RetryingSubscription,
+        running: &mut JoinSet<()>,
     ) {
         let options = &self.host.0.options;
-        let mut running = JoinSet::new();
-        let deadline = loop {
+        loop {
             let item = tokio::select! {
                 biased;
-                deadline = &mut stop => break deadline.unwrap_or_default(),
                 Some(_) = running.join_next() => continue,
                 item = subscription.next(), if running.len() < options.concurrency.get() => item,
             };
             match item {
                 SubscriptionEvent::Message(message) => {
-                    running.spawn(Arc::clone(&self).call(Arc::clone(&handler), message));
+                    running.spawn(Arc::clone(self).call(Arc::clone(handler), message));
                 }
                 SubscriptionEvent::Gap(Some(lost)) => {
                     self.counters.lost.fetch_add(lost, Ordering::Relaxed);
@@ -314,25 +355,7 @@ impl Command {
                     tracing::warn!(path = %self.path, %error, "subscription lost");
                 }
                 SubscriptionEvent::Resubscribed => self.active.store(true, Ordering::Relaxed),
-                // No reply can be sent, so there is no reason to wait for handlers.
-                SubscriptionEvent::Closed => break Duration::ZERO,
-            }
-        };
-        self.active.store(false, Ordering::Relaxed);
-        drop(subscription);
-        self.drain(running, deadline).await;
-    }
-
-    /// Waits for the running calls until the monotonic time `deadline`, and cancels the others.
-    async fn drain(&self, mut running: JoinSet<()>, deadline: Duration) {
-        let clock = self.host.0.local.clock();
-        let timeout = deadline.saturating_sub(clock.monotonic());
-        let drain = async { while running.join_next().await.is_some() {} };
-        port::timeout(&**clock, timeout, drain).await;
-        running.abort_all();
-        while let Some(result) = running.join_next().await {
-            if result.is_err() {
-                increment(&self.counters.cancelled);
+                SubscriptionEvent::Closed => return,
             }
         }
     }

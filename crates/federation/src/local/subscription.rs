@@ -1,11 +1,13 @@
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use mesh_core::message::Message;
 use mesh_core::port::{
     Connection, ErrorKind, ReceiveError, SubscribeOptions, Subscription, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::time::Backoff;
+use tokio::task::coop::unconstrained;
 
 /// The delay before resubscribing.
 const RESUBSCRIBE_BACKOFF: Backoff =
@@ -19,6 +21,7 @@ pub(crate) struct RetryingSubscription {
     options: SubscribeOptions,
     subscription: Option<Subscription>,
     attempt: u32,
+    is_draining: bool,
     /// Whether other realms publish here. A message that the transport refuses then arrives empty,
     /// so that it counts as undecodable and cannot fake a gap.
     pub(crate) untrusted: bool,
@@ -34,7 +37,7 @@ pub(crate) enum SubscriptionEvent {
     Lost(TransportError),
     /// The subscription is active again.
     Resubscribed,
-    /// The connection was closed deliberately.
+    /// The subscription is drained, or the connection was closed deliberately.
     Closed,
 }
 
@@ -48,12 +51,32 @@ impl RetryingSubscription {
         let subscription =
             connection.transport().subscribe(filter.clone(), options.clone()).await?;
         let subscription = Some(subscription);
-        Ok(Self { connection, filter, options, subscription, attempt: 0, untrusted: false })
+        Ok(Self {
+            connection,
+            filter,
+            options,
+            subscription,
+            attempt: 0,
+            is_draining: false,
+            untrusted: false,
+        })
+    }
+
+    /// Unsubscribes. [`next`](Self::next) still returns the messages that the broker has sent, and
+    /// then `Closed`.
+    pub(crate) fn drain(&mut self) {
+        self.is_draining = true;
+        // `unconstrained` prevents an exhausted task budget from making a buffer look empty.
+        let drain = |open: Subscription| unconstrained(async { open.drain() }).now_or_never();
+        self.subscription = self.subscription.take().and_then(drain);
     }
 
     /// Returns the next message or state change. This method is cancel safe.
     pub(crate) async fn next(&mut self) -> SubscriptionEvent {
         let Some(subscription) = &mut self.subscription else {
+            if self.is_draining {
+                return SubscriptionEvent::Closed;
+            }
             self.connection.clock().sleep(RESUBSCRIBE_BACKOFF.max_delay(self.attempt)).await;
             let filter = self.filter.clone();
             let subscribe = self.connection.transport().subscribe(filter, self.options.clone());

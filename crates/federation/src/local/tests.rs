@@ -286,3 +286,12 @@ async fn host_and_client_resubscribe_until_connection_closes() {
     run_until_idle().await;
     assert!(!registration.is_active());
 }
+
+#[tokio::test]
+async fn close_answers_the_calls_that_have_not_started() {
+    let network = Network::new();
+    let registration = network.serve_echo().await;
+    let request = format!(r#"{{"correlationId":"c","replyTo":"{REPLY_TOPIC}","params":1}}"#);
+    network.publish(COUNT_TOPIC, request).await;
+    assert_eq!(registration.close(SECOND).await.finished, 1);
+}

@@ -5,7 +5,9 @@ mod tests;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::{join, join_all};
 use mesh_core::json::{JsonKind, RawJson};
 use mesh_core::mx::{EdgeCode, ErrorBody, MxPath};
 use serde::{Deserialize, Serialize};
@@ -37,8 +39,8 @@ use crate::{Call, ComponentHost, HostError, Registration};
 ///
 /// Dropping this value unregisters the commands.
 pub struct AdminApi {
-    _lease_commands: [ActiveRegistration; 2],
-    _sessions_command: Registration,
+    lease_commands: [ActiveRegistration; 2],
+    sessions_command: Registration,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -120,12 +122,18 @@ impl AdminApi {
         };
         let service = facade.service();
         Ok(Self {
-            _lease_commands: [
+            lease_commands: [
                 service.accept(command_path("leases"), leases).await?,
                 service.accept(command_path("evict"), evict).await?,
             ],
-            _sessions_command: host.accept(command_path("sessions"), sessions).await?,
+            sessions_command: host.accept(command_path("sessions"), sessions).await?,
         })
+    }
+
+    /// Stops serving the commands, and waits up to `timeout` for those that are under way.
+    pub async fn close(self, timeout: Duration) {
+        let leases = join_all(self.lease_commands.map(|command| command.close(timeout)));
+        join(leases, self.sessions_command.close(timeout)).await;
     }
 }
 

@@ -168,7 +168,8 @@ impl RealmClient {
         let mut facade = None;
         if let Some(mut leases) = options.leases.clone() {
             leases.signer = leases.signer.or_else(|| outbound.signer.clone());
-            leases.policy = leases.policy.or_else(|| Some(config.facade_policy()));
+            leases.policy =
+                leases.policy.or_else(|| Some(config.facade_policy(Arc::clone(local.clock()))));
             leases.listed = config.listed_realms();
             facade = Some(FederationFacade::start(&host, backbone.clone(), leases).await?);
         }
@@ -377,6 +378,9 @@ impl RealmClient {
 
     /// Stops all watches, then the lease facade, then the gateway, waiting up to `timeout` for each.
     /// Pending and later calls fail with [`RemoteError::Closed`]. The connections stay open.
+    ///
+    /// To restart a replica without a failed call, first await your own calls, then call this, and
+    /// then [close](Registration::close) the registrations.
     pub async fn close(&self, timeout: Duration) -> EdgeReport {
         let inner = &*self.0;
         inner.closing.send_replace(true);
@@ -396,6 +400,11 @@ impl RealmClient {
         };
         inner.pending_requests.close();
         report
+    }
+
+    #[cfg(feature = "service")]
+    pub(crate) fn local_requests(&self) -> &LocalRequestReplyClient {
+        &self.0.local
     }
 
     pub(super) fn clock(&self) -> &dyn Clock {

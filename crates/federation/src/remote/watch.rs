@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::select_all;
 use mesh_core::json::RawJson;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, MxPath, MxUri, Plane, Topic};
-use mesh_core::port::{ConnectionState, ConnectionStates, SubscribeOptions};
+use mesh_core::port::{Connection, ConnectionState, ConnectionStates, SubscribeOptions};
 use mesh_core::time::Backoff;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, TryAcquireError, watch};
+use tokio::task::coop::unconstrained;
 
 use super::client::{CallOptions, RealmClient, require_plane};
 use super::error::RemoteError;
@@ -118,9 +120,7 @@ impl RealmClient {
             (self.subscribe_local(uri.path()).await?, None)
         } else {
             let (events, mut task) = self.open_sink(&uri, &state_sender, gaps_sender).await?;
-            let mut backbone = self.outbound().backbone().transport().states();
-            // Skip the current state: only changes indicate a gap.
-            let _ = backbone.next().now_or_never();
+            let backbone = self.backbone_changes();
             task.request_lease(None).await?;
             (events, Some((task, backbone)))
         };
@@ -144,6 +144,19 @@ impl RealmClient {
             state_sender.send_replace(State::Ended(end));
         });
         Ok(Watch { uri, events, state, gaps, reported: Gaps::default(), stop, ended: None })
+    }
+
+    /// Returns the later states of every backbone on which events can arrive.
+    fn backbone_changes(&self) -> ConnectionStates {
+        let changes = |backbone: &Connection| {
+            let mut states = backbone.transport().states();
+            // Skip the current state: only changes indicate a gap.
+            let _ = unconstrained(states.next()).now_or_never();
+            states
+        };
+        let backbones =
+            self.0.options.gateway.also_listen.iter().chain([self.outbound().backbone()]);
+        ConnectionStates::new(select_all(backbones.map(changes)))
     }
 
     fn watch_permit(&self) -> Result<OwnedSemaphorePermit, RegisterError> {

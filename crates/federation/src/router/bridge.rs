@@ -15,6 +15,7 @@ use mesh_core::port::{
     SubscribeOptions, TransportError,
 };
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::watch;
 
 use super::counters::{Direction, Metrics, RouterCounters};
 use super::reason::DropReason;
@@ -23,9 +24,12 @@ use crate::local::{RetryingSubscription, SubscriptionEvent, Task};
 use crate::outbox::{Backlog, Outbox, Sender};
 
 /// Options for a [`RouterBridge`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 #[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct RouterOptions {
+    /// A [second backbone](crate::edge::GatewayOptions::also_listen) on which the router receives,
+    /// but never sends. Default: none.
+    pub also_listen: Option<Connection>,
     /// The shard of all router inboxes and of the realm's mailbox. Default: `00`.
     pub shard: Shard,
     /// The maximum size of an envelope. Default: [`DEFAULT_MAX_BYTES`].
@@ -43,6 +47,7 @@ pub struct RouterOptions {
 impl Default for RouterOptions {
     fn default() -> Self {
         Self {
+            also_listen: None,
             shard: Shard::default(),
             max_bytes: DEFAULT_MAX_BYTES,
             buffer: NonZeroUsize::MIN.saturating_add(1023),
@@ -57,7 +62,7 @@ impl Default for RouterOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouterStatus {
-    /// Whether the inbox subscription is active.
+    /// Whether the inbox subscription is active on every backbone.
     pub subscribed: bool,
     /// The number of queued messages, including those that are being published.
     pub queued: usize,
@@ -147,14 +152,17 @@ pub struct RouterReport {
 #[derive(Debug)]
 pub struct RouterBridge {
     inner: Arc<Inner>,
-    reader: Option<Task>,
+    /// One task for each backbone.
+    readers: Vec<Task>,
 }
 
 #[derive(Debug)]
 struct Inner {
     routes: RwLock<Routes>,
     outbox: Arc<Outbox<LinkSender>>,
-    subscribed: AtomicBool,
+    /// Whether the subscription of each reader is active.
+    subscribed: Vec<AtomicBool>,
+    closing: watch::Sender<bool>,
 }
 
 impl RouterBridge {
@@ -168,25 +176,21 @@ impl RouterBridge {
         options: RouterOptions,
     ) -> Result<Self, TransportError> {
         let realm = routes.realm().clone();
-        let has_groups = backbone.transport().capabilities().has(Capability::QueueGroups);
-        let subscribe = SubscribeOptions {
-            group: has_groups.then(QueueGroup::serve),
-            buffer: options.buffer,
-            timeout: options.timeout,
-        };
-        let topic = Topic::route_inbox(&realm, options.shard);
-        let mut inbox =
-            RetryingSubscription::open(backbone.clone(), topic.into(), subscribe).await?;
-        inbox.untrusted = true;
+        let mut inboxes = vec![open_inbox(&backbone, &realm, &options).await?];
+        if let Some(second) = &options.also_listen {
+            inboxes.push(open_inbox(second, &realm, &options).await?);
+        }
         let metrics = Metrics::new(backbone.system(), realm.as_str());
         let sender = LinkSender { backbone, realm, options, metrics, failing: Mutex::default() };
         let inner = Arc::new(Inner {
             routes: RwLock::new(routes),
             outbox: Outbox::new(sender),
-            subscribed: AtomicBool::new(true),
+            subscribed: inboxes.iter().map(|_| AtomicBool::new(true)).collect(),
+            closing: watch::Sender::new(false),
         });
-        let reader = Some(Task::spawn(Arc::clone(&inner).receive(inbox)));
-        Ok(Self { inner, reader })
+        let read = |(index, inbox)| Task::spawn(Arc::clone(&inner).read(index, inbox));
+        let readers = inboxes.into_iter().enumerate().map(read).collect();
+        Ok(Self { inner, readers })
     }
 
     /// Returns the current status.
@@ -195,7 +199,7 @@ impl RouterBridge {
         let outbox = &self.inner.outbox;
         let (backlog, _) = outbox.backlog();
         RouterStatus {
-            subscribed: self.inner.subscribed.load(Ordering::Relaxed),
+            subscribed: self.inner.subscribed.iter().all(|active| active.load(Ordering::Relaxed)),
             queued: backlog.items,
             queued_bytes: backlog.bytes,
             counters: outbox.sender.metrics.read(),
@@ -210,12 +214,18 @@ impl RouterBridge {
         update(&mut self.inner.routes.write())
     }
 
-    /// Stops receiving and publishes the queued messages, within `timeout`.
+    /// Unsubscribes, and forwards the messages that are queued or in transit, within `timeout`.
     pub async fn close(mut self, timeout: Duration) -> RouterReport {
-        self.reader = None;
+        self.inner.closing.send_replace(true);
         let outbox = &self.inner.outbox;
         let queued = outbox.backlog().0.items;
-        port::timeout(&**outbox.sender.backbone.clock(), timeout, outbox.drained()).await;
+        let finish = async {
+            for reader in &mut self.readers {
+                reader.join().await;
+            }
+            outbox.drained().await;
+        };
+        port::timeout(&**outbox.sender.backbone.clock(), timeout, finish).await;
         let lost = outbox.abort();
         RouterReport { finished: queued.saturating_sub(lost) as u64, lost: lost as u64 }
     }
@@ -227,8 +237,37 @@ impl Drop for RouterBridge {
     }
 }
 
+async fn open_inbox(
+    backbone: &Connection,
+    realm: &RealmName,
+    options: &RouterOptions,
+) -> Result<RetryingSubscription, TransportError> {
+    let has_groups = backbone.transport().capabilities().has(Capability::QueueGroups);
+    let subscribe = SubscribeOptions {
+        group: has_groups.then(QueueGroup::serve),
+        buffer: options.buffer,
+        timeout: options.timeout,
+    };
+    let topic = Topic::route_inbox(realm, options.shard);
+    let mut inbox = RetryingSubscription::open(backbone.clone(), topic.into(), subscribe).await?;
+    inbox.untrusted = true;
+    Ok(inbox)
+}
+
 impl Inner {
-    async fn receive(self: Arc<Self>, mut inbox: RetryingSubscription) {
+    /// Routes the messages of one inbox, and drains it when the router closes.
+    async fn read(self: Arc<Self>, index: usize, mut inbox: RetryingSubscription) {
+        let subscribed = &self.subscribed[index];
+        let mut closing = self.closing.subscribe();
+        tokio::select! {
+            biased;
+            _ = closing.wait_for(|closing| *closing) => inbox.drain(),
+            () = self.receive(&mut inbox, subscribed) => return,
+        }
+        self.receive(&mut inbox, subscribed).await;
+    }
+
+    async fn receive(&self, inbox: &mut RetryingSubscription, subscribed: &AtomicBool) {
         let LinkSender { realm, metrics, .. } = &self.outbox.sender;
         loop {
             match inbox.next().await {
@@ -242,14 +281,14 @@ impl Inner {
                 SubscriptionEvent::Gap(Some(lost)) => metrics.lagged(lost),
                 SubscriptionEvent::Gap(None) => metrics.interrupted(),
                 SubscriptionEvent::Lost(error) => {
-                    if self.subscribed.swap(false, Ordering::Relaxed) {
+                    if subscribed.swap(false, Ordering::Relaxed) {
                         metrics.interrupted();
                         tracing::warn!(%realm, %error, "router inbox subscription lost");
                     }
                 }
-                SubscriptionEvent::Resubscribed => self.subscribed.store(true, Ordering::Relaxed),
+                SubscriptionEvent::Resubscribed => subscribed.store(true, Ordering::Relaxed),
                 SubscriptionEvent::Closed => {
-                    return self.subscribed.store(false, Ordering::Relaxed);
+                    return subscribed.store(false, Ordering::Relaxed);
                 }
             }
         }

@@ -14,34 +14,41 @@
 //! | `unwatch` | `{id}` | `{known}` |
 //!
 //! In the watch commands, `id` identifies the watch and is chosen by the client.
+//!
+//! A realm's replicas share these commands, so `renew` and `unwatch` can reach one that does not run
+//! the watch. They are therefore passed on as a request to `watch.<id>.emits.control`, which only
+//! the right replica serves. That path is in the `emits` plane because gateways may already use it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{join_all, maybe_done};
 use mesh_core::guard::Mode;
 use mesh_core::json::RawJson;
-use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, MxUri, Profile, Topic};
+use mesh_core::mx::{EdgeCode, ErrorBody, MxPath, MxUri, Plane, Profile, Topic};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Connection, ErrorKind, SubscribeOptions, TransportError};
+use mesh_core::port::{self, Connection, ErrorKind, SubscribeOptions, TransportError};
 use mesh_core::text::error_chain;
+use mesh_core::time::Backoff;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval};
 
-use crate::edge::{EdgeGateway, EdgeStatus, Side};
+use crate::edge::{EdgeGateway, EdgeStatus};
 use crate::lease::{FederationCounts, FederationFacade};
 use crate::local::{RetryingSubscription, SubscriptionEvent};
 use crate::remote::is_permanent;
 use crate::{
-    Call, CallOptions, ComponentHost, HostError, LocalError, LocalOptions, LocalRequestReplyClient,
-    OsRandom, Random as _, RealmClient, Registration, RemoteError, Reply, Watch, WatchEnd,
-    WatchEvent,
+    Call, CallOptions, ComponentHost, HostError, HostOptions, LocalError, LocalOptions,
+    LocalRequestReplyClient, OsRandom, Random as _, RealmClient, Registration, RemoteError, Reply,
+    Watch, WatchEnd, WatchEvent,
 };
 
 /// The maximum timeout of [`AdminClient::call`].
@@ -52,6 +59,11 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const WATCH_START_TIMEOUT: Duration = Duration::from_secs(15);
 /// The gateway ends a watch that is not renewed within this time.
 const WATCH_LIFETIME: Duration = Duration::from_secs(30);
+/// A watch is unknown if no replica confirms a renewal in this time.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The delay between attempts to start a watch again after its gateway has stopped.
+const RESTART_BACKOFF: Backoff =
+    Backoff { min: Duration::from_millis(100), max: Duration::from_secs(10) };
 const MAX_WATCHES: usize = 64;
 const PAGE_SIZE: usize = 500;
 
@@ -109,8 +121,10 @@ pub struct GuardStatus {
 pub struct SubscriptionStatus {
     /// The subscribed topic or filter.
     pub topic: String,
-    /// `backbone` or `local`.
+    /// `backbone`, `also_listen` or `local`.
     pub side: String,
+    /// The kind of broker, such as `nats` or `rabbitmq`.
+    pub system: String,
     /// Whether the subscription is active.
     pub active: bool,
     /// Received messages.
@@ -139,7 +153,8 @@ impl GatewayStatus {
         });
         let subscriptions = status.subscriptions.iter().map(|status| SubscriptionStatus {
             topic: status.filter.to_string(),
-            side: if status.side == Side::Backbone { "backbone" } else { "local" }.to_owned(),
+            side: status.side.as_str().to_owned(),
+            system: status.system.to_owned(),
             active: status.active,
             received: status.received,
             lost: status.lost,
@@ -297,6 +312,17 @@ pub enum WatchItem {
 struct NumberedItem {
     number: u64,
     item: WatchItem,
+    /// Whether the watch has ended only on this gateway, so that the client should start it again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    restart: bool,
+}
+
+/// A request to the replica that runs a watch.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum WatchControl {
+    Renew,
+    Stop,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -343,10 +369,10 @@ fn command_path(command: &str) -> MxPath<'static> {
     MxPath::new(format!("_operator.accepts.{command}")).expect("a valid path")
 }
 
-/// Returns the path for the items of a watch, or `None` if `id` is not 32 lowercase hex digits.
-fn watch_path(id: &str) -> Option<MxPath<'static>> {
+/// Returns the path `name` of a watch, or `None` if `id` is not 32 lowercase hex digits.
+fn watch_path(id: &str, name: &str) -> Option<MxPath<'static>> {
     let is_valid = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    MxPath::new(format!("watch.{id}.emits.item")).ok().filter(|_| is_valid)
+    MxPath::new(format!("watch.{id}.emits.{name}")).ok().filter(|_| is_valid)
 }
 
 fn raw_value(json: &RawJson<'_>) -> serde_json::Result<Box<RawValue>> {
@@ -508,7 +534,8 @@ impl AdminClient {
     /// Returns [`AdminError::Remote`] if the other realm refuses the lease or does not reply.
     pub async fn watch(&self, uri: &str) -> Result<RemoteWatch<'_>, AdminError> {
         let id = OsRandom::new().id();
-        let topic = watch_path(&id).and_then(|path| Topic::internal(&self.realm, &path).ok());
+        let topic =
+            watch_path(&id, "item").and_then(|path| Topic::internal(&self.realm, &path).ok());
         let topic =
             topic.ok_or_else(|| AdminError::Subscription("the realm name is too long".into()))?;
         let items = RetryingSubscription::open(
@@ -527,13 +554,20 @@ impl AdminClient {
         if let Some(failure) = reply.failed {
             return Err(failure.into());
         }
-        // Delay the first renewal. An immediate one could reach a gateway that is shutting down,
-        // which would be misreported as a restart.
         let period = WATCH_LIFETIME / 3;
         let renewal = tokio::time::interval_at(Instant::now() + period, period);
         let id = WatchId { id: request.id };
         let uri = request.uri;
-        Ok(RemoteWatch { client: self, uri, id, items, renewal, last_number: 0, after_gap: None })
+        Ok(RemoteWatch {
+            client: self,
+            uri,
+            id,
+            items,
+            renewal,
+            last_number: 0,
+            after_gap: None,
+            restarts: None,
+        })
     }
 
     async fn request<T: DeserializeOwned>(
@@ -552,8 +586,9 @@ impl AdminClient {
 
 /// A watch that the gateway holds for an [`AdminClient`].
 ///
-/// The gateway forgets the watch if it restarts or [`next`](Self::next) is not polled for 30 seconds.
-/// `next` waits through any outage, starts a forgotten watch again and reports the possible gap.
+/// The gateway forgets the watch if it stops or [`next`](Self::next) is not polled for 30 seconds.
+/// `next` waits through any outage, starts a forgotten watch again on any replica, and reports the
+/// possible gap.
 #[derive(Debug)]
 pub struct RemoteWatch<'a> {
     client: &'a AdminClient,
@@ -565,6 +600,8 @@ pub struct RemoteWatch<'a> {
     /// An item that arrived after a gap in the sequence numbers. It is returned once the gap has
     /// been reported.
     after_gap: Option<WatchItem>,
+    /// The number of attempts to start the watch again, or `None` while a gateway runs it.
+    restarts: Option<u32>,
 }
 
 enum Renewal {
@@ -621,9 +658,14 @@ impl RemoteWatch<'_> {
     /// Returns the item in `payload`, or first the gap before it. Returns `None` if it is malformed.
     fn read_item(&mut self, payload: &[u8]) -> Option<WatchItem> {
         let json = RawJson::from_slice(payload, usize::MAX).ok()?;
-        let NumberedItem { number, item } = serde_json::from_str(json.as_str()).ok()?;
+        let NumberedItem { number, item, restart } = serde_json::from_str(json.as_str()).ok()?;
         let missed = number.saturating_sub(self.last_number).saturating_sub(1);
         self.last_number = self.last_number.max(number);
+        if restart {
+            self.restarts = Some(0);
+            self.renewal.reset_immediately();
+            return Some(WatchItem::Missed(missed));
+        }
         if missed == 0 {
             return Some(item);
         }
@@ -632,10 +674,15 @@ impl RemoteWatch<'_> {
     }
 
     async fn renew(&mut self) -> Result<Renewal, AdminError> {
-        let reply: WatchKnown = self.client.request("renew", &self.id, REQUEST_TIMEOUT).await?;
-        if reply.known {
-            return Ok(Renewal::Extended);
+        if self.restarts.is_none() {
+            let reply: WatchKnown = self.client.request("renew", &self.id, REQUEST_TIMEOUT).await?;
+            if reply.known {
+                return Ok(Renewal::Extended);
+            }
         }
+        let attempt = self.restarts.unwrap_or(0);
+        self.restarts = Some(attempt.saturating_add(1));
+        self.renewal.reset_after(RESTART_BACKOFF.max_delay(attempt));
         // The ID changes, because a replica may still publish items under the old one.
         *self = self.client.watch(&self.uri).await?;
         Ok(Renewal::Restarted)
@@ -643,6 +690,9 @@ impl RemoteWatch<'_> {
 
     /// Ends the watch. If the gateway is unreachable, the watch expires there instead.
     pub async fn stop(self) {
+        if self.restarts.is_some() {
+            return;
+        }
         let reply = self.client.request::<WatchKnown>("unwatch", &self.id, REQUEST_TIMEOUT).await;
         if let Err(error) = reply {
             tracing::debug!(%error, "cannot stop the watch");
@@ -653,27 +703,15 @@ impl RemoteWatch<'_> {
 /// Serves the admin commands until it is dropped.
 pub(super) struct AdminServer {
     state: Arc<ServerState>,
-    _registrations: Vec<Registration>,
+    registrations: Vec<Registration>,
 }
 
 struct ServerState {
     client: RealmClient,
+    /// Has no queue group, because it serves only the paths of this replica's watches.
     host: ComponentHost,
-    /// The expiry of each watch on the monotonic clock.
-    watches: Mutex<HashMap<String, watch::Sender<Duration>>>,
+    watch_permits: Arc<Semaphore>,
     relays: Mutex<JoinSet<()>>,
-}
-
-/// Removes a watch from the table when dropped.
-struct WatchSlot {
-    state: Arc<ServerState>,
-    id: String,
-}
-
-impl Drop for WatchSlot {
-    fn drop(&mut self) {
-        self.state.watches.lock().remove(&self.id);
-    }
 }
 
 impl AdminServer {
@@ -690,10 +728,11 @@ impl AdminServer {
             std::future::ready(require_local(&call).and_then(|()| status()))
         };
         let mut registrations = vec![host.accept(command_path("guards"), status).await?];
+        let options = HostOptions { group: None, ..HostOptions::default() };
         let state = Arc::new(ServerState {
             client: client.clone(),
-            host: host.clone(),
-            watches: Mutex::default(),
+            host: ComponentHost::new(host.realm().clone(), host.local().clone(), options),
+            watch_permits: Arc::new(Semaphore::new(MAX_WATCHES)),
             relays: Mutex::default(),
         });
         for command in ["call", "emit", "watch", "renew", "unwatch"] {
@@ -701,16 +740,24 @@ impl AdminServer {
             let handler = move |call: Call| Arc::clone(&state).handle(command, call);
             registrations.push(host.accept(command_path(command), handler).await?);
         }
-        Ok(Self { state, _registrations: registrations })
+        Ok(Self { state, registrations })
     }
 
-    /// Waits up to `timeout` for the watches to publish their last item. Close the client first.
-    pub(super) async fn drain(&self, timeout: Duration) {
-        let mut relays = std::mem::take(&mut *self.state.relays.lock());
-        tokio::select! {
-            () = async { while relays.join_next().await.is_some() {} } => {}
-            () = self.state.host.local().clock().sleep(timeout) => {}
-        }
+    /// Finishes the commands that are under way, closes the client, and lets the watches publish their
+    /// last item. Each step may take `timeout`.
+    pub(super) async fn close(self, timeout: Duration) {
+        let clock = &**self.state.host.local().clock();
+        // A call that outlasts the first step fails with the client, and can still send that error.
+        let commands = self.registrations.into_iter().map(|it| it.close(timeout.saturating_mul(3)));
+        let mut commands = pin!(maybe_done(join_all(commands)));
+        port::timeout(clock, timeout, &mut commands).await;
+        self.state.client.close(timeout).await;
+        let finish = async {
+            commands.await;
+            let mut relays = std::mem::take(&mut *self.state.relays.lock());
+            while relays.join_next().await.is_some() {}
+        };
+        port::timeout(clock, timeout, finish).await;
     }
 }
 
@@ -720,8 +767,8 @@ impl ServerState {
         match command {
             "call" | "emit" => self.send(command, decode(&call)?).await,
             "watch" => self.start_watch(decode(&call)?).await,
-            "renew" => self.set_expiry(&decode(&call)?, self.next_expiry()),
-            _ => self.set_expiry(&decode(&call)?, Duration::ZERO),
+            "renew" => self.control(decode(&call)?, WatchControl::Renew).await,
+            _ => self.control(decode(&call)?, WatchControl::Stop).await,
         }
     }
 
@@ -754,40 +801,52 @@ impl ServerState {
     }
 
     async fn start_watch(self: Arc<Self>, WatchRequest { uri, id }: WatchRequest) -> Reply {
-        let path = watch_path(&id).ok_or_else(|| bad_request("`to` must be 32 hex digits"))?;
+        let paths = watch_path(&id, "item").zip(watch_path(&id, "control"));
+        let (path, control) = paths.ok_or_else(|| bad_request("`id` must be 32 hex digits"))?;
+        let permit = Arc::clone(&self.watch_permits)
+            .try_acquire_owned()
+            .map_err(|_| ErrorBody::from_edge_code(EdgeCode::RateLimited, "watch limit reached"))?;
         let (sender, expiry) = watch::channel(self.next_expiry());
-        {
-            let mut watches = self.watches.lock();
-            if watches.len() >= MAX_WATCHES {
-                return Err(ErrorBody::from_edge_code(
-                    EdgeCode::RateLimited,
-                    "watch limit reached",
-                ));
-            }
-            if watches.contains_key(&id) {
-                return Err(bad_request("a watch with this ID exists"));
-            }
-            watches.insert(id.clone(), sender);
-        }
-        let slot = WatchSlot { state: Arc::clone(&self), id };
-        let failed = match self.client.watch(&uri).await {
-            Ok(watch) => {
-                let mut relays = self.relays.lock();
-                while relays.try_join_next().is_some() {}
-                relays.spawn(async move {
-                    slot.state.relay(watch, &path, expiry).await;
-                    drop(slot);
-                });
-                None
-            }
-            Err(error) => Some(RemoteFailure { retryable: !is_permanent(&error), ..error.into() }),
+        let state = Arc::clone(&self);
+        let set_expiry = move |call: Call| std::future::ready(state.set_expiry(&sender, &call));
+        let control = match self.host.accept_in(Plane::Emits, control, set_expiry).await {
+            Err(HostError::Transport(error)) => return watch_failed(error.into()),
+            accepted => accepted.map_err(bad_request)?,
         };
-        reply(&WatchReply { failed })
+        let watch = match self.client.watch(&uri).await {
+            Ok(watch) => watch,
+            Err(error) => return watch_failed(error),
+        };
+
+        let state = Arc::clone(&self);
+        let mut relays = self.relays.lock();
+        while relays.try_join_next().is_some() {}
+        relays.spawn(async move {
+            state.relay(watch, &path, expiry).await;
+            control.close(CONTROL_TIMEOUT).await;
+            drop(permit);
+        });
+        reply(&WatchReply { failed: None })
     }
 
-    fn set_expiry(&self, watch: &WatchId, expiry: Duration) -> Reply {
-        let previous = self.watches.lock().get(&watch.id).map(|sender| sender.send_replace(expiry));
-        reply(&WatchKnown { known: previous.is_some() })
+    /// Sends `request` to the replica that runs the watch, which may be this one.
+    async fn control(&self, WatchId { id }: WatchId, request: WatchControl) -> Reply {
+        let Some(path) = watch_path(&id, "control") else {
+            return reply(&WatchKnown { known: false });
+        };
+        let body = RawJson::from_serialize(&request).map_err(handler_error)?;
+        let requests = self.client.local_requests();
+        let known = requests.request_in_any_plane(&path, &body, CONTROL_TIMEOUT).await.is_ok();
+        reply(&WatchKnown { known })
+    }
+
+    fn set_expiry(&self, expiry: &watch::Sender<Duration>, call: &Call) -> Reply {
+        let next = match decode(call)? {
+            WatchControl::Renew => self.next_expiry(),
+            WatchControl::Stop => Duration::ZERO,
+        };
+        expiry.send(next).map_err(|_| handler_error("the watch has ended"))?;
+        Ok(RawJson::NULL)
     }
 
     fn next_expiry(&self) -> Duration {
@@ -804,8 +863,9 @@ impl ServerState {
         for number in 1.. {
             let event = tokio::select! {
                 event = watch.next() => event,
-                () = self.expired(&mut expiry) => return watch.stop().await,
+                () = self.expired(&mut expiry) => break,
             };
+            let restart = matches!(event, WatchEvent::Ended(WatchEnd::Stopped));
             let item = match event {
                 WatchEvent::Event(body) => {
                     raw_value(&body).map_or(WatchItem::Missed(1), WatchItem::Event)
@@ -814,7 +874,7 @@ impl ServerState {
                 WatchEvent::Ended(end) => WatchItem::Ended(end_reason(&end)),
             };
             let is_last = matches!(item, WatchItem::Ended(_));
-            let error = match RawJson::from_serialize(&NumberedItem { number, item }) {
+            let error = match RawJson::from_serialize(&NumberedItem { number, item, restart }) {
                 Ok(json) => {
                     self.host.emit(path, &json).await.err().map(|error| error_chain(&error))
                 }
@@ -828,6 +888,9 @@ impl ServerState {
                 return;
             }
         }
+        // Renewals fail from now on.
+        drop(expiry);
+        watch.stop().await;
     }
 
     async fn expired(&self, expiry: &mut watch::Receiver<Duration>) {
@@ -843,6 +906,12 @@ impl ServerState {
             }
         }
     }
+}
+
+fn watch_failed(error: RemoteError) -> Reply {
+    // Only this gateway has closed, and another can take the watch.
+    let retryable = matches!(error, RemoteError::Closed) || !is_permanent(&error);
+    reply(&WatchReply { failed: Some(RemoteFailure { retryable, ..error.into() }) })
 }
 
 fn end_reason(end: &WatchEnd) -> String {
@@ -886,7 +955,6 @@ fn bad_request(error: impl ToString) -> ErrorBody<'static> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::HostOptions;
     use crate::test_network::Network;
 
     #[tokio::test(start_paused = true)]

@@ -69,6 +69,7 @@ pub(super) struct ConfigFile {
     #[serde(default = "default_mailboxes")]
     pub(super) mailboxes: Spanned<BTreeSet<Mailbox>>,
     pub(super) backbone: Bus,
+    also_listen: Option<Bus>,
     local: Bus,
     #[serde(default)]
     pub(super) state: State,
@@ -371,6 +372,12 @@ impl GatewayConfig {
         &self.file.backbone
     }
 
+    /// Returns the [second backbone](crate::edge::GatewayOptions::also_listen), if there is one.
+    #[must_use]
+    pub fn also_listen(&self) -> Option<&Bus> {
+        self.file.also_listen.as_ref()
+    }
+
     /// Returns the broker of the realm's own components.
     #[must_use]
     pub fn local(&self) -> &Bus {
@@ -409,8 +416,8 @@ impl GatewayConfig {
         let mut guards = GuardConfig::new(self.file.realm.clone(), secret);
         guards.leeway = rules.leeway;
         guards.max_skew = rules.max_skew;
+        guards.policy = rules.message_policy();
         guards.rate = rules.rate;
-        guards.policy = rules.policy;
         guards.shadow = rules.shadow;
         guards
     }
@@ -426,6 +433,14 @@ impl ConfigFile {
             let message = "`mailboxes` must contain `legacy` and `mx`";
             let hint = "list both, and use a policy to reject messages";
             errors.push(ConfigError::new(&self.mailboxes, "mailboxes", message, hint));
+        }
+        if self.also_listen.as_ref() == Some(&self.backbone) {
+            errors.push(ConfigError {
+                code: "same-backbone",
+                span: 0..0,
+                message: "`also_listen` is the same as `backbone`".into(),
+                hint: "to send on the other broker, swap the values of the two keys",
+            });
         }
         let allowed = self.peers.values().filter_map(|peer| peer.allow.as_ref()).flatten();
         for prefix in self.policy.deny.iter().chain(allowed) {
@@ -580,6 +595,7 @@ impl ConfigFile {
             ("gateway", self.gateway != new.gateway),
             ("mailboxes", self.mailboxes != new.mailboxes),
             ("backbone", self.backbone != new.backbone),
+            ("also_listen", self.also_listen != new.also_listen),
             ("local", self.local != new.local),
             ("state", self.state != new.state),
             ("profile", self.profile != new.profile),
@@ -624,10 +640,6 @@ impl PathPolicy {
 
 impl guard::Policy for PathPolicy {
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        // This realm asked for these messages: a reply can only complete a request to its sender.
-        if inbound.kind.is_reply() || inbound.watched {
-            return PolicyDecision::Allow;
-        }
         if let denied @ PolicyDecision::Deny(_) = self.denied.decide(inbound) {
             return denied;
         }

@@ -7,6 +7,8 @@
 
 pub mod admin;
 mod config;
+#[cfg(test)]
+mod tests;
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -21,13 +23,14 @@ use mesh_core::json::RawJson;
 use mesh_core::mx::Profile;
 use mesh_core::port::{Clock, Connection};
 use mesh_core::store::KeyValue;
+use mesh_core::text::error_chain;
 use serde::Serialize;
 
 use crate::discovery::{
     Discovery, DiscoveryOptions, Document, HttpsDirect, HttpsServer, PublishedDocument, Roots,
     RoutesOptions, ServerOptions, TlsFiles, routes,
 };
-use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayOptions};
+use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayOptions, Side};
 use crate::lease::{FederationFacade, FederationOptions};
 use crate::router::{RouterBridge, RouterOptions, Routes};
 use crate::security::{
@@ -47,7 +50,7 @@ const INGRESS_CAPACITY: NonZeroUsize = NonZeroUsize::MIN.saturating_add(1_023);
 const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
 const PERMISSIONS_HINT: &str = "check that `local` and `backbone` are not swapped, that `realm` \
-    matches them, and that both users have the permissions listed in docs/protocol.md §4";
+    matches them, and that all users have the permissions listed in docs/protocol.md §4";
 const JWKS_HINT: &str = "`mesh federation keygen` prints a JWKS";
 
 /// Persistent storage for a gateway's state.
@@ -69,13 +72,13 @@ impl fmt::Debug for Stores {
 
 /// An error from starting or reloading a [`GatewayService`].
 #[derive(Debug, thiserror::Error)]
-#[error("{context}: {source}")]
+#[error("{context}: {}", error_chain(&**.cause))]
 #[non_exhaustive]
 pub struct ServiceError {
     /// The component, file or address that failed.
     pub context: String,
     /// The cause.
-    pub source: Box<dyn Error + Send + Sync>,
+    pub cause: Box<dyn Error + Send + Sync>,
     /// Advice on how to fix the error.
     pub hint: &'static str,
 }
@@ -86,7 +89,7 @@ fn with_context<E: Into<Box<dyn Error + Send + Sync>>>(
     hint: &'static str,
 ) -> impl FnOnce(E) -> ServiceError {
     let context = mesh_core::credential::redact_url(&context.to_string());
-    move |error| ServiceError { context, source: error.into(), hint }
+    move |error| ServiceError { context, cause: error.into(), hint }
 }
 
 /// The result of [`GatewayService::reload`].
@@ -121,15 +124,13 @@ pub struct GatewayService {
     /// The configuration at startup.
     config: ConfigFile,
     gateway: Arc<EdgeGateway>,
-    client: RealmClient,
     facade: FederationFacade,
     admin: AdminServer,
     router: Option<RouterBridge>,
     https: Option<HttpsServer>,
     async_guards: Vec<StagedGuard>,
-    // Both serve their commands until they are dropped.
-    _sessions: SessionsFacade,
-    _admin_api: AdminApi,
+    sessions: SessionsFacade,
+    admin_api: AdminApi,
 }
 
 impl GatewayService {
@@ -152,6 +153,7 @@ impl GatewayService {
     }
 
     /// Starts a gateway and returns when it is subscribed. Without `stores`, state is in memory.
+    /// `also_listen` is the connection for [`GatewayConfig::also_listen`].
     ///
     /// # Errors
     /// Returns an error if a key file or store cannot be read, a broker denies a subscription, or
@@ -159,6 +161,7 @@ impl GatewayService {
     pub async fn start(
         config: &GatewayConfig,
         backbone: Connection,
+        also_listen: Option<Connection>,
         local: Connection,
         stores: Option<Stores>,
         clock: Arc<dyn Clock>,
@@ -169,7 +172,7 @@ impl GatewayService {
         let signer = signer(config)?;
         let async_guards = async_guards(config, discovery.as_ref(), stores, &clock)?;
         let edge = edge_config(file, file.rules(&async_guards));
-        let startup = Startup { config, backbone, local, stores, signer };
+        let startup = Startup { config, backbone, also_listen, local, stores, signer };
 
         // Leases and sessions start before the gateway admits requests for them.
         let host = startup.host(HostOptions::default());
@@ -202,14 +205,13 @@ impl GatewayService {
         Ok(Self {
             config: file.clone(),
             gateway,
-            client,
             facade,
             admin,
             router,
             https,
             async_guards,
-            _sessions: sessions,
-            _admin_api: admin_api,
+            sessions,
+            admin_api,
         })
     }
 
@@ -230,7 +232,10 @@ impl GatewayService {
     /// Returns the topics that the gateway subscribes to.
     #[must_use]
     pub fn topics(&self) -> Vec<String> {
-        self.gateway.status().subscriptions.iter().map(|status| status.filter.to_string()).collect()
+        let mut subscriptions = self.gateway.status().subscriptions;
+        // Both backbones have the same mailboxes.
+        subscriptions.retain(|status| status.side != Side::AlsoListen);
+        subscriptions.iter().map(|status| status.filter.to_string()).collect()
     }
 
     /// Returns whether all of the gateway's subscriptions are active.
@@ -262,15 +267,16 @@ impl GatewayService {
         if let Some(https) = self.https {
             https.close().await;
         }
-        // Watches end first, while the gateway still receives the replies of other realms.
-        self.client.close(timeout).await;
-        self.admin.drain(timeout).await;
+        // Outgoing calls and watches end first, while the gateway still receives their replies.
+        self.admin.close(timeout).await;
+        self.admin_api.close(timeout).await;
         let leases = self.facade.close(timeout).await;
         let router_lost = match self.router {
             Some(router) => Some(router.close(timeout).await.lost),
             None => None,
         };
         let edge = self.gateway.close(timeout).await;
+        self.sessions.close(timeout).await;
         ShutdownReport {
             finished: edge.finished,
             timed_out: edge.timed_out,
@@ -291,6 +297,7 @@ impl fmt::Debug for GatewayService {
 struct Startup<'a> {
     config: &'a GatewayConfig,
     backbone: Connection,
+    also_listen: Option<Connection>,
     local: Connection,
     stores: Option<&'a Stores>,
     signer: Option<Arc<dyn Sign>>,
@@ -309,7 +316,7 @@ impl Startup<'_> {
         let mut options = lease_options(&self.config.file, &self.backbone);
         options.store = self.stores.map(|stores| Arc::clone(&stores.leases));
         options.signer.clone_from(&self.signer);
-        options.policy = Some(edge.facade_policy());
+        options.policy = Some(edge.facade_policy(Arc::clone(self.local.clock())));
         options.listed = edge.listed_realms();
         FederationFacade::start(host, self.backbone.clone(), options)
             .await
@@ -339,7 +346,7 @@ impl Startup<'_> {
             host,
             self.backbone.clone(),
             Arc::clone(directory),
-            edge.facade_policy(),
+            edge.facade_policy(Arc::clone(self.local.clock())),
             self.signer.clone(),
             Arc::new(OsRandom::new()),
         )
@@ -353,6 +360,7 @@ impl Startup<'_> {
         pending: PendingRequests,
     ) -> Result<Arc<EdgeGateway>, ServiceError> {
         let options = GatewayOptions {
+            also_listen: self.also_listen.clone(),
             pending_requests: Some(pending),
             signer: self.signer.clone(),
             legacy_raw_mailbox: self.config.file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
@@ -393,6 +401,8 @@ impl Startup<'_> {
             profile: file.profile.into(),
             // A watch outlasts any outage, and expires when its admin client stops renewing it.
             resubscribe_timeout: Duration::MAX,
+            // Watches report an outage of either backbone as a gap.
+            gateway: GatewayOptions { also_listen: self.also_listen.clone(), ..Default::default() },
             ..RealmOptions::default()
         };
         let realm = self.config.realm().clone();
@@ -410,7 +420,8 @@ impl Startup<'_> {
     async fn start_router(&self, routes: Routes) -> Result<RouterBridge, ServiceError> {
         let hint = "the backbone user must be allowed to subscribe to mx/route/1/<realm>/00; \
             set the realm's `parent` or `children` in the mesh file";
-        RouterBridge::start(self.backbone.clone(), routes, RouterOptions::default())
+        let options = RouterOptions { also_listen: self.also_listen.clone(), ..Default::default() };
+        RouterBridge::start(self.backbone.clone(), routes, options)
             .await
             .map_err(with_context("router", hint))
     }

@@ -3,7 +3,9 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use mesh_core::guard::{Inbound, Now, Policy, PolicyDecision};
 use mesh_core::json::{JsonKind, RawJson};
@@ -46,7 +48,7 @@ pub struct SessionsFacade {
     backbone: Connection,
     signer: Option<Arc<dyn Sign>>,
     random: Arc<dyn Random>,
-    _registrations: Vec<Registration>,
+    registrations: Vec<Registration>,
 }
 
 /// A directory and the policy that controls access to it.
@@ -138,7 +140,12 @@ impl SessionsFacade {
             accept(host, &sessions, "heartbeat", heartbeat).await?,
             accept(host, &sessions, "lookup", lookup).await?,
         ];
-        Ok(Self { sessions, backbone, signer, random, _registrations: registrations })
+        Ok(Self { sessions, backbone, signer, random, registrations })
+    }
+
+    /// Stops serving the commands, and waits up to `timeout` for those that are under way.
+    pub async fn close(self, timeout: Duration) {
+        join_all(self.registrations.into_iter().map(|command| command.close(timeout))).await;
     }
 
     /// Returns the directory.

@@ -160,7 +160,7 @@ async fn restored_sessions_and_commands_follow_the_current_policy() {
     let config = EdgeConfig::new(realm("home"));
     let random = Arc::new(SeededRandom::new(1));
     let sessions = directory(&fixture, Some(&store)).await;
-    let policy = config.facade_policy();
+    let policy = config.facade_policy(Arc::new(fixture.clock.clone()));
     let edge = Edge::new(config, random.clone()).unwrap();
     let host = fixture.host("g1");
     let facade = SessionsFacade::start(&host, fixture.connect(), sessions, policy, None, random);

@@ -1,5 +1,6 @@
 //! Carries out the decision for one message: forwards it, and sends the reply.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::message::{HeaderName, HeaderValue, Message};
@@ -47,8 +48,7 @@ impl Shared {
             return;
         }
         if let Some(event) = self.watch_event(&message) {
-            let requests = self.options.pending_requests.as_ref();
-            if requests.is_some_and(|requests| requests.is_watched(&event)) {
+            if self.is_watched(&event) {
                 // The other replica's policy dropped the event, so it must pass the guards here.
                 self.handle(MailboxKind::default(), message.clone()).await;
             }
@@ -78,10 +78,7 @@ impl Shared {
                     action = check.run(&self.edge, &**self.backbone.clock()).await;
                 }
                 Action::Drop(DroppedMessage { guard, reason }) => {
-                    // Only the replica that runs a watch can exempt its events from the policy.
-                    if guard == "policy" && self.watch_event(&message).is_some() {
-                        self.forward_to_replicas(&message).await;
-                    }
+                    self.follow_up_watched_event(guard, &message).await;
                     tracing::debug!(?mailbox, guard, %reason, "message dropped");
                     return None;
                 }
@@ -104,6 +101,31 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Does nothing unless the message that `guard` has dropped may belong to a watch.
+    async fn follow_up_watched_event(&self, guard: &str, message: &Message) {
+        if guard == "rate"
+            && let Some(event) = self.watch_event(message)
+            && !self.warned_of_rate.swap(true, Ordering::Relaxed)
+        {
+            let realm = event.from.realm.as_str();
+            tracing::warn!(
+                "dropping watched events above the rate limit; if this traffic is expected, raise \
+                 `peers.{realm:?}.rate` (in Rust, `RateLimits::listed`)"
+            );
+        }
+        // Only the replica that runs a watch knows that its events were requested.
+        if self.edge.is_access_guard(guard)
+            && let Some(event) = self.watch_event(message)
+            && !self.is_watched(&event)
+        {
+            self.forward_to_replicas(message).await;
+        }
+    }
+
+    fn is_watched(&self, event: &Envelope<'_>) -> bool {
+        self.options.pending_requests.as_ref().is_some_and(|requests| requests.is_watched(event))
     }
 
     async fn send_error_reply(&self, error: ErrorReply) {

@@ -6,7 +6,7 @@
 //! | Phase | Mailbox tasks | Other tasks |
 //! |---|---|---|
 //! | `Running` | receive messages | relay replies, time out requests and clean up |
-//! | `Draining` | finish their buffered messages, and end | continue, so that pending requests are answered |
+//! | `Draining` | unsubscribe, finish the messages that the broker has sent, and end | continue, so that pending requests are answered |
 //! | `Stopped` | ended or aborted | finish their jobs, unless draining timed out |
 //!
 //! Only [`EdgeGateway::close`] changes the phase, and only in that order.
@@ -16,7 +16,7 @@ mod tasks;
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -130,6 +130,8 @@ struct Shared {
     duplicates: RealmLimiter,
     /// The number of failures in this cleanup interval that called for a warning.
     warnings: AtomicU64,
+    /// Whether this cleanup interval has had its warning about rate-limited watched events.
+    warned_of_rate: AtomicBool,
     order: EventOrder,
     /// Limits the events that wait for earlier events.
     queued_events: RealmLimiter,
@@ -161,11 +163,17 @@ impl EdgeGateway {
 
         // All subscriptions open before any task starts, so a failure leaves nothing running. Those
         // for replies open first, so that none is missed once requests arrive.
-        let subscriptions = Subscriptions {
+        let mut subscriptions = Subscriptions {
             replies: subscribe_to_replies(&edge, &local, &options).await?,
             forwarded: subscribe_to_replicas(edge.realm(), &local, &options).await?,
-            mailboxes: subscribe_to_mailboxes(edge.realm(), &backbone, &options).await?,
+            mailboxes: subscribe_to_mailboxes(edge.realm(), &backbone, Side::Backbone, &options)
+                .await?,
         };
+        if let Some(second) = &options.also_listen {
+            let mailboxes =
+                subscribe_to_mailboxes(edge.realm(), second, Side::AlsoListen, &options);
+            subscriptions.mailboxes.extend(mailboxes.await?);
+        }
         let shared = Arc::new(Shared::new(edge, backbone, local, options, &subscriptions));
         let tasks = Tasks::spawn(&shared, subscriptions);
         Ok(Self { shared, tasks: Mutex::new(Some(tasks)) })
@@ -187,7 +195,8 @@ impl EdgeGateway {
         let messages = stream::poll_fn(move |context| receiver.poll_recv(context))
             .map(move |envelope: bytes::Bytes| Message::new(subject.clone(), envelope));
         if let Some(tasks) = self.tasks.lock().as_mut() {
-            tasks.mailboxes.spawn(Arc::clone(&self.shared).run_mailbox(kind, messages.boxed()));
+            let shared = Arc::clone(&self.shared);
+            tasks.mailboxes.spawn(shared.run_mailbox(kind, messages.boxed(), Phase::Draining));
         }
         sender
     }
@@ -228,7 +237,7 @@ impl EdgeGateway {
         self.shared.status()
     }
 
-    /// Shuts down gracefully: unsubscribes from the mailboxes, handles the buffered messages and
+    /// Shuts down gracefully: unsubscribes from the mailboxes, handles the messages in transit and
     /// waits up to `timeout` for components. Remaining requests receive `MX.EDGE.TIMEOUT`, which can
     /// take another [`send_timeout`](GatewayOptions::send_timeout).
     ///
@@ -323,6 +332,7 @@ async fn subscribe_to_replicas(
 async fn subscribe_to_mailboxes(
     realm: &RealmName,
     backbone: &Connection,
+    side: Side,
     options: &GatewayOptions,
 ) -> Result<Vec<(MailboxKind, MonitoredSubscription)>, TransportError> {
     let group = match &options.queue_group {
@@ -347,8 +357,7 @@ async fn subscribe_to_mailboxes(
             buffer: options.buffer,
             ..SubscribeOptions::default()
         };
-        let mut mailbox =
-            MonitoredSubscription::open(backbone, Side::Backbone, filter, subscribe).await?;
+        let mut mailbox = MonitoredSubscription::open(backbone, side, filter, subscribe).await?;
         mailbox.pending_requests.clone_from(&options.pending_requests);
         mailboxes.push((kind, mailbox));
     }
@@ -367,7 +376,8 @@ impl Tasks {
         tasks.others.spawn(Arc::clone(shared).run_timeouts());
         tasks.others.spawn(Arc::clone(shared).run_cleanup());
         for (kind, mailbox) in subscriptions.mailboxes {
-            tasks.mailboxes.spawn(Arc::clone(shared).run_mailbox(kind, mailbox.into_stream()));
+            let messages = mailbox.drain_on(shared.reached(Phase::Draining).boxed());
+            tasks.mailboxes.spawn(Arc::clone(shared).run_mailbox(kind, messages, Phase::Stopped));
         }
         tasks
     }
@@ -390,6 +400,7 @@ impl Shared {
             error_replies: limiter(buffer, buffer.div_ceil(2)),
             duplicates: limiter(buffer, buffer.div_ceil(2)),
             warnings: AtomicU64::new(0),
+            warned_of_rate: AtomicBool::new(false),
             order: EventOrder::default(),
             queued_events: limiter(buffer.saturating_mul(4), buffer),
             admitted_events: AtomicU64::new(0),
@@ -413,9 +424,10 @@ impl Shared {
     }
 
     /// Waits until the gateway is in `phase` or a later one.
-    async fn reached(&self, phase: Phase) {
-        // Cannot fail: `self` owns the sender.
-        let _ = self.phase.subscribe().wait_for(|current| *current >= phase).await;
+    fn reached(&self, phase: Phase) -> impl Future<Output = ()> + use<> {
+        let mut phases = self.phase.subscribe();
+        // This fails only if the gateway has been dropped, which ends every phase.
+        async move { drop(phases.wait_for(|current| *current >= phase).await) }
     }
 
     async fn publish_local(&self, message: Message) -> Result<(), TransportError> {
@@ -436,8 +448,11 @@ impl Shared {
         let subscriptions = self.subscriptions.iter().map(|status| {
             let mut status = status.lock().clone();
             // A subscription survives a disconnect but receives nothing during it.
-            let connection =
-                if status.side == Side::Backbone { &self.backbone } else { &self.local };
+            let connection = match (status.side, &self.options.also_listen) {
+                (Side::Local, _) => &self.local,
+                (Side::AlsoListen, Some(second)) => second,
+                _ => &self.backbone,
+            };
             let state = connection.transport().states().next().now_or_never().flatten();
             status.active &= state.as_ref().is_none_or(ConnectionState::is_connected);
             if let Some(ConnectionState::Disconnected(error)) = state {

@@ -76,11 +76,12 @@ impl Shared {
         while running.next().await.is_some() {}
     }
 
-    /// Handles the messages of one mailbox until the gateway drains.
+    /// Handles the messages of one mailbox until they end, or the gateway reaches `until`.
     pub(super) async fn run_mailbox(
         self: Arc<Self>,
         kind: MailboxKind,
         messages: BoxStream<'static, Message>,
+        until: Phase,
     ) {
         let mut concurrency = self.options.concurrency.get();
         if !self.wildcard_replies {
@@ -88,7 +89,7 @@ impl Shared {
             concurrency = concurrency.saturating_add(self.edge.limits.pending);
         }
         let jobs = messages.map(|message| self.handle(kind, message));
-        self.drive(jobs.boxed(), concurrency, Phase::Draining).await;
+        self.drive(jobs.boxed(), concurrency, until).await;
     }
 
     /// Handles the wildcard subscription for component replies.
@@ -139,6 +140,7 @@ impl Shared {
                 self.backbone.clock().sleep(self.options.cleanup_interval).await;
                 self.edge.reclaim(self.now());
                 self.warnings.store(0, Ordering::Relaxed);
+                self.warned_of_rate.store(false, Ordering::Relaxed);
                 self.send_notices(&mut backlog).await;
                 self.metrics.report(&self.status());
             }

@@ -90,7 +90,7 @@ async fn denied_lease_ends_at_restart_takeover_and_reload() {
         if !is_reload {
             config.rules = rules();
         }
-        let policy = Some(config.facade_policy());
+        let policy = Some(config.facade_policy(Arc::new(fixture.clock.clone())));
         let store_handle = Arc::new(store.clone());
         let options = FederationOptions { store: Some(store_handle), policy, ..Default::default() };
         let second = start(&fixture, options).await;

@@ -198,6 +198,28 @@ async fn publish_is_retried_until_the_deadline() {
 }
 
 #[tokio::test]
+async fn absent_sink_receives_recent_events_and_the_number_of_older_ones() {
+    let fixture = Fixture::new();
+    let facade = facade(&fixture).await;
+    let hour = STOCK.replace('{', r#"{"leaseMs": 3600000,"#);
+    subscribe(&fixture, mx("shop"), &hour).await;
+    let gone = subscribe(&fixture, mx("gone"), &hour).await;
+    for body in ["1", "2", "3"] {
+        fixture.emit(SOURCE, body).await;
+    }
+    // The first notices fail too.
+    fixture.advance(100).await;
+    fixture.emit(SOURCE, "4").await;
+    fixture.request(UNSUBSCRIBE, Some(mx("gone")), &by_id(&gone)).await.unwrap();
+
+    let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
+    fixture.advance(100).await;
+    let received = shop.drain().await;
+    assert_eq!((events(&received), notices(&received)), (vec!["4"], vec![NoticeKind::Missed(3)]));
+    assert_eq!(facade.status().queued, 0);
+}
+
+#[tokio::test]
 async fn invalid_and_oversized_events_are_reported() {
     let fixture = Fixture::new();
     let outbox = OutboxLimits { bytes: 1_000, ..OutboxLimits::default() };

@@ -1,6 +1,11 @@
 //! Leases between complete realms: loops and policy.
 
-use mesh_core::guard::{Inbound, Policy, PolicyDecision, PrefixDeny};
+use std::num::NonZeroU32;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use mesh_core::guard::{
+    Guard, GuardResult, Inbound, Mode, Now, PrefixDeny, Quota, Refusal, Reservation, Stage,
+};
 
 use super::*;
 use crate::edge::EdgeRules;
@@ -58,21 +63,90 @@ async fn leases_follow_a_reload_of_the_embedded_gateway() {
     assert_eq!(shop.reapply_policy().await, 1);
 }
 
-/// Allows only replies and watched events.
-#[derive(Debug)]
-struct OnlyRequested;
+/// Allows only one event, the lease commands and watched events, and counts its reservations.
+#[derive(Debug, Default)]
+struct OnlyNews(AtomicUsize);
 
-impl Policy for OnlyRequested {
-    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        if inbound.kind.is_reply() || inbound.watched {
-            return PolicyDecision::Allow;
+impl Guard for OnlyNews {
+    fn name(&self) -> &'static str {
+        "custom"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Policy
+    }
+
+    fn check(&self, inbound: &Inbound<'_>, _: Now) -> GuardResult {
+        let path = inbound.to_path.unwrap_or_default();
+        if path == "news.emits.item" {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            return GuardResult::Reserved(Reservation::new(0));
         }
-        PolicyDecision::Deny("closed".into())
+        if inbound.watched || path.starts_with("_federation.") {
+            return GuardResult::Pass;
+        }
+        GuardResult::Refuse(Refusal::silent("a private reason"))
+    }
+
+    fn release(&self, _: &Inbound<'_>, _: Reservation) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 #[tokio::test]
+async fn enforced_custom_guard_decides_which_events_may_be_watched() {
+    let network = Network::new();
+    let shop = start_shop(&network).await;
+    let acme = start_realm(&network, "acme.com").await;
+    let guard = Arc::new(OnlyNews::default());
+    let rules = |mode| EdgeRules::default().guard(mode, Arc::clone(&guard));
+    shop.gateway().unwrap().reload(rules(Mode::Shadow)).unwrap();
+    let _stock = acme.watch(CHANGED_URI).await.unwrap();
+
+    shop.gateway().unwrap().reload(rules(Mode::Enforce)).unwrap();
+    let _news = acme.watch("matrix://shop/news.emits.item").await.unwrap();
+    let error = acme.watch(CHANGED_URI).await.unwrap_err().to_string();
+    assert!(error.contains("POLICY_DENIED") && !error.contains("private"), "{error}");
+    assert_eq!(shop.reapply_policy().await, 1);
+    assert_eq!(guard.0.load(Ordering::Relaxed), 0);
+}
+
+fn deny_all() -> EdgeRules {
+    EdgeRules::default().policy(PrefixDeny::new([""]))
+}
+
+#[tokio::test]
+async fn realm_that_denies_everything_still_receives_its_replies() {
+    let (_network, client, mut peer) = setup(RealmOptions::default()).await;
+    client.gateway().unwrap().reload(deny_all()).unwrap();
+    let reply = call(&client, CallOptions::default());
+    let request = peer.next().await;
+    peer.reply(&request, Ok("7")).await;
+    assert!(matches!(poll_now(reply).await, Some(Ok(Ok(_)))));
+}
+
+#[tokio::test]
+async fn watch_on_another_replica_is_told_of_rate_limited_events_despite_the_policy() {
+    let (network, client, peer) = setup(RealmOptions::default()).await;
+    let mut rules = deny_all();
+    rules.rate.per_realm = Quota { burst: NonZeroU32::MIN, per_second: NonZeroU32::MIN };
+    client.gateway().unwrap().reload(rules).unwrap();
+    let component = format!("watch.{:032x}.emits", 7);
+    let mut notices = network.subscribe(&format!("mx/1/acme.com/{component}.lease-notice")).await;
+    for id in ["e1", "e2", "e3"] {
+        peer.send(event(&format!("{component}.event"), id, "1")).await;
+    }
+    network.clock.advance(5 * SECOND).await;
+    assert!(text(&next(&mut notices).await).contains(r#""atLeast":2"#));
+}
+
+#[tokio::test]
 async fn only_an_active_watch_on_the_sender_is_exempt_on_any_replica() {
+    check_exempt_events(deny_all).await;
+    check_exempt_events(|| EdgeRules::default().guard(Mode::Enforce, OnlyNews::default())).await;
+}
+
+async fn check_exempt_events(rules: fn() -> EdgeRules) {
     let network = Network::with_wildcards(true, true);
     let mut replicas = Vec::new();
     for _ in 0..2 {
@@ -80,7 +154,7 @@ async fn only_an_active_watch_on_the_sender_is_exempt_on_any_replica() {
         replicas.push(start(&network, outbound, RealmOptions::default()).await);
     }
     for replica in &replicas {
-        replica.gateway().unwrap().reload(EdgeRules::default().policy(OnlyRequested)).unwrap();
+        replica.gateway().unwrap().reload(rules()).unwrap();
     }
     let peer = network.peer().await;
     let component = format!("watch.{:032x}.emits", 7);

@@ -323,3 +323,13 @@ async fn routers_share_inbox_through_queue_group() {
     let received = one.status().counters.received + other.status().counters.received;
     assert_eq!(received, 20);
 }
+
+#[tokio::test]
+async fn close_forwards_the_messages_in_the_inbox() {
+    let fixture = Fixture::new();
+    let router = fixture.router(routes("a", "-", &[])).await;
+    let mut mailbox = fixture.mailbox("a").await;
+    fixture.publish("a", envelope("b", "a", "")).await;
+    router.close(Duration::from_secs(1)).await;
+    assert!(crate::test_network::try_next(&mut mailbox).await.is_some());
+}

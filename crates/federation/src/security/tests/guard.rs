@@ -179,11 +179,12 @@ async fn realm_may_assert_only_principals_of_its_issuers() {
     // The same rule applies to stored sessions.
     let mut config = EdgeConfig::new(realm("acme.com"));
     config.rules = config.rules.async_guard(Mode::Enforce, own()).policy(RequireAuthentication);
+    let policy = config.facade_policy(Arc::new(ManualClock::new()));
     let mut session = Inbound::new(MsgType::Cmd);
     (session.from_realm, session.to_path) = (Some("shop"), Some("sessions.accepts.register"));
     for (key, allowed) in [("shop|ada", true), ("bank|ada", false)] {
         (session.principal_key, session.authenticated) = (Some(key), true);
-        assert_eq!(config.facade_policy().decide(&session) == PolicyDecision::Allow, allowed);
+        assert_eq!(policy.decide(&session) == PolicyDecision::Allow, allowed);
     }
 }
 

@@ -582,9 +582,10 @@ impl fmt::Display for StatusOutput {
                 if subscription.active { (GOOD, "active") } else { (ERROR, "inactive") };
             writeln!(
                 f,
-                "  {style}{state}{style:#} {} on {}: {} received, {} lost, {} interruptions, {} restarts",
+                "  {style}{state}{style:#} {} on {} ({}): {} received, {} lost, {} interruptions, {} restarts",
                 Printable(&subscription.topic),
                 Printable(&subscription.side),
+                Printable(&subscription.system),
                 subscription.received,
                 subscription.lost,
                 subscription.interrupted,

@@ -80,6 +80,7 @@ pub(super) fn run(args: &Serve, shell: &mut Shell) -> Result<Exit, Failure> {
 /// The brokers of a gateway. Each is `None` unless it is on the network.
 struct Brokers {
     backbone: Option<Broker>,
+    also_listen: Option<Broker>,
     local: Option<Broker>,
     state: Option<Broker>,
 }
@@ -91,6 +92,7 @@ fn check(config: &GatewayConfig) -> Result<Brokers, Vec<Failure>> {
         Broker::new(config, key, bus).map_err(|failure| failures.push(failure)).ok().flatten()
     };
     let backbone = broker("backbone", config.backbone());
+    let also_listen = config.also_listen().and_then(|bus| broker("also_listen", bus));
     let local = broker("local", config.local());
     let state = match config.state() {
         State::Memory => None,
@@ -110,7 +112,11 @@ fn check(config: &GatewayConfig) -> Result<Brokers, Vec<Failure>> {
     config.private_keys().for_each(|path| secret_file::warn_if_exposed(&path));
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     failures.extend(GatewayService::check(config, &clock).into_iter().map(Failure::from));
-    if failures.is_empty() { Ok(Brokers { backbone, local, state }) } else { Err(failures) }
+    if failures.is_empty() {
+        Ok(Brokers { backbone, also_listen, local, state })
+    } else {
+        Err(failures)
+    }
 }
 
 async fn serve(
@@ -172,27 +178,40 @@ async fn serve(
 async fn start(
     config: &GatewayConfig,
     brokers: &Brokers,
-) -> Result<(GatewayService, [Connection; 2], Storage, ServeEvent), Failure> {
+) -> Result<(GatewayService, Vec<Connection>, Storage, ServeEvent), Failure> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let in_memory = || principal(config.name().unwrap_or("gateway"));
-    let backbone = match &brokers.backbone {
-        None => InMemoryExactBroker::new(Arc::clone(&clock)).connect(in_memory()?),
-        Some(broker) => broker.connect_when_available().await?,
+    let connect_backbone = async |broker: &Option<Broker>| match broker {
+        None => Ok(InMemoryExactBroker::new(Arc::clone(&clock)).connect(in_memory()?)),
+        Some(broker) => broker.connect_when_available().await,
+    };
+    let backbone = connect_backbone(&brokers.backbone).await?;
+    let also_listen = match config.also_listen() {
+        None => None,
+        Some(_) => Some(connect_backbone(&brokers.also_listen).await?),
     };
     let local = match &brokers.local {
         None => InMemoryFilterBroker::new(Arc::clone(&clock)).connect(in_memory()?),
         Some(broker) => broker.connect_when_available().await?,
     };
-    let [backbone_name, local_name] = [&backbone, &local].map(|bus| {
-        bus.broker().unwrap_or_else(|| bus.system().trim_start_matches("mesh_")).to_owned()
-    });
     let (storage, stores) = Storage::open(config, brokers.state.as_ref(), &clock).await?;
-    let connections = [backbone.clone(), local.clone()];
-    let service = GatewayService::start(config, backbone, local, stores, clock).await?;
+    let service = GatewayService::start(
+        config,
+        backbone.clone(),
+        also_listen.clone(),
+        local.clone(),
+        stores,
+        clock,
+    )
+    .await?;
+    let name = |bus: &Connection| {
+        bus.broker().unwrap_or_else(|| bus.system().trim_start_matches("mesh_")).to_owned()
+    };
     let listening = ServeEvent::Listening {
         realm: config.realm().to_string(),
-        backbone: backbone_name,
-        local: local_name,
+        backbone: name(&backbone),
+        also_listen: also_listen.as_ref().map(name),
+        local: name(&local),
         topics: service.topics(),
         https: service.https_addr(),
         router: service.has_router(),
@@ -203,6 +222,7 @@ async fn start(
         },
         leases: service.lease_count(),
     };
+    let connections = [local, backbone].into_iter().chain(also_listen).collect();
     Ok((service, connections, storage, listening))
 }
 
@@ -224,7 +244,7 @@ fn failure(error: &(dyn Error + 'static), hint: &str) -> Failure {
 
 impl From<ServiceError> for Failure {
     fn from(error: ServiceError) -> Self {
-        failure(&*error.source, error.hint).with_location(error.context)
+        failure(&*error.cause, error.hint).with_location(error.context)
     }
 }
 
@@ -328,6 +348,8 @@ enum ServeEvent {
     Listening {
         realm: String,
         backbone: String,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        also_listen: Option<String>,
         local: String,
         topics: Vec<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -352,9 +374,22 @@ impl fmt::Display for ServeEvent {
             Self::Valid { realm } => {
                 writeln!(f, "{GOOD}valid{GOOD:#}: gateway for {}", Printable(realm))
             }
-            Self::Listening { realm, backbone, local, topics, https, router, state, leases } => {
+            Self::Listening {
+                realm,
+                backbone,
+                also_listen,
+                local,
+                topics,
+                https,
+                router,
+                state,
+                leases,
+            } => {
                 writeln!(f, "{GOOD}listening{GOOD:#}: {STRONG}{}{STRONG:#}", Printable(realm))?;
                 writeln!(f, "  backbone  {}", Printable(backbone))?;
+                if let Some(second) = also_listen {
+                    writeln!(f, "  also on   {} (receiving only)", Printable(second))?;
+                }
                 writeln!(f, "  local     {}", Printable(local))?;
                 writeln!(f, "  topics    {}", Printable(&topics.join(", ")))?;
                 if let Some(https) = https {

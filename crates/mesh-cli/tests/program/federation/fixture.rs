@@ -23,7 +23,7 @@ use crate::{TestDir, program};
 pub(super) const ACME: Realm = Realm { index: 0, name: "acme.com", directory: "acme" };
 pub(super) const SHOP: Realm = Realm { index: 1, name: "shop.example", directory: "shop" };
 
-const MAILBOXES: [MailboxKind; 2] = [MailboxKind::Legacy, MailboxKind::Mx(Shard(0))];
+pub(super) const MAILBOXES: [MailboxKind; 2] = [MailboxKind::Legacy, MailboxKind::Mx(Shard(0))];
 
 /// The commands that a gateway serves on its local bus.
 const GATEWAY_COMMANDS: [(&str, &str); 3] = [
@@ -143,51 +143,10 @@ impl Realms {
     /// Creates virtual hosts for the backbone and for each realm on the shared RabbitMQ node.
     pub(super) async fn on_amqp(name: &str) -> (Self, Vec<VirtualHost>) {
         let realms = Self::new(name);
-        let server = rabbit::shared().await.unwrap();
-        let virtual_host = async |definitions: Definitions| {
-            let add = |all: Definitions, exchange: AmqpExchange| {
-                all.exchange("", exchange.as_str(), "topic")
-            };
-            let host = server.virtual_host().await.unwrap();
-            host.import(&AmqpExchange::NAMED.into_iter().fold(definitions, add)).await.unwrap();
-            host
+        let add_user = async |host: &VirtualHost, file: String, user, declares| {
+            realms.0.write(&file, add_amqp_user(host, user, declares).await);
         };
-        let add_user = async |host: &VirtualHost,
-                              file: String,
-                              (principal, permissions): (Principal, Permissions),
-                              declares| {
-            let user = principal.amqp_user();
-            let password = format!("password of {}", principal.amqp_user());
-            let url = host.url_for(&user, &password);
-            let fingerprint = server.fingerprint();
-            let account = rabbit::Account::new(user, password).with_permissions(
-                &principal,
-                &permissions,
-                declares,
-            );
-            host.account(&account).await.unwrap();
-            let (kind, name) = principal.inbox_tokens();
-            let document = match principal {
-                Principal::Module { .. } => {
-                    json!({ "url": url, "fingerprint": fingerprint, "node": "n1", "module": "app" })
-                }
-                _ => json!({ "url": url, "fingerprint": fingerprint, "kind": kind, "name": name }),
-            };
-            realms.0.write(&file, document.to_string());
-        };
-        // Gateways may not declare anything on the backbone, so the mailbox queues must exist.
-        let mut queues = Definitions::new();
-        for (_, permissions) in [ACME, SHOP].map(Realm::backbone_user) {
-            for rule in permissions.subscribe.allowed() {
-                let Some(group) = &rule.group else { continue };
-                let queue = AmqpQueue::for_group(group, &rule.filter).unwrap();
-                queues = queues.queue("", &queue.name, &json!({}));
-                for (exchange, key) in &queue.bindings {
-                    queues = queues.binding("", exchange.as_str(), &queue.name, key.as_str());
-                }
-            }
-        }
-        let mut hosts = vec![virtual_host(queues).await];
+        let mut hosts = vec![amqp_backbone(&[ACME, SHOP].map(Realm::backbone_user)).await];
         for realm @ Realm { directory, .. } in [ACME, SHOP] {
             add_user(
                 &hosts[0],
@@ -266,6 +225,55 @@ impl Realms {
         let registration = host.accept("stock.accepts.count".parse().unwrap(), echo).await.unwrap();
         (host, registration)
     }
+}
+
+async fn virtual_host(definitions: Definitions) -> VirtualHost {
+    let server = rabbit::shared().await.unwrap();
+    let add =
+        |all: Definitions, exchange: AmqpExchange| all.exchange("", exchange.as_str(), "topic");
+    let host = server.virtual_host().await.unwrap();
+    host.import(&AmqpExchange::NAMED.into_iter().fold(definitions, add)).await.unwrap();
+    host
+}
+
+/// Creates a virtual host with the gateways' mailbox queues, which they may not declare themselves.
+pub(super) async fn amqp_backbone(gateways: &[(Principal, Permissions)]) -> VirtualHost {
+    let mut queues = Definitions::new();
+    for (_, permissions) in gateways {
+        for rule in permissions.subscribe.allowed() {
+            let Some(group) = &rule.group else { continue };
+            let queue = AmqpQueue::for_group(group, &rule.filter).unwrap();
+            queues = queues.queue("", &queue.name, &json!({}));
+            for (exchange, key) in &queue.bindings {
+                queues = queues.binding("", exchange.as_str(), &queue.name, key.as_str());
+            }
+        }
+    }
+    virtual_host(queues).await
+}
+
+/// Creates a user, and returns the text of its credential file.
+pub(super) async fn add_amqp_user(
+    host: &VirtualHost,
+    (principal, permissions): (Principal, Permissions),
+    declares: DeclarePolicy,
+) -> String {
+    let server = rabbit::shared().await.unwrap();
+    let user = principal.amqp_user();
+    let password = format!("password of {}", principal.amqp_user());
+    let url = host.url_for(&user, &password);
+    let fingerprint = server.fingerprint();
+    let account =
+        rabbit::Account::new(user, password).with_permissions(&principal, &permissions, declares);
+    host.account(&account).await.unwrap();
+    let (kind, name) = principal.inbox_tokens();
+    let document = match principal {
+        Principal::Module { .. } => {
+            json!({ "url": url, "fingerprint": fingerprint, "node": "n1", "module": "app" })
+        }
+        _ => json!({ "url": url, "fingerprint": fingerprint, "kind": kind, "name": name }),
+    };
+    document.to_string()
 }
 
 /// A running `mesh --json` process that is killed when dropped.

@@ -1,5 +1,6 @@
 //! `mesh federation` with gateway processes on real brokers.
 
+mod backbone;
 mod bridge;
 mod fixture;
 mod guide;
@@ -147,9 +148,13 @@ async fn watch_holds_a_lease_until_it_ends() {
 
     let mut watch = realms.watch("");
     acme.signal(Signal::TERM);
-    assert_eq!(watch.wait_for("ended")["reason"], "the gateway is shutting down");
-    assert_eq!((watch.exit_code(), acme.exit_code()), (Some(1), Some(0)));
+    assert_eq!(watch.wait_for("missed")["at_least"], 0);
+    assert_eq!(acme.exit_code(), Some(0));
     wait_for_no_leases();
+    let _acme = realms.serve(ACME);
+    watch.wait_for("missed");
+    emit(&stock, "3").await;
+    assert_eq!(watch.wait_for("event")["body"], 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
