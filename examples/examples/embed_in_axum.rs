@@ -34,7 +34,8 @@ impl Tool for Count {
 
 /// Responds once the broker has stored the event, so an accepted order survives a crash.
 async fn place_order(State(mesh): State<Client>, Path(order): Path<OrderPlaced>) -> StatusCode {
-    match mesh.publish(&order).await {
+    // After a 503 the event may have been stored. With this ID, a repeated request is handled once.
+    match mesh.publish_with_id(&format!("order-{}", order.id), &order).await {
         Ok(_) => StatusCode::ACCEPTED,
         Err(_) => StatusCode::SERVICE_UNAVAILABLE,
     }

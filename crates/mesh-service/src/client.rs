@@ -2,6 +2,7 @@ use std::any::{Any, type_name};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use mesh_core::event::EventId;
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::EventName;
 use mesh_sdk::{Broker, OutgoingEvent, Published, RequestError, ToolRequest};
@@ -42,6 +43,9 @@ impl Client {
 
     /// Publishes an event with a new ID, and waits until the broker has stored it.
     ///
+    /// After an error, the event may still have been stored. If you or your caller will try again,
+    /// use [`publish_with_id`](Self::publish_with_id).
+    ///
     /// ```
     #[doc = include_str!("example_types.txt")]
     /// # async fn run(client: Client) -> Result {
@@ -54,6 +58,29 @@ impl Client {
     /// [`Error::Publish`].
     pub async fn publish<E: Event + Serialize>(&self, event: &E) -> Result<Published, Error> {
         Ok(self.broker().publish(self.outgoing::<E>()?, event).await?)
+    }
+
+    /// Like [`publish`](Self::publish), with an ID that makes it safe to repeat. Each consumer
+    /// handles the first event with this name and ID, and skips later ones for as long as its
+    /// deduplication store remembers it, even if their payloads differ.
+    ///
+    /// Take the ID from the operation, such as an order's number or a request's idempotency key.
+    ///
+    /// ```
+    #[doc = include_str!("example_types.txt")]
+    /// # async fn run(client: Client) -> Result {
+    /// client.publish_with_id("order-7", &OrderPlaced { id: 7 }).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like `publish`, or with [`Error::EventId`] if `id` is not a valid [`EventId`].
+    pub async fn publish_with_id<E>(&self, id: &str, event: &E) -> Result<Published, Error>
+    where
+        E: Event + Serialize,
+    {
+        let outgoing = self.outgoing::<E>()?.id(EventId::new(id)?);
+        Ok(self.broker().publish(outgoing, event).await?)
     }
 
     /// Calls a tool, and waits for its reply for up to [`Tool::TIMEOUT`]. It is never retried.
@@ -74,7 +101,7 @@ impl Client {
         Ok(self.broker().request(self.request::<T>()?, input).await?)
     }
 
-    /// Returns the untyped client, which reports health and publishes with explicit IDs or headers.
+    /// Returns the untyped client, which reports health and publishes with extra headers.
     ///
     /// ```
     /// # fn run(client: mesh_service::Client) {

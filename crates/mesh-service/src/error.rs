@@ -20,14 +20,15 @@ pub type Result<T = (), E = BoxError> = std::result::Result<T, E>;
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Neither `MESH_CREDENTIAL` nor `MESH_URL` is set.
+    /// The service has no [URL](crate::Service::url) or [credential](crate::Service::credential_file),
+    /// and neither `MESH_CREDENTIAL` nor `MESH_URL` is set.
     #[error(
         "no broker is configured; set MESH_URL to a URL such as nats://localhost:4222, or \
          MESH_CREDENTIAL to the path of a credential file"
     )]
     NoBroker,
-    /// `MESH_URL` cannot be parsed.
-    #[error("MESH_URL is invalid: {0}")]
+    /// The [URL](crate::Service::url), or `MESH_URL`, cannot be parsed.
+    #[error("the broker's URL is invalid: {0}")]
     Url(TransportError),
     /// A name or a setting is invalid, or an event or a tool has two handlers.
     #[error("the service is invalid: {}", describe(.0))]
@@ -54,39 +55,59 @@ pub enum Error {
     #[cfg(any(feature = "nats", feature = "amqp"))]
     #[error(transparent)]
     Connect(#[from] mesh_sdk::ConnectError),
-    /// The streams or the consumer cannot be created on the broker in `MESH_URL`.
+    /// The streams or the consumer cannot be created on the broker at the URL.
     #[error(transparent)]
     Standalone(#[from] mesh_admin::standalone::Error),
     /// The connection does not suit the service, for example because it is another module's.
     #[error(transparent)]
     Build(#[from] BuildError),
     /// The event handlers cannot be registered.
-    #[error("{0}{hint}", hint = subscribe_hint(.0))]
-    Subscribe(#[from] SubscribeError),
+    #[error("{}{}", error_chain(.0), subscribe_hint(.0))]
+    Subscribe(SubscribeError),
     /// A tool cannot be served.
-    #[error("{0}{hint}", hint = serve_hint(.0))]
-    Serve(#[from] HandleError),
+    #[error("{}{}", error_chain(.0), serve_hint(.0))]
+    Serve(HandleError),
     /// The provider cannot be served.
     #[error(transparent)]
     Provide(#[from] ProvideError),
     /// The granted credentials cannot be located.
     #[error(transparent)]
     Provisions(#[from] OpenProvisionsError),
+    /// The ID for an event is invalid.
+    #[error(transparent)]
+    EventId(#[from] mesh_core::event::EventIdError),
     /// The broker did not confirm the event.
-    #[error("{0}{hint}", hint = publish_hint(.0))]
-    Publish(#[from] PublishError),
+    #[error("{}{}", error_chain(.0), publish_hint(.0))]
+    Publish(PublishError),
     /// The call failed.
-    #[error("{0}{hint}", hint = call_hint(.0))]
-    Call(#[from] RequestError),
+    #[error("{}{}", error_chain(.0), call_hint(.0))]
+    Call(RequestError),
     /// A request to the operating system failed.
-    #[error("cannot {operation}: {source}")]
+    #[error("cannot {operation}: {cause}")]
     Io {
         /// What was attempted.
         operation: String,
         /// The cause.
-        source: io::Error,
+        cause: io::Error,
     },
 }
+
+/// Like `#[from]`, but without making the error a source, since the message already contains it.
+macro_rules! impl_from {
+    ($($variant:ident($error:ty)),*) => {
+        $(impl From<$error> for Error {
+            fn from(error: $error) -> Self {
+                Self::$variant(error)
+            }
+        })*
+    };
+}
+impl_from!(
+    Subscribe(SubscribeError),
+    Serve(HandleError),
+    Publish(PublishError),
+    Call(RequestError)
+);
 
 /// Prints the message, because Rust uses `Debug` for an error that `main` returns.
 impl fmt::Debug for Error {
@@ -97,7 +118,7 @@ impl fmt::Debug for Error {
 
 impl Error {
     pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        |source| Self::Io { operation: operation.into(), source }
+        |cause| Self::Io { operation: operation.into(), cause }
     }
 }
 

@@ -2,12 +2,13 @@
 
 use std::env;
 use std::io::{self, Write as _};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
 use mesh_admin::standalone::{self, Registration};
-use mesh_core::credential::Credential;
+use mesh_core::credential::{Credential, Secret};
 use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::Connection;
 use mesh_sdk::provision::Provisions;
@@ -50,8 +51,11 @@ impl Service {
         Ok(())
     }
 
-    /// Connects as the [environment](crate#environment) says, and registers all handlers. It waits
-    /// for an unreachable broker without a timeout, and logs each attempt through `tracing`.
+    /// Connects to the broker and registers all handlers. It waits for an unreachable broker without
+    /// a timeout, and logs each attempt through `tracing`.
+    ///
+    /// [`url`](Self::url) or [`credential_file`](Self::credential_file) selects the broker. By
+    /// default, the [environment](crate#environment) does.
     ///
     /// Use this in an application that has its own lifecycle. With `MESH_PRINT_MANIFEST=1`, it
     /// prints the [manifest](Self::manifest_toml) and exits the process instead.
@@ -87,7 +91,9 @@ impl Service {
         }
 
         let store = if self.options.dedup_store.is_some() { Store::Own } else { Store::Default };
-        let connection = connect_with(&manifest, store, IfUnavailable::Wait, &mut tasks).await?;
+        let target = self.options.target.clone().map_or_else(Target::from_env, Ok)?;
+        let connection =
+            connect_with(target, &manifest, store, IfUnavailable::Wait, &mut tasks).await?;
         let mut handle = self.register(connection, IfUnavailable::Wait).await?;
         handle.tasks = tasks;
         started.get_or_init(|| handle.client().clone());
@@ -97,6 +103,35 @@ impl Service {
 }
 
 impl<S: Send + Sync + 'static> Service<S> {
+    /// Connects to the broker at `url`, and ignores `MESH_URL` and `MESH_CREDENTIAL`. As with
+    /// `MESH_URL`, the service creates what it needs there, and no permissions apply.
+    ///
+    /// An invalid URL is reported when the service starts.
+    ///
+    /// ```
+    /// # use mesh_service::Service;
+    /// let stock: Service = Service::new("stock").url("nats://localhost:4222");
+    /// ```
+    pub fn url(mut self, url: impl Into<String>) -> Self {
+        self.options.target = Some(Target::Url(Secret::new(url.into())));
+        self
+    }
+
+    /// Connects with the credential in the file at `path`, and ignores `MESH_CREDENTIAL` and
+    /// `MESH_URL`. Of this method and [`url`](Self::url), the last call applies.
+    ///
+    /// The credential must be a file, because a rotation or a cutover replaces it while the service
+    /// runs.
+    ///
+    /// ```
+    /// # use mesh_service::Service;
+    /// let stock: Service = Service::new("stock").credential_file("/etc/mesh/n1.stock.json");
+    /// ```
+    pub fn credential_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.options.target = Some(Target::Credential(path.into()));
+        self
+    }
+
     /// Returns the credentials of the resources that the service [requires](Self::requires). It
     /// needs no connection, so the state can be built from them.
     ///
@@ -108,9 +143,13 @@ impl<S: Send + Sync + 'static> Service<S> {
     /// ```
     ///
     /// # Errors
-    /// Fails without a valid `MESH_CREDENTIAL` and `MESH_PROVISIONS`, which the node's host sets.
+    /// Fails without a valid credential and `MESH_PROVISIONS`, which the node's host provides.
     pub fn provisions(&self) -> Result<Provisions, Error> {
-        let credential = read_credential_file(&credential_path()?)
+        let path = match &self.options.target {
+            Some(Target::Credential(path)) => path.clone(),
+            _ => credential_path()?,
+        };
+        let credential = read_credential_file(&path)
             .and_then(|bytes| Credential::parse(bytes).map_err(credential_error))
             .map_err(ConnectError::from)?;
         Ok(Provisions::for_module(credential.principal(), &self.manifest()?)?)
@@ -127,7 +166,25 @@ pub async fn connect(
     if_unavailable: IfUnavailable,
     tasks: &mut JoinSet<()>,
 ) -> Result<Connection, Error> {
-    connect_with(manifest, Store::Default, if_unavailable, tasks).await
+    connect_with(Target::from_env()?, manifest, Store::Default, if_unavailable, tasks).await
+}
+
+/// How a service finds its broker.
+#[derive(Clone)]
+pub(crate) enum Target {
+    Credential(PathBuf),
+    Url(Secret),
+}
+
+impl Target {
+    fn from_env() -> Result<Self, Error> {
+        // Even an empty variable counts: a deployment that lost its credential must not use the URL.
+        if env::var_os("MESH_CREDENTIAL").is_some() {
+            return Ok(Self::Credential(credential_path()?));
+        }
+        let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
+        Ok(Self::Url(Secret::new(url)))
+    }
 }
 
 /// Whether a service needs the default deduplication store, or brings its own.
@@ -137,23 +194,22 @@ enum Store {
 }
 
 fn connect_with<'a>(
+    target: Target,
     manifest: &'a ModuleManifest,
     store: Store,
     if_unavailable: IfUnavailable,
     tasks: &'a mut JoinSet<()>,
 ) -> BoxFuture<'a, Result<Connection, Error>> {
     Box::pin(async move {
-        // Even an empty variable counts: a deployment that lost its credential must not use the URL.
-        if env::var_os("MESH_CREDENTIAL").is_some() {
-            let path = credential_path()?;
-            return match store {
-                Store::Default => if_unavailable.run(|| mesh_sdk::connect(&path)).await,
-                Store::Own => if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await,
-            };
-        }
-
-        let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
-        let endpoint: Endpoint = url.parse().map_err(Error::Url)?;
+        let endpoint: Endpoint = match (target, &store) {
+            (Target::Url(url), _) => url.expose().parse().map_err(Error::Url)?,
+            (Target::Credential(path), Store::Default) => {
+                return if_unavailable.run(|| mesh_sdk::connect(&path)).await;
+            }
+            (Target::Credential(path), Store::Own) => {
+                return if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await;
+            }
+        };
 
         // No `mesh apply` has prepared this broker, so the service acts as its own controller.
         let controller = endpoint.clone().into_standalone(standalone::controller());

@@ -84,6 +84,8 @@ pub(crate) struct Options {
     pub(crate) extensions: Vec<Arc<dyn Extension>>,
     pub(crate) provider: Option<ServeProvider>,
     pub(crate) shutdown_timeout: Option<Duration>,
+    #[cfg(any(feature = "nats", feature = "amqp"))]
+    pub(crate) target: Option<crate::process::Target>,
     #[cfg(feature = "http")]
     pub(crate) http: Option<String>,
 }

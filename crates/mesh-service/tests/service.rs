@@ -259,3 +259,44 @@ fn manifest_file_may_differ_only_in_deployment_fields() {
         assert!(message.contains(&format!("differs from the code in: {key}\n")), "{message}");
     }
 }
+
+#[tokio::test]
+async fn event_that_is_published_again_with_its_id_is_handled_once() -> Result {
+    async fn record(context: Context<Log>, order: Placed) -> Result {
+        context.state().lock().push(order.id);
+        Ok(())
+    }
+    let log = Log::default();
+    let shop = Service::new("shop").emits::<Placed>();
+    let audit = Service::new("audit").on(record).with_state(Arc::clone(&log));
+    let mesh = TestMesh::from_services(&[&shop, &audit]).await?;
+    mesh.start(audit).await?;
+    let shop = mesh.start(shop).await?;
+    for id in [7, 7, 8] {
+        shop.publish_with_id(&format!("order-{id}"), &Placed { id }).await?;
+        mesh.settle().await;
+    }
+    assert_eq!(*log.lock(), [7, 8]);
+    assert!(matches!(shop.publish_with_id("", &Placed { id: 9 }).await, Err(Error::EventId(_))));
+    Ok(())
+}
+
+#[tokio::test]
+async fn anyhow_reports_each_cause_once() {
+    let shop = || Service::new("shop").emits::<Placed>();
+    let missing = shop().credential_file("missing.json").start().await.unwrap_err();
+    let Err(mesh_sdk::ConnectError::Transport(refused)) =
+        mesh_sdk::connect_endpoint("amqp://127.0.0.1:1").await
+    else {
+        unreachable!("nothing listens on this port")
+    };
+    for error in [
+        missing,
+        Error::Publish(refused.clone().into()),
+        Error::Call(RequestError::TimedOut(refused)),
+    ] {
+        assert!(error.to_string().contains("os error"), "{error}");
+        let report = format!("{:#}", anyhow::Error::from(error));
+        assert_eq!(report.matches("os error").count(), 1, "{report}");
+    }
+}

@@ -79,3 +79,14 @@ async fn ordered_variant_reserves_known_articles() -> Result {
     assert!(matches!(mesh.settle().await.published()[..], [Reserved { order: 2 }]));
     Ok(())
 }
+
+/// Starts a service with a URL that does not come from the environment.
+pub(crate) async fn publish_at(url: &str) -> Result {
+    let clock = std::sync::Arc::new(mesh_transport_mem::SystemClock::new());
+    let store = std::sync::Arc::new(mesh_sdk::MemoryDedupStore::new(clock));
+    let shop = Service::new("shop").emits::<OrderPlaced>().dedup_store(store);
+    let shop = shop.url(url).start().await?;
+    shop.client().publish(&OrderPlaced { id: 7, article: "lamp".to_owned() }).await?;
+    shop.shutdown().await;
+    Ok(())
+}
