@@ -93,7 +93,6 @@ fn readme_examples_match_the_compiled_ones() {
     assert!(readme.contains(code), "copy the example of mesh-service into README.md");
 
     let compiled = include_str!("../../../examples/tests/guides/routing.rs");
-    let property = compiled.split("proptest! {").nth(1).unwrap().replace("\n    ", "\n");
-    let property = property.strip_suffix("}\n").unwrap();
+    let property = compiled.split("\n\n").find(|item| item.starts_with("#[tokio::test]")).unwrap();
     assert!(readme.contains(property), "copy the property in routing.rs into README.md");
 }

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use mesh_core::manifest::{Diagnostic, Diagnostics, MeshFile, ToolRef};
+use mesh_core::name::ModuleName;
 use mesh_core::port::TransportError;
 use mesh_core::text::error_chain;
 use mesh_core::topology::Account;
@@ -27,6 +28,12 @@ pub enum SetupError {
          `#[tokio::main(flavor = \"current_thread\")]`"
     )]
     MultiThreadRuntime,
+    /// A cutover starts on RabbitMQ, where `mesh apply` refuses the assignment of this module.
+    #[error(
+        "cannot rehearse a cutover: the assignment of {0} needs NATS; remove `consumer`, \
+         `shared = true` and `start_from` until the cutover has finished"
+    )]
+    NeedsNats(ModuleName),
     /// Some manifests are invalid. In production, their modules would get no broker user.
     #[error("{}", join_lines(.0))]
     Manifests(Vec<Diagnostic>),
@@ -36,7 +43,6 @@ pub enum SetupError {
         /// The path of the file.
         file: String,
         /// The I/O error.
-        #[source]
         error: std::io::Error,
     },
     /// A service is invalid or cannot start.

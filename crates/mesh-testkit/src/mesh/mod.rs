@@ -77,7 +77,7 @@ pub use services::AnyService;
 pub use test_mesh::TestMesh;
 
 /// Unwraps the result of a step that fails only if the test itself is wrong.
-fn or_fail<T>(operation: &str, result: Result<T, impl std::fmt::Display>) -> T {
+pub(crate) fn or_fail<T>(operation: &str, result: Result<T, impl std::fmt::Display>) -> T {
     result.unwrap_or_else(|error| fail(&format!("cannot {operation}: {error}")))
 }
 

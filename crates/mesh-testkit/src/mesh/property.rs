@@ -23,14 +23,18 @@ fn block_on<F: Future>(future: F) -> F::Output {
 /// Generates the name of an event that a mesh's manifests or services declare, such as
 /// `shop.order.placed`. Pass any constructor of [`TestMesh`], without awaiting it.
 ///
+/// Use it to build sequences of events. To check a rule for each single event, loop over
+/// [`TestMesh::declared_events`] instead, because a random sample can miss the one that breaks it.
+///
 /// ```no_run
 /// use mesh_testkit::mesh::{TestMesh, run_case};
 /// use mesh_testkit::strategies::declared_event;
+/// use proptest::{collection::vec, proptest};
 ///
-/// proptest::proptest!(|(event in declared_event(TestMesh::from_file("mesh.toml")))| {
+/// proptest!(|(events in vec(declared_event(TestMesh::from_file("mesh.toml")), 1..12))| {
 ///     run_case(async {
-///         let history = TestMesh::from_file("mesh.toml").await?.route(&[&event]).await;
-///         assert_eq!(history.single_event(&event).deliveries("audit"), 1);
+///         let history = TestMesh::from_file("mesh.toml").await?.route(&events).await;
+///         assert!(history.events(">").iter().all(|event| event.deliveries("audit") == 1));
 ///         Ok(())
 ///     })?;
 /// });
@@ -41,14 +45,34 @@ fn block_on<F: Future>(future: F) -> F::Output {
 pub fn declared_event(
     mesh: impl Future<Output = Result<TestMesh, SetupError>>,
 ) -> BoxedStrategy<String> {
-    let names = block_on(async {
-        history::declared_events(or_fail("create the mesh", mesh.await).composition().mesh())
-    });
-    assert!(!names.is_empty(), "cannot generate events: the mesh declares none");
-    prop::sample::select(Vec::from_iter(names)).boxed()
+    let names = block_on(async { or_fail("create the mesh", mesh.await).declared_events() });
+    prop::sample::select(names).boxed()
 }
 
 impl TestMesh {
+    /// Returns the sorted names of all events that the modules emit, or consume by name from a
+    /// module outside the mesh.
+    ///
+    /// ```no_run
+    /// # async fn test() -> Result<(), mesh_testkit::mesh::SetupError> {
+    /// let mesh = mesh_testkit::mesh::TestMesh::from_file("mesh.toml").await?;
+    /// let events = mesh.declared_events();
+    /// let history = mesh.route(&events).await;
+    /// for event in &events {
+    ///     assert_eq!(history.single_event(event).deliveries("audit"), 1, "{event}");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Panics
+    /// Panics if there are none, because a test of each would then pass without checking anything.
+    #[must_use]
+    pub fn declared_events(&self) -> Vec<String> {
+        let names = history::declared_events(self.composition().mesh());
+        assert!(!names.is_empty(), "cannot list the events: the mesh declares none");
+        Vec::from_iter(names)
+    }
+
     /// Shows where the manifests route `events`, without running your handlers. Each event is
     /// published with a `null` payload, and each module acknowledges whatever it consumes.
     ///

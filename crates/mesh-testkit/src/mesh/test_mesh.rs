@@ -114,12 +114,16 @@ impl TestMesh {
     /// its own handlers. [`mesh`](Self::mesh) then returns the source broker.
     ///
     /// # Errors
-    /// Returns [`SetupError::Broker`] if an in-memory broker rejects the configuration.
+    /// Returns [`SetupError::NeedsNats`] if the mesh could not run on RabbitMQ, or
+    /// [`SetupError::Broker`] if an in-memory broker rejects the configuration.
     ///
     /// # Panics
     /// Panics if a module has already started.
     pub async fn with_cutover(self) -> Result<Self, SetupError> {
         self.assert_not_started("with_cutover");
+        if let Some(module) = self.composition.mesh().modules().find(|module| module.needs_nats()) {
+            return Err(SetupError::NeedsNats(module.manifest.name.clone()));
+        }
         let clock = Arc::new(self.clock.clone());
         let rehearsal = Rehearsal::start(self.composition.mesh().clone(), clock).await?;
         for mesh in [rehearsal.source(), rehearsal.target()] {

@@ -3,13 +3,14 @@
 
 use mesh_core::json::{RawJson, UnknownFields};
 use mesh_core::mx::{
-    Address, Decoded, EdgeCode, Envelope, ErrorBody, MsgType, MxRealm, Party, decode,
+    Address, Decoded, EdgeCode, Envelope, ErrorBody, MsgType, MxPath, MxRealm, Party, decode,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::texts::shallow_json;
 use super::{few_paths, mx_path, raw_json, realm_name, text};
+use crate::mesh::or_fail;
 
 /// Generates any of the six message types.
 fn msg_type() -> impl Strategy<Value = MsgType> {
@@ -112,6 +113,9 @@ fn party() -> impl Strategy<Value = Party<'static>> {
 }
 
 /// Generates MXENV/1 envelopes of every type, with any combination of optional fields.
+///
+/// Their realms are random, so a gateway drops them before its later guards. To test a guard or a
+/// policy, use [`envelope_to`].
 pub fn envelope() -> impl Strategy<Value = Envelope<'static>> {
     let ids = (id(), prop::option::of(id()), prop::option::of(text(0..=8)));
     let numbers = (prop::option::of(unsigned()), prop::option::of(unsigned()));
@@ -138,8 +142,59 @@ pub fn envelope() -> impl Strategy<Value = Envelope<'static>> {
         .boxed()
 }
 
-/// Generates small envelopes for guard tests, with two realms, frequently colliding IDs and paths,
-/// and a low hop limit.
+/// Generates envelopes of every type that pass the standard guards of `realm`, and so reach a custom
+/// guard or a policy.
+///
+/// `senders` generates realm names, and `paths` generates destination paths. A regular expression
+/// can serve as either. Include the names that your rule mentions and some that are nearly the same,
+/// because random text would never match it.
+///
+/// The envelopes have no timestamp, so they are valid at any time. Build a new chain for each one,
+/// or the replay and rate guards will reject some.
+///
+/// ```
+/// use mesh_core::guard::{GuardChain, GuardConfig, HashSecret, Inbound, Now};
+/// use mesh_core::mx::Profile;
+/// use mesh_testkit::{clock::ManualClock, strategies::envelope_to};
+///
+/// let envelopes = envelope_to("shop", "acme|bank", r"(billing|stock)\.(accepts|emits)\.[a-z]{1,8}");
+/// proptest::proptest!(|(envelope in envelopes)| {
+///     let config = GuardConfig::new("shop".parse()?, HashSecret::new([0; 16]));
+///     let chain = GuardChain::standard(config).build();
+///     let inbound = Inbound::from_envelope(&envelope, Profile::MxEnv1, None, 0);
+///     assert!(chain.check(&inbound, Now::from_clock(&ManualClock::new())).outcome.is_pass());
+/// });
+/// ```
+///
+/// # Panics
+/// Panics if `realm`, or a generated sender or path, is invalid.
+pub fn envelope_to(
+    realm: &str,
+    senders: impl Strategy<Value: Into<String>> + 'static,
+    paths: impl Strategy<Value: Into<String>> + 'static,
+) -> BoxedStrategy<Envelope<'static>> {
+    let parse_realm =
+        |name: String| or_fail(&format!("use the realm {name:?}"), MxRealm::new(name));
+    let parse_path = |path: String| or_fail(&format!("use the path {path:?}"), MxPath::new(path));
+    let realm = parse_realm(realm.to_owned());
+    let routing = (msg_type(), senders, paths);
+    (routing, id(), prop::option::of(mx_principal()), prop::option::of(shallow_json()))
+        .prop_map(move |((kind, sender, path), id, principal, body)| {
+            let reply_path = parse_path("client.accepts.reply".to_owned());
+            let from = Party::new(parse_realm(sender.into()), Some(reply_path));
+            let to = Address::new(realm.clone(), parse_path(path.into()));
+            let mut envelope = Envelope::new(kind, from, to);
+            envelope.correlation_id = Some(id.clone().into());
+            envelope.msg_id = Some(id.into());
+            envelope.principal = principal;
+            envelope.body = body;
+            envelope
+        })
+        .boxed()
+}
+
+/// Generates small envelopes for the standard guards, with two realms, frequently colliding IDs and
+/// paths, and a low hop limit.
 pub fn few_envelopes() -> impl Strategy<Value = Envelope<'static>> {
     let realm = || {
         select(&["shop", "acme.com"][..])

@@ -33,7 +33,7 @@ pub use bindings::{binding_pattern, few_bindings};
 pub use credentials::{
     bootstrap_document, broker_host, broker_url, credential, enrolment_token, fingerprint_with_text,
 };
-pub use envelopes::{envelope, error_body, few_envelopes, mx_principal};
+pub use envelopes::{envelope, envelope_to, error_body, few_envelopes, mx_principal};
 pub use events::{event, event_id};
 #[doc(hidden)]
 pub use internal::internal_request;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_service::{Context, Event, Service, Tool};
-use mesh_testkit::mesh::{CutoverStep, SetupError, TestMesh};
+use mesh_testkit::mesh::{CutoverStep, SetupError, Source, TestMesh};
 use serde::{Deserialize, Serialize};
 
 use super::support::single_node_mesh;
@@ -78,4 +78,17 @@ async fn services_need_no_state_to_be_routed() {
     let mesh = TestMesh::from_services(&[&stock, &mail, &maths()]).await.unwrap();
     let history = mesh.route(&["shop.order.placed"]).await;
     history.single_event("shop.order.placed").assert_handled_by(&["mail", "stock"]);
+}
+
+#[tokio::test]
+async fn cutover_refuses_what_rabbitmq_does_not_support() {
+    let manifest = Source { file: "a.toml", text: "name = 'a'\nversion = '1'\nconsumes = ['b.*']" };
+    for setting in ["shared = true", "consumer = 'all'", "start_from = 'oldest'"] {
+        let text = &format!(
+            "nodes = [{{ name = 'n1' }}]
+             assignments = [{{ module = 'a', manifest = 'a.toml', nodes = ['n1'], {setting} }}]"
+        );
+        let mesh = TestMesh::from_sources(Source { file: "mesh.toml", text }, &[manifest]).await;
+        assert!(matches!(mesh.unwrap().with_cutover().await, Err(SetupError::NeedsNats(_))));
+    }
 }
