@@ -1,6 +1,7 @@
 //! Checks the output of the examples, and runs the code that the guides show.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
+mod core_libraries;
 mod dependencies;
 mod embedding;
 mod from_rabbitmq;

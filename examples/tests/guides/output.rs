@@ -47,12 +47,14 @@ pub(crate) fn example(name: &str) -> Command {
     command
 }
 
-fn assert_output(example: &mut Command) {
+/// Runs an example, and returns its log.
+fn assert_output(example: &mut Command) -> String {
     let run = example.output().unwrap();
     let name = Path::new(example.get_program()).file_stem().unwrap().display();
     assert!(run.status.success(), "{name}: {}", String::from_utf8_lossy(&run.stderr));
     let expected = fs::read_to_string(format!("{PACKAGE}/expected/{name}.txt")).unwrap();
     assert_eq!(String::from_utf8_lossy(&run.stdout), expected, "{name}");
+    String::from_utf8_lossy(&run.stderr).into_owned()
 }
 
 #[test]
@@ -67,8 +69,11 @@ fn examples_print_the_expected_output() {
 async fn run_url_examples(url: &str) {
     let state = tempfile::tempdir().unwrap();
     let environment = [("MESH_URL", url), ("MESH_STATE", state.path().to_str().unwrap())];
+    crate::core_libraries::federate_at(url).await.unwrap();
     assert_output(example("any_broker").arg(url));
-    assert_output(example("quickstart").envs(environment));
+    let log = assert_output(example("quickstart").envs(environment).env("RUST_LOG", "info"));
+    assert!(log.contains("INFO") && !log.to_lowercase().contains("error"), "{log}");
+    crate::embedding::publish_at(url).await.unwrap();
 
     let mut server = tokio::process::Command::from(example("embed_in_axum"));
     let mut server =

@@ -49,6 +49,12 @@ fn adding_a_transport() {
 }
 
 #[test]
+fn core_libraries() {
+    assert_snippets("core-libraries.md", &["tests/guides/core_libraries.rs"]);
+    assert_snippets("backbone.md", &["tests/guides/core_libraries.rs"]);
+}
+
+#[test]
 fn embedding() {
     let sources = ["examples/embed_in_axum.rs", "tests/guides/embedding.rs"];
     assert_snippets("rust.md", &sources);
