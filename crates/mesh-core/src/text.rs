@@ -123,6 +123,20 @@ macro_rules! impl_text {
 pub(crate) use impl_display;
 pub(crate) use impl_text;
 
+/// Implements `From` for the variants of an error whose messages quote their contents. Unlike
+/// thiserror's `#[from]`, it does not also make them a `source`, which reporters would print again.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! impl_from {
+    ($outer:ty: $($variant:ident($inner:ty)),+) => {
+        $(impl From<$inner> for $outer {
+            fn from(error: $inner) -> Self {
+                Self::$variant(error)
+            }
+        })+
+    };
+}
+
 /// Returns the part of a chain of causes that follows the last one that `message` quotes.
 ///
 /// Log lines show only an error's own message, which therefore quotes its cause. Reporters such as

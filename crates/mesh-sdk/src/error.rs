@@ -39,7 +39,7 @@ pub enum BuildError {
     },
     /// A pattern that was passed to [`consumes`](crate::BrokerBuilder::consumes) is invalid.
     #[error("invalid pattern in `consumes`: {0}")]
-    Pattern(#[from] PatternError),
+    Pattern(PatternError),
     /// The transport lacks a capability that the scope requires.
     #[error(
         "the transport does not support {capability:?}; use build_scoped with a narrower scope"
@@ -77,6 +77,8 @@ pub enum BuildError {
     },
 }
 
+mesh_core::impl_from!(BuildError: Pattern(PatternError));
+
 fn scope_hint(principal: &Principal) -> &'static str {
     match principal {
         _ if can_request(principal) => "; use build_scoped::<RequestOnly>() to call tools",
@@ -102,8 +104,8 @@ pub enum PublishError {
     #[error(transparent)]
     Subject(#[from] SubjectError),
     /// The data cannot be serialized as JSON.
-    #[error("cannot serialize the event data: {0}")]
-    Data(#[from] SerializeError),
+    #[error("cannot serialize the event data: {}", error_chain(.0))]
+    Data(SerializeError),
     /// A header name or value is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),
@@ -122,13 +124,15 @@ pub enum PublishError {
     Transport(#[from] TransportError),
 }
 
+mesh_core::impl_from!(PublishError: Data(SerializeError));
+
 /// An error returned by [`Broker::subscribe`](crate::Broker::subscribe).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubscribeError {
     /// The pattern is invalid.
     #[error("invalid event pattern: {0}")]
-    Pattern(#[from] PatternError),
+    Pattern(PatternError),
     /// The subscription is ordered by key, but the module's consumer is not ordered.
     #[error(
         "cannot order {pattern} by key: set `ordered = true` under `[delivery]` in the manifest, and run `mesh apply`"
@@ -153,6 +157,8 @@ pub enum SubscribeError {
     #[error(transparent)]
     Transport(#[from] TransportError),
 }
+
+mesh_core::impl_from!(SubscribeError: Pattern(PatternError));
 
 /// An error returned by [`Broker::handle`](crate::Broker::handle).
 #[derive(Debug, thiserror::Error)]
@@ -205,7 +211,7 @@ pub enum RequestError {
     #[error(transparent)]
     Subject(#[from] SubjectError),
     /// The input cannot be serialized as JSON.
-    #[error("cannot serialize the input: {0}")]
+    #[error("cannot serialize the input: {}", error_chain(.0))]
     Input(SerializeError),
     /// The reply is not valid JSON.
     #[error("invalid reply: {0}")]

@@ -92,21 +92,8 @@ pub enum Error {
     },
 }
 
-/// Like `#[from]`, but without making the error a source, since the message already contains it.
-macro_rules! impl_from {
-    ($($variant:ident($error:ty)),*) => {
-        $(impl From<$error> for Error {
-            fn from(error: $error) -> Self {
-                Self::$variant(error)
-            }
-        })*
-    };
-}
-impl_from!(
-    Subscribe(SubscribeError),
-    Serve(HandleError),
-    Publish(PublishError),
-    Call(RequestError)
+mesh_core::impl_from!(
+    Error: Subscribe(SubscribeError), Serve(HandleError), Publish(PublishError), Call(RequestError)
 );
 
 /// Prints the message, because Rust uses `Debug` for an error that `main` returns.

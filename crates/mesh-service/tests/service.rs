@@ -300,3 +300,15 @@ async fn anyhow_reports_each_cause_once() {
         assert_eq!(report.matches("os error").count(), 1, "{report}");
     }
 }
+
+#[test]
+fn anyhow_reports_the_cause_of_invalid_data_once() {
+    let data = std::collections::BTreeMap::from([((1, 2), 3)]);
+    let invalid = || mesh_core::json::RawJson::from_serialize(&data).unwrap_err();
+    let errors: [anyhow::Error; 2] =
+        [mesh_sdk::PublishError::from(invalid()).into(), RequestError::Input(invalid()).into()];
+    for report in errors.map(|error| format!("{error:#}")) {
+        assert_eq!(report.matches("the value as JSON").count(), 1, "{report}");
+        assert_eq!(report.matches("key must be a string").count(), 1, "{report}");
+    }
+}

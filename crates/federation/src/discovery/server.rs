@@ -117,7 +117,7 @@ pub enum ServeError {
     KeyMismatch,
     /// The address could not be bound.
     #[error("failed to listen: {0}")]
-    Listen(#[source] io::Error),
+    Listen(io::Error),
     /// The TLS configuration could not be created.
     #[error("failed to configure TLS")]
     Tls,

@@ -39,11 +39,13 @@ pub enum KeySourceError {
     Fetch(String),
     /// The fetched JWKS is invalid.
     #[error("failed to load keys: {0}")]
-    Keys(#[from] KeysError),
+    Keys(KeysError),
     /// A limit on fetches was reached.
     #[error("too many key fetches")]
     Busy,
 }
+
+mesh_core::impl_from!(KeySourceError: Keys(KeysError));
 
 /// A fixed set of keys.
 #[derive(Debug, Clone, Default)]

@@ -22,7 +22,7 @@ pub struct EventPattern {
 #[non_exhaustive]
 pub enum PatternError {
     /// The text is not a valid filter.
-    #[error("{0}")]
+    #[error(transparent)]
     Filter(#[from] SubjectError),
     /// The resulting subject would be too long.
     #[error("{found} bytes long, at most {} are allowed", EventPattern::MAX_BYTES)]

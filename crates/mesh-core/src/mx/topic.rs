@@ -71,13 +71,13 @@ pub enum TopicError {
     Unknown,
     /// An invalid realm. The offset is relative to the realm.
     #[error("topic: {0}")]
-    Realm(#[from] NameError),
+    Realm(NameError),
     /// The realm of a legacy mailbox is not canonical mxesc1.
     #[error("topic: {0}")]
-    Escape(#[from] EscapeError),
+    Escape(EscapeError),
     /// An invalid path. The offset is relative to the path.
     #[error("topic: {0}")]
-    Path(#[from] PathError),
+    Path(PathError),
     /// The shard is not two lower-case hex digits.
     #[error("topic: shard is not two lower-case hex digits")]
     Shard,
@@ -91,6 +91,8 @@ pub enum TopicError {
         found: usize,
     },
 }
+
+crate::impl_from!(TopicError: Realm(NameError), Escape(EscapeError), Path(PathError));
 
 impl TopicError {
     /// Returns the byte offset of the error in the rejected `text`.

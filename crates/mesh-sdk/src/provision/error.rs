@@ -38,7 +38,7 @@ pub enum ProvisioningError {
     Request(#[from] RequestError),
     /// The reply is not a credential with the declared fields.
     #[error("invalid reply from the provider: {0}")]
-    InvalidReply(#[source] ProvisionError),
+    InvalidReply(ProvisionError),
 }
 
 /// An error returned when creating [`Provisions`](super::Provisions).

@@ -79,7 +79,7 @@ impl reqwest::dns::Resolve for CheckedResolver {
 pub enum FetchError {
     /// The egress rules deny the destination.
     #[error("destination not allowed: {0}")]
-    Egress(#[from] EgressError),
+    Egress(EgressError),
     /// The host name did not resolve.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
@@ -102,6 +102,8 @@ pub enum FetchError {
     #[error("response larger than {0} bytes")]
     TooLarge(usize),
 }
+
+mesh_core::impl_from!(FetchError: Egress(EgressError));
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HttpLimits {
