@@ -202,7 +202,6 @@ fn wait_for_outage(dir: &TestDir, side: Option<&str>) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-#[expect(clippy::print_stdout, reason = "reports how many events the restarts cost")]
 async fn full_tier_realms_move_to_nats_one_at_a_time_without_a_failed_call() {
     schedule::declare(Weight::Exclusive);
     let dir = TestDir::new("backbone-realms");
