@@ -27,9 +27,14 @@ pub enum Error {
          MESH_CREDENTIAL to the path of a credential file"
     )]
     NoBroker,
-    /// The [URL](crate::Service::url), or `MESH_URL`, cannot be parsed.
-    #[error("the broker's URL is invalid: {0}")]
-    Url(TransportError),
+    /// The broker's URL cannot be parsed.
+    #[error("{origin} is invalid: {cause}")]
+    Url {
+        /// Where the URL came from: `MESH_URL`, or the argument of [`url`](crate::Service::url).
+        origin: &'static str,
+        /// The parse error, which never contains the URL.
+        cause: TransportError,
+    },
     /// A name or a setting is invalid, or an event or a tool has two handlers.
     #[error("the service is invalid: {}", describe(.0))]
     Invalid(Diagnostics),

@@ -113,7 +113,8 @@ impl<S: Send + Sync + 'static> Service<S> {
     /// let stock: Service = Service::new("stock").url("nats://localhost:4222");
     /// ```
     pub fn url(mut self, url: impl Into<String>) -> Self {
-        self.options.target = Some(Target::Url(Secret::new(url.into())));
+        let origin = "the argument of `Service::url`";
+        self.options.target = Some(Target::Url { url: Secret::new(url.into()), origin });
         self
     }
 
@@ -173,7 +174,7 @@ pub async fn connect(
 #[derive(Clone)]
 pub(crate) enum Target {
     Credential(PathBuf),
-    Url(Secret),
+    Url { url: Secret, origin: &'static str },
 }
 
 impl Target {
@@ -183,7 +184,7 @@ impl Target {
             return Ok(Self::Credential(credential_path()?));
         }
         let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty()).ok_or(Error::NoBroker)?;
-        Ok(Self::Url(Secret::new(url)))
+        Ok(Self::Url { url: Secret::new(url), origin: "MESH_URL" })
     }
 }
 
@@ -202,7 +203,9 @@ fn connect_with<'a>(
 ) -> BoxFuture<'a, Result<Connection, Error>> {
     Box::pin(async move {
         let endpoint: Endpoint = match (target, &store) {
-            (Target::Url(url), _) => url.expose().parse().map_err(Error::Url)?,
+            (Target::Url { url, origin }, _) => {
+                url.expose().parse().map_err(|cause| Error::Url { origin, cause })?
+            }
             (Target::Credential(path), Store::Default) => {
                 return if_unavailable.run(|| mesh_sdk::connect(&path)).await;
             }

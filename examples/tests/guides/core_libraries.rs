@@ -74,7 +74,7 @@ use mesh_testkit::{clock::ManualClock, strategies::envelope_to};
 use proptest::{prelude::*, test_runner::TestCaseResult};
 
 fn envelopes() -> impl Strategy<Value = Envelope<'static>> {
-    let senders = r"(acme|bank|bank2)\.example";
+    let senders = r"(acme|bank2|bank)\.example";
     let paths = r"([a-z]{1,4}/){0,2}(billing|billing2|stock)\.(accepts|emits)\.[a-z]{1,8}";
     envelope_to("shop.example", senders, paths)
 }
@@ -115,7 +115,7 @@ async fn federate(bus: Connection) -> Result<(), Box<dyn Error>> {
     let acme = start(EdgeConfig::new("acme.example".parse()?)).await?;
 
     let count = |_: Call| async { Ok(RawJson::string("7 lamps")) };
-    let _count = shop.accept("stock.accepts.count".parse()?, count).await?;
+    let registration = shop.accept("stock.accepts.count".parse()?, count).await?;
     let reply = acme.call("matrix://shop.example/stock.accepts.count", &RawJson::NULL).await?;
     assert_eq!(reply, RawJson::string("7 lamps"));
 
@@ -124,8 +124,11 @@ async fn federate(bus: Connection) -> Result<(), Box<dyn Error>> {
     let watch = acme.watch("matrix://shop.example/billing.emits.paid").await;
     assert_eq!(watch.unwrap_err().edge_code(), Some(EdgeCode::PolicyDenied));
 
-    acme.close(Duration::from_secs(5)).await;
-    shop.close(Duration::from_secs(5)).await;
+    let timeout = Duration::from_secs(5);
+    acme.close(timeout).await;
+    shop.close(timeout).await;
+    registration.close(timeout).await;
+    bus.transport().close(timeout).await;
     Ok(())
 }
 

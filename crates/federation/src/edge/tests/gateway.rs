@@ -315,7 +315,10 @@ async fn cleanup_reports_metrics_and_frees_replay_entries() {
     assert_eq!(values["received"], DebugValue::Counter(3));
     assert_eq!(values["requests forwarded"], DebugValue::Counter(2));
     assert_eq!(values["guard.refused replay"], DebugValue::Counter(1));
-    assert_eq!(values["subscription.active mx/in/1/acme.com/00"], DebugValue::Gauge(1.0.into()));
+    assert_eq!(
+        values["subscription.active backbone mx/in/1/acme.com/00"],
+        DebugValue::Gauge(1.0.into())
+    );
     assert!(matches!(&values["request.duration"], DebugValue::Histogram(all) if all.len() == 2));
 
     network.clock.advance(301 * SECOND).await;

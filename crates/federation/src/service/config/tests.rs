@@ -86,7 +86,8 @@ fn policy_closes_sessions_and_exempts_only_active_watches() {
         let mut inbound = Inbound::new(kind);
         (inbound.from_realm, inbound.to_path, inbound.watched) =
             (Some("shop"), Some(path), watched);
-        let decision = parse(extra).unwrap().file.rules(&[]).policy.unwrap().decide(&inbound);
+        let policy = parse(extra).unwrap().file.rules(&[]).message_policy().unwrap();
+        let decision = policy.decide(&inbound);
         assert_eq!(decision == PolicyDecision::Allow, allowed, "{extra} {path}");
     }
 }

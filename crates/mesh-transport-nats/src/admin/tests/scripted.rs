@@ -123,7 +123,7 @@ async fn malformed_response_is_a_broker_error() {
         for error in errors {
             let error = error.unwrap_or_else(|| panic!("{response:?} was accepted"));
             assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Broker, false), "{error}");
-            assert!(std::error::Error::source(&error).is_some());
+            assert!(error.downcast_source::<std::io::Error>().is_some());
         }
     }
 }
