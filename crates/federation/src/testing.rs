@@ -249,12 +249,12 @@ pub(crate) fn mailbox(name: &str, profile: Profile) -> Subject {
     kind.subject(&realm(name))
 }
 
-/// A transport decorator that blocks or fails publishes and ends subscriptions on demand. Its
-/// subscriptions refuse the payload `refuse`.
+/// A transport decorator that blocks or fails operations on a subject, and ends subscriptions on
+/// demand. Its subscriptions refuse the payload `refuse`.
 #[derive(Debug, Clone)]
 pub(crate) struct FaultyTransport {
     inner: Connection,
-    /// Subjects whose publishes fail with an error, or block if there is none.
+    /// Subjects whose operations fail with an error, or block if there is none.
     faults: watch::Sender<Vec<(Subject, Option<ErrorKind>)>>,
     disconnect: watch::Sender<()>,
 }
@@ -292,6 +292,15 @@ impl FaultyTransport {
     pub(crate) fn end_subscriptions(&self) {
         self.disconnect.send_replace(());
     }
+
+    async fn inject(&self, subject: &str, operation: Operation) -> Result<(), TransportError> {
+        let blocks =
+            |fault: &(Subject, Option<_>)| fault.0.as_str() == subject && fault.1.is_none();
+        let mut faults = self.faults.subscribe();
+        let faults = faults.wait_for(|faults| !faults.iter().any(blocks)).await.unwrap().clone();
+        let kind = faults.iter().find(|fault| fault.0.as_str() == subject).and_then(|it| it.1);
+        kind.map_or(Ok(()), |kind| Err(TransportError::new(kind, operation)))
+    }
 }
 
 #[async_trait]
@@ -309,12 +318,7 @@ impl Transport for FaultyTransport {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        let mut faults = self.faults.subscribe();
-        let blocked = (message.subject().clone(), None);
-        let faults = faults.wait_for(|faults| !faults.contains(&blocked)).await.unwrap().clone();
-        if let Some((_, Some(kind))) = faults.iter().find(|fault| fault.0 == *message.subject()) {
-            return Err(TransportError::new(*kind, Operation::Publish));
-        }
+        self.inject(message.subject().as_str(), Operation::Publish).await?;
         self.inner.transport().publish(message, options).await
     }
 
@@ -323,6 +327,7 @@ impl Transport for FaultyTransport {
         filter: Filter,
         options: SubscribeOptions,
     ) -> Result<Subscription, TransportError> {
+        self.inject(filter.as_str(), Operation::Subscribe).await?;
         let messages = self.inner.transport().subscribe(filter, options).await?;
         let messages = messages.map(|item| match item {
             Ok(message) if message.payload() == "refuse" => {

@@ -33,7 +33,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mesh_core::guard::{ChainCounters, HashSecret, Now, ReplayGuard, Trace};
+use mesh_core::guard::{ChainCounters, HashSecret, Now, ReplayGuard, Stage, Trace};
 use mesh_core::message::Message;
 use mesh_core::mx::{
     DecodeError, EdgeCode, Envelope, ErrorBody, MailboxKind, ReplyId, ReplyMetadata, decode,
@@ -359,9 +359,12 @@ impl Edge {
         &self.realm
     }
 
-    /// Returns whether `name` is the policy or a custom guard of its stage.
-    pub(super) fn is_access_guard(&self, name: &str) -> bool {
-        self.guard_set().access.contains(name)
+    /// Returns whether a watched event that `guard` refused could pass it on the watch's replica.
+    ///
+    /// This is limited to the guards after the rate limit, or any sender could flood the local bus.
+    pub(super) fn may_exempt_watched(&self, guard: &str) -> bool {
+        let is_late = self.guard_set().stages.get(guard).is_some_and(|stage| *stage >= Stage::Rate);
+        is_late && !matches!(guard, "rate" | "shared-replay")
     }
 
     fn guard_set(&self) -> Arc<GuardSet> {

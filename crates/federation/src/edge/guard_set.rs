@@ -10,6 +10,7 @@
 //! A chain releases its own reservations when it rejects a message. [`GuardContext`] holds those of
 //! the earlier chains and guards.
 
+use std::collections::HashMap;
 use std::collections::HashSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -34,7 +35,9 @@ pub(super) struct GuardSet {
     /// `async_guards[n]` runs between `chains[n]` and `chains[n + 1]`.
     chains: Vec<GuardChain>,
     async_guards: Vec<AsyncEntry>,
-    pub(super) access: AccessRules,
+    access: AccessRules,
+    /// The stage of each guard, by its name.
+    pub(super) stages: HashMap<&'static str, Stage>,
     realm: RealmName,
     secret: HashSecret,
     replay: Arc<ReplayGuard>,
@@ -72,8 +75,10 @@ impl GuardSet {
         // The replay cache is shared with the current set, so only valid rules may change it.
         replay.grow_for(&rules.rate);
         let access = AccessRules::from(&rules);
+        let mut stages = HashMap::from_iter(guards.iter().map(|(_, it)| (it.name(), it.stage())));
         let mut async_guards = Vec::new();
         for (mode, guard) in rules.async_guards {
+            stages.insert(guard.name(), guard.stage());
             let counters = GuardCounters::new(guard.name(), guard.stage(), mode);
             async_guards.push(AsyncEntry { guard, counters: Mutex::new(counters) });
         }
@@ -82,6 +87,7 @@ impl GuardSet {
             chains: split_into_chains(guards, &async_guards),
             async_guards,
             access,
+            stages,
             realm,
             secret,
             replay,

@@ -209,10 +209,6 @@ impl From<&EdgeRules> for AccessRules {
 }
 
 impl AccessRules {
-    pub(super) fn contains(&self, name: &str) -> bool {
-        self.0.iter().any(|guard| guard.name() == name)
-    }
-
     pub(super) fn decide(&self, inbound: &Inbound<'_>, now: Now) -> PolicyDecision {
         for guard in &self.0 {
             match guard.check(inbound, now) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mesh_core::guard::Policy;
@@ -244,6 +245,7 @@ impl FederationFacade {
             registration.close(remaining()).await;
         }
         self.tasks.clear();
+        service.outbox.sender.is_closing.store(true, Ordering::Relaxed);
         let leases = service.state.lock().clear();
         if let Some(store) = &service.store {
             port::timeout(clock, remaining(), store.unlock()).await;
@@ -328,6 +330,7 @@ fn new_service(
         missed: Mutex::default(),
         unreported: Mutex::default(),
         notice_failed: Notify::new(),
+        is_closing: AtomicBool::new(false),
         listed,
         unlisted_publishes: Semaphore::new(UNLISTED_PUBLISHES),
         denied,

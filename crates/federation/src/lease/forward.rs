@@ -3,7 +3,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mesh_core::json::RawJson;
@@ -133,6 +133,8 @@ pub(super) struct SinkSender {
     /// as long as their leases last.
     pub(super) unreported: Mutex<BTreeMap<LeaseId, u64>>,
     pub(super) notice_failed: Notify,
+    /// Set at shutdown, which must not wait for a realm that has gone.
+    pub(super) is_closing: AtomicBool,
     pub(super) listed: ListedRealms,
     pub(super) unlisted_publishes: Semaphore,
     /// The leases to end. If the channel is full, a lease is reported again by its next event.
@@ -389,7 +391,11 @@ impl SinkSender {
                 return Ok(());
             };
             drop(permit);
-            let retryable = error.is_retryable() || error.kind() == ErrorKind::Disconnected;
+            let retryable = match error.kind() {
+                ErrorKind::NoResponders => !self.is_closing.load(Ordering::Relaxed),
+                ErrorKind::Disconnected => true,
+                _ => error.is_retryable(),
+            };
             let delay = BACKOFF.max_delay(attempt);
             if !retryable || clock.monotonic().saturating_add(delay) >= deadline {
                 return Err(error.into());

@@ -14,6 +14,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::guard::{Inbound, Policy, PolicyDecision};
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{Address, Envelope, MsgType, MxPath, MxUri, Party, Plane, Profile, Topic};
@@ -79,6 +80,22 @@ pub(super) struct Inner {
     gateway: Option<EdgeGateway>,
 }
 
+/// Allows a lease only if both policies do.
+#[derive(Debug)]
+struct LeasePolicy {
+    gateway: Arc<dyn Policy>,
+    additional: Option<Arc<dyn Policy>>,
+}
+
+impl Policy for LeasePolicy {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
+        match (self.gateway.decide(inbound), &self.additional) {
+            (PolicyDecision::Allow, Some(additional)) => additional.decide(inbound),
+            (decision, _) => decision,
+        }
+    }
+}
+
 /// Options for a [`RealmClient`].
 #[derive(Debug, Clone)]
 #[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
@@ -100,7 +117,7 @@ pub struct RealmOptions {
     /// Options for the embedded gateway. Its `pending_requests` field is ignored.
     pub gateway: GatewayOptions,
     /// Options for the embedded facade that lets other realms watch this one, or `None` to run
-    /// without it. Default: enabled.
+    /// without it. Its `policy` applies in addition to the gateway's rules. Default: enabled.
     pub leases: Option<FederationOptions>,
     /// Options for serving this realm's components.
     pub host: HostOptions,
@@ -168,8 +185,8 @@ impl RealmClient {
         let mut facade = None;
         if let Some(mut leases) = options.leases.clone() {
             leases.signer = leases.signer.or_else(|| outbound.signer.clone());
-            leases.policy =
-                leases.policy.or_else(|| Some(config.facade_policy(Arc::clone(local.clock()))));
+            let gateway = config.facade_policy(Arc::clone(local.clock()));
+            leases.policy = Some(Arc::new(LeasePolicy { gateway, additional: leases.policy }));
             leases.listed = config.listed_realms();
             facade = Some(FederationFacade::start(&host, backbone.clone(), leases).await?);
         }

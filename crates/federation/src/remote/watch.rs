@@ -14,9 +14,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::select_all;
+use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::json::RawJson;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, EdgeCode, ErrorBody, MxPath, MxUri, Plane, Topic};
 use mesh_core::port::{Connection, ConnectionState, ConnectionStates, SubscribeOptions};
@@ -36,6 +36,9 @@ use crate::requests::{Gaps, SinkGuard};
 const MAX_LEASE: Duration = Duration::from_secs(3600);
 /// The shortest lease requested. A lease command times out after a third of the lease.
 const MIN_LEASE: Duration = Duration::from_secs(3);
+/// How long a new watch waits for the other realm to move its leases to another replica.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_NOTICE_BYTES: usize = 4096;
 const RESUBSCRIBE_BACKOFF: Backoff =
     Backoff { min: Duration::from_millis(500), max: Duration::from_secs(30) };
@@ -109,7 +112,8 @@ impl RealmClient {
     ///
     /// # Errors
     /// Fails if the other realm refuses the lease or is unreachable, or if the limit on watches is
-    /// reached.
+    /// reached. If that realm's gateway has no lease facade, the error takes 3 s, because a handover
+    /// between replicas looks the same.
     pub async fn watch(&self, uri: &str) -> Result<Watch, RemoteError> {
         let uri: MxUri<'static> = uri.parse()?;
         require_plane(&uri, Plane::Emits)?;
@@ -121,7 +125,7 @@ impl RealmClient {
         } else {
             let (events, mut task) = self.open_sink(&uri, &state_sender, gaps_sender).await?;
             let backbone = self.backbone_changes();
-            task.request_lease(None).await?;
+            task.request_first_lease().await?;
             (events, Some((task, backbone)))
         };
 
@@ -152,7 +156,12 @@ impl RealmClient {
             let mut states = backbone.transport().states();
             // Skip the current state: only changes indicate a gap.
             let _ = unconstrained(states.next()).now_or_never();
-            states
+            // Each failed attempt to reconnect is a new state, but not a new gap.
+            let mut was_down = false;
+            states.filter(move |state| {
+                let is_down = matches!(state, ConnectionState::Disconnected(_));
+                ready(!(std::mem::replace(&mut was_down, is_down) && is_down))
+            })
         };
         let backbones =
             self.0.options.gateway.also_listen.iter().chain([self.outbound().backbone()]);
@@ -355,6 +364,21 @@ impl LeaseTask {
         reply.decode().ok().map(|grant: Grant| grant.id)
     }
 
+    /// Requests the first lease. While the other realm hands its leases from one replica to another,
+    /// none serves the command, so those errors are retried briefly.
+    async fn request_first_lease(&mut self) -> Result<(), RemoteError> {
+        let deadline = self.now().saturating_add(HANDOVER_TIMEOUT);
+        loop {
+            let Err(error) = self.request_lease(None).await else { return Ok(()) };
+            let may_be_handover = has_code(&error, codes::UNAVAILABLE)
+                || error.edge_code() == Some(EdgeCode::HandlerError);
+            if !may_be_handover || self.now() >= deadline {
+                return Err(error);
+            }
+            self.client.clock().sleep(HANDOVER_RETRY_DELAY).await;
+        }
+    }
+
     async fn maintain(&mut self) -> Result<Infallible, WatchEnd> {
         loop {
             let lost_at = self.refresh_until_lost().await?;
@@ -513,7 +537,9 @@ async fn report_disconnects(
 
 /// Returns whether `path` has the form of a watch's sink or notice path.
 pub(crate) fn is_watch_path(path: &MxPath<'_>) -> bool {
-    path.component_path().strip_prefix("watch.").is_some_and(|id| id.len() == 32)
+    let is_id = |id: &str| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_mounted = path.mount_segments().next().is_some();
+    !is_mounted && path.component_path().strip_prefix("watch.").is_some_and(is_id)
 }
 
 fn path(text: String) -> Result<MxPath<'static>, RemoteError> {

@@ -176,21 +176,31 @@ impl RouterBridge {
         options: RouterOptions,
     ) -> Result<Self, TransportError> {
         let realm = routes.realm().clone();
-        let mut inboxes = vec![open_inbox(&backbone, &realm, &options).await?];
-        if let Some(second) = &options.also_listen {
-            inboxes.push(open_inbox(second, &realm, &options).await?);
-        }
+        let backbones =
+            Vec::from_iter([&backbone].into_iter().chain(&options.also_listen).cloned());
         let metrics = Metrics::new(backbone.system(), realm.as_str());
         let sender = LinkSender { backbone, realm, options, metrics, failing: Mutex::default() };
         let inner = Arc::new(Inner {
             routes: RwLock::new(routes),
             outbox: Outbox::new(sender),
-            subscribed: inboxes.iter().map(|_| AtomicBool::new(true)).collect(),
+            subscribed: backbones.iter().map(|_| AtomicBool::new(true)).collect(),
             closing: watch::Sender::new(false),
         });
-        let read = |(index, inbox)| Task::spawn(Arc::clone(&inner).read(index, inbox));
-        let readers = inboxes.into_iter().enumerate().map(read).collect();
-        Ok(Self { inner, readers })
+        let mut router = Self { inner: Arc::clone(&inner), readers: Vec::new() };
+        let LinkSender { realm, options, .. } = &inner.outbox.sender;
+        // An open inbox takes a share of the messages, so it is read even if the next one fails.
+        for (index, backbone) in backbones.iter().enumerate() {
+            match open_inbox(backbone, realm, options).await {
+                Ok(inbox) => {
+                    router.readers.push(Task::spawn(Arc::clone(&inner).read(index, inbox)))
+                }
+                Err(error) => {
+                    router.close(options.timeout).await;
+                    return Err(error);
+                }
+            }
+        }
+        Ok(router)
     }
 
     /// Returns the current status.

@@ -30,7 +30,7 @@ use crate::discovery::{
     Discovery, DiscoveryOptions, Document, HttpsDirect, HttpsServer, PublishedDocument, Roots,
     RoutesOptions, ServerOptions, TlsFiles, routes,
 };
-use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayOptions, Side};
+use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayError, GatewayOptions, Side};
 use crate::lease::{FederationFacade, FederationOptions};
 use crate::router::{RouterBridge, RouterOptions, Routes};
 use crate::security::{
@@ -51,6 +51,7 @@ const MAX_KEY_FILE_BYTES: u64 = 1 << 20;
 
 const PERMISSIONS_HINT: &str = "check that `local` and `backbone` are not swapped, that `realm` \
     matches them, and that all users have the permissions listed in docs/protocol.md §4";
+const ALSO_LISTEN_HINT: &str = "check that the broker in `also_listen` is running, and that its user has the same permissions as on `backbone`";
 const JWKS_HINT: &str = "`mesh federation keygen` prints a JWKS";
 
 /// Persistent storage for a gateway's state.
@@ -183,25 +184,35 @@ impl GatewayService {
         // The gateway passes the replies of other realms to the client through this table.
         let pending = PendingRequests::new(RequestLimits::default());
         let gateway = startup.start_gateway(edge, pending.clone()).await?;
-        let routes = file.routes(&mut Vec::new());
-        let outbound = startup.outbound(discovery, routes.as_ref());
-        let client = startup.start_client(outbound, pending).await?;
+        let remainder = async {
+            let routes = file.routes(&mut Vec::new());
+            let outbound = startup.outbound(discovery, routes.as_ref());
+            let client = startup.start_client(outbound, pending).await?;
+            let https = serve_https(config, &gateway, clock).await?;
+            let router = match routes {
+                Some(routes) => Some(startup.start_router(routes).await?),
+                None => None,
+            };
 
-        // An admin call lasts as long as the remote call that it makes.
-        let timeout = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
-        let host = startup.host(HostOptions { timeout, ..HostOptions::default() });
-        let admin_api = AdminApi::start(&host, &facade, &directory)
-            .await
-            .map_err(with_context("admin API", PERMISSIONS_HINT))?;
-        let admin = AdminServer::start(&host, &gateway, &facade, &client)
-            .await
-            .map_err(with_context("admin API", PERMISSIONS_HINT))?;
-
-        let router = match routes {
-            Some(routes) => Some(startup.start_router(routes).await?),
-            None => None,
+            // An admin call lasts as long as the remote call that it makes.
+            let timeout = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
+            let host = startup.host(HostOptions { timeout, ..HostOptions::default() });
+            let admin_api = AdminApi::start(&host, &facade, &directory)
+                .await
+                .map_err(with_context("admin API", PERMISSIONS_HINT))?;
+            let admin = AdminServer::start(&host, &gateway, &facade, &client)
+                .await
+                .map_err(with_context("admin API", PERMISSIONS_HINT))?;
+            Ok((https, router, admin_api, admin))
         };
-        let https = serve_https(config, &gateway, clock).await?;
+        let (https, router, admin_api, admin) = match remainder.await {
+            Ok(started) => started,
+            Err(error) => {
+                // The gateway has already taken messages that no other replica will receive.
+                gateway.close(config.close_timeout()).await;
+                return Err(error);
+            }
+        };
         Ok(Self {
             config: file.clone(),
             gateway,
@@ -366,9 +377,16 @@ impl Startup<'_> {
             legacy_raw_mailbox: self.config.file.mailboxes.get_ref().contains(&Mailbox::LegacyRaw),
             ..GatewayOptions::default()
         };
-        let gateway = EdgeGateway::start(edge, self.backbone.clone(), self.local.clone(), options)
-            .await
-            .map_err(with_context("gateway", PERMISSIONS_HINT))?;
+        let gateway =
+            EdgeGateway::start(edge, self.backbone.clone(), self.local.clone(), options)
+                .await
+                .map_err(|error| {
+                    let is_second = matches!(error, GatewayError::AlsoListen(_));
+                    with_context(
+                        "gateway",
+                        if is_second { ALSO_LISTEN_HINT } else { PERMISSIONS_HINT },
+                    )(error)
+                })?;
         Ok(Arc::new(gateway))
     }
 

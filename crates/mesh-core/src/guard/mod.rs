@@ -216,7 +216,8 @@ pub struct Inbound<'a> {
     pub awaited: bool,
     /// Set by the gateway for an event or notice that is addressed to an active watch and comes from
     /// the watched realm. A gateway exempts these and all replies from its policy. A custom guard
-    /// that denies by default must allow both itself.
+    /// that denies by default must allow both itself. With replicas, only the guards of [`Stage::Rate`]
+    /// and later stages can rely on this field.
     pub watched: bool,
 }
 

@@ -16,7 +16,7 @@ use crate::edge::ordering::Ticket;
 use crate::edge::{Action, DroppedMessage, LocalEvent, LocalRequest, OutgoingReply};
 use crate::local::first_message;
 use crate::remote::is_watch_path;
-use crate::{ReplyMatch, SignError};
+use crate::{PendingRequests, ReplyMatch, SignError};
 
 /// The reply to a request that was not forwarded.
 enum ErrorReply {
@@ -41,15 +41,23 @@ impl Shared {
         }
     }
 
-    /// Processes a reply or watched event that a replica received but could not match.
+    /// Processes a reply or watched event that a replica received but could not match, or its
+    /// [announcement of a gap](Self::announce_gap).
     pub(super) async fn handle_forwarded(&self, message: Message) {
         let is_own = message.headers().value(REPLICA_HEADER) == Some(&*self.replica_id);
         if is_own {
             return;
         }
+        if message.payload().is_empty() {
+            return self
+                .options
+                .pending_requests
+                .iter()
+                .for_each(PendingRequests::report_mailbox_gap);
+        }
         if let Some(event) = self.watch_event(&message) {
             if self.is_watched(&event) {
-                // The other replica's policy dropped the event, so it must pass the guards here.
+                // The other replica's guards dropped the event, so it must pass the guards here.
                 self.handle(MailboxKind::default(), message.clone()).await;
             }
             return;
@@ -116,7 +124,7 @@ impl Shared {
             );
         }
         // Only the replica that runs a watch knows that its events were requested.
-        if self.edge.is_access_guard(guard)
+        if self.edge.may_exempt_watched(guard)
             && let Some(event) = self.watch_event(message)
             && !self.is_watched(&event)
         {
@@ -268,14 +276,7 @@ impl Shared {
             Ok(subject) if self.options.forward_replies => subject,
             _ => return increment(&counters.replies_unmatched),
         };
-        let mut message = Message::new(subject, reply.payload().clone());
-        // This replica receives the message too, and recognises it by the header.
-        if let Ok(name) = HeaderName::new(REPLICA_HEADER)
-            && let Ok(value) = HeaderValue::new(self.replica_id.clone())
-        {
-            message = message.with_header(name, value);
-        }
-        match self.publish_local(message).await {
+        match self.publish_to_replicas(Message::new(subject, reply.payload().clone())).await {
             Ok(()) => increment(&counters.replies_to_replica),
             Err(error) => {
                 increment(&counters.replies_unmatched);
@@ -284,6 +285,28 @@ impl Shared {
                 }
             }
         }
+    }
+
+    /// Tells the other replicas that a mailbox may have lost events of their watches, with an empty
+    /// message. Returns `false` if that must be tried again.
+    pub(super) async fn announce_gap(&self) -> bool {
+        match replica_subject(self.edge.realm()) {
+            Ok(subject) if self.options.forward_replies => {
+                let result = self.publish_to_replicas(Message::new(subject, Vec::new())).await;
+                result.err().is_none_or(|error| error.kind() == ErrorKind::Denied)
+            }
+            _ => true,
+        }
+    }
+
+    async fn publish_to_replicas(&self, mut message: Message) -> Result<(), TransportError> {
+        // This replica receives the message too, and recognises it by the header.
+        if let Ok(name) = HeaderName::new(REPLICA_HEADER)
+            && let Ok(value) = HeaderValue::new(self.replica_id.clone())
+        {
+            message = message.with_header(name, value);
+        }
+        self.publish_local(message).await
     }
 
     /// Sends a component's reply to the calling realm.

@@ -14,6 +14,7 @@
 mod forward;
 mod tasks;
 
+use std::iter;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,6 +31,7 @@ use mesh_core::port::{
     QueueGroup, SubscribeOptions, TransportError,
 };
 use mesh_core::subject::Subject;
+use mesh_core::text::error_chain;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -92,6 +94,9 @@ pub enum GatewayError {
     /// A subscription failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
+    /// A subscription on the [second backbone](GatewayOptions::also_listen) failed.
+    #[error("cannot listen on the second backbone: {}", error_chain(.0))]
+    AlsoListen(TransportError),
 }
 
 /// The outcome of the work that was in flight when [`EdgeGateway::close`] was called.
@@ -140,7 +145,8 @@ struct Shared {
     /// Wakes the timeout task when it has no deadline to wait for.
     request_added: Notify,
     metrics: Metrics,
-    subscriptions: Vec<Arc<Mutex<SubscriptionStatus>>>,
+    mailboxes: Mutex<Vec<Arc<Mutex<SubscriptionStatus>>>>,
+    local_subscriptions: Vec<Arc<Mutex<SubscriptionStatus>>>,
     phase: watch::Sender<Phase>,
 }
 
@@ -149,7 +155,8 @@ impl EdgeGateway {
     /// On the backbone, it subscribes only to those exact subjects.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid or a subscription fails.
+    /// Fails if the configuration is invalid or a subscription fails. The messages that have arrived
+    /// by then are still handled.
     pub async fn start(
         mut config: EdgeConfig,
         backbone: Connection,
@@ -158,25 +165,46 @@ impl EdgeGateway {
     ) -> Result<Self, GatewayError> {
         let max_payload = backbone.transport().capabilities().limits().max_payload;
         config.limits.max_reply_bytes = config.limits.max_reply_bytes.min(max_payload);
+        let timeout = config.internal_timeout;
         let mut edge = Edge::new(config, Arc::clone(&options.random))?;
         edge.pending_requests.clone_from(&options.pending_requests);
 
-        // All subscriptions open before any task starts, so a failure leaves nothing running. Those
-        // for replies open first, so that none is missed once requests arrive.
-        let mut subscriptions = Subscriptions {
+        // The local subscriptions open first, so that no reply is missed once requests arrive.
+        let subscriptions = LocalSubscriptions {
             replies: subscribe_to_replies(&edge, &local, &options).await?,
             forwarded: subscribe_to_replicas(edge.realm(), &local, &options).await?,
-            mailboxes: subscribe_to_mailboxes(edge.realm(), &backbone, Side::Backbone, &options)
-                .await?,
         };
-        if let Some(second) = &options.also_listen {
-            let mailboxes =
-                subscribe_to_mailboxes(edge.realm(), second, Side::AlsoListen, &options);
-            subscriptions.mailboxes.extend(mailboxes.await?);
-        }
         let shared = Arc::new(Shared::new(edge, backbone, local, options, &subscriptions));
         let tasks = Tasks::spawn(&shared, subscriptions);
-        Ok(Self { shared, tasks: Mutex::new(Some(tasks)) })
+        let gateway = Self { shared, tasks: Mutex::new(Some(tasks)) };
+        if let Err(error) = gateway.open_mailboxes().await {
+            gateway.close(timeout).await;
+            return Err(error);
+        }
+        Ok(gateway)
+    }
+
+    /// Serves each mailbox as soon as it is open. The broker gives it a share of the realm's messages
+    /// from then on, even if the next subscription stalls or fails.
+    async fn open_mailboxes(&self) -> Result<(), GatewayError> {
+        let shared = &self.shared;
+        let second = shared.options.also_listen.iter().map(|it| (Side::AlsoListen, it));
+        for (side, backbone) in iter::once((Side::Backbone, &shared.backbone)).chain(second) {
+            for kind in mailbox_kinds(shared.edge.realm(), &shared.options) {
+                let mailbox = subscribe_to_mailbox(shared, backbone, side, kind).await;
+                let mailbox = mailbox.map_err(|error| match side {
+                    Side::AlsoListen => GatewayError::AlsoListen(error),
+                    _ => GatewayError::Transport(error),
+                })?;
+                shared.mailboxes.lock().push(Arc::clone(&mailbox.status));
+                let messages = mailbox.drain_on(shared.reached(Phase::Draining).boxed());
+                let task = Arc::clone(shared).run_mailbox(kind, messages, Phase::Stopped);
+                if let Some(tasks) = self.tasks.lock().as_mut() {
+                    tasks.mailboxes.spawn(task);
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns a queue for envelopes that arrive over HTTPS; see [`routes`](crate::discovery::routes()).
@@ -280,19 +308,17 @@ impl EdgeGateway {
     }
 }
 
-/// The subscriptions that the gateway's tasks read.
-struct Subscriptions {
+/// The gateway's subscriptions on the local bus.
+struct LocalSubscriptions {
     /// All replies from components, if one wildcard subscription receives them.
     replies: Option<MonitoredSubscription>,
     /// The replies and watched events that other replicas forward.
     forwarded: Option<MonitoredSubscription>,
-    mailboxes: Vec<(MailboxKind, MonitoredSubscription)>,
 }
 
-impl Subscriptions {
+impl LocalSubscriptions {
     fn statuses(&self) -> Vec<Arc<Mutex<SubscriptionStatus>>> {
-        let mailboxes = self.mailboxes.iter().map(|(_, mailbox)| mailbox);
-        let all = mailboxes.chain(&self.replies).chain(&self.forwarded);
+        let all = self.replies.iter().chain(&self.forwarded);
         all.map(|subscription| Arc::clone(&subscription.status)).collect()
     }
 }
@@ -329,12 +355,23 @@ async fn subscribe_to_replicas(
     Ok(Some(MonitoredSubscription::open(local, Side::Local, subject.into(), subscribe).await?))
 }
 
-async fn subscribe_to_mailboxes(
-    realm: &RealmName,
+fn mailbox_kinds(realm: &RealmName, options: &GatewayOptions) -> Vec<MailboxKind> {
+    let mut kinds = vec![MailboxKind::Legacy, MailboxKind::default()];
+    // For a name that needs no escaping, both legacy mailboxes are the same subject.
+    let is_escaped = MailboxKind::LegacyRaw.subject(realm) != MailboxKind::Legacy.subject(realm);
+    if options.legacy_raw_mailbox && is_escaped {
+        kinds.push(MailboxKind::LegacyRaw);
+    }
+    kinds
+}
+
+async fn subscribe_to_mailbox(
+    shared: &Shared,
     backbone: &Connection,
     side: Side,
-    options: &GatewayOptions,
-) -> Result<Vec<(MailboxKind, MonitoredSubscription)>, TransportError> {
+    kind: MailboxKind,
+) -> Result<MonitoredSubscription, TransportError> {
+    let options = &shared.options;
     let group = match &options.queue_group {
         QueueGroupMode::Auto => {
             supports(backbone, Capability::QueueGroups).then(QueueGroup::mailboxes)
@@ -342,30 +379,16 @@ async fn subscribe_to_mailboxes(
         QueueGroupMode::Named(group) => Some(group.clone()),
         QueueGroupMode::None => None,
     };
-    let mut kinds = vec![MailboxKind::Legacy, MailboxKind::default()];
-    // For a name that needs no escaping, both legacy mailboxes are the same subject.
-    let is_escaped = MailboxKind::LegacyRaw.subject(realm) != MailboxKind::Legacy.subject(realm);
-    if options.legacy_raw_mailbox && is_escaped {
-        kinds.push(MailboxKind::LegacyRaw);
-    }
-
-    let mut mailboxes = Vec::new();
-    for kind in kinds {
-        let filter = kind.subject(realm).into();
-        let subscribe = SubscribeOptions {
-            group: group.clone(),
-            buffer: options.buffer,
-            ..SubscribeOptions::default()
-        };
-        let mut mailbox = MonitoredSubscription::open(backbone, side, filter, subscribe).await?;
-        mailbox.pending_requests.clone_from(&options.pending_requests);
-        mailboxes.push((kind, mailbox));
-    }
-    Ok(mailboxes)
+    let filter = kind.subject(shared.edge.realm()).into();
+    let subscribe =
+        SubscribeOptions { group, buffer: options.buffer, ..SubscribeOptions::default() };
+    let mut mailbox = MonitoredSubscription::open(backbone, side, filter, subscribe).await?;
+    mailbox.pending_requests.clone_from(&options.pending_requests);
+    Ok(mailbox)
 }
 
 impl Tasks {
-    fn spawn(shared: &Arc<Shared>, subscriptions: Subscriptions) -> Self {
+    fn spawn(shared: &Arc<Shared>, subscriptions: LocalSubscriptions) -> Self {
         let mut tasks = Self::default();
         if let Some(replies) = subscriptions.replies {
             tasks.others.spawn(Arc::clone(shared).run_replies(replies.into_stream()));
@@ -375,10 +398,6 @@ impl Tasks {
         }
         tasks.others.spawn(Arc::clone(shared).run_timeouts());
         tasks.others.spawn(Arc::clone(shared).run_cleanup());
-        for (kind, mailbox) in subscriptions.mailboxes {
-            let messages = mailbox.drain_on(shared.reached(Phase::Draining).boxed());
-            tasks.mailboxes.spawn(Arc::clone(shared).run_mailbox(kind, messages, Phase::Stopped));
-        }
         tasks
     }
 }
@@ -389,7 +408,7 @@ impl Shared {
         backbone: Connection,
         local: Connection,
         options: GatewayOptions,
-        subscriptions: &Subscriptions,
+        subscriptions: &LocalSubscriptions,
     ) -> Self {
         let buffer = options.buffer.get();
         let limiter =
@@ -406,7 +425,8 @@ impl Shared {
             admitted_events: AtomicU64::new(0),
             request_added: Notify::new(),
             metrics: Metrics::new(backbone.system(), edge.realm()),
-            subscriptions: subscriptions.statuses(),
+            mailboxes: Mutex::default(),
+            local_subscriptions: subscriptions.statuses(),
             phase: watch::Sender::new(Phase::Running),
             edge,
             backbone,
@@ -445,7 +465,8 @@ impl Shared {
     }
 
     fn status(&self) -> EdgeStatus {
-        let subscriptions = self.subscriptions.iter().map(|status| {
+        let mailboxes = self.mailboxes.lock().clone();
+        let subscriptions = mailboxes.iter().chain(&self.local_subscriptions).map(|status| {
             let mut status = status.lock().clone();
             // A subscription survives a disconnect but receives nothing during it.
             let connection = match (status.side, &self.options.also_listen) {

@@ -16,7 +16,24 @@ use tokio::task::coop::unconstrained;
 
 use super::{Phase, Shared};
 use crate::counters::increment;
-use crate::edge::OutgoingReply;
+use crate::edge::{EdgeStatus, OutgoingReply, Side};
+
+/// A value that changes whenever a mailbox may have lost messages.
+#[derive(Default, PartialEq)]
+struct MailboxFaults {
+    gaps: u64,
+    inactive: usize,
+}
+
+impl MailboxFaults {
+    fn new(status: &EdgeStatus) -> Self {
+        let mailboxes = || status.subscriptions.iter().filter(|it| it.side != Side::Local);
+        Self {
+            gaps: mailboxes().map(|it| it.lost + it.interrupted + it.ended).sum(),
+            inactive: mailboxes().filter(|it| !it.active).count(),
+        }
+    }
+}
 
 impl Shared {
     /// Returns the number of jobs in a wait that another realm can prolong. Such jobs have limits
@@ -136,13 +153,21 @@ impl Shared {
     pub(super) async fn run_cleanup(self: Arc<Self>) {
         let mut backlog = Vec::new();
         let periodic = async {
+            let mut announced = MailboxFaults::default();
             loop {
                 self.backbone.clock().sleep(self.options.cleanup_interval).await;
                 self.edge.reclaim(self.now());
                 self.warnings.store(0, Ordering::Relaxed);
                 self.warned_of_rate.store(false, Ordering::Relaxed);
                 self.send_notices(&mut backlog).await;
-                self.metrics.report(&self.status());
+                let status = self.status();
+                self.metrics.report(&status);
+                // A mailbox that drains becomes inactive without losing anything.
+                let is_running = *self.phase.borrow() == Phase::Running;
+                let faults = MailboxFaults::new(&status);
+                if is_running && faults != announced && self.announce_gap().await {
+                    announced = faults;
+                }
             }
         };
         tokio::select! {

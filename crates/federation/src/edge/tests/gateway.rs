@@ -587,3 +587,28 @@ async fn mailbox_overflow_is_counted_and_reported_to_watches() {
     assert_eq!(gateway.status().lost(), 3);
     assert!(gaps.borrow().count > 0 && gateway.status().is_healthy());
 }
+
+#[tokio::test]
+async fn backbone_is_served_while_the_second_one_stalls_and_fails() {
+    let network = Network::new();
+    let _echo = network.serve_echo().await;
+    let mut peer = network.peer().await;
+    let idle = network.resources().await;
+    let second = FaultyTransport::new(Network::new().backbone.connect());
+    let mailbox = MX.subject(&realm("acme.com"));
+    second.block(mailbox.clone());
+    let options = GatewayOptions { also_listen: Some(second.connection()), ..options() };
+    let backbone = network.backbone.connect();
+    let start =
+        tokio::spawn(EdgeGateway::start(config(), backbone, network.local.connect(), options));
+    run_until_idle().await;
+    peer.send(command("while stalled")).await;
+    assert_eq!(peer.outcome().await, "[1]");
+
+    second.unblock();
+    second.fail(mailbox, ErrorKind::Denied);
+    peer.send_to(MX, command("in transit")).await;
+    assert!(start.await.unwrap().unwrap_err().to_string().contains("second backbone"));
+    assert_eq!(peer.outcome().await, "[1]");
+    assert_eq!(network.resources().await, idle);
+}

@@ -220,6 +220,17 @@ async fn absent_sink_receives_recent_events_and_the_number_of_older_ones() {
 }
 
 #[tokio::test]
+async fn close_does_not_wait_for_an_absent_sink() {
+    let fixture = Fixture::new();
+    let facade = facade(&fixture).await;
+    subscribe(&fixture, mx("gone"), STOCK).await;
+    fixture.emit(SOURCE, "1").await;
+    let closing = tokio::spawn(facade.close(Duration::from_secs(10)));
+    fixture.advance(3).await;
+    assert!(closing.is_finished());
+}
+
+#[tokio::test]
 async fn invalid_and_oversized_events_are_reported() {
     let fixture = Fixture::new();
     let outbox = OutboxLimits { bytes: 1_000, ..OutboxLimits::default() };

@@ -8,7 +8,8 @@ use mesh_core::guard::{
 };
 
 use super::*;
-use crate::edge::EdgeRules;
+use crate::edge::{AsyncGuard, EdgeRules, IncomingMessage};
+use crate::lease::FederationOptions;
 
 #[tokio::test]
 async fn lease_loops_end() {
@@ -111,6 +112,60 @@ async fn enforced_custom_guard_decides_which_events_may_be_watched() {
     assert_eq!(guard.0.load(Ordering::Relaxed), 0);
 }
 
+#[tokio::test]
+async fn lease_policy_applies_in_addition_to_the_gateway_rules() {
+    let network = Network::new();
+    let policy = Some(Arc::new(PrefixDeny::new(["news"])) as _);
+    let leases = Some(FederationOptions { policy, ..Default::default() });
+    let outbound = ResolvedClient::new(network.backbone.connect());
+    let acme = start(&network, outbound, RealmOptions { leases, ..Default::default() }).await;
+    let rules = EdgeRules::default().guard(Mode::Enforce, OnlyNews::default());
+    acme.gateway().unwrap().reload(rules).unwrap();
+    let shop = start_shop(&network).await;
+    for path in ["news.emits.item", "stock.emits.changed"] {
+        let error = shop.watch(&format!("matrix://acme.com/{path}")).await.unwrap_err();
+        assert!(error.to_string().contains("POLICY_DENIED"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn watch_is_told_once_of_a_gap_in_the_mailbox_of_another_replica() {
+    let (network, client, _peer) = setup(RealmOptions::default()).await;
+    let gaps = tokio::sync::watch::Sender::default();
+    let _watch = client.pending_requests().register_sink(realm("shop"), "sink", gaps.clone());
+    let link = FaultyTransport::new(network.backbone.connect());
+    let other =
+        start(&network, ResolvedClient::new(link.connection()), RealmOptions::default()).await;
+    network.clock.advance(10 * SECOND).await;
+    assert_eq!(gaps.borrow().count, 0);
+
+    link.end_subscriptions();
+    network.clock.advance(20 * SECOND).await;
+    other.close(SECOND).await;
+    network.clock.advance(10 * SECOND).await;
+    assert_eq!(gaps.borrow().count, 1);
+}
+
+/// Refuses everything but watched events, in the last stage.
+#[derive(Debug)]
+struct OnlyWatched;
+
+#[async_trait::async_trait]
+impl AsyncGuard for OnlyWatched {
+    fn name(&self) -> &'static str {
+        "custom"
+    }
+
+    fn stage(&self) -> Stage {
+        Stage::Storage
+    }
+
+    async fn check(&self, incoming: &IncomingMessage<'_>, _: Now) -> GuardResult {
+        let refused = GuardResult::Refuse(Refusal::silent("not watched"));
+        if incoming.inbound().watched { GuardResult::Pass } else { refused }
+    }
+}
+
 fn deny_all() -> EdgeRules {
     EdgeRules::default().policy(PrefixDeny::new([""]))
 }
@@ -133,17 +188,21 @@ async fn watch_on_another_replica_is_told_of_rate_limited_events_despite_the_pol
     client.gateway().unwrap().reload(rules).unwrap();
     let component = format!("watch.{:032x}.emits", 7);
     let mut notices = network.subscribe(&format!("mx/1/acme.com/{component}.lease-notice")).await;
+    let mut closed = network.subscribe(&format!("mx/1/acme.com/a/{component}.lease-notice")).await;
     for id in ["e1", "e2", "e3"] {
         peer.send(event(&format!("{component}.event"), id, "1")).await;
     }
+    peer.send(event(&format!("a/{component}.event"), "e4", "1")).await;
     network.clock.advance(5 * SECOND).await;
     assert!(text(&next(&mut notices).await).contains(r#""atLeast":2"#));
+    assert!(try_next(&mut closed).await.is_none(), "a mounted path is not a watch's");
 }
 
 #[tokio::test]
 async fn only_an_active_watch_on_the_sender_is_exempt_on_any_replica() {
     check_exempt_events(deny_all).await;
     check_exempt_events(|| EdgeRules::default().guard(Mode::Enforce, OnlyNews::default())).await;
+    check_exempt_events(|| EdgeRules::default().async_guard(Mode::Enforce, OnlyWatched)).await;
 }
 
 async fn check_exempt_events(rules: fn() -> EdgeRules) {

@@ -204,6 +204,20 @@ async fn watch_ends_after_resubscribe_timeout() {
 }
 
 #[tokio::test]
+async fn new_watch_waits_for_a_handover_between_replicas() {
+    let (network, client, mut peer) = setup(RealmOptions::default()).await;
+    let opening = open(&client);
+    for code in ["MX.SUB.UNAVAILABLE", "MX.EDGE.HANDLER_ERROR"] {
+        let request = peer.next().await;
+        peer.reply(&request, Err(code)).await;
+        network.clock.advance(SECOND).await;
+    }
+    let request = peer.next().await;
+    grant(&network, &peer, &request, 60_000).await;
+    assert!(opening.await.unwrap().is_ok());
+}
+
+#[tokio::test]
 async fn failed_watch_leaves_no_state() {
     let (network, client, mut peer) =
         setup(RealmOptions { max_watches: 1, ..Default::default() }).await;
@@ -212,6 +226,8 @@ async fn failed_watch_leaves_no_state() {
         let opening = open(&client);
         let request = peer.next().await;
         assert!(matches!(client.watch(CHANGED_URI).await, Err(RemoteError::Busy(_))));
+        // This outlasts the wait for a handover.
+        network.clock.advance(3 * SECOND).await;
         peer.reply(&request, reply).await;
         assert!(opening.await.unwrap().unwrap_err().to_string().contains(expected));
     }
