@@ -140,6 +140,10 @@ impl Deployment {
         !self.is_on_amqp() || self.bus().has_nats
     }
 
+    pub(crate) fn has_realms(&self) -> bool {
+        self.files.composition().users().iter().any(|user| user.account().is_federation())
+    }
+
     /// Returns whether the mesh has a NATS server or cluster of its own.
     pub(crate) fn runs_nats(&self) -> bool {
         self.has_nats() && self.bus().adopted.is_none()

@@ -127,6 +127,7 @@ impl Plan {
         if new.has_nats() && new.bus().isolation == Isolation::OneAccount {
             notes.push(ONE_ACCOUNT_WARNING.to_owned());
         }
+        notes.extend(realms_warning(&new));
         let mut changes = Vec::new();
         let was_adopted = old.iter().any(|old| old.bus().adopted.is_some());
         if (new.is_on_amqp() && old.is_none()) || (new.bus().adopted.is_some() && !was_adopted) {
@@ -341,6 +342,14 @@ fn reordered_consumers(
         .filter(|(before, after)| may_reorder(before.manifest.delivery, after.manifest.delivery))
         .flat_map(|(_, after)| after.consumers())
         .collect()
+}
+
+fn realms_warning(new: &Deployment) -> Option<String> {
+    (new.has_realms() && !new.has_nats()).then(|| {
+        "`realms` has no effect until the mesh has a NATS bus; on RabbitMQ, create the gateways' \
+         users yourself"
+            .to_owned()
+    })
 }
 
 /// Describes the changes to what modules consume that have a surprising effect, or none.
@@ -568,8 +577,7 @@ fn left_behind(old: &Deployment, new: &Deployment, facts: Facts) -> Vec<String> 
     if facts.may_hold_events && old.is_on_amqp() && changes_servers(old, new) {
         losses.push("any dead letters stay behind on the former target".to_owned());
     }
-    let has_realms = old.files.composition().users().iter().any(|it| it.account().is_federation());
-    if facts.may_hold_events && has_realms && growth::is_growth(old, new) {
+    if facts.may_hold_events && old.has_realms() && growth::is_growth(old, new) {
         losses.push("any state that gateways keep on the bus stays behind".to_owned());
     }
     losses
@@ -776,6 +784,14 @@ mod tests {
             let found = delivery_warnings(&mesh(bus, "consumes = ['b.>']"), &new).concat();
             assert!(expected.map_or(found.is_empty(), |part| found.contains(part)), "{found}");
         }
+    }
+
+    #[test]
+    fn realms_get_a_warning_without_nats() {
+        let realms = "\n[[realms]]\nname = 'r'\ngateways = ['g']";
+        assert!(realms_warning(&mesh(&format!("{AMQP}{realms}"), "")).is_some());
+        assert!(realms_warning(&mesh(realms, "")).is_none());
+        assert!(realms_warning(&mesh(AMQP, "")).is_none());
     }
 
     #[test]

@@ -149,7 +149,9 @@ pub fn stream_error(error: io::Error) -> TransportError {
             (ErrorKind::Denied, "the server did not start a TLS handshake".to_owned())
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause))) => {
-            (ErrorKind::Denied, cause.to_string())
+            // `error` is not a source here, because it only repeats the cause in its `Debug` form.
+            return TransportError::new(ErrorKind::Denied, Operation::Connect)
+                .with_detail(Printable(&cause.to_string()).to_string());
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => {
             let detail =

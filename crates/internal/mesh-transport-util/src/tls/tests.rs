@@ -136,6 +136,8 @@ fn rejects_unpinned_certificate_and_reports_both_fingerprints() {
     for version in VERSIONS {
         let pinned = pinned(&[&real.certificate]);
         let error = handshake(&pinned, &server_for(&other, version)).unwrap_err();
+        let converted = super::stream_error(std::io::Error::other(error.clone()));
+        assert!(std::error::Error::source(&converted).is_none(), "the cause is repeated");
         let rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
         else {
             panic!("{error:?}");
