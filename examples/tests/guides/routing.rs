@@ -34,3 +34,20 @@ proptest! {
         })?;
     }
 }
+
+use mesh_testkit::strategies::declared_event;
+
+proptest! {
+    #[test]
+    fn stock_receives_each_order_once(
+        events in prop::collection::vec(declared_event(TestMesh::from_file("mesh.toml")), 1..12),
+    ) {
+        run_case(async {
+            let history = TestMesh::from_file("mesh.toml").await?.route(&events).await;
+            for trace in history.events("shop.order.>") {
+                prop_assert_eq!(trace.deliveries("stock"), 1, "{}", trace);
+            }
+            Ok(())
+        })?;
+    }
+}
