@@ -44,7 +44,8 @@ proptest! {
     ) {
         run_case(async {
             let history = TestMesh::from_file("mesh.toml").await?.route(&events).await;
-            for trace in history.events("shop.order.>") {
+            let orders = events.iter().filter(|event| event.starts_with("shop.order."));
+            for trace in orders.flat_map(|order| history.events(order)) {
                 prop_assert_eq!(trace.deliveries("stock"), 1, "{}", trace);
             }
             Ok(())
