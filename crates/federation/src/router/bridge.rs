@@ -192,7 +192,7 @@ impl RouterBridge {
         for (index, backbone) in backbones.iter().enumerate() {
             match open_inbox(backbone, realm, options).await {
                 Ok(inbox) => {
-                    router.readers.push(Task::spawn(Arc::clone(&inner).read(index, inbox)))
+                    router.readers.push(Task::spawn(Arc::clone(&inner).read(index, inbox)));
                 }
                 Err(error) => {
                     router.close(options.timeout).await;
