@@ -427,6 +427,7 @@ export type ErrorKind =
   | "disconnected"
   | "full"
   | "no_quorum"
+  | "unavailable"
   | "not_found"
   | "conflict"
   | "unsupported"

@@ -41,8 +41,9 @@ impl UrlArgs {
             (None, Some(_)) => None,
             (None, None) => url_from_env(shell),
         };
-        let hint = "use a URL such as nats://localhost:4222 or amqp://guest:guest@localhost";
-        let endpoint = url.as_deref().map(str::parse::<Endpoint>).transpose();
+        let hint = "use a URL such as nats://localhost:4222 or amqp://guest:guest@localhost; \
+            docs/reference/brokers.md lists its other settings";
+        let endpoint = url.map(|url| url.parse().and_then(Endpoint::with_env)).transpose();
         Ok(endpoint.map_err(|error| Failure::new(error_chain(&error), hint))?.map(Standalone))
     }
 }
@@ -111,6 +112,10 @@ impl Standalone {
             let hint = match &error {
                 ConnectError::Transport(cause) if cause.kind() == ErrorKind::Unsupported => {
                     "upgrade the broker, or enable the feature that it lacks"
+                }
+                ConnectError::Transport(cause) if !cause.is_retryable() => {
+                    "check the login and the TLS settings, in the URL or in variables such as \
+                     NATS_CA; see docs/reference/brokers.md"
                 }
                 _ => "check the URL and its login, and that the broker is running",
             };

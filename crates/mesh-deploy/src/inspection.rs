@@ -194,6 +194,7 @@ async fn live_status(
 }
 
 async fn preview(project: &Project, grant: Inspect) -> Result<dead_letters::Preview> {
+    project.check_listing().await?;
     let controller = project.connect().await?;
     let preview = dead_letters::preview(&controller, grant).await;
     connect::close(controller).await;
@@ -212,6 +213,7 @@ async fn letters(project: &Project, query: LetterQuery, grant: Inspect) -> Resul
     }
     let files = project.files()?;
     selection.consumer = selection.consumer.map(|name| resolve_consumer(&files, name));
+    project.check_listing().await?;
     let controller = project.connect().await?;
     let page = dead_letters::page(&controller, &selection, after, grant, with_events).await;
     let mut notes = Vec::from_iter(cutover_note(project, controller.system()));

@@ -243,6 +243,8 @@ impl Plan {
         if is_new_vhost {
             amqp.check_vacant(&export)?;
         }
+        let harmful = export.policy_alarms(&self.new)?;
+        self.notes.extend(harmful.iter().map(|it| format!("{}; {}", it.message, it.hint)));
         let store = stores.get(BrokerKind::Amqp)?;
         queues::check_standalone(&self.new, &export, store)?;
         for takeover in amqp.takeovers(&export, store).await? {

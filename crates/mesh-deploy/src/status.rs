@@ -332,6 +332,7 @@ async fn inspect_queues(
 
     let export = amqp.export().await?;
     status.alarms.extend(access_alarms(deployment, &export)?);
+    status.alarms.extend(export.policy_alarms(deployment)?);
     if export.is_lavinmq()
         && let Ok(reader) = "controller".parse()
     {

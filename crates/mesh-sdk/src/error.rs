@@ -192,7 +192,8 @@ pub enum RequestError {
     /// The caller has no permission to call the tool.
     #[error("denied: {}", error_chain(.0))]
     Denied(TransportError),
-    /// No process is serving the tool.
+    /// No process is serving the tool, or its queue is on a RabbitMQ node that is down. The tool has
+    /// certainly not run if the kind of the transport error is `NoResponders`.
     #[error("unavailable: {}", error_chain(.0))]
     Unavailable(TransportError),
     /// No reply arrived before the timeout. The tool may have run.
@@ -231,7 +232,7 @@ impl From<TransportError> for RequestError {
     fn from(error: TransportError) -> Self {
         match error.kind() {
             ErrorKind::Denied => Self::Denied(error),
-            ErrorKind::NoResponders => Self::Unavailable(error),
+            ErrorKind::NoResponders | ErrorKind::Unavailable => Self::Unavailable(error),
             ErrorKind::TimedOut => Self::TimedOut(error),
             ErrorKind::TooLarge => Self::TooLarge(error),
             _ => Self::Transport(error),

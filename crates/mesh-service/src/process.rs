@@ -106,7 +106,8 @@ impl<S: Send + Sync + 'static> Service<S> {
     /// Connects to the broker at `url`, and ignores `MESH_URL` and `MESH_CREDENTIAL`. As with
     /// `MESH_URL`, the service creates what it needs there, and no permissions apply.
     ///
-    /// An invalid URL is reported when the service starts.
+    /// A NATS URL is accompanied by `NATS_CREDS` and the [other variables](Endpoint::with_env) of the
+    /// `nats` CLI. An invalid URL is reported when the service starts.
     ///
     /// ```
     /// # use mesh_service::Service;
@@ -204,7 +205,8 @@ fn connect_with<'a>(
     Box::pin(async move {
         let endpoint: Endpoint = match (target, &store) {
             (Target::Url { url, origin }, _) => {
-                url.expose().parse().map_err(|cause| Error::Url { origin, cause })?
+                let endpoint = url.expose().parse().and_then(Endpoint::with_env);
+                endpoint.map_err(|cause| Error::Url { origin, cause })?
             }
             (Target::Credential(path), Store::Default) => {
                 return if_unavailable.run(|| mesh_sdk::connect(&path)).await;

@@ -13,8 +13,8 @@ use mesh_core::port::{
     StoredMessage, StreamState, TransportError,
 };
 use mesh_core::topology::{
-    AmqpArgument, AmqpExchange, ConsumerRef, ConsumerSpec, DurableQueue, DurableQueueError,
-    StreamName, Topology,
+    AmqpArgument, AmqpExchange, AmqpQueue, ConsumerRef, ConsumerSpec, DurableQueue,
+    DurableQueueError, StreamName, Topology,
 };
 use mesh_transport_util::deadline;
 
@@ -86,32 +86,31 @@ impl Admin {
                 drift.extend(assert_exchange(&session, exchange).await?);
             }
         }
+        let is_standalone = session.endpoint.standalone;
+        if create && is_standalone {
+            let consumers = queues.iter().map(|durable| &durable.consumer);
+            let events: Vec<_> = consumers.filter(|it| it.stream == StreamName::Events).collect();
+            unless_unavailable(registry::maintain(&session, &events, deadline(TIMEOUT)).await)?;
+        }
         for durable in &queues {
-            let name = &durable.queue.name;
-            let bindings = &durable.queue.bindings;
-            let lookup = || session.queue_info(ASSERT, deadline(TIMEOUT), name);
-            if !create && lookup().await?.is_none() {
+            if is_standalone && durable.consumer.stream == StreamName::EventsDead {
+                if create {
+                    unless_unavailable(maintain_dead_letters(&session, durable).await)?;
+                }
                 continue;
             }
-            let is_recorded =
-                session.endpoint.standalone && durable.consumer.stream == StreamName::Events;
-            if create && is_recorded && lookup().await?.is_none() {
-                registry::add(&session, name, deadline(TIMEOUT)).await?;
+            let name = &durable.queue.name;
+            if !create && look_up(&session, ASSERT, &durable.consumer, name).await?.is_none() {
+                continue;
             }
-            let differences = match session.consuming.is_lavinmq() {
-                true => Vec::from_iter(assert_lavinmq_queue(&session, durable).await?),
-                false => assert_queue(&session, durable).await?,
-            };
-            for found in differences {
+            for found in assert_queue(&session, durable).await? {
                 // The queues of one stream report the same stream-level drift.
                 if !drift.contains(&found) && found.field != AmqpArgument::CONSUMER_TIMEOUT {
                     drift.push(found);
                 }
             }
             if create {
-                let bind = |channel| async move { bind(&channel, name, bindings).await };
-                let bound = session.isolated(ASSERT, deadline(TIMEOUT), bind).await;
-                bound.map_err(|error| error.with_subject(name))?;
+                bind_queue(&session, durable).await?;
             }
         }
         Ok(drift)
@@ -126,7 +125,7 @@ impl Admin {
         let session = self.session(operation).await?;
         let mut queues = Vec::new();
         for name in consumer.amqp_queues() {
-            let queue = session.queue_info(operation, deadline(TIMEOUT), &name).await;
+            let queue = look_up(&session, operation, consumer, &name).await;
             queues.extend(queue.map_err(|error| error.with_subject(consumer.to_string()))?);
         }
         Ok(queues)
@@ -189,10 +188,16 @@ impl Admin {
         if self.inspect(StreamName::EventsDead).await?.is_some() {
             resources.push(Resource::Stream(StreamName::EventsDead));
         }
-        for consumer in registry::list(&session, deadline(TIMEOUT)).await? {
-            if self.inspect_consumer(&consumer).await?.is_some() {
-                resources.push(Resource::Consumer(consumer));
-            }
+        // A queue that the broker has lost is listed under its name, which status reports.
+        let recorded = registry::read(&session, None, deadline(TIMEOUT)).await?;
+        if recorded.is_none() && !resources.is_empty() {
+            resources.push(Resource::Other(registry::NAMES.to_owned()));
+        }
+        for consumer in recorded.unwrap_or_default() {
+            resources.push(match self.inspect_consumer(&consumer).await? {
+                Some(_) => Resource::Consumer(consumer),
+                None => Resource::Other(consumer.amqp_queues().concat()),
+            });
         }
         Ok(resources)
     }
@@ -277,7 +282,11 @@ impl Admin {
             };
             session.isolated(operation, deadline(TIMEOUT), delete).await.map_err(with_context)?;
         }
-        Ok(!queues.is_empty())
+        let mut recorded = None;
+        if session.endpoint.standalone {
+            recorded = registry::read(&session, Some(consumer), deadline(TIMEOUT)).await?;
+        }
+        Ok(!queues.is_empty() || recorded.is_some_and(|all| all.contains(consumer)))
     }
 
     async fn unbind(&self, spec: &ConsumerSpec) -> Result<(), TransportError> {
@@ -296,6 +305,65 @@ impl Admin {
         };
         self.session(operation).await?.isolated(operation, deadline(TIMEOUT), unbind).await
     }
+}
+
+/// Looks up a queue of `consumer`. Only event queues are expected to survive the loss of a node.
+async fn look_up(
+    session: &Arc<Session>,
+    operation: Operation,
+    consumer: &ConsumerRef,
+    name: &str,
+) -> Result<Option<Queue>, TransportError> {
+    let is_replicated = match consumer.stream {
+        StreamName::Events => true,
+        StreamName::EventsDead => !session.endpoint.standalone,
+        _ => false,
+    };
+    if is_replicated {
+        session.queue_info(operation, deadline(TIMEOUT), name).await
+    } else {
+        session.probe_queue(operation, deadline(TIMEOUT), name).await
+    }
+}
+
+/// Creates the dead-letter queue of a standalone bus if it is missing, and renews its lease.
+///
+/// The queue is classic, because AMQP does not show the broker's policies and two common ones would
+/// destroy the dead letters in a quorum queue. `delivery-limit` counts each listing as a delivery,
+/// and only a delivery renews the lease of `expires`. An existing queue of any type is kept.
+async fn maintain_dead_letters(
+    session: &Arc<Session>,
+    durable: &DurableQueue,
+) -> Result<(), TransportError> {
+    if look_up(session, ASSERT, &durable.consumer, &durable.queue.name).await?.is_none() {
+        let mut classic = durable.clone();
+        // LavinMQ has only one type of queue.
+        if !session.consuming.is_lavinmq() {
+            classic.arguments.remove(AmqpArgument::TYPE);
+            classic.arguments.remove(AmqpArgument::DELIVERY_LIMIT);
+        }
+        assert_queue(session, &classic).await?;
+    }
+    bind_queue(session, durable).await
+}
+
+/// Ignores that a queue's node is down. A service can run without the classic queues of a standalone
+/// bus, and asserts them again every few seconds.
+fn unless_unavailable(result: Result<(), TransportError>) -> Result<(), TransportError> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            tracing::debug!(%error, "skipped a queue of the standalone bus");
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+async fn bind_queue(session: &Session, durable: &DurableQueue) -> Result<(), TransportError> {
+    let AmqpQueue { name, bindings, .. } = &durable.queue;
+    let bind = |channel| async move { bind(&channel, name, bindings).await };
+    let bound = session.isolated(ASSERT, deadline(TIMEOUT), bind).await;
+    bound.map_err(|error| error.with_subject(name))
 }
 
 /// Returns the number of ready messages, or `None` if there are no queues.
@@ -361,6 +429,9 @@ async fn assert_queue(
     session: &Session,
     queue: &DurableQueue,
 ) -> Result<Vec<Drift>, TransportError> {
+    if session.consuming.is_lavinmq() {
+        return Ok(Vec::from_iter(assert_lavinmq_queue(session, queue).await?));
+    }
     let name = queue.queue.name.as_str();
     let mut arguments = arguments_of(queue);
     // Without an explicit type, the virtual host's default would apply.

@@ -5,6 +5,10 @@ use std::borrow::Cow;
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 
+/// RabbitMQ answers `NOT_FOUND` also for a queue that it cannot reach, with one of these endings.
+const NODE_DOWN: [&str; 4] =
+    ["is down or inaccessible", "stopped by supervisor", "failed to restart", "due to timeout"];
+
 /// Converts an error that lapin or the broker reported during `operation`.
 pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> TransportError {
     use AMQPErrorKind::{Hard, Soft};
@@ -30,6 +34,9 @@ pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> Transpor
             return convert(ErrorKind::Broker, text).with_retryable(true);
         }
         Soft(AMQPSoftError::ACCESSREFUSED) | Hard(AMQPHardError::NOTALLOWED) => ErrorKind::Denied,
+        Soft(AMQPSoftError::NOTFOUND) if NODE_DOWN.iter().any(|ending| text.ends_with(ending)) => {
+            ErrorKind::Unavailable
+        }
         Soft(AMQPSoftError::NOTFOUND) => ErrorKind::NotFound,
         Soft(AMQPSoftError::CONTENTTOOLARGE) => ErrorKind::TooLarge,
         Soft(AMQPSoftError::PRECONDITIONFAILED) if text.contains("message size") => {
@@ -91,6 +98,7 @@ mod tests {
             (403, "access to topic 'a' refused", ErrorKind::Denied, false),
             (403, "queue 'q' in vhost 'v' in exclusive use", ErrorKind::Broker, true),
             (404, "no exchange 'x'", ErrorKind::NotFound, false),
+            (404, "queue 'q' process is stopped by supervisor", ErrorKind::Unavailable, true),
             (311, "CONTENT_TOO_LARGE", ErrorKind::TooLarge, false),
             (406, "message size 3 is larger than max size 2", ErrorKind::TooLarge, false),
             (406, "inequivalent arg 'x'", ErrorKind::Broker, false),

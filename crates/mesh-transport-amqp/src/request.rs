@@ -73,14 +73,17 @@ impl Requester {
             let is_recent = |time: &Instant| started.duration_since(*time) < RESPONDER_TTL;
             let has_responder = self.answered.lock().get(message.subject()).is_some_and(is_recent);
             // A tool's queue would hold the request until a consumer appears. If the queue does not
-            // exist, the broker returns the request instead.
-            if !has_responder
-                && is_tool(message.subject())
-                && let Some(queue) = session.queue_info_fast(REQUEST, deadline, &route.key).await?
-                && queue.consumer_count() == 0
-            {
-                Box::pin(session.check_permission(REQUEST, deadline, publication)).await?;
-                return Err(no_responders());
+            // exist, the broker returns the request instead, and if its node is down, rejects it.
+            let mut seems_down = false;
+            if !has_responder && is_tool(message.subject()) {
+                match session.probe_queue_fast(REQUEST, deadline, &route.key).await {
+                    Ok(Some(queue)) if queue.consumer_count() == 0 => {
+                        Box::pin(session.check_permission(REQUEST, deadline, publication)).await?;
+                        return Err(no_responders());
+                    }
+                    Err(error) if error.kind() == ErrorKind::Unavailable => seems_down = true,
+                    queue => drop(queue?),
+                }
             }
             let open = || ReplyQueue::open(client, &session, deadline);
             let replies = self.replies.get_or_create(REQUEST, deadline, open).await?;
@@ -95,8 +98,16 @@ impl Requester {
                 Confirmation::Ack => {}
                 Confirmation::Unroutable => return Err(no_responders()),
                 Confirmation::Nack => {
-                    return Err(TransportError::new(ErrorKind::Full, REQUEST)
-                        .with_detail("the responder's queue rejected the request"));
+                    self.answered.lock().remove(message.subject());
+                    // A node can deliver a request, and stop before it has confirmed it.
+                    let detail = if seems_down {
+                        "the tool's queue is on a node that is down"
+                    } else {
+                        "the tool's queue is full, or its node has just stopped and the tool may have run"
+                    };
+                    return Err(
+                        TransportError::new(ErrorKind::Unavailable, REQUEST).with_detail(detail)
+                    );
                 }
             }
             let reply = pending.reply().await?;

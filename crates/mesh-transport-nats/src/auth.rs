@@ -1,7 +1,9 @@
 //! Selects the authentication method of the client.
 
+use std::io;
+
 use async_nats::ConnectOptions;
-use mesh_core::credential::Login;
+use mesh_core::credential::{Login, redact_url};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_transport_util::{Auth, read_credential_file};
 use nkeys::{KeyPair, KeyPairType};
@@ -24,7 +26,15 @@ pub(crate) fn client_options(auth: &Auth) -> Result<ConnectOptions, TransportErr
         }
         Auth::NKey(_) => return Err(invalid("the nkey is not the seed of a user key (SU…)")),
         Auth::CredsFile(path) => {
-            let contents = read_credential_file(path)?;
+            let contents = read_credential_file(path).map_err(|error| {
+                // The server's URL later replaces the error's subject, which is the path.
+                let path = redact_url(&path.to_string_lossy());
+                let cause = error.downcast_source::<io::Error>().map(ToString::to_string);
+                invalid(format!(
+                    "cannot read the .creds file {path}: {}",
+                    cause.unwrap_or_default()
+                ))
+            })?;
             let text = String::from_utf8_lossy(&contents);
             // The parser's error could quote the seed.
             ConnectOptions::with_credentials(&text).map_err(|_| {

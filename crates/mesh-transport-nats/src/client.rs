@@ -44,6 +44,9 @@ pub(crate) struct Shared {
     pub(crate) server_version: String,
     /// Whether the server of the first session is a member of a cluster.
     pub(crate) is_clustered: bool,
+    /// Whether the broker is a standalone bus, whose settings no mesh file describes.
+    #[cfg(feature = "admin")]
+    pub(crate) is_standalone: bool,
     /// Limits the JetStream publishes awaiting acknowledgement.
     pub(crate) append_window: Semaphore,
     /// The streams that have acknowledged a publish on this connection.
@@ -143,6 +146,8 @@ impl Handle {
                 capabilities: Capabilities::new(limits(session.info.max_payload), capabilities),
                 server_version: crate::error::sanitize(&session.info.version),
                 is_clustered: session.info.cluster.is_some(),
+                #[cfg(feature = "admin")]
+                is_standalone: endpoint.standalone,
                 append_window: Semaphore::new(options.append_window.get()),
                 known_streams: Mutex::default(),
                 imports_info: OnceLock::new(),

@@ -45,7 +45,7 @@ use crate::{CredentialProvider, close, consumer, publish, request, subscribe};
 /// # Errors
 /// - `Denied` if the certificate is not trusted or authentication fails.
 /// - `TimedOut` or `Disconnected` if the server is unreachable.
-/// - `Unsupported` if a controller connects to nats-server 2.14 or one older than 2.12.8.
+/// - `Unsupported` if a controller connects to a nats-server older than 2.12.8.
 /// - `Invalid` if the options or the endpoint are invalid.
 pub async fn connect(
     provider: impl Into<CredentialProvider>,

@@ -1,4 +1,8 @@
-//! A single connection attempt: TCP, TLS and authentication.
+//! A single connection attempt.
+//!
+//! An attempt first *reaches* a server: it connects and reads the `INFO`. It then starts TLS and logs
+//! in. With several addresses, only the first step runs concurrently. An address that drops packets
+//! therefore delays no other, and a login goes to one server at a time.
 
 #[cfg(test)]
 mod tests;
@@ -14,14 +18,17 @@ use async_nats::{
     Client, ConnectError, ConnectErrorKind, ConnectOptions, Event, ReconnectToServer, ServerAddr,
     ServerInfo,
 };
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use mesh_core::credential::{Host, Protocol, ServerAddress, ServerUrl};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::Inbox;
-use mesh_transport_util::tls::{Tls, Trust, stream_error};
+use mesh_transport_util::tls::{Tls, Trust, is_plain_text_answer, stream_error};
 use mesh_transport_util::{Endpoint, connect_tcp};
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::auth;
 use crate::error::sanitize;
@@ -33,8 +40,17 @@ use crate::session::MIN_SUBSCRIPTION_CAPACITY;
 
 /// The maximum number of cluster members that are remembered.
 const MAX_MEMBERS: usize = 32;
-/// The time that one of several servers has to accept a TCP connection, and then to send its `INFO`.
+/// The time in which one of several configured servers must be reached.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same for an announced member. Behind a proxy, no announced address may ever answer, and each
+/// failed attempt lasts this long.
+const ANNOUNCED_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much earlier than the next one an address is tried, up to [`MAX_STAGGER`] in all.
+const STAGGER: Duration = Duration::from_millis(250);
+const MAX_STAGGER: Duration = Duration::from_secs(1);
+
+const TLS_FIRST_HINT: &str = "if the server expects TLS first, set NATS_TLS_FIRST=true for a URL, \
+    or `tls_first` for a gateway";
 
 /// The members of the cluster, as most recently announced by a server.
 #[derive(Debug, Clone, Default)]
@@ -74,25 +90,122 @@ pub(crate) struct Dialer<'a> {
     pub(crate) members: &'a Members,
 }
 
+/// A server that has sent its `INFO`.
+pub(crate) struct Reached {
+    pub(crate) server: ServerAddress,
+    link: Link,
+    info: serde_json::Value,
+    started: Instant,
+}
+
+enum Link {
+    Plain(TcpStream),
+    Secure(Box<dyn Socket>),
+}
+
 impl Dialer<'_> {
-    /// Connects once. The returned client never reconnects: its subscriptions end with the
-    /// connection.
+    /// Calls `open` for whichever of `servers` is reached first, until it succeeds. Earlier servers
+    /// are preferred.
+    ///
+    /// Returns the first error that is not retryable, or else the last one of a configured server.
+    pub(crate) async fn connect_any<T, F>(
+        &self,
+        mut servers: Vec<ServerAddress>,
+        open: impl Fn(Reached) -> F + Send,
+    ) -> Result<T, TransportError>
+    where
+        F: Future<Output = Result<T, TransportError>> + Send,
+    {
+        let is_cluster = servers.len() > 1;
+        let reach = |(position, server): (u32, ServerAddress)| async move {
+            if position > 0 {
+                sleep((STAGGER * position).min(MAX_STAGGER)).await;
+            }
+            (self.reach(&server).await, server)
+        };
+        let mut attempts = FuturesUnordered::new();
+        let mut reported: Option<TransportError> = None;
+        loop {
+            if attempts.is_empty() {
+                attempts.extend((0..).zip(servers.clone()).map(reach));
+            }
+            let Some((reached, server)) = attempts.next().await else { break };
+            servers.retain(|other| *other != server);
+            let opened = match reached {
+                Ok(reached) => {
+                    // The others would close their connections while waiting for a login.
+                    attempts.clear();
+                    open(reached).await
+                }
+                Err(error) => Err(error),
+            };
+            let error = match opened {
+                Ok(opened) => {
+                    if is_cluster {
+                        tracing::info!(%server, "connected to a member of the cluster");
+                    }
+                    return Ok(opened);
+                }
+                Err(error) => error.with_subject(self.endpoint.url(&server)),
+            };
+            tracing::debug!(%error, "cannot connect to a server");
+            let is_announced = !self.endpoint.servers.contains(&server);
+            reported = reported
+                .filter(|it| !it.is_retryable() || is_announced && error.is_retryable())
+                .or(Some(error));
+        }
+        Err(reported.unwrap_or_else(|| error(ErrorKind::Invalid, "the endpoint has no servers")))
+    }
+
+    /// Connects and reads the server's `INFO`.
+    pub(crate) async fn reach(&self, server: &ServerAddress) -> Result<Reached, TransportError> {
+        self.options.validate()?;
+        if self.endpoint.protocol != Protocol::Nats {
+            return Err(error(ErrorKind::Invalid, "expected a nats:// or tls:// URL"));
+        }
+        let configured = &self.endpoint.servers;
+        let limit = match configured.len() {
+            _ if !configured.contains(server) => ANNOUNCED_TIMEOUT,
+            1 => Duration::MAX,
+            _ => FAILOVER_TIMEOUT,
+        };
+        let limit = limit.min(self.options.connect_timeout);
+        let started = Instant::now();
+        let mut hint = "it is unreachable";
+        let reaching = async {
+            let mut socket = connect_tcp(server).await?;
+            if let Some(tls) = self.endpoint.tls.as_ref().filter(|tls| tls.handshake_first) {
+                let mut socket = tls.handshake(self.certificate_name(server), socket).await?;
+                let info = read_info(&mut socket).await?;
+                return Ok((Link::Secure(Box::new(socket)), info));
+            }
+            // Such a server sends nothing, and closes the connection after its own timeout.
+            hint = TLS_FIRST_HINT;
+            match read_info(&mut socket).await {
+                Err(cause) if cause.kind() == ErrorKind::Disconnected => {
+                    let detail = format!("the connection ended without a greeting; {hint}");
+                    Err(cause.with_detail(detail))
+                }
+                info => Ok((Link::Plain(socket), info?)),
+            }
+        };
+        let (link, info) = timeout(limit, reaching).await.unwrap_or_else(|_| {
+            let detail = format!("no response from the server in {limit:?}; {hint}");
+            Err(error(ErrorKind::TimedOut, detail))
+        })?;
+        Ok(Reached { server: server.clone(), link, info, started })
+    }
+
+    /// Logs in. The returned client never reconnects: its subscriptions end with the connection.
     ///
     /// With TLS, the login is sent only after the server has been verified. `on_event` must not
     /// block, because async-nats drops events when its channel is full.
     pub(crate) async fn dial(
         &self,
-        server: &ServerAddress,
+        reached: Reached,
         on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Client, TransportError> {
         let Self { endpoint, options, .. } = *self;
-        options.validate()?;
-        if endpoint.protocol != Protocol::Nats {
-            return Err(error(ErrorKind::Invalid, "expected a nats:// or tls:// URL"));
-        }
-        if options.tls_first && endpoint.tls.is_none() {
-            return Err(error(ErrorKind::Invalid, "tls_first requires a tls:// URL"));
-        }
         let client_options = auth::client_options(&endpoint.auth)?
             .custom_inbox_prefix(format!("{}.ack", Inbox::for_principal(&endpoint.principal)))
             .ignore_discovered_servers()
@@ -106,40 +219,30 @@ impl Dialer<'_> {
                 on_event(event);
                 ready(())
             });
-        let mut hint = match endpoint.tls {
-            Some(_) if !options.tls_first => {
-                "; it is unreachable, or it expects TLS first and the option tls_first is not set"
-            }
-            _ => "",
-        };
+        let limit = options.connect_timeout;
+        let deadline = reached.started + limit;
+        let mut hint = "";
         let connecting = async {
-            let (socket, info) = self.open_socket(server).await?;
+            let (socket, info) = self.secure(reached).await?;
             hint =
                 "; the handshake succeeded, so the server may be busy authenticating other clients";
             self.log_in(socket, info, client_options).await
         };
-        let limit = options.connect_timeout;
-        timeout(limit, connecting).await.unwrap_or_else(|_| {
+        timeout_at(deadline, connecting).await.unwrap_or_else(|_| {
             let detail = format!("no response from the server in {limit:?}{hint}");
             Err(error(ErrorKind::TimedOut, detail))
         })
     }
 
-    /// Connects, reads the server's `INFO` and starts TLS. Returns the JSON of the `INFO`.
-    pub(crate) async fn open_socket(
+    /// Starts TLS if the endpoint requires it. Also returns the JSON of the server's `INFO`.
+    pub(crate) async fn secure(
         &self,
-        server: &ServerAddress,
+        Reached { server, link, mut info, .. }: Reached,
     ) -> Result<(Box<dyn Socket>, serde_json::Value), TransportError> {
-        let limit = if self.endpoint.servers.len() > 1 { FAILOVER_TIMEOUT } else { Duration::MAX };
-        let unreachable = |_| error(ErrorKind::TimedOut, format!("unreachable for {limit:?}"));
-        let mut socket = timeout(limit, connect_tcp(server)).await.map_err(unreachable)??;
-        let name = self.certificate_name(server);
-        if let Some(tls) = self.endpoint.tls.as_ref().filter(|_| self.options.tls_first) {
-            let mut socket = tls.handshake(name, socket).await?;
-            let info = read_info(&mut socket).await?;
-            return Ok((Box::new(socket), info));
-        }
-        let mut info = timeout(limit, read_info(&mut socket)).await.map_err(unreachable)??;
+        let socket = match link {
+            Link::Plain(socket) => socket,
+            Link::Secure(socket) => return Ok((socket, info)),
+        };
         let required = info["tls_required"] == true;
         let available = info["tls_available"] == true;
         let tls = match &self.endpoint.tls {
@@ -156,7 +259,15 @@ impl Dialer<'_> {
         };
         // This `INFO` is not authenticated, so it must not direct the client to other servers.
         info["connect_urls"] = serde_json::json!([]);
-        Ok((Box::new(tls.handshake(name, socket).await?), info))
+        match tls.handshake(self.certificate_name(&server), socket).await {
+            // The only line that a server sends between its `INFO` and the handshake is this error.
+            Err(cause) if is_plain_text_answer(&cause) => {
+                let detail = "the server ended the connection before the TLS handshake, as it \
+                    does once `max_connections` is reached";
+                Err(error(ErrorKind::Broker, detail).with_retryable(true))
+            }
+            socket => Ok((Box::new(socket?), info)),
+        }
     }
 
     /// Returns the name for which the certificate of `server` must be valid. Clusters usually

@@ -35,7 +35,8 @@ pub(crate) fn parse<T: DeserializeOwned>(
         return mesh_core::json::from_slice(response).map_err(invalid);
     };
     let (kind, retryable) = classify(&cause);
-    let detail = sanitize(&cause.to_string());
+    let mut detail = sanitize(&cause.to_string());
+    detail.extend(remedy(&cause).map(|remedy| format!("; {remedy}")));
     Err(error(kind, operation, resource)
         .with_detail(detail)
         .with_retryable(retryable)
@@ -91,6 +92,36 @@ fn classify(error: &ApiError) -> (ErrorKind, bool) {
             _ => (Broker, false),
         },
     }
+}
+
+/// Names the setting of the server or the account that has caused an error.
+fn remedy(error: &ApiError) -> Option<&'static str> {
+    Some(match error.error_code().0 {
+        10005 => "each replica needs its own running member of the cluster, with free storage",
+        10026 => "raise the account's `max_consumers`",
+        10027 => "raise the account's `max_streams`",
+        10052 if error.to_string().contains("duplicates window") => {
+            "raise the server's `jetstream.limits.duplicate_window`"
+        }
+        10120 => "give the account JetStream limits for this number of replicas",
+        10121 => "raise `max_ack_pending` on the server, or lower the module's `max_in_flight`",
+        10122 => "raise the account's `store_max_stream_bytes`",
+        _ => return None,
+    })
+}
+
+/// Returns whether the server says that its JetStream is not clustered.
+///
+/// A leaf node has a cluster name, and a single server can have one, so the `INFO` does not show this.
+/// The request changes nothing, because it names no real stream, and only a cluster would look for
+/// that stream. A cluster without a leader does not answer.
+pub(crate) async fn is_unclustered(client: &async_nats::Client) -> bool {
+    const SUBJECT: &str = "$JS.API.STREAM.LEADER.STEPDOWN.MESH_NO_SUCH_STREAM";
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let request = tokio::time::timeout(TIMEOUT, client.request(SUBJECT, bytes::Bytes::new()));
+    let Ok(Ok(response)) = request.await else { return false };
+    parse::<serde::de::IgnoredAny>(Operation::Connect, SUBJECT, &response.payload)
+        .is_err_and(|error| error_code(&error) == Some(ErrorCode::CLUSTER_REQUIRED))
 }
 
 /// Decides when "no responders" means that a stream or consumer does not exist.
@@ -178,8 +209,10 @@ mod api {
             Err(error) if session.client.server_info().jetstream => {
                 Err(error.with_detail("JetStream is temporarily unavailable"))
             }
-            Err(_) => Err(error(ErrorKind::Unsupported, operation, subject)
-                .with_detail("JetStream is not enabled on this server; start it with `-js`")),
+            Err(_) => Err(error(ErrorKind::Unsupported, operation, subject).with_detail(
+                "JetStream is not enabled on this server; start it with `-js`, or if it is a leaf \
+                 node, connect to its hub",
+            )),
         }
     }
 

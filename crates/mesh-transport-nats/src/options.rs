@@ -14,16 +14,14 @@ const MAX_CAPACITY: usize = 1 << 24;
 /// authentication are set in the [`Endpoint`](crate::Endpoint).
 ///
 /// ```
+/// use std::time::Duration;
 /// use mesh_transport_nats::NatsOptions;
 ///
-/// let options = NatsOptions { tls_first: true, ..NatsOptions::default() };
+/// let options = NatsOptions { ping_interval: Duration::from_secs(5), ..NatsOptions::default() };
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct NatsOptions {
-    /// Performs the TLS handshake before the server's `INFO`. Must match the server's
-    /// `handshake_first` setting. Default: `false`.
-    pub tls_first: bool,
     /// Timeout for connecting to one server, from DNS lookup to authentication. Default: 15 s,
     /// because a restarted server verifies the passwords of all its clients sequentially.
     pub connect_timeout: Duration,
@@ -52,7 +50,6 @@ impl Default for NatsOptions {
     fn default() -> Self {
         let capacity = |value| NonZeroUsize::new(value).unwrap_or(NonZeroUsize::MIN);
         Self {
-            tls_first: false,
             connect_timeout: Duration::from_secs(15),
             ping_interval: Duration::from_secs(10),
             reconnect_min: Duration::from_millis(100),

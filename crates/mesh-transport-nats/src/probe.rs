@@ -106,7 +106,8 @@ impl NatsProbe {
                 members: &Members::default(),
             };
             let greet = |server| async move {
-                let opened = timeout(TIMEOUT, dialer.open_socket(&server)).await;
+                let opening = async { dialer.secure(dialer.reach(&server).await?).await };
+                let opened = timeout(TIMEOUT, opening).await;
                 let (_socket, info) = opened.map_err(|_| no_answer("the connection"))??;
                 serde_json::from_value(info).map_err(failed)
             };
@@ -173,7 +174,7 @@ impl NatsProbe {
         Box::pin(async move {
             let announced = Members::default();
             let dialer = Dialer { endpoint, options: &NatsOptions::default(), members: &announced };
-            let client = dialer.dial(&server, |_| {}).await?;
+            let client = dialer.dial(dialer.reach(&server).await?, |_| {}).await?;
             Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal), announced })
         })
     }

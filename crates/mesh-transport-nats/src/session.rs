@@ -58,9 +58,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::batch::Batcher;
 use crate::convert::is_ack_subject;
-use crate::dial::Dialer;
+use crate::dial::{Dialer, Reached};
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::failover::Outages;
+use crate::jetstream::is_unclustered;
 use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::relay::outgoing::REJECTIONS;
 use crate::server_error::{Denial, ServerError};
@@ -87,6 +88,8 @@ pub(crate) struct Counters {
     outages: Mutex<Outages>,
     /// The server of the latest session.
     last_server: Mutex<Option<ServerAddress>>,
+    /// Whether the first session has found that JetStream is not clustered, despite a cluster name.
+    is_single: AtomicBool,
 }
 
 /// A subscription that the server has accepted.
@@ -102,7 +105,7 @@ pub(crate) struct Session {
     pub(crate) id: u64,
     server: ServerAddress,
     pub(crate) client: Client,
-    /// Without `tls_first` this arrives before the TLS handshake, so it is not authenticated.
+    /// Without `handshake_first` this arrives before the TLS handshake, so it is not authenticated.
     pub(crate) info: ServerInfo,
     pub(crate) inbox: Inbox,
     pub(crate) pending: Arc<Pending>,
@@ -120,20 +123,20 @@ impl Session {
         dialer: &Dialer<'_>,
         counters: &Arc<Counters>,
     ) -> Result<Arc<Self>, TransportError> {
-        let open = |server| Self::open_at(server, id, dialer, Arc::clone(counters));
+        let open = |reached| Self::open_at(reached, id, dialer, Arc::clone(counters));
         let mut endpoint = dialer.members.add_to(dialer.endpoint);
         // The server that has just failed comes last, because a frozen one still accepts connections.
         let last = counters.last_server.lock().clone();
         let position = endpoint.servers.iter().position(|server| Some(server) == last.as_ref());
         endpoint.servers.rotate_left(position.map_or(0, |position| position + 1));
-        let session = endpoint.connect_any(1, open).await?;
+        let session = dialer.connect_any(endpoint.servers, open).await?;
         *counters.last_server.lock() = Some(session.server.clone());
         Ok(session)
     }
 
-    /// Connects and subscribes to the inbox.
+    /// Logs in and subscribes to the inbox.
     async fn open_at(
-        server: ServerAddress,
+        reached: Reached,
         id: u64,
         dialer: &Dialer<'_>,
         counters: Arc<Counters>,
@@ -141,14 +144,23 @@ impl Session {
         let principal = &dialer.endpoint.principal;
         let options = dialer.options;
         let inbox = Inbox::for_principal(principal);
-        let events = Arc::new(Events::new(&inbox, counters));
+        let events = Arc::new(Events::new(&inbox, Arc::clone(&counters)));
         let handler = Arc::clone(&events);
-        let client = dialer.dial(&server, move |event| handler.handle(&event)).await?;
+        let server = reached.server.clone();
+        let client = dialer.dial(reached, move |event| handler.handle(&event)).await?;
+        let mut info = client.server_info();
+        let may_be_single = info.cluster.is_some() && info.connect_urls.is_empty();
+        if dialer.endpoint.standalone && may_be_single {
+            if id == 1 {
+                counters.is_single.store(is_unclustered(&client).await, Ordering::Relaxed);
+            }
+            info.cluster.take_if(|_| counters.is_single.load(Ordering::Relaxed));
+        }
         let session = Arc::new(Self {
             id,
             server,
-            info: client.server_info(),
-            batcher: Batcher::new(&client.server_info()),
+            batcher: Batcher::new(&info),
+            info,
             client: client.clone(),
             pending: Arc::clone(&events.pending),
             events: Arc::clone(&events),

@@ -100,7 +100,7 @@ async fn join_mesh(manifest: &ModuleManifest) -> Result<Broker> {
         mesh_sdk::connect(mesh_sdk::credential_path()?).await?
     } else {
         let url = env::var("MESH_URL").map_err(|_| "set MESH_URL or MESH_CREDENTIAL")?;
-        let endpoint: Endpoint = url.parse()?;
+        let endpoint = url.parse::<Endpoint>()?.with_env()?;
         let controller = endpoint.clone().into_standalone(standalone::controller());
         let controller = mesh_sdk::connect_endpoint(controller).await?;
         tokio::spawn(Registration::create(&controller, manifest).await?.maintain());

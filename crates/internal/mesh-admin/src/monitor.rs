@@ -157,6 +157,14 @@ impl Monitor {
         Ok(self.get::<Accountz>("/accountz").await?.accounts)
     }
 
+    /// Returns the user of each open connection.
+    ///
+    /// # Errors
+    /// The errors of [`get`](Self::get).
+    pub async fn connected_users(&self) -> Result<Vec<String>, MonitorError> {
+        Ok(self.connections().await?.into_iter().map(|it| it.authorized_user).collect())
+    }
+
     async fn connections(&self) -> Result<Vec<ConnectionInfo>, MonitorError> {
         let mut connections = Vec::new();
         loop {
@@ -271,6 +279,8 @@ pub struct Varz {
     pub config_digest: Option<Digest>,
     /// The number of connected clients.
     pub connections: u64,
+    /// The limit of connected clients.
+    pub max_connections: u64,
     /// The number of other members to which the server has a route.
     pub remotes: usize,
     pub(crate) auth_required: bool,

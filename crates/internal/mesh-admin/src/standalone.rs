@@ -40,6 +40,8 @@ const MAX_UPDATES: u32 = 10;
 /// The settings of a consumer that follow from `ordered`.
 const ORDERING_FIELDS: [&str; 2] = ["ordered", "ack_wait"];
 
+const EXPIRY_HINT: &str = "check for a policy with `expires` (docs/reference/brokers.md)";
+
 /// An error of a standalone bus.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -52,8 +54,16 @@ pub enum Error {
     )]
     Foreign(Box<Drift>),
     /// The server's or the account's storage limit is too low for the streams.
-    #[error("{0}; the streams reserve 1.2 GiB per replica, so raise JetStream's storage limit")]
+    #[error(
+        "{0}; by default, the streams reserve 1.2 GiB per replica, so raise JetStream's storage \
+         limit, or create a smaller EVENTS (docs/reference/brokers.md)"
+    )]
     Storage(TransportError),
+    /// An existing stream would make room by deleting messages that are still needed.
+    #[error(
+        "{0} would delete unhandled messages when full; run `nats stream edit {0} --discard new`"
+    )]
+    Discards(String),
     /// The broker did not apply a change to the consumer.
     #[error("the broker kept `{}` of {} at {}, expected {}", .0.field, .0.object, .0.found, .0.expected)]
     NotUpdated(Box<Drift>),
@@ -186,9 +196,13 @@ impl Registration {
     /// replica is running.
     ///
     /// # Errors
-    /// Fails if the broker refuses, or if another application owns a stream of the same name.
+    /// Fails if the broker refuses, or if a stream of the same name is another application's or would
+    /// lose messages.
     pub async fn create(controller: &Connection, manifest: &ModuleManifest) -> Result<Self, Error> {
-        check_ownership(controller).await?;
+        let drift = check_ownership(controller).await?;
+        if let Some(drift) = drift.into_iter().find(|drift| drift.field == "discard") {
+            return Err(Error::Discards(drift.object));
+        }
         let spec = ConsumerSpec {
             config: manifest.delivery.consumer_config(),
             ..consumer_spec(&manifest.name, &manifest.consumes)?
@@ -202,7 +216,10 @@ impl Registration {
             position: None,
         };
         let fields = [&["max_ack_pending"], registration.ordering_fields().await?].concat();
-        for Drift { object, field, expected, found, .. } in registration.assert(&fields).await? {
+        let mut kept = registration.assert(&fields).await?;
+        // A stream has no limit of its own if the account's is lower.
+        kept.retain(|drift| drift.field != "max_consumers");
+        for Drift { object, field, expected, found, .. } in kept {
             tracing::warn!(
                 object,
                 field,
@@ -218,7 +235,8 @@ impl Registration {
     }
 
     /// Runs [`Maintenance`] if the broker needs it, and restores resources that disappear, as they
-    /// do when a broker restarts without its storage. Runs until the future is dropped.
+    /// do when a broker restarts without its storage. On RabbitMQ, checking a queue also keeps a
+    /// policy with `expires` from deleting it. Runs until the future is dropped.
     pub async fn maintain(mut self) {
         let maintenance = Maintenance::new(self.controller.clone(), streams(&self.controller));
         let maintain = async {
@@ -249,6 +267,7 @@ impl Registration {
             timeout(&**self.controller.clock(), CHECK_INTERVAL, states.next()).await,
             Some(None)
         ) {
+            self.warn_if_deleted().await;
             // Other settings are left alone, or two versions of a service would keep changing them.
             let result = match self.ordering_fields().await {
                 Ok(fields) => self.assert(fields).await,
@@ -258,6 +277,20 @@ impl Registration {
                 tracing::warn!(%error, "cannot check the streams and the consumer; retrying");
             }
             has_failed = result.is_err();
+        }
+    }
+
+    /// RabbitMQ drops an event that has no queue, so restoring the queue does not repair the loss.
+    async fn warn_if_deleted(&self) {
+        let Some(spec) = self.consumer.as_ref().filter(|_| !is_nats(&self.controller)) else {
+            return;
+        };
+        let Ok(admin) = self.controller.administration() else { return };
+        if let Ok(None) = admin.inspect_consumer(&spec.reference).await {
+            tracing::error!(
+                consumer = spec.reference.display_name(),
+                "the queue was deleted, and its events are lost; {EXPIRY_HINT}"
+            );
         }
     }
 
@@ -414,13 +447,29 @@ pub async fn status_of(
     // The settings and the other streams are the concern of the broker's operator.
     status.genesis.drift.clear();
     status.alarms.retain(|alarm| alarm.cause != Some(Cause::Drift));
-    status.genesis.unmanaged.clear();
+    let unmanaged = std::mem::take(&mut status.genesis.unmanaged);
     status.genesis.unsupported.clear();
     status.alarms.iter_mut().for_each(Alarm::adapt_to_standalone);
     if !is_nats(controller) {
+        status.alarms.extend(unmanaged.iter().filter_map(|found| deleted_queue(&found.object)));
         status.alarms.extend(check_publishing(controller).await?);
     }
     Ok(status)
+}
+
+/// Reports a queue that the broker has lost. On AMQP, those are the only other resources listed.
+fn deleted_queue(resource: &Resource) -> Option<Alarm> {
+    let Resource::Other(queue) = resource else { return None };
+    let consumer = ConsumerRef::from_amqp_event_queue(queue);
+    let (effect, remedy) = match consumer.and_then(|it| it.consumer.module()) {
+        Some((_, module)) => (
+            format!("the events for {module} are lost"),
+            format!("start {module}, or run `mesh consumer remove {module}`"),
+        ),
+        None => ("the consumers cannot be listed".to_owned(), "start the services".to_owned()),
+    };
+    let message = format!("the queue {queue} is missing, so {effect}");
+    Some(Alarm::new(AlarmKind::Missing, message, format!("{remedy}, and {EXPIRY_HINT}")))
 }
 
 /// Without its management API, RabbitMQ reveals a resource alarm only to a client that publishes.
@@ -450,8 +499,11 @@ pub async fn remove_consumer(
 ) -> Result<(), Error> {
     let admin = controller.administration()?;
     let consumer = consumer_of(module);
-    let state = admin.inspect_consumer(&consumer).await?;
-    let state = state.ok_or_else(|| Error::NoConsumer(module.clone()))?;
+    let Some(state) = admin.inspect_consumer(&consumer).await? else {
+        // RabbitMQ may have deleted the queue, and still have its name on record.
+        let was_known = admin.retire(&consumer).await?;
+        return if was_known { Ok(()) } else { Err(Error::NoConsumer(module.clone())) };
+    };
     // A full RabbitMQ would block the probe, just when a backlog has to be removed.
     let is_running = if is_nats(controller) {
         Need::Consumer.is_announced(controller, module).await?
@@ -518,11 +570,15 @@ pub async fn remove_pattern(
     update_consumer(controller, &kept, &[], replace).await.map(drop)
 }
 
-/// Fails if one of the streams is another application's, because maintenance would trim it.
-async fn check_ownership(controller: &Connection) -> Result<(), Error> {
+/// Fails if one of the streams is another application's, because maintenance would trim it. Returns
+/// the settings in which the existing streams differ from the defaults.
+async fn check_ownership(controller: &Connection) -> Result<Vec<Drift>, Error> {
     let drift = controller.administration()?.reconcile(&streams(controller), &[]).await?;
-    let is_foreign = |drift: &Drift| ["subjects", "retention", "type"].contains(&drift.field);
-    drift.into_iter().find(is_foreign).map_or(Ok(()), |drift| Err(Error::Foreign(drift.into())))
+    let is_foreign = |drift: &&Drift| ["subjects", "retention", "type"].contains(&drift.field);
+    match drift.iter().find(is_foreign) {
+        Some(foreign) => Err(Error::Foreign(foreign.clone().into())),
+        None => Ok(drift),
+    }
 }
 
 /// Returns the streams for events. The others belong to the control plane.

@@ -224,6 +224,12 @@ impl Cutover {
     async fn assess_source(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {
         let Assessment { blockers, warnings, .. } = found;
         let inventory = self.ports.accounts.inventory().await.map_err(broker(ACCOUNTS))?;
+        if inventory.lacks_statistics {
+            let text = "its statistics are off, so the connected processes cannot be counted; set \
+                `management_agent.disable_metrics_collector` and `management.disable_stats` to \
+                false, and restart it";
+            blockers.add("no-statistics", "source", text);
+        }
         if is_lavinmq(&inventory.broker) {
             let text = "LavinMQ does not enforce `emits` or `calls`, but the target denies what they \
                 omit; check that every manifest is complete before `arm`";

@@ -282,6 +282,8 @@ impl Cutover {
         let started = self.ports.clock.monotonic();
         let state =
             timeout(&*self.ports.clock, QUEUE_TIMEOUT, admin.inspect_consumer(consumer)).await;
+        let is_down = |error: &TransportError| error.kind() == ErrorKind::Unavailable;
+        let state = state.filter(|state| !state.as_ref().is_err_and(is_down));
         if let Some(state) = state.ok_or_else(unavailable)?.map_err(broker(SOURCE))? {
             *self.source_latency.lock() = self.ports.clock.monotonic().saturating_sub(started);
             return Ok(state);

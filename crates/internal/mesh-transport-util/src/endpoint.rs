@@ -1,10 +1,12 @@
 //! The servers, TLS settings and authentication of a connection.
 
+mod settings;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -62,6 +64,9 @@ pub struct Endpoint {
     /// Whether the broker is a standalone bus, whose services create their own consumers
     /// (protocol §2). Default: `false`.
     pub standalone: bool,
+    /// The AMQP heartbeat in seconds, which overrides that of the connection's options. Default:
+    /// the `heartbeat` in the URL.
+    pub heartbeat: Option<NonZeroU16>,
 }
 
 /// An authentication method.
@@ -160,6 +165,7 @@ impl Endpoint {
             consumer: None,
             scoped: true,
             standalone: false,
+            heartbeat: None,
         })
     }
 
@@ -244,15 +250,27 @@ impl Endpoint {
 
 /// Parses a URL or a comma-separated list of URLs. The URLs must have the same scheme and virtual
 /// host. A login in any of them applies to all. Write a comma in a password as `%2C`.
+///
+/// An AMQP URL can end in RabbitMQ's query parameters `heartbeat`, `cacertfile`, `certfile` and
+/// `keyfile`. Those that only tune a client, such as `connection_timeout`, are ignored. Any other
+/// is an error, because it might be meant to secure the connection.
 impl FromStr for Endpoint {
     type Err = TransportError;
 
     fn from_str(text: &str) -> Result<Self, TransportError> {
-        let parse = |url: &str| {
-            let url = url.trim().parse::<ServerUrl>();
-            url.map_err(|error| invalid(error.to_string()).with_source(error))
-        };
-        let urls = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
+        let mut urls = Vec::new();
+        let mut queries = Vec::new();
+        for url in text.split(',').map(str::trim) {
+            // A `?` before an `@` is a part of the password, which the parser reports.
+            let parts = url.split_once('?').filter(|(_, query)| !query.contains('@'));
+            let (url, query) = parts.unwrap_or((url, ""));
+            urls.push(url.parse::<ServerUrl>().map_err(|error| {
+                let is_ambiguous = text.split(',').skip(1).any(|next| !next.contains("://"));
+                let hint = if is_ambiguous { COMMA_HINT } else { "" };
+                invalid(format!("{error}{hint}")).with_source(error)
+            })?);
+            queries.push(query);
+        }
         let Some(first) = urls.first() else { return Err(invalid("expected a broker URL")) };
         if urls.iter().any(|url| (&url.protocol, url.tls) != (&first.protocol, first.tls)) {
             return Err(invalid("all URLs must have the same scheme and virtual host"));
@@ -267,7 +285,7 @@ impl FromStr for Endpoint {
         }
         // Connections that share a name would receive each other's replies.
         let name = InstanceName::new(format!("client-{:016x}", rand::random::<u64>()));
-        Ok(Self {
+        let endpoint = Self {
             consumer: None,
             protocol: first.protocol.clone(),
             servers: urls.iter().map(|url| (&url.server).into()).collect(),
@@ -277,7 +295,9 @@ impl FromStr for Endpoint {
             legacy: LegacyModules::All,
             scoped: false,
             standalone: false,
-        })
+            heartbeat: None,
+        };
+        endpoint.with_query(&queries.join("&"))
     }
 }
 
@@ -319,6 +339,8 @@ pub async fn connect_tcp(server: &ServerAddress) -> Result<TcpStream, TransportE
     let connected = futures_util::future::select_ok(attempts).await;
     connected.map(|(stream, _)| stream).map_err(|error| failed("cannot open a socket", error))
 }
+
+const COMMA_HINT: &str = "; a comma starts another URL, so write one in a password as %2C";
 
 /// The delay between attempts to reach the addresses of one host.
 const ATTEMPT_DELAY: std::time::Duration = std::time::Duration::from_millis(250);

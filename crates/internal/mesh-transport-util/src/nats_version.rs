@@ -69,17 +69,13 @@ impl NatsVersion {
     /// # Errors
     /// Returns a message with the version, its defect and the remedy.
     pub fn check(self, feature: NatsFeature) -> Result<(), String> {
-        let (major, minor, _) = self.numbers;
         let defect = match feature {
             _ if self >= RECOMMENDED => return Ok(()),
             NatsFeature::Buckets if self >= BUCKETS => return Ok(()),
             NatsFeature::Buckets => format!("is too old: key-value buckets require {BUCKETS}"),
             _ if self < OLDEST => format!("is too old: consumers are untested before {OLDEST}"),
-            _ if (major, minor) > (2, 12) => "can lose or skip unacknowledged events".to_owned(),
             NatsFeature::Consumers => return Ok(()),
-            NatsFeature::Hosts => {
-                "rejects a node's second declaration, so it cannot serve hosts".to_owned()
-            }
+            NatsFeature::Hosts => "cannot serve hosts".to_owned(),
         };
         Err(format!("nats-server {self} {defect}; upgrade to {RECOMMENDED} or later"))
     }
@@ -102,6 +98,7 @@ mod tests {
             assert_eq!(Hosts.check(version), Ok(()));
         }
         assert_eq!(Consumers.check("nats-server 2.12.8"), Ok(()));
+        assert_eq!(Consumers.check("2.14.0"), Ok(()));
         assert_eq!(Buckets.check("2.11.0"), Ok(()));
     }
 
@@ -110,10 +107,9 @@ mod tests {
         for (feature, version, expected) in [
             (Buckets, "2.10.26", "2.10.26 is too old"),
             (Consumers, "2.12.7", "2.12.7 is too old"),
-            (Consumers, "2.14.0-RC.1", "2.14.0 (pre-release) can lose or skip"),
-            (Consumers, "2.14.6", "2.14.6 can lose or skip"),
-            (Consumers, "2.15.0-RC.1", "upgrade to 2.15.0"),
-            (Hosts, "2.12.8", "2.12.8 rejects a node's second declaration"),
+            (Hosts, "2.12.8", "2.12.8 cannot serve hosts"),
+            (Hosts, "2.14.6", "2.14.6 cannot serve hosts"),
+            (Hosts, "2.15.0-RC.1", "(pre-release) cannot serve hosts; upgrade to 2.15.0"),
             (Consumers, "2.15", "cannot parse"),
             (Consumers, "2.15.x", "cannot parse"),
             (Consumers, "2.15.1.1", "cannot parse"),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mesh_core::catalog;
 use mesh_core::manifest::ToolRef;
+use mesh_core::port::ErrorKind;
 use mesh_core::tool::ToolFailure;
 use mesh_deploy::error_chain;
 use mesh_sdk::RequestError;
@@ -48,6 +49,13 @@ impl CallError {
                 format!("permission to call {tool} was denied"),
                 "ask the operator to add the tool to your `tools` in the mesh file",
             ),
+            RequestError::Unavailable(error) if error.kind() == ErrorKind::Unavailable => {
+                Self::new(
+                    CallErrorKind::NoResponders,
+                    error.to_string(),
+                    "check that every node of the broker is running",
+                )
+            }
             RequestError::Unavailable(_) => Self::new(
                 CallErrorKind::NoResponders,
                 format!("no responders for {tool}"),

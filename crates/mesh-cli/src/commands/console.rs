@@ -95,6 +95,7 @@ async fn preview(source: &Source) -> Result<Value, Failure> {
         Source::Remote(remote) => remote.read(Query::Preview).await,
         Source::Direct(Bus::Standalone(bus)) => bus.with_controller(read).await,
         Source::Direct(Bus::Managed(project)) => {
+            project.check_listing().await?;
             let controller = project.connect().await?;
             let preview = read(&controller).await;
             controller.transport().close(CLOSE_TIMEOUT).await;

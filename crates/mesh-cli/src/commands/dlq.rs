@@ -159,7 +159,11 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
     if matches!(command, Command::Replay(_)) {
         project.check_replay()?;
     }
+    let takes_all = matches!(command, Command::Replay(args) | Command::Drop(args) if args.all);
     until_interrupted(async {
+        if !takes_all {
+            project.check_listing().await?;
+        }
         let controller = project.connect().await?;
         if let Some(note) = inspection::cutover_note(&project, controller.system()) {
             shell.print_note(&note);

@@ -129,6 +129,9 @@ pub struct Inventory {
     pub publishers: Vec<Publisher>,
     /// The bindings from or to an exchange of the mesh.
     pub bindings: Vec<Binding>,
+    /// Whether the broker's statistics are turned off, so that it reports no
+    /// [processes](BrokerAccounts::processes).
+    pub lacks_statistics: bool,
 }
 
 /// A user that may publish events.

@@ -55,6 +55,8 @@ pub enum ErrorKind {
     /// The stream has no reachable leader, because an election is in progress or most servers of
     /// the cluster are unavailable. As after `TimedOut`, the operation may have taken effect.
     NoQuorum,
+    /// The queue exists, but the node of the cluster that holds it is down.
+    Unavailable,
     /// The broker reported any other error.
     Broker,
 }
@@ -76,6 +78,7 @@ impl ErrorKind {
             Self::Conflict => "conflict",
             Self::Full => "full",
             Self::NoQuorum => "no_quorum",
+            Self::Unavailable => "unavailable",
             Self::Broker => "broker",
         }
     }
@@ -84,7 +87,12 @@ impl ErrorKind {
     const fn is_transient(self) -> bool {
         matches!(
             self,
-            Self::TimedOut | Self::NoResponders | Self::Disconnected | Self::Full | Self::NoQuorum
+            Self::TimedOut
+                | Self::NoResponders
+                | Self::Disconnected
+                | Self::Full
+                | Self::NoQuorum
+                | Self::Unavailable
         )
     }
 }
@@ -104,6 +112,7 @@ impl fmt::Display for ErrorKind {
             Self::Conflict => "conflict",
             Self::Full => "stream full",
             Self::NoQuorum => "no quorum",
+            Self::Unavailable => "unavailable",
             Self::Broker => "refused by the broker",
         })
     }
@@ -164,8 +173,8 @@ impl fmt::Display for Operation {
 }
 
 impl TransportError {
-    /// Creates an error. `TimedOut`, `NoResponders`, `Disconnected`, `Full` and `NoQuorum` are
-    /// retryable by default.
+    /// Creates an error. `TimedOut`, `NoResponders`, `Disconnected`, `Full`, `NoQuorum` and
+    /// `Unavailable` are retryable by default.
     #[must_use]
     pub fn new(kind: ErrorKind, operation: Operation) -> Self {
         Self(Box::new(Inner {

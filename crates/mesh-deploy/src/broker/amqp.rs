@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use mesh_admin::genesis::Alarm;
 use mesh_admin::history::History;
 use mesh_admin::secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
 use mesh_core::credential::Credential;
@@ -22,6 +23,7 @@ use serde_json::{Value, json};
 
 use super::activation::Activation;
 use super::config::{Config, amqp_layout};
+use super::{placement, policies};
 use crate::deployment::{Account, Deployment};
 use crate::error::{Error, Result, error_chain};
 use crate::history::outdated;
@@ -120,6 +122,11 @@ impl Export {
             }
         }
         Ok(users)
+    }
+
+    /// Reports the broker's other policies that would harm the mesh's queues.
+    pub(crate) fn policy_alarms(&self, deployment: &Deployment) -> Result<Vec<Alarm>> {
+        Ok(policies::alarms(&self.adapt(amqp_layout(deployment)?), self))
     }
 
     /// Returns whether the user has management tags, or access to another virtual host.
@@ -429,8 +436,12 @@ impl<'a> Amqp<'a> {
         let before = self.export().await?;
         let foreign = before.foreign_queues(&definitions);
         let definitions = before.adapt(definitions.sparing(&foreign));
+        let nodes = self.api.nodes().await.map_err(api_error)?;
+        let legacy = self.deployment.files.file().legacy_modules();
+        let definitions = placement::choose_types(definitions, &before, &nodes, &legacy);
         if !definitions.missing_in(&before.json, &Definitions::sections()).is_empty() {
             self.record_change(&before).await?;
+            placement::spread_replies(self, &definitions, &before, &nodes).await;
             let Update { import, permissions } = Update::new(&definitions, &before);
             self.api.import(&import).await.map_err(api_error)?;
             for row in &permissions {

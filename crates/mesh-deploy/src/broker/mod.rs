@@ -13,6 +13,8 @@ pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod growth;
 pub(crate) mod own;
+pub(crate) mod placement;
+pub(crate) mod policies;
 pub(crate) mod queues;
 
 use futures_util::future::BoxFuture;

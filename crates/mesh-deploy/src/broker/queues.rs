@@ -154,7 +154,17 @@ fn consumer_of(queue: &str) -> Option<ConsumerRef> {
     Some(ConsumerRef::new(StreamName::Events, ConsumerName::for_module(&node, &module)))
 }
 
-fn names<'a>(queues: impl IntoIterator<Item = &'a Value>) -> BTreeSet<&'a str> {
+/// Lists the first few queues, and counts the others.
+pub(super) fn abbreviate<'a>(queues: impl IntoIterator<Item = &'a str>) -> String {
+    let mut queues = queues.into_iter();
+    let first = Vec::from_iter(queues.by_ref().take(5)).join(", ");
+    match queues.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+pub(crate) fn names<'a>(queues: impl IntoIterator<Item = &'a Value>) -> BTreeSet<&'a str> {
     queues.into_iter().filter_map(|row| row["name"].as_str()).collect()
 }
 

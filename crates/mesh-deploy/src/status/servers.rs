@@ -1,5 +1,6 @@
-//! The state of the NATS servers.
+//! The state of the NATS servers, or of RabbitMQ's nodes.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,11 +10,14 @@ use mesh_admin::digest::Digest;
 use mesh_admin::dir::{BusDir, FileError, Outcome, ReloadReport};
 use mesh_admin::genesis::{Alarm, AlarmKind as Kind};
 use mesh_admin::monitor::{Disk, Health, Monitor, Varz};
+use mesh_core::manifest::{Bus, Isolation};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::broker::activation::Activation;
-use crate::broker::cluster;
+use crate::broker::amqp::{Amqp, api_error};
+use crate::broker::config::amqp_layout;
+use crate::broker::{cluster, placement, queues};
 use crate::deployment::Deployment;
 use crate::error::Result;
 use crate::history::OUTDATED_HINT;
@@ -26,6 +30,10 @@ const RELOAD_GRACE: Duration = Duration::from_secs(2);
 const LOW_DISK_BYTES: u64 = 1 << 30;
 /// With less than this, it has no room for the largest event. nats-server 2.12 does not report that.
 const FULL_DISK_BYTES: u64 = 1 << 20;
+/// The share of a connection limit at which a warning is raised.
+const CONNECTIONS_WARNING_PERCENT: u64 = 80;
+/// How long RabbitMQ's nodes are inspected. A later step reports an API that does not answer.
+const NODES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Inspects the single server or the members, and the disks. `broker` carries the events.
 pub(super) async fn inspect(
@@ -36,19 +44,78 @@ pub(super) async fn inspect(
     let has_monitor = deployment.bus().adopted.as_ref().is_none_or(|it| it.monitor.is_some());
     let (server, members) = match cluster::open(deployment)? {
         Some(cluster) if broker == BrokerKind::Nats || deployment.has_streams() => {
-            (None, inspect_members(&cluster, alarms).await)
+            (None, inspect_members(&cluster, deployment, alarms).await)
         }
         None if broker == BrokerKind::Nats && has_monitor => {
             (Some(Server::inspect(deployment, alarms).await?), Vec::new())
         }
         _ => (None, Vec::new()),
     };
+    // This comes before connecting, which a full or degraded broker may not allow.
+    if broker == BrokerKind::Amqp
+        && let Ok(Ok(found)) =
+            tokio::time::timeout(NODES_TIMEOUT, inspect_rabbitmq(deployment)).await
+    {
+        alarms.extend(found);
+    }
     let state = Disk::of(&deployment.project.state_dir());
     // By default, a single server keeps its streams in the state directory.
     if server.as_ref().and_then(|server| server.disk) != state {
         alarms.extend(disk_alarm("the controller's state", state));
     }
     Ok((server, members))
+}
+
+async fn inspect_rabbitmq(deployment: &Deployment) -> Result<Vec<Alarm>> {
+    let api = Amqp::new(deployment)?.api;
+    let mut alarms = Vec::new();
+    if let Some(limit) = api.connection_limit().await.map_err(api_error)? {
+        let users = api.connected_users().await.map_err(api_error)?;
+        alarms.extend(connections_alarm(&users, limit, "the virtual host's `max-connections`"));
+    }
+    let nodes = api.nodes().await.map_err(api_error)?;
+    if nodes.len() > 1 {
+        let layout = amqp_layout(deployment)?;
+        let own = queues::names(layout.rows("queues"));
+        let mut classic = api.classic_queues().await.map_err(api_error)?;
+        classic.retain(|queue, _| own.contains(queue.as_str()));
+        let legacy = deployment.files.file().legacy_modules();
+        alarms.extend(placement::alarms(&nodes, &classic, &legacy));
+    }
+    Ok(alarms)
+}
+
+/// Warns before a NATS server, or the account of the modules, refuses connections.
+async fn nats_connections_alarm(monitor: &Monitor, varz: &Varz, bus: &Bus) -> Option<Alarm> {
+    let edge = u64::from(bus.limits.edge_connections);
+    // On an adopted server, most connections may be in other accounts.
+    let is_edge_full_first =
+        bus.adopted.is_none() && bus.isolation == Isolation::Split && edge < varz.max_connections;
+    let (limit, setting) = match bus.adopted {
+        _ if is_edge_full_first => (edge, "`edge_connections` under `[bus.limits]`"),
+        None => (varz.max_connections, "`connections` under `[bus.limits]`"),
+        Some(_) => (varz.max_connections, "the server's `max_connections`"),
+    };
+    // Listing tens of thousands of connections takes long.
+    if !is_near(varz.connections, limit) {
+        return None;
+    }
+    connections_alarm(&monitor.connected_users().await.ok()?, limit, setting)
+}
+
+fn is_near(connections: u64, limit: u64) -> bool {
+    limit > 0 && connections * 100 >= limit.saturating_mul(CONNECTIONS_WARNING_PERCENT)
+}
+
+/// Names the user with the most connections, if `users`, one for each connection, are near `limit`.
+fn connections_alarm(users: &[String], limit: u64, setting: &str) -> Option<Alarm> {
+    let mut counts = BTreeMap::<&str, u64>::new();
+    users.iter().for_each(|user| *counts.entry(user).or_default() += 1);
+    let total = counts.values().sum();
+    let (user, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
+    let message = format!("{total} of {limit} connections are in use, {count} of them by {user:?}");
+    let hint = format!("check that user for a connection leak, or raise {setting}");
+    is_near(total, limit).then(|| Alarm::new(Kind::Connections, message, hint))
 }
 
 /// The state of a single NATS server.
@@ -86,8 +153,10 @@ impl Server {
             Ok(varz) => (Some(varz), None),
             Err(error) => (None, Some(error.to_string())),
         };
-        if varz.is_some() {
-            alarms.extend(health_alarm(&Monitor::new(monitor)).await);
+        if let Some(varz) = &varz {
+            let monitor = Monitor::new(monitor);
+            alarms.extend(health_alarm(&monitor).await);
+            alarms.extend(nats_connections_alarm(&monitor, varz, bus).await);
         }
         let disk = varz.as_ref().zip(dir.as_ref()).and_then(|(varz, dir)| varz.disk(dir.path()));
         alarms.extend(disk_alarm("the streams", disk));
@@ -194,13 +263,17 @@ pub struct Member {
 }
 
 /// Returns the members in the order of the mesh file, and adds their alarms.
-async fn inspect_members(cluster: &Cluster, alarms: &mut Vec<Alarm>) -> Vec<Member> {
+async fn inspect_members(
+    cluster: &Cluster,
+    deployment: &Deployment,
+    alarms: &mut Vec<Alarm>,
+) -> Vec<Member> {
     let mut statuses = cluster.status().await;
     if statuses.iter().any(|status| status.state == MemberState::Pending) {
         tokio::time::sleep(RELOAD_GRACE).await;
         statuses = cluster.status().await;
     }
-    let inspect = |(status, monitor)| Member::inspect(status, monitor);
+    let inspect = |(status, monitor)| Member::inspect(status, monitor, deployment.bus());
     let inspected = join_all(statuses.into_iter().zip(cluster.monitors()).map(inspect)).await;
     compare_members(inspected, alarms)
 }
@@ -229,7 +302,7 @@ fn compare_members(inspected: Vec<(Member, Vec<Alarm>)>, alarms: &mut Vec<Alarm>
 
 impl Member {
     /// Also returns the alarms about the server's health and its disk.
-    async fn inspect(status: MemberStatus, monitor: Monitor) -> (Self, Vec<Alarm>) {
+    async fn inspect(status: MemberStatus, monitor: Monitor, bus: &Bus) -> (Self, Vec<Alarm>) {
         let mut member = Self { status, varz: None, disk: None, healthy: false };
         let mut alarms = Vec::new();
         if member.status.state == MemberState::Unreachable {
@@ -239,6 +312,7 @@ impl Member {
             Ok(varz) => {
                 let (health, disk) = tokio::join!(health_alarm(&monitor), monitor.member_disk());
                 alarms.extend(health.into_iter().chain(disk_alarm("the streams", disk)));
+                alarms.extend(nats_connections_alarm(&monitor, &varz, bus).await);
                 member.varz = Some(varz);
                 member.disk = disk;
             }
@@ -287,6 +361,14 @@ mod tests {
         let members = compare_members(members.into(), &mut alarms);
         assert_eq!(Vec::from_iter(members.iter().map(|it| it.healthy)), [true, false, false]);
         assert_eq!(Vec::from_iter(alarms.into_iter().filter_map(|it| it.object)), ["b", "c"]);
+    }
+
+    #[test]
+    fn connection_warning_names_the_largest_user_from_four_fifths() {
+        let users = ["a", "leak", "leak", "z"].map(String::from);
+        assert_eq!(connections_alarm(&users, 6, "x"), None);
+        let alarm = connections_alarm(&users, 5, "x").unwrap();
+        assert_eq!(alarm.message, "4 of 5 connections are in use, 2 of them by \"leak\"");
     }
 
     #[test]

@@ -13,13 +13,12 @@ use lapin::Channel;
 use lapin::options::BasicConsumeOptions;
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::topology::AmqpQueue;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use super::{CONSUME, Consumer, ConsumerChannel, Start};
-use crate::session::{Session, declare_passive};
+use crate::session::Session;
 
 const REPLY_SUCCESS: u16 = 200;
-const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a random delay, so that two standbys do not keep attaching at the same time.
 pub(super) fn poll_delay() -> Duration {
@@ -34,18 +33,15 @@ impl Consumer {
         queues: &[String],
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let started = Instant::now();
         if subscribers(&session, queues, deadline).await? > 0 {
             self.state.lock().lock_error = None;
             return Ok(());
         }
-        // A slow broker was just as slow to answer that lookup.
-        let patience = started.elapsed() * 2 + LOCK_TIMEOUT;
         let lock = match session.endpoint.standalone {
             true => crate::registry::LOCK.to_owned(),
             false => AmqpQueue::for_lock(session.user.as_str()).name,
         };
-        let availability = look_up(&session, &lock, patience, deadline).await?;
+        let availability = look_up(&session, &lock, deadline).await?;
         self.set_lock_missing(availability == Lock::Missing, &lock);
         match availability {
             Lock::Available => {}
@@ -137,26 +133,17 @@ enum Lock {
     NodeDown,
 }
 
-/// Checks the lock queue. While its node is down, the broker either says so or does not answer.
 async fn look_up(
-    session: &Session,
+    session: &Arc<Session>,
     lock: &str,
-    patience: Duration,
     deadline: Instant,
 ) -> Result<Lock, TransportError> {
-    let declare = |channel| async move { declare_passive(&channel, lock).await };
-    let Ok(result) = timeout(patience, session.isolated(CONSUME, deadline, declare)).await else {
-        return Ok(Lock::NodeDown);
-    };
-    match result {
-        Ok(_) => Ok(Lock::Available),
+    match session.probe_queue(CONSUME, deadline, lock).await {
+        Ok(Some(_)) => Ok(Lock::Available),
+        Ok(None) => Ok(Lock::Missing),
         Err(error) if error.kind() == ErrorKind::Denied => Ok(Lock::Missing),
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        // RabbitMQ describes an unreachable queue in several ways. LavinMQ has only one node.
-        Err(error) if error.to_string().contains("no queue") || session.consuming.is_lavinmq() => {
-            Ok(Lock::Missing)
-        }
-        Err(_) => Ok(Lock::NodeDown),
+        Err(error) if error.kind() == ErrorKind::Unavailable => Ok(Lock::NodeDown),
+        Err(error) => Err(error),
     }
 }
 

@@ -205,12 +205,7 @@ impl Drop for Task {
     }
 }
 
-/// Returns whether retrying cannot help. A `NotFound` error that says "inaccessible" is not fatal:
-/// it means that the queue is on a RabbitMQ node that is stopped.
+/// Returns whether retrying cannot help.
 fn is_fatal(error: &TransportError) -> bool {
-    match error.kind() {
-        ErrorKind::Denied => true,
-        ErrorKind::NotFound => !error.to_string().contains("inaccessible"),
-        _ => false,
-    }
+    matches!(error.kind(), ErrorKind::Denied | ErrorKind::NotFound)
 }

@@ -169,6 +169,54 @@ impl ManagementApi {
         Ok(exchange["message_stats"]["publish_in"].as_u64())
     }
 
+    /// Returns whether each node of the cluster is running, by the node's name.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn nodes(&self) -> Result<BTreeMap<String, bool>, TransportError> {
+        let nodes: Vec<Value> = self.http.get(&["nodes"], CURRENT).await?;
+        Ok(nodes.iter().map(|node| (text(&node["name"]), node["running"] != false)).collect())
+    }
+
+    /// Returns the node of each classic queue, by the queue's name.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn classic_queues(&self) -> Result<BTreeMap<String, String>, TransportError> {
+        let queues: Vec<Value> = self.http.get(&["queues", &self.vhost], CURRENT).await?;
+        let classic = queues.iter().filter(|queue| queue["type"] == "classic");
+        Ok(classic.map(|queue| (text(&queue["name"]), text(&queue["node"]))).collect())
+    }
+
+    /// Creates a durable classic queue on `node`. An import cannot choose the node.
+    ///
+    /// # Errors
+    /// The errors of [`import`](Self::import). The administrator needs the `configure` permission in
+    /// the virtual host.
+    pub async fn create_queue_on(&self, queue: &str, node: &str) -> Result<(), TransportError> {
+        let arguments = json!({ AmqpArgument::TYPE: "classic" });
+        let body = json!({ "durable": true, "arguments": arguments, "node": node });
+        self.http.put(&["queues", &self.vhost, queue], &body).await
+    }
+
+    /// Returns the virtual host's `max-connections`, if it has such a limit.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn connection_limit(&self) -> Result<Option<u64>, TransportError> {
+        let limits: Vec<Value> = self.list(&["vhost-limits", &self.vhost]).await?;
+        Ok(limits.iter().find_map(|row| row["value"]["max-connections"].as_u64()))
+    }
+
+    /// Returns the user of each connection to the virtual host.
+    ///
+    /// # Errors
+    /// The errors of [`definitions`](Self::definitions).
+    pub async fn connected_users(&self) -> Result<Vec<String>, TransportError> {
+        let all: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
+        Ok(all.into_iter().filter(|it| it.vhost == self.vhost).map(|it| it.user).collect())
+    }
+
     /// Deletes a queue with its messages, if it exists.
     ///
     /// # Errors
@@ -363,9 +411,8 @@ impl BrokerAccounts for ManagementApi {
     }
 
     async fn stopped_nodes(&self) -> Result<Vec<String>, TransportError> {
-        let nodes: Vec<Value> = self.http.get(&["nodes"], CURRENT).await?;
-        let stopped = nodes.iter().filter(|node| node["running"] == false);
-        Ok(stopped.map(|node| text(&node["name"])).collect())
+        let stopped = self.nodes().await?.into_iter().filter(|(_, is_running)| !is_running);
+        Ok(stopped.map(|(name, _)| name).collect())
     }
 
     async fn has_resource_alarm(&self) -> Result<bool, TransportError> {
@@ -415,10 +462,11 @@ impl BrokerAccounts for ManagementApi {
                 to_exchange: row["destination_type"] == "exchange",
             })
             .filter(|row| is_mesh(&row.source) || (row.to_exchange && is_mesh(&row.destination)));
-        let overview: Value = self.http.get(&["overview"], CURRENT).await?;
+        let overview: Value = self.http.get(&["overview"], None).await?;
         let version = overview.get("lavinmq_version").unwrap_or(&overview["product_version"]);
         let broker = format!("{} {}", text(&overview["product_name"]), text(version));
-        Ok(Inventory { broker, publishers, bindings: bindings.collect() })
+        let lacks_statistics = overview["disable_stats"] == true;
+        Ok(Inventory { broker, publishers, bindings: bindings.collect(), lacks_statistics })
     }
 
     async fn remains(&self) -> Result<Remains, TransportError> {

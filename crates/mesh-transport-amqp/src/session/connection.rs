@@ -33,6 +33,9 @@ use crate::options::AmqpOptions;
 /// How long to wait for lapin's last error event after its I/O thread has exited.
 const ERROR_GRACE: Duration = Duration::from_millis(200);
 
+/// The time that one of several servers has to accept a TCP connection.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// How many unusable channel IDs a connection skips before it is replaced.
 const MAX_STALE_IDS: u32 = 64;
 
@@ -138,7 +141,11 @@ impl Connection {
     ) -> Result<Self, TransportError> {
         let mut stage = "TCP handshake";
         let opening = async {
-            let stream = connect_tcp(target.server).await?;
+            let has_alternatives = target.endpoint.servers.len() > 1;
+            let limit = if has_alternatives { FAILOVER_TIMEOUT } else { Duration::MAX };
+            let stream = timeout(limit, connect_tcp(target.server)).await;
+            let stream =
+                stream.map_err(|_| disconnected(format!("unreachable for {limit:?}")))??;
             let (stream, socket) = Socket::duplicate(stream).map_err(stream_error)?;
             let stream: Box<dyn ByteStream> = match &target.endpoint.tls {
                 Some(tls) => {
@@ -265,7 +272,11 @@ async fn log_in(
     let mut uri = AMQPUri {
         vhost: target.vhost.as_str().to_owned(),
         query: AMQPQueryString {
-            heartbeat: target.options.heartbeat_seconds(),
+            heartbeat: target
+                .endpoint
+                .heartbeat
+                .map(Into::into)
+                .or(target.options.heartbeat_seconds()),
             auth_mechanism: target.login.is_none().then_some(SASLMechanism::External),
             ..Default::default()
         },

@@ -7,19 +7,20 @@
 mod connection;
 mod exchange;
 pub(crate) mod frame;
+mod lookup;
 mod publisher;
 mod status;
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use lapin::options::{BasicConsumeOptions, QueueBindOptions, QueueDeclareOptions};
+use lapin::options::{BasicConsumeOptions, QueueBindOptions};
 use lapin::types::{FieldTable, ShortString};
-use lapin::{Channel, Consumer, Queue};
+use lapin::{Channel, Consumer};
 use mesh_core::binding::BindingPattern;
 use mesh_core::credential::ServerAddress;
 use mesh_core::port::{ErrorKind, Operation, TransportError};
@@ -29,12 +30,13 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::{disconnected, is_channel_error, optional, session_lost, timed_out};
+use crate::error::{disconnected, is_channel_error, session_lost, timed_out};
 use crate::options::AmqpOptions;
 
 #[cfg(feature = "raw")]
 pub use connection::connect_lapin;
 pub(crate) use connection::{Connection, Target};
+pub(crate) use lookup::declare_passive;
 use publisher::Publisher;
 pub(crate) use publisher::{Confirmation, Publication, correlation_id};
 pub(crate) use status::{Cached, IsOpen, Status};
@@ -69,6 +71,13 @@ pub(crate) struct Session {
     starting: Arc<tokio::sync::Mutex<()>>,
     /// The exchanges that [`ensure_exchange`](Self::ensure_exchange) has found or declared.
     exchanges: Mutex<HashSet<AmqpExchange>>,
+    /// The queues whose [lookup] is overdue. An entry expires with that lookup.
+    stalled: Mutex<HashMap<String, Weak<()>>>,
+    /// Cloned by each task that waits for a lookup.
+    lookups: Arc<()>,
+    /// The event queues that are known to be in the [registry](crate::registry), each with the
+    /// registry's length at the time.
+    pub(crate) registered: Mutex<HashMap<String, u32>>,
     pub(crate) endpoint: Endpoint,
     /// The server of all connections.
     server: ServerAddress,
@@ -146,6 +155,9 @@ impl Session {
             channel_errors: AtomicU32::new(0),
             starting: Arc::default(),
             exchanges: Mutex::default(),
+            stalled: Mutex::default(),
+            lookups: Arc::default(),
+            registered: Mutex::default(),
             endpoint: endpoint.clone(),
             server,
             options: options.clone(),
@@ -170,11 +182,15 @@ impl Session {
     /// Closes both connections with the AMQP handshake.
     pub(crate) async fn close(&self, deadline: Instant) {
         let idle = self.publisher.is_idle();
+        let has_open_lookups = self.has_open_lookups();
         self.status.close(closed_error(Operation::Connect));
         self.auxiliary.clear();
         // Outstanding confirms suggest a blocked connection, which cannot complete a handshake.
         if !idle {
             self.publishing.abort();
+        }
+        if has_open_lookups {
+            self.consuming.abort();
         }
         tokio::join!(self.publishing.close(deadline), self.consuming.close(deadline));
     }
@@ -260,37 +276,6 @@ impl Session {
         receiver.await.map_err(io::Error::other)?
     }
 
-    /// Returns the message and consumer counts of a queue, or `None` if it does not exist.
-    pub(crate) async fn queue_info(
-        &self,
-        operation: Operation,
-        deadline: Instant,
-        name: &str,
-    ) -> Result<Option<Queue>, TransportError> {
-        let declare = |channel| async move { declare_passive(&channel, name).await };
-        optional(self.isolated(operation, deadline, declare).await)
-    }
-
-    /// Like [`queue_info`](Self::queue_info), but takes one round trip if the queue exists.
-    pub(crate) async fn queue_info_fast(
-        &self,
-        operation: Operation,
-        deadline: Instant,
-        name: &str,
-    ) -> Result<Option<Queue>, TransportError> {
-        let auxiliary = self.auxiliary(operation, deadline).await;
-        let connection = auxiliary.as_deref().unwrap_or(&self.consuming);
-        let open = || connection.channel(operation, deadline);
-        if let Ok(channel) =
-            connection.lookup_channel.get_or_create(operation, deadline, open).await
-            && let Ok(queue) = self.call(operation, deadline, declare_passive(&channel, name)).await
-        {
-            return Ok(Some(queue));
-        }
-        // Another caller's missing queue may have closed the shared channel.
-        Box::pin(self.queue_info(operation, deadline, name)).await
-    }
-
     /// Opens a channel for a call that the broker may reject: on the auxiliary connection if that
     /// is in use, otherwise on `fallback`.
     ///
@@ -339,12 +324,6 @@ impl Session {
         }
         opened.ok()
     }
-}
-
-/// Looks a queue up without changing it. The broker closes `channel` if the queue does not exist.
-pub(crate) async fn declare_passive(channel: &Channel, name: &str) -> lapin::Result<Queue> {
-    let options = QueueDeclareOptions { passive: true, ..Default::default() };
-    channel.queue_declare(name.into(), options, FieldTable::default()).await
 }
 
 /// Adds `bindings` to a queue. Existing bindings are unaffected.

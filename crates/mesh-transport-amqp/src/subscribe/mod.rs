@@ -246,11 +246,18 @@ enum Exit {
 impl<T: Send> Task<T> {
     async fn run(
         mut self,
-        session: Arc<Session>,
+        mut session: Arc<Session>,
         ready: oneshot::Sender<Result<(), TransportError>>,
     ) {
-        let mut queue = match self.router.open(session, self.router.config.deadline).await {
-            Ok(queue) => queue,
+        let first = self.router.open(Arc::clone(&session), self.router.config.deadline).await;
+        let is_tool = matches!(self.router.config.queue, QueueKind::Tool(_));
+        let mut current = match first {
+            Ok(queue) => Some(queue),
+            // No request can arrive meanwhile, and the rest of the module must be able to start.
+            Err(error) if is_tool && error.kind() == ErrorKind::Unavailable => {
+                tracing::warn!(%error, "cannot serve the tool yet; retrying");
+                None
+            }
             Err(error) => {
                 self.registration.unregister();
                 let _ = ready.send(Err(error));
@@ -259,13 +266,14 @@ impl<T: Send> Task<T> {
         };
         let _ = ready.send(Ok(()));
         let error = loop {
-            if let Exit::Stopped = self.read(&mut queue).await {
-                break None;
+            if let Some(mut queue) = current.take() {
+                if let Exit::Stopped = self.read(&mut queue).await {
+                    break None;
+                }
+                session = Arc::clone(&queue.session);
+                self.router.buffer.interrupt();
             }
             let router = &self.router;
-            let session = Arc::clone(&queue.session);
-            drop(queue);
-            router.buffer.interrupt();
             let open = |session: Arc<Session>, deadline| async move {
                 let opened = router.open(Arc::clone(&session), deadline).await;
                 // The broker may be left with a half-configured exclusive queue.
@@ -274,13 +282,39 @@ impl<T: Send> Task<T> {
                 }
                 opened
             };
-            match self.registration.resubscribe(session, open, |error| !error.is_retryable()).await
-            {
-                Ok(Some(reopened)) => queue = reopened,
-                ended => break ended.err(),
+            let is_fatal = |error: &TransportError| !error.is_retryable();
+            let reopening = self.registration.resubscribe(Arc::clone(&session), open, is_fatal);
+            let drain_request = self.drain_request.as_mut().map(watch::Receiver::changed);
+            let reopened = tokio::select! {
+                biased;
+                // There is no consumer to cancel, and the queue's node may stay down.
+                Some(Ok(())) = OptionFuture::from(drain_request) => None,
+                reopened = reopening => Some(reopened),
+            };
+            match reopened {
+                Some(Ok(Some(queue))) => current = Some(queue),
+                Some(ended) => break ended.err(),
+                None => {
+                    self.finish_draining().await;
+                    break None;
+                }
             }
         };
         self.router.buffer.end(error);
+    }
+
+    /// Reports that the last call is buffered, and keeps the stream open until it is dropped or the
+    /// client closes.
+    async fn finish_draining(&mut self) {
+        self.drain_request = None;
+        // A flush has nothing left to wait for.
+        self.flush_requests.close();
+        while self.flush_requests.try_recv().is_ok() {}
+        self.pending_flush = None;
+        tokio::select! {
+            () = self.registration.stream_dropped() => {}
+            () = self.registration.client.slot.wait_for_stage(CloseStage::Draining) => {}
+        }
     }
 
     /// Buffers the queue's messages and serves flushes, until the subscription stops or is lost.
@@ -316,15 +350,7 @@ impl<T: Send> Task<T> {
                 Some(Ok(())) = OptionFuture::from(drain_request) => {
                     queue.cancel(operation, client.default_deadline()).await;
                     self.drain(queue);
-                    self.drain_request = None;
-                    // A flush has nothing left to wait for, but the stream must not end yet.
-                    self.flush_requests.close();
-                    while self.flush_requests.try_recv().is_ok() {}
-                    self.pending_flush = None;
-                    tokio::select! {
-                        () = self.registration.stream_dropped() => {}
-                        () = &mut draining => {}
-                    }
+                    self.finish_draining().await;
                     return Exit::Stopped;
                 }
                 _ = &mut closed => {

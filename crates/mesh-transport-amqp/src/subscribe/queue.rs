@@ -207,13 +207,24 @@ impl Opener<'_> {
         self.consume(self.channel().await?, name, &[], false).await
     }
 
-    /// Consumes exclusively from the first of these provisioned queues that has no consumer.
+    /// Consumes exclusively from the first of these provisioned queues that has no consumer, and
+    /// whose node is up.
     async fn first_free(&self, names: &[String], denial: TransportError) -> Opened {
         let mut in_use = Vec::new();
+        let mut unavailable = None;
         for name in names {
             self.validate(name)?;
-            match self.session.queue_info(self.operation, self.deadline, name).await? {
-                None if in_use.is_empty() => return Err(self.not_provisioned(name, denial)),
+            let queue = match self.session.probe_queue(self.operation, self.deadline, name).await {
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    unavailable = Some(error);
+                    continue;
+                }
+                queue => queue?,
+            };
+            match queue {
+                None if names.first() == Some(name) => {
+                    return Err(self.not_provisioned(name, denial));
+                }
                 // Hand-written definitions may provision fewer queues.
                 None => break,
                 Some(queue) if queue.consumer_count() > 0 => {}
@@ -224,6 +235,9 @@ impl Opener<'_> {
                 },
             }
             in_use.push(name.as_str());
+        }
+        if let Some(error) = unavailable {
+            return Err(error);
         }
         let detail = format!(
             "every provisioned queue is in use ({}): close another connection of this user, or \
@@ -245,7 +259,7 @@ impl Opener<'_> {
 
     async fn exists(&self, name: &str) -> Result<bool, TransportError> {
         self.validate(name)?;
-        Ok(self.session.queue_info(self.operation, self.deadline, name).await?.is_some())
+        Ok(self.session.probe_queue(self.operation, self.deadline, name).await?.is_some())
     }
 
     /// Declares a classic queue on a new channel, regardless of the virtual host's default queue

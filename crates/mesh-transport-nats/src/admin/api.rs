@@ -38,6 +38,10 @@ pub(crate) trait Requester: Send + Sync {
     fn is_clustered(&self) -> bool {
         false
     }
+
+    fn is_standalone(&self) -> bool {
+        false
+    }
 }
 
 #[async_trait]
@@ -66,6 +70,10 @@ impl Requester for Handle {
 
     fn is_clustered(&self) -> bool {
         self.is_clustered
+    }
+
+    fn is_standalone(&self) -> bool {
+        self.is_standalone
     }
 }
 
@@ -397,7 +405,7 @@ pub(crate) fn already_exists(error: &TransportError) -> bool {
 }
 
 /// Returns whether the server refused a configuration, as opposed to being unavailable.
-fn is_rejection(error: &TransportError) -> bool {
+pub(super) fn is_rejection(error: &TransportError) -> bool {
     error_code(error).is_some()
         && (error.kind() == ErrorKind::Full || !(error.is_retryable() || is_missing(error)))
 }

@@ -3,16 +3,21 @@
 //! Reconciling an unchanged topology only reads. Several controllers can reconcile at once: one
 //! that loses the race to create a resource checks the existing resource for drift instead.
 
+use async_nats::jetstream::ErrorCode;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
-use mesh_core::topology::{ConsumerSpec, DeliverySubject, Retention, StreamSpec, Topology};
+use mesh_core::topology::{
+    ConsumerSpec, DeliverySubject, Retention, StreamName, StreamSpec, Topology,
+};
+use serde::de::IgnoredAny;
 
-use super::api::{Api, Requester, ResourceRef, StreamInfo, already_exists};
+use super::api::{Api, Requester, ResourceRef, StreamInfo, already_exists, is_rejection};
 use super::settings::{
     self, Config, DELIVER_GROUP, DELIVER_SUBJECT, DISCARD, DURABLE_NAME, INACTIVE_THRESHOLD,
-    MAX_BYTES, MAX_PER_SUBJECT, Setting,
+    MAX_BYTES, MAX_CONSUMERS, MAX_PER_SUBJECT, REPLICAS, Setting,
 };
 use crate::error::error;
+use crate::jetstream::error_code;
 
 const ASSERT: Operation = Operation::Assert;
 /// Number of consumers that are reconciled concurrently.
@@ -76,8 +81,18 @@ pub(super) async fn reconcile<R: Requester>(
             None => {}
         }
     }
+    let mut created = Vec::new();
     for (spec, settings) in missing {
-        drift.extend(create_stream(api, spec, settings, mode).await?);
+        let result = create_stream(api, spec, settings, mode).await;
+        // Each stream reserves its whole size, which the server's other users would then lack.
+        if api.requester.is_standalone() && result.as_ref().is_err_and(is_rejection) {
+            for stream in &created {
+                // The rejection is the error that the caller needs.
+                let _ = delete_if_unused(api, *stream).await;
+            }
+        }
+        drift.extend(result?);
+        created.push(spec.name);
     }
 
     let mut tasks = Vec::new();
@@ -113,7 +128,17 @@ async fn create_stream<R: Requester>(
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
     let resource = ResourceRef::Stream(spec.name);
-    match api.create(resource, &settings::config(spec.name.as_str(), settings)).await {
+    let mut config = settings::config(spec.name.as_str(), settings);
+    let result = loop {
+        let result = api.create(resource, &config).await;
+        let refused = result.as_ref().err().and_then(error_code).and_then(optional_setting);
+        // Without a mesh file, nobody can adapt these settings to the server.
+        match refused.filter(|_| api.requester.is_standalone()) {
+            Some(key) if config.remove(key).is_some() => {}
+            _ => break result,
+        }
+    };
+    match result {
         Ok(created) => Ok(report(resource, settings, &created, &created)),
         // Another controller has created it in the meantime.
         Err(error) if already_exists(&error) => {
@@ -122,6 +147,30 @@ async fn create_stream<R: Requester>(
         }
         Err(error) => Err(error),
     }
+}
+
+/// Returns the setting that the account's limits rule out, if a stream also works with its default.
+/// A cluster that merely lacks members answers with another code.
+fn optional_setting(code: ErrorCode) -> Option<&'static str> {
+    match code {
+        // The account has limits only for other numbers of replicas.
+        ErrorCode::NO_LIMITS => Some(REPLICAS),
+        ErrorCode::MAXIMUM_CONSUMERS_LIMIT => Some(MAX_CONSUMERS),
+        _ => None,
+    }
+}
+
+/// Deletes a stream that has no consumer and has never stored a message.
+async fn delete_if_unused<R: Requester>(
+    api: &Api<R>,
+    stream: StreamName,
+) -> Result<(), TransportError> {
+    let info = api.stream_info(ASSERT, stream).await?;
+    if info.is_some_and(|info| info.state.last_seq == 0 && info.state.consumer_count == 0) {
+        let endpoint = ResourceRef::Stream(stream).endpoint("DELETE");
+        api.send::<IgnoredAny>(ASSERT, stream.as_str(), &endpoint, None).await?;
+    }
+    Ok(())
 }
 
 async fn update_stream<R: Requester>(

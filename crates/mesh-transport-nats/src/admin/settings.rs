@@ -19,6 +19,8 @@ use crate::error::error;
 pub(super) const DISCARD: &str = "discard";
 pub(super) const MAX_BYTES: &str = "max_bytes";
 pub(super) const MAX_PER_SUBJECT: &str = "max_msgs_per_subject";
+pub(super) const MAX_CONSUMERS: &str = "max_consumers";
+pub(super) const REPLICAS: &str = "num_replicas";
 pub(super) const DURABLE_NAME: &str = "durable_name";
 pub(super) const DELIVER_SUBJECT: &str = "deliver_subject";
 const DELIVER_POLICY: &str = "deliver_policy";
@@ -79,12 +81,9 @@ pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> 
         Setting::limit(MAX_PER_SUBJECT, per_subject).reported_as("max_messages_per_subject"),
         Setting::flag("discard_new_per_subject", per_subject.is_some()),
         Setting::limit("max_msg_size", max_size.transpose()?).reported_as("max_message_bytes"),
-        Setting::limit(
-            "max_consumers",
-            Some(positive("max_consumers", spec.max_consumers.into())?),
-        ),
+        Setting::limit(MAX_CONSUMERS, Some(positive("max_consumers", spec.max_consumers.into())?)),
         Setting::text("storage", "file", "").immutable(),
-        Setting::count("num_replicas", spec.replicas, 1),
+        Setting::count(REPLICAS, spec.replicas, 1),
         Setting::flag("no_ack", false),
         Setting::flag("sealed", false),
         Setting::flag("deny_purge", !rollup && spec.name != StreamName::Events),

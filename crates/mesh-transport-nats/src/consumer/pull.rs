@@ -55,6 +55,8 @@ const PROMPT: Duration = Duration::from_millis(50);
 /// The statuses of a pull that has waited for [`EXPIRY`], and of one with an outdated pin.
 const EXPIRED: u16 = 408;
 const PIN_REJECTED: u16 = 423;
+/// The description of a status, up to the limit that the pull has exceeded.
+const BATCH_REFUSED: &str = "Exceeded MaxRequestBatch of ";
 
 /// The body of a pull request.
 #[derive(Debug, Serialize)]
@@ -135,6 +137,8 @@ pub(super) struct Puller {
     tally: Tally,
     /// Grows while the application keeps up, so that only a fast subscriber reads ahead.
     batch: usize,
+    /// The server's `max_request_batch`, once it has refused a larger pull.
+    max_batch: usize,
     last_delivery: Option<AckMetadata>,
 
     /// The number of the latest pull, and the time at which it was sent.
@@ -195,6 +199,7 @@ impl Puller {
             phase: Phase::Active,
             tally: Tally::default(),
             batch: 1,
+            max_batch: usize::MAX,
             last_delivery: None,
             number: 0,
             sent_at: now,
@@ -308,7 +313,7 @@ impl Puller {
             }
         };
         let needs_keep_alive = now >= self.sent_at + EXPIRY;
-        (batch > 0 || needs_keep_alive).then(|| self.pull(batch, now))
+        (batch > 0 || needs_keep_alive).then(|| self.pull(batch.min(self.max_batch), now))
     }
 
     /// Returns when a pull is due, unless the state changes before.
@@ -394,6 +399,9 @@ impl Puller {
         description: &str,
         now: Instant,
     ) -> Option<Action> {
+        if let Some(Ok(limit @ 1..)) = description.strip_prefix(BATCH_REFUSED).map(str::parse) {
+            self.max_batch = limit;
+        }
         let is_size_limit = description.contains("Exceeds MaxBytes");
         let was_served = matches!(status, EXPIRED | PIN_REJECTED) || is_size_limit;
         if was_served {
@@ -483,6 +491,15 @@ mod tests {
         puller.next_pull(buffered(0), now).unwrap();
         puller.delivered(delivery(1, 1), Some("pin"), now);
         puller
+    }
+
+    #[test]
+    fn batch_stays_within_a_limit_that_the_server_has_named() {
+        let now = Instant::now();
+        let mut puller = Puller::new(now);
+        puller.ended(0, 409, "Exceeded MaxRequestBatch of 2", now);
+        (0..5).for_each(|_| puller.taken(Duration::ZERO));
+        assert_eq!(puller.next_pull(buffered(0), now + PACE).unwrap().batch, 2);
     }
 
     #[test]

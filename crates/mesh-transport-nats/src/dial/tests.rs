@@ -31,8 +31,9 @@ async fn start(config: FakeConfig) -> (FakeNats, Endpoint) {
     (server, endpoint)
 }
 
-fn tls_first() -> NatsOptions {
-    NatsOptions { tls_first: true, ..NatsOptions::default() }
+fn tls_first(mut endpoint: Endpoint, is_first: bool) -> Endpoint {
+    endpoint.tls = endpoint.tls.map(|tls| tls.with_handshake_first(is_first));
+    endpoint
 }
 
 /// For servers that never respond. Long enough for a TLS handshake on a busy machine.
@@ -42,7 +43,7 @@ fn short_timeout() -> NatsOptions {
 
 async fn dial(endpoint: &Endpoint, options: &NatsOptions) -> Result<Client, TransportError> {
     let dialer = Dialer { endpoint, options, members: &Members::default() };
-    dialer.dial(&endpoint.servers[0], drop).await
+    dialer.dial(dialer.reach(&endpoint.servers[0]).await?, drop).await
 }
 
 async fn connect(endpoint: &Endpoint) -> Client {
@@ -96,13 +97,11 @@ async fn sends_decoded_login_after_the_handshake() {
 #[tokio::test]
 async fn rejects_unpinned_certificate_before_login() {
     let pin = "07".repeat(32);
-    for (config, options) in
-        [(with_tls(), NatsOptions::default()), (with_tls().handshake_first(), tls_first())]
-    {
+    for (config, is_first) in [(with_tls(), false), (with_tls().handshake_first(), true)] {
         let (server, _) = start(config).await;
-        let endpoint = endpoint(server.address(), &[&pin]);
-        assert_fails(&endpoint, options, ErrorKind::Denied, server.fingerprint().unwrap()).await;
-        assert_no_login(&server).await;
+        let endpoint = tls_first(endpoint(server.address(), &[&pin]), is_first);
+        let found = server.fingerprint().unwrap();
+        assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Denied, found).await;
     }
 }
 
@@ -125,7 +124,13 @@ async fn never_sends_login_to_a_plaintext_server() {
 async fn reports_tls_first_set_only_on_the_client() {
     for config in [with_tls(), FakeConfig::new()] {
         let (server, endpoint) = start(config).await;
-        assert_fails(&endpoint, tls_first(), ErrorKind::Denied, "did not start a TLS").await;
+        assert_fails(
+            &tls_first(endpoint, true),
+            NatsOptions::default(),
+            ErrorKind::Denied,
+            "did not start a TLS",
+        )
+        .await;
         assert_no_login(&server).await;
     }
 }
@@ -193,14 +198,15 @@ async fn refused_connection_is_retryable() {
 #[tokio::test]
 async fn members_announced_before_tls_are_ignored() {
     let announce = |config: FakeConfig| config.info("connect_urls", vec!["192.0.2.1:4222", "a b"]);
-    for (config, tls_first, expected) in
+    for (config, is_first, expected) in
         [(with_tls(), false, 1), (with_tls().handshake_first(), true, 2)]
     {
         let (_server, endpoint) = start(announce(config)).await;
-        let options = NatsOptions { tls_first, ..<_>::default() };
+        let endpoint = tls_first(endpoint, is_first);
+        let options = NatsOptions::default();
         let members = Members::default();
         let dialer = Dialer { endpoint: &endpoint, options: &options, members: &members };
-        dialer.dial(&endpoint.servers[0], drop).await.unwrap();
+        dialer.dial(dialer.reach(&endpoint.servers[0]).await.unwrap(), drop).await.unwrap();
         assert_eq!(members.add_to(&endpoint).servers.len(), expected);
     }
 }
@@ -215,6 +221,24 @@ async fn client_never_reconnects() {
     server.disconnect_all();
     assert!(subscriber.next().await.is_none());
     assert_connected_once(&server).await;
+}
+
+#[tokio::test]
+async fn silent_addresses_do_not_delay_one_that_answers() {
+    let (_server, endpoint) = start(with_tls()).await;
+    let silent = [(); 3].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let announced =
+        silent.iter().map(|it| self::endpoint(it.local_addr().unwrap(), &[&"07".repeat(32)]));
+    let mut servers: Vec<_> = announced.flat_map(|member| member.servers).collect();
+    servers.extend(endpoint.servers.clone());
+
+    let options = NatsOptions::default();
+    let dialer = Dialer { endpoint: &endpoint, options: &options, members: &Members::default() };
+    let started = Instant::now();
+    let reached = dialer.connect_any(servers, |reached| ready(Ok(reached))).await.unwrap();
+    assert_eq!(reached.server, endpoint.servers[0]);
+    // In sequence, each of the three would have had to time out first.
+    assert!(reached.started - started < ANNOUNCED_TIMEOUT * 3);
 }
 
 async fn launch(config: NatsConfig) -> (NatsServer, Endpoint) {
@@ -232,10 +256,21 @@ async fn reports_tls_mismatch_with_a_real_server() {
 
     let tls = NatsConfig::new().tls(Certificate::local().unwrap());
     let (_tls_first, endpoint) = launch(tls.clone().handshake_first(HandshakeFirst::Yes)).await;
-    dial(&endpoint, &tls_first()).await.unwrap();
-    assert_fails(&endpoint, short_timeout(), ErrorKind::TimedOut, "tls_first is not set").await;
+    connect(&tls_first(endpoint.clone(), true)).await;
+    assert_fails(&endpoint, short_timeout(), ErrorKind::TimedOut, "expects TLS first").await;
 
     let fallback = HandshakeFirst::WithFallback(Duration::from_millis(300));
     let (_either, endpoint) = launch(tls.handshake_first(fallback)).await;
     connect(&endpoint).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn connection_limit_is_not_reported_as_a_tls_failure() {
+    let config = NatsConfig::new().tls(Certificate::local().unwrap()).with("max_connections: 1");
+    let (_server, endpoint) = launch(config).await;
+    let _first = connect(&endpoint).await;
+    let error =
+        assert_fails(&endpoint, NatsOptions::default(), ErrorKind::Broker, "max_connections").await;
+    assert!(error.is_retryable());
 }

@@ -40,6 +40,8 @@ pub enum AlarmKind {
     DeadLetters,
     /// A disk is nearly full.
     Disk,
+    /// The broker is near its limit of connections.
+    Connections,
     /// The broker's settings or accounts are not those of the state directory.
     Configuration,
     /// The controller is not running, or one of its operations fails.
@@ -68,6 +70,7 @@ impl AlarmKind {
             Self::Backlog
             | Self::DeadLetters
             | Self::Disk
+            | Self::Connections
             | Self::Configuration
             | Self::Controller
             | Self::Node

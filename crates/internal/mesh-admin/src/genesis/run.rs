@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::port::{
     Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
     TransportError,
@@ -18,6 +19,7 @@ use super::fence::is_events_subjects;
 use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers, floor_at};
 use super::history::{TrimmedHistory, find_trimmed};
 use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
+use super::resources::CONCURRENT_REQUESTS;
 use super::serde_text;
 
 /// The changes that a run may make.
@@ -294,13 +296,16 @@ impl<'a> Genesis<'a> {
             return Ok(listed.into_iter().collect());
         }
         report.unsupported.push(SkippedCheck::Listing);
-        let mut existing = BTreeSet::new();
+        // Each queue on a crashed node takes seconds to look up.
+        let mut lookups = Vec::new();
         for resource in resources(self.topology) {
-            if exists(admin, &resource).await? {
-                existing.insert(resource);
-            }
+            lookups.push(async move {
+                Ok::<_, TransportError>(exists(admin, &resource).await?.then_some(resource))
+            });
         }
-        Ok(existing)
+        let found: Vec<_> =
+            stream::iter(lookups).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
     }
 
     async fn handle_drift(
@@ -470,12 +475,14 @@ fn is_events_size(drift: &Drift) -> bool {
     drift.object == StreamName::Events.as_str() && drift.field == "max_bytes"
 }
 
-/// Maps [`ErrorKind::Unsupported`] to `None`.
+/// Returns `None` for what the broker cannot show: it lacks the feature, or a queue's node is down.
 pub(super) fn if_supported<T>(
     result: Result<T, TransportError>,
 ) -> Result<Option<T>, TransportError> {
     match result {
-        Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
+        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Unavailable) => {
+            Ok(None)
+        }
         result => result.map(Some),
     }
 }

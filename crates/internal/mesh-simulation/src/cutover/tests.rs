@@ -199,6 +199,7 @@ fn plan_blocks_clients_and_events_that_cannot_move() {
             publishers: publishers.into(),
             bindings: bindings.into(),
             broker: "LavinMQ 2.9.1".to_owned(),
+            lacks_statistics: false,
         };
         let subscribers = vec!["n1.mail".to_owned()];
         let queue = QueueInfo { messages: 1, bytes: 1 << 30, subscribers, ..Default::default() };

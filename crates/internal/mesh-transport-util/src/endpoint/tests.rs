@@ -105,3 +105,48 @@ fn credential_file_is_reread_and_named_in_errors() {
         assert_invalid(&provider, "mail.json");
     }
 }
+
+#[test]
+fn amqp_query_sets_the_heartbeat_and_the_tls_files() {
+    let url = "amqps://a/v?heartbeat=60&connection_timeout=9,amqps://b/v?verify=verify_peer\
+               &cacertfile=%2Fca.pem&certfile=c.pem&keyfile=k.pem&auth_mechanism=external";
+    let endpoint: Endpoint = url.parse().unwrap();
+    assert_eq!(endpoint.to_string(), "amqps://a:5671/v,amqps://b:5671/v");
+    assert_eq!(endpoint.heartbeat, NonZeroU16::new(60));
+    let tls = endpoint.tls.unwrap();
+    assert!(matches!(tls.trust, Trust::Roots(path) if path == Path::new("/ca.pem")));
+    assert_eq!(tls.client_certificate, Some(("c.pem".into(), "k.pem".into())));
+}
+
+#[test]
+fn query_that_cannot_be_honoured_is_refused_without_its_values() {
+    for (url, expected) in [
+        ("amqps://a?verify=verify_none", "`verify` in the URL's query"),
+        ("amqps://a?password=s3cr3t", "`password` in the URL's query"),
+        ("amqps://a?s3cr3t", "a parameter in the URL's query"),
+        ("amqps://u:s3cr3t@a?auth_mechanism=external", "`auth_mechanism`"),
+        ("amqp://a?cacertfile=ca.pem", "require amqps://"),
+        ("amqps://a?certfile=c.pem", "must be set together"),
+        ("amqp://a?heartbeat=s3cr3t", "0 to 65535"),
+        ("nats://a?heartbeat=1", "no query"),
+        ("amqp://u:1?s3cr3t@a", "must be percent-encoded"),
+        ("amqp://u:s3cr3t,x@a", "%2C"),
+    ] {
+        let error = format!("{0} {0:?}", url.parse::<Endpoint>().unwrap_err());
+        assert!(error.contains(expected) && !error.contains("s3cr3t"), "{url}: {error}");
+    }
+}
+
+#[test]
+fn nats_variables_require_tls_and_yield_to_a_login_in_the_url() {
+    let with = |url: &str, names: &[&str]| {
+        let endpoint: Endpoint = url.parse().unwrap();
+        endpoint.with_variables(|name| names.contains(&name).then(|| "true".into()))
+    };
+    assert_eq!(with("nats://a", &["NATS_CREDS"]).unwrap().auth, Auth::CredsFile("true".into()));
+    assert!(matches!(with("nats://u:p@a", &["NATS_CREDS"]).unwrap().auth, Auth::Password(_)));
+    assert!(with("nats://a", &["NATS_CA"]).unwrap().tls.is_some());
+    assert!(with("nats://a", &["NATS_TLS_FIRST"]).unwrap().tls.unwrap().handshake_first);
+    assert!(with("amqp://a", &["NATS_CA"]).unwrap().tls.is_none());
+    assert!(with("tls://a", &["NATS_CERT"]).is_err());
+}

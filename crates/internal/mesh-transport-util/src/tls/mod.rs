@@ -31,6 +31,9 @@ pub struct Tls {
     pub trust: Trust,
     /// The PEM files of the client's certificate chain and private key. Default: none.
     pub client_certificate: Option<(PathBuf, PathBuf)>,
+    /// On NATS, whether the handshake precedes the server's `INFO`. This must match the server's
+    /// `handshake_first` setting. Default: `false`.
+    pub handshake_first: bool,
 }
 
 /// The way in which a server's certificate is verified.
@@ -64,7 +67,13 @@ impl Tls {
     /// Creates settings without a client certificate.
     #[must_use]
     pub fn new(trust: Trust) -> Self {
-        Self { trust, client_certificate: None }
+        Self { trust, client_certificate: None, handshake_first: false }
+    }
+
+    /// Sets [`handshake_first`](Self::handshake_first).
+    #[must_use]
+    pub fn with_handshake_first(self, handshake_first: bool) -> Self {
+        Self { handshake_first, ..self }
     }
 
     /// Presents the certificate chain and the private key in these PEM files to the server.
@@ -149,9 +158,18 @@ pub fn stream_error(error: io::Error) -> TransportError {
             (ErrorKind::Denied, "the server did not start a TLS handshake".to_owned())
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause))) => {
+            // `openssl req -x509` makes such a certificate by default, and Go's clients accept it.
+            let cause = cause.to_string().replace(
+                "CaUsedAsEndEntity",
+                "the server's certificate is marked as an authority; issue it with CA:FALSE",
+            );
             // `error` is not a source here, because it only repeats the cause in its `Debug` form.
             return TransportError::new(ErrorKind::Denied, Operation::Connect)
-                .with_detail(Printable(&cause.to_string()).to_string());
+                .with_detail(Printable(&cause).to_string());
+        }
+        Some(cause @ rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+            let hint = "name the authority that has issued it; see docs/reference/brokers.md";
+            (ErrorKind::Denied, format!("TLS handshake failed: {cause}; {hint}"))
         }
         Some(rustls::Error::InvalidCertificate(CertificateError::BadSignature)) => {
             let detail =
@@ -163,6 +181,13 @@ pub fn stream_error(error: io::Error) -> TransportError {
     TransportError::new(kind, Operation::Connect)
         .with_detail(Printable(&detail).to_string())
         .with_source(error)
+}
+
+/// Returns whether a handshake has failed because the server answered in plain text.
+#[must_use]
+pub fn is_plain_text_answer(error: &TransportError) -> bool {
+    let cause = error.downcast_source::<io::Error>().and_then(io::Error::get_ref);
+    matches!(cause.and_then(|cause| cause.downcast_ref()), Some(rustls::Error::InvalidMessage(_)))
 }
 
 fn root_store(

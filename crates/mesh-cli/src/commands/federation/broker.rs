@@ -20,7 +20,6 @@ pub(super) struct Broker {
     key: &'static str,
     provider: CredentialProvider,
     protocol: Protocol,
-    options: NatsOptions,
 }
 
 /// Returns the principal for the value of the `gateway` key.
@@ -40,7 +39,6 @@ impl Broker {
         key: &'static str,
         bus: &Bus,
     ) -> Result<Option<Self>, Failure> {
-        let mut options = NatsOptions::default();
         let provider = match bus {
             Bus::Memory => return Ok(None),
             Bus::Credential(path) => {
@@ -50,7 +48,6 @@ impl Broker {
             Bus::Endpoint(settings) => {
                 let secrets = settings.login_files().into_iter().flatten().chain(&settings.key);
                 secrets.for_each(|path| secret_file::warn_if_exposed(&config.resolve(path)));
-                options.tls_first = settings.tls_first;
                 // Parsed once, because the random default principal must survive a reconnect.
                 let endpoint = settings.url.expose().parse::<Endpoint>();
                 let mut endpoint = endpoint.map_err(|error| failure(key, &error))?;
@@ -70,7 +67,7 @@ impl Broker {
             let hint = "use a credential for NATS, or `state = { file = … }`";
             return Err(Failure::new("RabbitMQ cannot store the state", hint).with_location(key));
         }
-        Ok(Some(Self { key, provider, protocol, options }))
+        Ok(Some(Self { key, provider, protocol }))
     }
 
     /// Connects, with a single attempt for each server.
@@ -85,14 +82,14 @@ impl Broker {
 
     /// Connects to the key-value buckets, and waits for a server that is not up yet.
     pub(super) async fn connect_state(&self) -> Result<NatsKv, Failure> {
-        let connect = || NatsKv::connect(self.provider.clone(), self.options.clone());
+        let connect = || NatsKv::connect(self.provider.clone(), NatsOptions::default());
         connect::retry(connect).await.map_err(|error| failure(self.key, &error))
     }
 
     async fn attempt(&self) -> Result<Connection, TransportError> {
         let provider = self.provider.clone();
         match self.protocol {
-            Protocol::Nats => mesh_transport_nats::connect(provider, self.options.clone()).await,
+            Protocol::Nats => mesh_transport_nats::connect(provider, NatsOptions::default()).await,
             Protocol::Amqp { .. } => {
                 mesh_sdk::amqp::connect(provider, mesh_sdk::amqp::AmqpOptions::default()).await
             }
@@ -109,7 +106,8 @@ fn configure(
     let pinned = settings.fingerprints.clone().map(Trust::Pinned);
     let trust = pinned.or(settings.roots.as_ref().map(|path| Trust::Roots(config.resolve(path))));
     if trust.is_some() || settings.certificate.is_some() || settings.tls_first {
-        let mut tls = Tls::new(trust.unwrap_or(Trust::SystemRoots));
+        let mut tls =
+            Tls::new(trust.unwrap_or(Trust::SystemRoots)).with_handshake_first(settings.tls_first);
         if let (Some(certificate), Some(key)) = (&settings.certificate, &settings.key) {
             tls = tls.with_client_certificate(config.resolve(certificate), config.resolve(key));
         }

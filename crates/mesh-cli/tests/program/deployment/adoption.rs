@@ -293,10 +293,10 @@ async fn preflight_refuses_a_server_by_its_greeting() {
     };
     let tls = || FakeConfig::new().tls(project.certificate.clone());
 
-    let unsuitable = tls().version("2.14.0").info("jetstream", false).info("max_payload", 1024);
+    let unsuitable = tls().version("2.11.0").info("jetstream", false).info("max_payload", 1024);
     assert_contains!(
         apply(unsuitable).await,
-        "version: nats-server 2.14.0",
+        "version: nats-server 2.11.0",
         "no-jetstream",
         "max-payload",
         "no-prefix"

@@ -198,6 +198,18 @@ impl Definitions {
         self
     }
 
+    /// Makes the selected queues quorum queues that deliver each message at most once.
+    #[must_use]
+    pub fn replicating(mut self, is_selected: impl Fn(&str) -> bool) -> Self {
+        for queue in self.sections.get_mut("queues").into_iter().flatten() {
+            if queue["name"].as_str().is_some_and(&is_selected) {
+                queue["arguments"] =
+                    json!({ AmqpArgument::TYPE: "quorum", AmqpArgument::DELIVERY_LIMIT: 0 });
+            }
+        }
+        self
+    }
+
     /// Adapts composed definitions to LavinMQ, which has no topic permissions.
     #[must_use]
     pub fn for_lavinmq(mut self) -> Self {

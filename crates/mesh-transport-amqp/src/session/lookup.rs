@@ -1,0 +1,157 @@
+//! Looking a queue up with a passive declare.
+//!
+//! A classic queue lives on one node of a cluster. If that node was stopped, a lookup fails at once.
+//! If it has crashed, RabbitMQ holds the lookup and its channel for about a minute, or until the node
+//! returns. [`Session::probe_queue`] reports both as `Unavailable` within seconds.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lapin::options::QueueDeclareOptions;
+use lapin::types::FieldTable;
+use lapin::{Channel, Queue};
+use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_transport_util::runtime_shutdown_error;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::Session;
+use crate::error::{optional, timed_out};
+
+/// How much longer than other requests a lookup may take before its queue counts as unavailable.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// How long an overdue lookup is kept. RabbitMQ gives up earlier.
+const OVERDUE_LIMIT: Duration = Duration::from_secs(120);
+/// The longest time for which one lookup holds up the others on the shared channel.
+const SHARED_CHANNEL_LIMIT: Duration = Duration::from_secs(1);
+
+/// The message and consumer counts of a queue, or `None` if it does not exist.
+type Lookup = Result<Option<Queue>, TransportError>;
+
+impl Session {
+    /// Looks a queue up, and waits for it until `deadline`. This suits a quorum queue, which soon has
+    /// a new leader.
+    pub(crate) async fn queue_info(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+    ) -> Lookup {
+        let declare = |channel| async move { declare_passive(&channel, name).await };
+        optional(self.isolated(operation, deadline, declare).await)
+    }
+
+    /// Looks a queue up, and fails with `Unavailable` if the answer is overdue.
+    ///
+    /// The overdue lookup continues in the background, and later probes fail at once until it ends.
+    /// A queue therefore blocks few channels, and is used again as soon as its node returns.
+    pub(crate) async fn probe_queue(
+        self: &Arc<Self>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+    ) -> Lookup {
+        if self.is_stalled(name) {
+            return Err(unavailable(operation, name));
+        }
+        let started = Instant::now();
+        let (channel, auxiliary) =
+            self.expendable_channel(&self.consuming, operation, deadline).await?;
+        // A slow broker was just as slow to open the channel.
+        let patience = started.elapsed() * 2 + PATIENCE;
+        let session = Arc::clone(self);
+        let name = name.to_owned();
+        let (answer, answered) = oneshot::channel();
+        tokio::spawn(async move {
+            let _auxiliary = auxiliary;
+            let in_progress = Arc::clone(&session.lookups);
+            let mut lookup = pin!(async {
+                let limit = started + patience + OVERDUE_LIMIT;
+                let found = session.call(operation, limit, declare_passive(&channel, &name)).await;
+                optional(found.inspect_err(|error| session.record_error(error)))
+            });
+            if let Ok(found) = timeout(patience, &mut lookup).await {
+                drop(in_progress);
+                return drop(answer.send(found));
+            }
+            let is_pending = Arc::new(());
+            session.stalled.lock().insert(name.clone(), Arc::downgrade(&is_pending));
+            drop(answer.send(Err(unavailable(operation, &name))));
+            drop(lookup.await);
+        });
+        let answer = timeout_at(deadline, answered).await.map_err(|_| timed_out(operation))?;
+        answer.unwrap_or_else(|_| Err(runtime_shutdown_error(operation)))
+    }
+
+    /// Like [`probe_queue`](Self::probe_queue), but takes one round trip if the queue exists.
+    pub(crate) async fn probe_queue_fast(
+        self: &Arc<Self>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+    ) -> Lookup {
+        if self.is_stalled(name) {
+            return Err(unavailable(operation, name));
+        }
+        let auxiliary = self.auxiliary(operation, deadline).await;
+        let connection = auxiliary.as_deref().unwrap_or(&self.consuming);
+        let open = || connection.channel(operation, deadline);
+        let shared = &connection.lookup_channel;
+        if let Ok(channel) = shared.get_or_create(operation, deadline, open).await {
+            let now = Instant::now();
+            let limit = now + SHARED_CHANNEL_LIMIT.min(deadline.saturating_duration_since(now) / 2);
+            match self.call(operation, limit, declare_passive(&channel, name)).await {
+                Ok(queue) => return Ok(Some(queue)),
+                Err(error) if error.kind() == ErrorKind::TimedOut => {
+                    shared.clear();
+                    self.keep_until_answered(channel, operation, name);
+                }
+                Err(_) => {}
+            }
+        }
+        // Another caller's queue may have closed or blocked the shared channel.
+        Box::pin(self.probe_queue(operation, deadline, name)).await
+    }
+
+    /// Keeps a blocked channel open. If our close crossed the broker's, lapin would treat the second
+    /// `close-ok` as an error of the whole connection.
+    fn keep_until_answered(
+        self: &Arc<Self>,
+        channel: Arc<Channel>,
+        operation: Operation,
+        name: &str,
+    ) {
+        let session = Arc::clone(self);
+        let name = name.to_owned();
+        let in_progress = Arc::clone(&self.lookups);
+        tokio::spawn(async move {
+            let _in_progress = in_progress;
+            // A channel answers in order, so this follows the abandoned lookup.
+            let lookup = declare_passive(&channel, &name);
+            drop(session.call(operation, Instant::now() + OVERDUE_LIMIT, lookup).await);
+        });
+    }
+
+    /// Returns whether the broker may be holding a lookup, and with it the close of its connection.
+    pub(super) fn has_open_lookups(&self) -> bool {
+        Arc::strong_count(&self.lookups) > 1
+    }
+
+    fn is_stalled(&self, name: &str) -> bool {
+        let mut stalled = self.stalled.lock();
+        stalled.retain(|_, lookup| lookup.strong_count() > 0);
+        stalled.contains_key(name)
+    }
+}
+
+fn unavailable(operation: Operation, name: &str) -> TransportError {
+    TransportError::new(ErrorKind::Unavailable, operation)
+        .with_detail(format!("queue {name} does not answer; its node may be down"))
+}
+
+/// Looks a queue up without changing it. The broker closes `channel` if the queue does not exist.
+pub(crate) async fn declare_passive(channel: &Channel, name: &str) -> lapin::Result<Queue> {
+    let options = QueueDeclareOptions { passive: true, ..Default::default() };
+    channel.queue_declare(name.into(), options, FieldTable::default()).await
+}
