@@ -9,12 +9,12 @@ use mesh_core::port::{AppendOptions, Connection, DriftMode};
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_sdk::Endpoint;
 use mesh_testkit::fixtures::consumer;
-use mesh_tests::servers::nats::{NatsConfig, NatsServer};
+use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
 use mesh_tests::wait::{poll_every, wait_until};
 
 struct Bus {
     controller: Connection,
-    _server: NatsServer,
+    server: NatsServer,
 }
 
 fn stock() -> ConsumerRef {
@@ -26,7 +26,7 @@ impl Bus {
         let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
         let endpoint: Endpoint = server.url().parse().unwrap();
         let endpoint = endpoint.into_standalone(standalone::controller());
-        Self { controller: mesh_sdk::connect_endpoint(endpoint).await.unwrap(), _server: server }
+        Self { controller: mesh_sdk::connect_endpoint(endpoint).await.unwrap(), server }
     }
 
     async fn register(&self, lines: &str) -> Result<Registration, Error> {
@@ -137,4 +137,17 @@ async fn narrowing_a_wildcard_keeps_the_wanted_backlog() {
     assert!(matches!(remove(&wide, &[]).await, Err(Error::Wildcard(_))));
     remove(&wide, keep).await.unwrap();
     bus.assert_backlog(1).await;
+}
+
+#[tokio::test]
+async fn existing_stream_that_discards_old_events_is_refused() {
+    let bus = Bus::start().await;
+    let config = r#"{"name": "EVENTS", "subjects": ["mesh.events.*.>", "mesh.replay.*.>"]}"#;
+    let mut client = RawNats::connect(&bus.server).await.unwrap();
+    client.login("", "").await.unwrap();
+    let create = "$JS.API.STREAM.CREATE.EVENTS";
+    client.publish(create, Some("reply"), &[], config.as_bytes()).await.unwrap();
+    let admin = bus.controller.administration().unwrap();
+    wait_until(async || admin.inspect(StreamName::Events).await.unwrap().is_some()).await;
+    assert!(matches!(bus.register("").await, Err(Error::Discards(_))));
 }

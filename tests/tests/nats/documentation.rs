@@ -1,4 +1,4 @@
-//! Runs the server configuration from `docs/reference/nats.md`.
+//! Runs the server configuration from `docs/reference/nats-server.conf`.
 
 use std::time::Duration;
 

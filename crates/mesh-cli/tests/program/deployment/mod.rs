@@ -3,6 +3,7 @@
 
 mod adoption;
 
+mod brokers;
 mod bus;
 mod client;
 mod cluster;

@@ -3,22 +3,25 @@
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
 use mesh_tests::servers::Proxy;
-use mesh_tests::servers::rabbit::{self, VirtualHost};
+use mesh_tests::servers::rabbit::{self, RabbitServer, VirtualHost};
 use serde_json::json;
 
 use super::*;
 
 /// A one-module mesh in its own virtual host of the shared broker.
-struct OnRabbit {
-    project: Project,
-    host: VirtualHost,
+pub(super) struct OnRabbit {
+    pub(super) project: Project,
+    pub(super) host: VirtualHost,
     /// User names are global, so the node, the controller and a person all have this name.
     name: &'static str,
 }
 
 impl OnRabbit {
     async fn new(name: &'static str) -> Self {
-        let server = rabbit::shared().await.unwrap();
+        Self::on(rabbit::shared().await.unwrap(), name).await
+    }
+
+    pub(super) async fn on(server: &RabbitServer, name: &'static str) -> Self {
         let host = server.virtual_host().await.unwrap();
         let project = Project::empty();
         let mesh = format!(
@@ -43,7 +46,7 @@ impl OnRabbit {
         self.project.write(".mesh/management.json", login.to_string());
     }
 
-    fn mail_file(&self) -> String {
+    pub(super) fn mail_file(&self) -> String {
         format!("creds/{}.mail.json", self.name)
     }
 

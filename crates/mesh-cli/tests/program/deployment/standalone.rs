@@ -15,6 +15,7 @@ use super::*;
 
 /// Makes the test binary run the service, with its endpoints on this address.
 const HTTP_VARIABLE: &str = "STANDALONE_HTTP";
+pub(super) const ORDERED_VARIABLE: &str = "STANDALONE_ORDERED";
 
 #[derive(Deserialize)]
 struct Placed {
@@ -49,19 +50,21 @@ async fn ping(_: Context, _: Ping) -> mesh_service::Result<&'static str> {
     Ok("pong")
 }
 
-struct Bus {
-    project: Project,
-    url: String,
+pub(super) struct Bus {
+    pub(super) project: Project,
+    pub(super) url: String,
+    /// The variables that accompany the URL.
+    pub(super) env: &'static [(&'static str, &'static str)],
 }
 
 impl Bus {
-    fn new(url: String) -> Self {
+    pub(super) fn new(url: String) -> Self {
         let project = Project::empty();
         project.write("handled", "");
-        Self { project, url }
+        Self { project, url, env: &[] }
     }
 
-    async fn on_rabbitmq(server: &RabbitServer, host: &VirtualHost) -> Self {
+    pub(super) async fn on_rabbitmq(server: &RabbitServer, host: &VirtualHost) -> Self {
         host.account(&Account::new("standalone", "secret").all_permissions()).await.unwrap();
         let bus = Self::new(host.url_for("standalone", "secret"));
         bus.project.write("roots.pem", server.certificate().cert_pem());
@@ -76,16 +79,16 @@ impl Bus {
         command.args(["--nocapture", "--exact", &test]).current_dir(&self.project.dir).env_clear();
         command.env("MESH_URL", &self.url).env("MESH_STATE", format!("state-{index}"));
         command.env(HTTP_VARIABLE, self.project.ports[index].address().to_string());
-        command.env("SSL_CERT_FILE", "roots.pem").stdout(Stdio::null());
+        command.env("SSL_CERT_FILE", "roots.pem").envs(self.env.to_vec()).stdout(Stdio::null());
         command.stderr(File::create(self.project.path(&format!("log-{index}"))).unwrap());
         command
     }
 
-    fn start(&self, index: usize) -> Terminal {
+    pub(super) fn start(&self, index: usize) -> Terminal {
         Terminal(self.replica(index).spawn().unwrap())
     }
 
-    fn wait_for_http(&self, index: usize, path: &str, expected: &str) {
+    pub(super) fn wait_for_http(&self, index: usize, path: &str, expected: &str) {
         let get = || {
             let mut stream = TcpStream::connect(self.project.ports[index].address())?;
             write!(stream, "GET {path} HTTP/1.0\r\n\r\n")?;
@@ -96,21 +99,21 @@ impl Bus {
 
     fn command(&self, arguments: &str) -> Command {
         let mut command = self.project.command(&[arguments, "--url", &self.url]);
-        command.env("SSL_CERT_FILE", "roots.pem");
+        command.env("SSL_CERT_FILE", "roots.pem").envs(self.env.to_vec());
         command
     }
 
-    fn mesh(&self, arguments: &str) -> String {
+    pub(super) fn mesh(&self, arguments: &str) -> String {
         let output = self.command(arguments).output().unwrap();
         text(&output.stdout) + &text(&output.stderr)
     }
 
-    fn place(&self, id: u64) {
+    pub(super) fn place(&self, id: u64) {
         let output = self.mesh(&format!(r#"event publish shop.placed {{"id":{id}}}"#));
         assert_contains!(output, "published");
     }
 
-    fn wait_for_handled(&self, expected: &str) {
+    pub(super) fn wait_for_handled(&self, expected: &str) {
         block_until(|| self.project.read("handled") == expected);
     }
 
@@ -185,13 +188,11 @@ impl Bus {
 #[tokio::test]
 async fn credential_never_falls_back_to_the_url() {
     if let Ok(address) = env::var(HTTP_VARIABLE) {
-        return Service::new("stock")
-            .on(reserve)
-            .serve(ping)
-            .endpoints(address)
-            .run()
-            .await
-            .unwrap();
+        let stock = match env::var_os(ORDERED_VARIABLE) {
+            Some(_) => Service::new("stock").on_ordered(reserve, |_| 0),
+            None => Service::new("stock").on(reserve),
+        };
+        return stock.serve(ping).endpoints(address).run().await.unwrap();
     }
     let bus = Bus::new("invalid://user:s3cr3t@host".to_owned());
     for (credential, error) in
@@ -250,8 +251,8 @@ async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
 
     let queue = ["queues", host.name(), "standalone.stock.events"];
     host.management().delete(&queue).await.unwrap();
-    block_until(|| bus.mesh("status").contains("standalone.stock"));
-    let restored = host.management().get(&queue).await.unwrap();
+    let restored = wait_until(async || host.management().get(&queue).await).await;
+    assert_contains!(bus.project.read("log-0"), "the queue was deleted");
     assert_eq!(restored["arguments"]["x-dead-letter-exchange"], "mesh.events.dead");
     bus.exercise(replica);
 }
