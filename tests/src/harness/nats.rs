@@ -25,7 +25,6 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use crate::servers::ServerError;
-use crate::servers::install::NATS_OLDEST;
 use crate::servers::nats::{Account, Layout, NatsConfig, NatsServer, User, find_program};
 
 /// The users with all permissions: one in EDGE (or the single account) and one in BUS.
@@ -43,9 +42,10 @@ pub enum NatsHarness {
 impl Harness for NatsHarness {
     fn capabilities(&self) -> Vec<Capability> {
         let version = find_program().ok().and_then(|path| Version::from_program(&path).ok());
-        let is_oldest = version.is_some_and(|version| version.to_string() == NATS_OLDEST);
+        let is_before_2_15 = version.is_some_and(|version| version.to_string().as_str() < "2.15");
         let mut capabilities = Vec::from(Capability::ALL);
-        capabilities.retain(|capability| !is_oldest || *capability != Capability::NewestPerSubject);
+        capabilities
+            .retain(|capability| !is_before_2_15 || *capability != Capability::NewestPerSubject);
         capabilities
     }
 

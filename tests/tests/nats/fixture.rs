@@ -143,7 +143,7 @@ pub(crate) async fn jetstream(address: SocketAddr) -> async_nats::jetstream::Con
 
 /// Returns whether the adapter sends batches to this version of the server.
 pub(crate) async fn supports_batches(server: &NatsServer) -> bool {
-    !server.varz().await.unwrap()["version"].as_str().unwrap().starts_with("2.12.")
+    server.varz().await.unwrap()["version"].as_str().unwrap() >= "2.15"
 }
 
 /// Waits until the server's connections have exactly these numbers of subscriptions.

@@ -712,7 +712,10 @@ async fn jwt_accounts_are_exported_and_verified_once_the_owner_has_issued_them()
     assert_delivers(&jwts.project, MAIL_FILE, "n1_mail").await;
     assert_contains!(jwts.project.ok(&["status"]), "healthy");
     let refusal = jwts.project.fails(&["node token n1"]);
-    assert!(refusal.contains("no enrolment tokens") || refusal.contains("2.12"), "{refusal}");
+    assert!(
+        refusal.contains("no enrolment tokens") || refusal.contains("serve hosts"),
+        "{refusal}"
+    );
     drop(up);
 
     // Both files can be mounted together elsewhere.
