@@ -96,6 +96,13 @@ pub struct Answer {
     pub caught_up: bool,
     /// Whether a publish or a call is running on the source, or `unsettled` could not be counted.
     pub busy: bool,
+    /// The phase that the process has read from its `.move` file. Default: `Armed`.
+    #[serde(default)]
+    pub phase: UserPhase,
+    /// Whether the process serves a tool on the source that it does not serve on the target.
+    /// Default: `false`.
+    #[serde(default)]
+    pub lacks_tools: bool,
 }
 
 impl Answer {

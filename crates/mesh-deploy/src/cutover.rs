@@ -2,7 +2,8 @@
 //!
 //! Each command opens the journal, connects to both brokers in a [`Session`], runs one command of
 //! the orchestrator, and closes the connections whatever the result. A command that changes
-//! anything holds the journal's lock throughout, so only one runs at a time.
+//! anything holds the journal's lock throughout, so only one runs at a time. One
+//! [`Deadline`] covers the connections and the command.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -10,14 +11,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use mesh_admin::monitor::Clients;
 use mesh_control::controller::NodeState;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Isolation;
-use mesh_core::port::{self, ClientDirectory, Connection, Operation, TransportError};
+use mesh_core::port::{self, ClientDirectory, Clock as _, Connection, Operation, TransportError};
 use mesh_cutover::{
-    CutoverError, FileCredentials, FileJournal, Hosts, Journal, Phase, Plan, Ports, Retirement,
-    Status, StorageError,
+    CutoverError, FileCredentials, FileJournal, Hosts, Journal, Phase, Plan, Ports, Progress,
+    Retirement, Status, StorageError, within_deadline,
 };
 use mesh_sdk::CredentialProvider;
 use mesh_transport_util::SystemClock;
@@ -31,7 +33,7 @@ use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result, error_chain};
 use crate::event::Event;
 use crate::project::{BrokerKind, Project, remove};
-use crate::{broker, connect, issued, status};
+use crate::{broker, issued, status};
 
 /// How often the controller looks for an interrupted rollback, and how long it waits after a failure.
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,6 +44,14 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 const OPEN_GRACE: Duration = Duration::from_secs(2);
 /// How long it waits for the hosts. RabbitMQ keeps a late host's declaration.
 const HOSTS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long closing waits for a broker. Every request of a command has been answered or given up.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+// The steps that a command waits for, besides those of the orchestrator.
+const CONNECT_SOURCE: &str = "connecting to RabbitMQ (the source)";
+const CONNECT_TARGET: &str = "connecting to NATS (the target)";
+const MANAGEMENT: &str = "a request to the source broker's management API";
+const CONTROLLER: &str = "a request to the controller";
 
 /// The move of a running mesh from RabbitMQ (the source) to NATS (the target).
 ///
@@ -50,8 +60,9 @@ const HOSTS_TIMEOUT: Duration = Duration::from_secs(20);
 /// `complete`, call it again. `docs/guides/cutover.md` describes the steps.
 ///
 /// # Errors
-/// A method fails with [`Blocked`](ErrorKind::Blocked) if a precondition does not hold, and with
-/// [`Refused`](ErrorKind::Refused) if it is out of order or another step is running.
+/// A method fails with [`Blocked`](ErrorKind::Blocked) if a precondition does not hold or a broker
+/// has not answered within the timeout, and with [`Refused`](ErrorKind::Refused) if it is out of order
+/// or another step is running.
 #[derive(Debug)]
 pub struct Cutover {
     project: Project,
@@ -87,7 +98,9 @@ impl Cutover {
         // AMQP does not count deliveries, but the management API does.
         if let Some(source) = &mut status.source {
             let deployment = self.project.applied_deployment()?;
-            let counts = Amqp::new(&deployment)?.deliveries().await.unwrap_or_default();
+            let amqp = Amqp::new(&deployment)?;
+            let counts = session.deadline.limit(MANAGEMENT, amqp.deliveries()).await;
+            let counts = counts.ok().and_then(Result::ok).unwrap_or_default();
             source.deliveries = counts.into_values().reduce(u64::saturating_add);
         }
         Ok(status)
@@ -97,12 +110,13 @@ impl Cutover {
     /// does not wait for the modules to connect; `switch` does.
     pub async fn arm(&self) -> Result<Status> {
         // The journal is locked only once a running `apply` or rotation has ended.
+        let deadline = Deadline::start(&self.project);
         let journal = {
             let _stores = Stores::lock(&self.project, "mesh cutover arm").await?;
-            self.refuse_during_rollout().await?;
+            deadline.limit(CONTROLLER, self.refuse_during_rollout()).await??;
             self.lock_journal().await?
         };
-        let session = self.open(journal).await?;
+        let session = self.open_on(Brokers::Both, journal, deadline).await?;
         session.close(session.orchestrator.arm().await).await
     }
 
@@ -143,6 +157,12 @@ impl Cutover {
     pub async fn finish_without_source(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
         let session = self.open(self.lock_journal().await?).await?;
+        // A slow broker must not count as lost because the operator has chosen a short timeout.
+        if session.given_up == Some(CONNECT_SOURCE) {
+            return session
+                .close(Err(CutoverError::TimedOut { step: CONNECT_SOURCE.into() }))
+                .await;
+        }
         self.clean_up(&session, session.orchestrator.finish_without_source(&abandon).await).await
     }
 
@@ -174,19 +194,25 @@ impl Cutover {
         let run = async |session: Session| {
             session.close(session.orchestrator.rollback_unordered().await).await
         };
-        let result = match timeout(OPEN_GRACE, self.open(self.lock_journal().await?)).await {
-            Ok(session) => run(session?).await,
-            // The modules must not wait until the connection to a frozen server has timed out.
-            Err(_) => {
-                run(self.open_on(Brokers::Source, self.lock_journal().await?).await?).await?;
-                run(self.open(self.lock_journal().await?).await?).await
-            }
+        let deadline = Deadline::start(&self.project);
+        let open = async |brokers| {
+            self.open_on(brokers, self.lock_journal().await?, deadline.clone()).await
         };
+        // The modules must not wait until the connection to a frozen server has timed out.
+        let journal = self.lock_journal().await?;
+        let opened =
+            timeout(OPEN_GRACE, self.open_on(Brokers::Both, journal, deadline.clone())).await;
+        let lacks_target = opened.is_err();
+        let session = match opened {
+            Ok(session) => session?,
+            Err(_) => open(Brokers::Source).await?,
+        };
+        let result = run(session).await;
         let is_pending = self.project.cutover_phase()? == Phase::RollingBack;
         if is_pending && self.project.applied_deployment()?.has_hosts() {
             self.inform_hosts().await;
         }
-        result
+        if lacks_target && result.is_ok() { run(open(Brokers::Both).await?).await } else { result }
     }
 
     /// A target that has lost its events looks like one that is drained.
@@ -220,10 +246,12 @@ impl Cutover {
                 sleep(RESUME_INTERVAL).await;
             }
         };
+        // The service depends on this wait, so a short timeout does not end it.
+        let deadline = Deadline::start(&self.project.clone().with_timeout(HOSTS_TIMEOUT));
         let result = tokio::select! {
             // This fails at once if a controller is running.
             Ok(never) = Box::pin(self.project.run_controller(|_| {})) => match never {},
-            result = timeout(HOSTS_TIMEOUT, wait) => result,
+            result = deadline.limit("telling the hosts of the rollback", wait) => result,
         };
         if result.is_err() {
             self.project.note(format!(
@@ -294,10 +322,16 @@ impl Cutover {
     }
 
     async fn open(&self, journal: FileJournal) -> Result<Session> {
-        self.open_on(Brokers::Both, journal).await
+        self.open_on(Brokers::Both, journal, Deadline::start(&self.project)).await
     }
 
-    async fn open_on(&self, brokers: Brokers, journal: FileJournal) -> Result<Session> {
+    async fn open_on(
+        &self,
+        brokers: Brokers,
+        journal: FileJournal,
+        mut deadline: Deadline,
+    ) -> Result<Session> {
+        deadline.is_read_only = !journal.is_writable();
         let project = self.project.clone();
         let deployment = project.applied_deployment()?;
         deployment.note_unapplied_edits();
@@ -317,29 +351,47 @@ impl Cutover {
         // A step fails only if it needs a broker that is down.
         let controller =
             |broker| CredentialProvider::from_file(project.controller_credential(broker));
+        let timed_out = || TransportError::new(port::ErrorKind::TimedOut, Operation::Connect);
         let target = async {
             if brokers == Brokers::Source {
-                return Err(TransportError::new(port::ErrorKind::TimedOut, Operation::Connect));
+                return (Err(timed_out()), Err(timed_out()));
             }
-            mesh_transport_nats::connect(controller(BrokerKind::Nats), Default::default()).await
+            let connect = |credential| mesh_transport_nats::connect(credential, Default::default());
+            let target = connect(controller(BrokerKind::Nats)).await;
+            // With split accounts, the modules' processes answer only in their own account.
+            let requests = if target.is_ok() && deployment.bus().isolation == Isolation::Split {
+                connect(CredentialProvider::from_file(project.controller_edge_credential())).await
+            } else {
+                target.clone()
+            };
+            (target, requests)
         };
-        let (source, target) = tokio::join!(
-            mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default()),
-            target,
+        // The controller may be frozen together with its server.
+        let hosts = async {
+            if brokers == Brokers::Both { hosts(&deployment, &deadline).await } else { None }
+        };
+        let source = mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default());
+        let (source, target, hosts) = tokio::join!(
+            deadline.limit(CONNECT_SOURCE, source),
+            deadline.limit(CONNECT_TARGET, target),
+            hosts,
         );
-        // With split accounts, the modules' processes answer only in their own account.
-        let requests = if target.is_ok() && deployment.bus().isolation == Isolation::Split {
-            let edge = CredentialProvider::from_file(project.controller_edge_credential());
-            mesh_transport_nats::connect(edge, Default::default()).await
-        } else {
-            target.clone()
+        let given_up = match (&source, &target) {
+            (Err(_), _) => Some(CONNECT_SOURCE),
+            (_, Err(_)) => Some(CONNECT_TARGET),
+            _ => None,
         };
+        let unanswered = || Err(timed_out().with_detail("no answer within the timeout"));
+        let source = source.unwrap_or_else(|_| unanswered());
+        let (target, requests) = target.unwrap_or_else(|_| (unanswered(), unanswered()));
         let connections = source.iter().chain(&target).chain(&requests).cloned().collect();
         // A step that works without RabbitMQ must not wait for it a second time.
         let is_source_up =
             source.as_ref().err().is_none_or(|it| it.kind() == port::ErrorKind::Denied);
         if is_source_up && journal.is_writable() {
-            deployment.refuse_if_outdated_on(BrokerKind::Amqp).await?;
+            deadline
+                .limit(MANAGEMENT, deployment.refuse_if_outdated_on(BrokerKind::Amqp))
+                .await??;
         }
         let ports = Ports {
             source,
@@ -352,17 +404,22 @@ impl Cutover {
                 journal,
                 source: is_source_up.then(|| deployment.clone()),
                 recorded: OnceCell::new(),
+                deadline: deadline.clone(),
             }),
             clock: Arc::new(SystemClock::new()),
         };
-        // The controller may be frozen together with its server.
-        let hosts = if brokers == Brokers::Both { hosts(&deployment).await } else { None };
+        let reporter = deadline.clone();
         let orchestrator = mesh_cutover::Cutover::new(deployment.files.mesh().clone(), ports)
             .with_hosts(hosts)
             .with_restart_only(&self.principals(&self.restart_only)?)
-            .with_timeout(project.timeout)
-            .with_progress(move |step| project.emit(Event::Cutover(step.clone())));
-        Ok(Session { orchestrator, credentials, connections })
+            .with_timeout(deadline.remaining())
+            .with_progress(move |step| reporter.report(step.clone()));
+        let orchestrator = match deployment.endpoint(BrokerKind::Nats) {
+            Ok(endpoint) => orchestrator.with_target_address(endpoint.url.to_string()),
+            // A step that needs the target reports what is wrong with it.
+            Err(_) => orchestrator,
+        };
+        Ok(Session { orchestrator, credentials, connections, deadline, given_up })
     }
 
     /// Leaves the state directory as if the mesh had always been on NATS.
@@ -394,6 +451,47 @@ impl Cutover {
     }
 }
 
+/// The end of a command's timeout, and the observer of its progress.
+#[derive(Debug, Clone)]
+struct Deadline {
+    project: Project,
+    clock: Arc<SystemClock>,
+    /// In the monotonic time of `clock`.
+    time: Duration,
+    /// Whether the command's only output is its result, so that progress becomes a note.
+    is_read_only: bool,
+}
+
+impl Deadline {
+    fn start(project: &Project) -> Self {
+        let clock = Arc::new(SystemClock::new());
+        let time = clock.monotonic().saturating_add(project.timeout);
+        Self { project: project.clone(), clock, time, is_read_only: false }
+    }
+
+    fn remaining(&self) -> Duration {
+        self.time.saturating_sub(self.clock.monotonic())
+    }
+
+    /// Reports `step` if `request` is slow, and gives it up at the deadline.
+    async fn limit<T>(
+        &self,
+        step: &str,
+        request: impl Future<Output = T> + Send,
+    ) -> Result<T, CutoverError> {
+        let report = |progress| self.report(progress);
+        within_deadline(&*self.clock, self.time, step, report, Box::pin(request)).await
+    }
+
+    fn report(&self, progress: Progress) {
+        if self.is_read_only {
+            self.project.note(progress.message);
+        } else {
+            self.project.emit(Event::Cutover(progress));
+        }
+    }
+}
+
 /// The brokers that a session connects to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Brokers {
@@ -409,6 +507,7 @@ struct RecordingJournal {
     /// `None` if RabbitMQ is unreachable.
     source: Option<Deployment>,
     recorded: OnceCell<()>,
+    deadline: Deadline,
 }
 
 impl RecordingJournal {
@@ -416,8 +515,10 @@ impl RecordingJournal {
         let Some(deployment) = &self.source else { return Ok(()) };
         let amqp = Amqp::new(deployment)?;
         // A step that needs the management API reports its failure.
-        let Ok(export) = amqp.export().await else { return Ok(()) };
-        amqp.record_change(&export).await
+        let Ok(Ok(export)) = self.deadline.limit(MANAGEMENT, amqp.export()).await else {
+            return Ok(());
+        };
+        self.deadline.limit(MANAGEMENT, amqp.record_change(&export)).await?
     }
 }
 
@@ -438,14 +539,21 @@ struct Session {
     orchestrator: mesh_cutover::Cutover,
     credentials: Arc<FileCredentials>,
     connections: Vec<Connection>,
+    deadline: Deadline,
+    /// The attempt to connect that the deadline has ended. If it ended both, that of the source.
+    given_up: Option<&'static str>,
 }
 
 impl Session {
     async fn close<T>(&self, result: Result<T, CutoverError>) -> Result<T> {
-        for connection in &self.connections {
-            connect::close(connection.clone()).await;
+        join_all(self.connections.iter().map(|it| it.transport().close(CLOSE_TIMEOUT))).await;
+        match (result, self.given_up) {
+            // The step has failed for lack of that connection.
+            (Err(CutoverError::Broker { .. }), Some(step)) => {
+                Err(CutoverError::TimedOut { step: step.to_owned() }.into())
+            }
+            (result, _) => Ok(result?),
         }
-        Ok(result?)
     }
 }
 
@@ -460,9 +568,10 @@ fn clients(deployment: &Deployment) -> Result<Arc<dyn ClientDirectory>> {
 }
 
 /// Returns the controller if the cutover must wait for its nodes. A mesh without hosts needs none.
-async fn hosts(deployment: &Deployment) -> Option<Arc<dyn Hosts>> {
+async fn hosts(deployment: &Deployment, deadline: &Deadline) -> Option<Arc<dyn Hosts>> {
     let controller = deployment.project.controller();
-    let is_needed = deployment.has_hosts() || controller.is_running().await;
+    let is_needed = deployment.has_hosts()
+        || deadline.limit(CONTROLLER, controller.is_running()).await.unwrap_or(true);
     (deployment.is_on_amqp() && is_needed).then(|| Arc::new(controller) as _)
 }
 
@@ -478,6 +587,11 @@ impl From<CutoverError> for Error {
             CutoverError::Blocked(_) => {
                 (ErrorKind::Blocked, "resolve this, then run the command again")
             }
+            CutoverError::TimedOut { .. } => (
+                ErrorKind::Blocked,
+                "run the command again to continue, with a longer `--timeout` if the broker is slow; \
+                 `mesh cutover status` says how to go on without it",
+            ),
             CutoverError::Broker { source, .. } if source.kind() == port::ErrorKind::Denied => (
                 ErrorKind::Unavailable,
                 "check the login in .mesh/management.json, and run `mesh apply`",

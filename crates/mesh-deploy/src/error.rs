@@ -51,7 +51,7 @@ pub enum ErrorKind {
     NeedsRestart,
     /// The owner of an adopted server has not reloaded it in time.
     NeedsReload,
-    /// A precondition of a cutover's step does not hold.
+    /// A precondition of a cutover's step does not hold, or its timeout has ended.
     Blocked,
 }
 

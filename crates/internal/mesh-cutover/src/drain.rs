@@ -11,12 +11,15 @@
 //! |---|---|---|
 //! | 1 | EVENTS is open | A refused publisher can use the target |
 //! | 2 | Every publisher has moved, the queue is empty, and the user's processes are idle | An ordered module stops waiting for its queue only when no older event can be in it |
-//! | 3 | The processes are still idle | No handler, publish or call is interrupted |
+//! | 3 | The processes are still idle. If they serve tools, no process of any user has a call on the source | No handler, publish or call is interrupted |
 //! | 4 | The connections that the user and all publishers had are gone; then the queue has no message and no reader; then the restrictions still hold | No event is stranded |
 //!
 //! Guards 2 and 3 rely on the answers of the processes. Guard 4 relies only on the broker: an open
 //! connection keeps its permissions and hides its unacknowledged messages, so it has to end. A user
 //! without a queue skips 2 and 4. A process that does not answer for [`MAX_SILENCE`] counts as idle.
+//!
+//! Once every user is drained, the phase is `Switched`. The rounds continue until the running
+//! processes have read that phase from their `.move` files, which may be copies that arrive late.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +32,7 @@ use mesh_core::time::Timestamp;
 
 use crate::observation::Observation;
 use crate::status::Survey;
-use crate::{ACCOUNTS, Cutover, Phase, Record, Result, Round, User, all, broker};
+use crate::{ACCOUNTS, Cutover, Phase, Record, Result, Round, User, all};
 
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How many users are closed at a time. If all reconnected at once, that would delay their events.
@@ -48,33 +51,36 @@ enum Step {
 }
 
 impl Cutover {
-    /// Moves the traffic and drains the source. Afterwards, the phase is `Switched` if that is done.
-    /// The backlog of the modules in `abandon` becomes dead letters.
+    /// Moves the traffic and drains the source. Returns whether that is done, and the running
+    /// processes know it. The backlog of the modules in `abandon` becomes dead letters.
     pub(crate) async fn drain(
         &self,
         record: &mut Record,
         abandon: &BTreeSet<Principal>,
-    ) -> Result<()> {
-        let deadline = self.deadline();
-        while self.repeats(self.drain_once(record, abandon).await, deadline).await? {}
+    ) -> Result<bool> {
+        let mut is_confirmed = false;
+        while self.repeats(self.drain_once(record, abandon, &mut is_confirmed).await).await? {}
         // A restart-only module may start on the target once it has nothing left on the source.
         for user in self.users_in(&record.restart_only) {
             if record.stopped && (user.consumer.is_none() || record.drained.contains(&user.name)) {
                 self.promote(user).await?;
             }
         }
-        Ok(())
+        Ok(is_confirmed)
     }
 
-    /// Surveys the brokers, and takes every step whose guard holds.
+    /// Surveys the brokers, and takes every step whose guard holds. The last step sets `is_confirmed`.
     async fn drain_once(
         &self,
         record: &mut Record,
         abandon: &BTreeSet<Principal>,
+        is_confirmed: &mut bool,
     ) -> Result<Round> {
         let survey = self.survey(record).await.checked()?;
         self.update(record, |record| observe(record, &survey, self.ports.clock.now())).await?;
-        self.move_to_target(&survey).await?;
+        if !self.move_to_target(record, &survey).await? {
+            return Ok(Round::Repeat);
+        }
         if self.deny_writing(record, &survey).await? {
             // The survey shows the former permissions, so the later guards need a new one.
             return Ok(Round::Repeat);
@@ -90,12 +96,26 @@ impl Cutover {
         if record.stopped {
             has_advanced |= self.prove_drained(record, &survey).await?;
             if survey.users.iter().all(|seen| seen.is_switched(record)) {
-                self.update(record, |record| record.phase = Phase::Switched).await?;
-                return Ok(Round::Done);
+                return self.confirm_phase(record, &survey, is_confirmed).await;
             }
             has_advanced |= self.take_steps(record, &survey).await?;
         }
         Ok(if has_advanced { Round::Repeat } else { self.waiting(&survey) })
+    }
+
+    /// Records the phase `Switched`, and in later rounds checks whether the processes have read it.
+    async fn confirm_phase(
+        &self,
+        record: &mut Record,
+        survey: &Survey<'_>,
+        is_confirmed: &mut bool,
+    ) -> Result<Round> {
+        if record.phase != Phase::Switched {
+            self.update(record, |record| record.phase = Phase::Switched).await?;
+            return Ok(Round::Repeat);
+        }
+        *is_confirmed = !survey.users.iter().any(|seen| seen.owes_phase(record));
+        Ok(if *is_confirmed { Round::Done } else { self.waiting(survey) })
     }
 
     /// Returns whether a permission has changed.
@@ -137,11 +157,14 @@ impl Cutover {
     async fn take_steps(&self, record: &mut Record, survey: &Survey<'_>) -> Result<bool> {
         let now = self.ports.clock.now();
         let publishers_have_moved = survey.publishers().all(|seen| has_moved(seen, record));
+        // Only the caller knows of a call that is still on its way to the tool.
+        let has_calls = survey.users.iter().flat_map(|seen| &seen.answers.list).any(|it| it.busy);
         let mut steps = Vec::new();
         for seen in &survey.users {
-            if let Some(step) = next_step(seen, record, now, publishers_have_moved) {
-                steps.push((seen, step));
-            }
+            let may_close = !(has_calls && seen.user.serves);
+            let step = next_step(seen, record, now, publishers_have_moved);
+            let step = step.filter(|step| may_close || *step == Step::AllowReading);
+            steps.extend(step.map(|step| (seen, step)));
         }
         // Only connections that were listed after the latest denial count.
         let forget = |record: &mut Record| {
@@ -202,13 +225,13 @@ impl Cutover {
             return Ok(None);
         }
         if !names.is_empty() {
-            self.ports.accounts.disconnect(&user.principal).await.map_err(broker(ACCOUNTS))?;
+            self.request(ACCOUNTS, self.ports.accounts.disconnect(&user.principal)).await?;
         }
         Ok(Some(names))
     }
 
     pub(crate) async fn restrict(&self, user: &User, restrictions: Restrictions) -> Result<()> {
-        self.ports.accounts.restrict(&user.principal, restrictions).await.map_err(broker(ACCOUNTS))
+        self.request(ACCOUNTS, self.ports.accounts.restrict(&user.principal, restrictions)).await
     }
 }
 

@@ -23,7 +23,7 @@ use mesh_core::port::ErrorKind;
 use crate::hosts::advise_on_nodes;
 use crate::{
     ACCOUNTS, Command, Cutover, CutoverError, Phase, Record, Result, SOURCE, Status, UserState,
-    WaitingKind, all, blocked, broker,
+    WaitingKind, all, blocked,
 };
 
 impl Cutover {
@@ -124,6 +124,13 @@ impl Cutover {
             // This refuses an unknown user.
             survey.state(name)?;
         }
+        // A timeout that the operator has chosen says nothing about the source.
+        let is_timeout = |error: &mut CutoverError| matches!(error, CutoverError::TimedOut { .. });
+        if self.ports.source.is_ok()
+            && let Some(error) = survey.source_error.take_if(is_timeout)
+        {
+            return Err(error);
+        }
         // A failure of only the management API does not mean that the messages are lost.
         let is_unreachable =
             self.ports.source.as_ref().is_err_and(|error| error.kind() != ErrorKind::Denied);
@@ -158,15 +165,15 @@ impl Cutover {
         record: &mut Record,
         abandon: &BTreeSet<Principal>,
     ) -> Result<Status> {
-        self.drain(record, abandon).await?;
+        let is_confirmed = self.drain(record, abandon).await?;
         if self.hosts.is_some() && record.phase == Phase::Switched {
-            self.wait(record, self.deadline()).await?;
+            self.wait(record).await?;
         }
         let status = self.survey(record).await.checked()?.status;
-        // `finish` does not wait for a drained module to be started, or for a process to arm.
+        // A drained module need not be running, and `drain` has waited for the phases that matter.
         let mut kinds = status.waiting_for.iter().map(|waiting| waiting.kind);
         let is_ready = kinds.all(|kind| matches!(kind, WaitingKind::Start | WaitingKind::Arming));
-        Ok(Status { complete: record.phase == Phase::Switched && is_ready, ..status })
+        Ok(Status { complete: is_confirmed && is_ready, ..status })
     }
 
     async fn check_credentials(&self) -> Result<()> {
@@ -211,13 +218,16 @@ impl Cutover {
     async fn replace_credentials(&self, record: &Record) -> Result<Status> {
         // If the source was lost before `switch` or during a rollback, the target is still closed.
         let survey = self.survey(record).await.checked()?;
-        self.move_to_target(&survey).await?;
+        if !self.resume_target(&survey).await? {
+            self.announce_marker(record, &survey).await?;
+            self.open_target().await?;
+        }
         for user in self.users_in(&record.staged) {
             if self.delivers_to(user).await {
                 self.promote(user).await?;
             }
         }
-        Ok(self.wait(record, self.deadline()).await?.status)
+        Ok(self.wait(record).await?.status)
     }
 
     /// Removes the users, and reads the queues for the last time.
@@ -245,6 +255,6 @@ impl Cutover {
     }
 
     async fn remove_user(&self, user: &Principal) -> Result<()> {
-        self.ports.accounts.remove_user(user).await.map_err(broker(ACCOUNTS))
+        self.request(ACCOUNTS, self.ports.accounts.remove_user(user)).await
     }
 }

@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::name::NodeName;
 
-use crate::{Cutover, Finding, Phase, Record, Status, StorageError, Waiting, WaitingKind};
+use crate::{
+    CONTROLLER, Cutover, Finding, Phase, Record, Status, StorageError, Waiting, WaitingKind,
+};
 
 /// The controller of a mesh whose hosts receive their credentials in declarations.
 #[async_trait]
@@ -23,7 +25,7 @@ impl Cutover {
     pub(crate) async fn host_conditions(&self, record: &Record) -> Vec<Waiting> {
         let Some(hosts) = &self.hosts else { return Vec::new() };
         let conditions = match record.phase {
-            Phase::Idle => hosts.outstanding_builds().await.map(|count| {
+            Phase::Idle => self.ask_controller(hosts.outstanding_builds()).await.map(|count| {
                 let message = format!(
                     "outstanding builds: {count}; see `mesh build list`. To fail them, start a \
                      builder's host with `--build-command false`"
@@ -32,12 +34,20 @@ impl Cutover {
             }),
             // The hosts cannot reach the target until they are enrolled again.
             Phase::Finishing if record.was_unarmed => return Vec::new(),
-            Phase::Switched | Phase::Finishing if record.left_behind.is_none() => {
-                hosts.lagging_nodes().await.map(|lagging| nodes(lagging, record))
-            }
+            Phase::Switched | Phase::Finishing if record.left_behind.is_none() => self
+                .ask_controller(hosts.lagging_nodes())
+                .await
+                .map(|lagging| nodes(lagging, record)),
             _ => return Vec::new(),
         };
         conditions.unwrap_or_else(|error| vec![waiting(None, format!("controller: {error}"))])
+    }
+
+    async fn ask_controller<T>(
+        &self,
+        request: impl Future<Output = Result<T, StorageError>> + Send,
+    ) -> Result<T, StorageError> {
+        self.limit(CONTROLLER, request).await?
     }
 }
 

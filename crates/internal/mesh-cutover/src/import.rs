@@ -11,7 +11,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::ConsumerRef;
 
-use crate::{Cutover, CutoverError, Result, User, blocked, broker};
+use crate::{Cutover, CutoverError, Result, SOURCE, TARGET, User, blocked, broker};
 
 /// Prevents `DeadLetter::to_message` from dropping the body of an oversized event.
 const NO_LIMITS: Limits = Limits { max_payload: usize::MAX, max_header_bytes: usize::MAX };
@@ -64,30 +64,40 @@ impl Cutover {
         let target = self.target()?;
         let everything = Selection::default();
         let mut counts = Counts::default();
-        let scan = async {
-            let mut cursor = match backlog {
-                Some(consumer) => Cursor::backlog(source, &everything, consumer.clone()).await?,
-                None => Cursor::open(source, &everything).await?,
-            };
-            while let Some(entry) = cursor.next().await? {
-                let letter = match backlog {
-                    Some(consumer) => Some(self.abandoned_letter(consumer, &entry.message)),
-                    None => entry.letter.ok(),
-                };
-                if let Some(letter) = letter
-                    && store(target, &letter, &entry.message).await?
-                {
-                    cursor.remove().await?;
-                    counts.moved += 1;
-                } else {
-                    counts.kept += 1;
-                }
+        let open = async {
+            match backlog {
+                Some(consumer) => Cursor::backlog(source, &everything, consumer.clone()).await,
+                None => Cursor::open(source, &everything).await,
             }
-            cursor.close().await
         };
-        match scan.await {
-            Ok(()) | Err(ScanError::Missing) => Ok(counts),
-            Err(error) => Err(import_error(error)),
+        let Some(mut cursor) = self.scan(open).await? else { return Ok(counts) };
+        while let Some(entry) = self.scan(cursor.next()).await?.flatten() {
+            let letter = match backlog {
+                Some(consumer) => Some(self.abandoned_letter(consumer, &entry.message)),
+                None => entry.letter.ok(),
+            };
+            if let Some(letter) = letter
+                && let stored = self.limit(TARGET, store(target, &letter, &entry.message)).await?
+                && stored.map_err(|error| import_error(error.into()))?
+            {
+                self.scan(cursor.remove()).await?;
+                counts.moved += 1;
+            } else {
+                counts.kept += 1;
+            }
+        }
+        self.scan(cursor.close()).await?;
+        Ok(counts)
+    }
+
+    /// Runs one operation of a cursor on the source. Returns `None` if its queue does not exist.
+    async fn scan<T>(
+        &self,
+        operation: impl Future<Output = Result<T, ScanError>> + Send,
+    ) -> Result<Option<T>> {
+        match self.limit(SOURCE, operation).await? {
+            Err(ScanError::Missing) => Ok(None),
+            result => result.map(Some).map_err(import_error),
         }
     }
 

@@ -97,7 +97,7 @@ pub(crate) struct Record {
     pub(crate) abandoned: BTreeSet<String>,
     /// Whether the restart-only modules have been stopped together with no backlog.
     pub(crate) stopped: bool,
-    /// The time of the switch, in milliseconds since the Unix epoch.
+    /// When the switch created the marker, in milliseconds since the Unix epoch.
     pub(crate) switched_at: i64,
     /// The connections that were open after each user's latest restriction, and have yet to end.
     pub(crate) closing: BTreeMap<String, Vec<String>>,

@@ -33,7 +33,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 pub use hosts::Hosts;
 use journal::Record;
 pub use journal::{Journal, JournalError, MemoryJournal, Phase};
-use mesh_core::cutover::{UserPhase, takes_part};
+use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
 use mesh_core::manifest::Mesh;
 use mesh_core::port::{
@@ -42,7 +42,8 @@ use mesh_core::port::{
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 pub use report::*;
 pub use retire::retire;
-use wait::{Reported, Round};
+pub use wait::within_deadline;
+use wait::{Reported, Round, TimeLimit};
 
 /// The maximum number of concurrent requests.
 const CONCURRENCY: usize = 32;
@@ -53,6 +54,7 @@ const STATISTICS_LAG: Duration = Duration::from_secs(10);
 const ACCOUNTS: &str = "a request to the source broker's management API";
 const SOURCE: &str = "a request to the source broker";
 const TARGET: &str = "a request to the target broker";
+const CONTROLLER: &str = "a request to the controller";
 
 type Result<T, E = CutoverError> = std::result::Result<T, E>;
 
@@ -121,7 +123,12 @@ pub struct Cutover {
     reported: parking_lot::Mutex<Reported>,
     /// How long the latest survey took to read a queue on the source.
     source_latency: parking_lot::Mutex<Duration>,
+    /// The largest number of processes of each user that have answered one request.
+    known_processes: parking_lot::Mutex<BTreeMap<String, usize>>,
+    /// How messages refer to the target's address.
+    target_address: String,
     timeout: Duration,
+    time_limit: parking_lot::Mutex<TimeLimit>,
     observer: Box<dyn Fn(&Progress) + Send + Sync>,
 }
 
@@ -132,6 +139,8 @@ struct User {
     /// Whether it publishes to a stream, as a module with `emits`, a host and a builder do.
     appends: bool,
     is_ordered: bool,
+    /// Whether it serves tools, including those that provision resources.
+    serves: bool,
     consumer: Option<ConsumerRef>,
 }
 
@@ -139,7 +148,7 @@ impl User {
     /// Creates a user that neither appends nor consumes.
     fn new(principal: Principal) -> Self {
         let name = principal.amqp_user();
-        Self { principal, name, appends: false, is_ordered: false, consumer: None }
+        Self { principal, name, appends: false, is_ordered: false, serves: false, consumer: None }
     }
 
     fn list(mesh: &Mesh) -> Vec<Self> {
@@ -151,6 +160,7 @@ impl User {
             users.push(Self {
                 appends: !manifest.emits.is_empty(),
                 is_ordered: manifest.delivery.ordered,
+                serves: !manifest.tools.is_empty() || !manifest.provides.is_empty(),
                 consumer: (!manifest.consumes.is_empty()).then_some(consumer),
                 ..Self::new(instance.into())
             });
@@ -185,7 +195,10 @@ impl Cutover {
             restart_only: BTreeSet::new(),
             reported: Default::default(),
             source_latency: Default::default(),
+            known_processes: Default::default(),
+            target_address: "the address in that file".to_owned(),
             timeout: Duration::from_secs(60),
+            time_limit: Default::default(),
             observer: Box::new(|_| {}),
         }
     }
@@ -203,9 +216,14 @@ impl Cutover {
         Self { restart_only: users.iter().map(Principal::amqp_user).collect(), ..self }
     }
 
-    /// Sets how long a command waits before it returns an incomplete [`Status`]. Default: 60 s.
-    ///
-    /// `switch` waits this long for users to arm, and then again for the handovers.
+    /// Names the target's address in the advice for a process that does not answer there.
+    #[must_use]
+    pub fn with_target_address(self, target_address: String) -> Self {
+        Self { target_address, ..self }
+    }
+
+    /// Sets how long a command waits before it returns an incomplete [`Status`], or
+    /// [`CutoverError::TimedOut`] if a broker does not answer. Default: 60 s.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
@@ -217,9 +235,9 @@ impl Cutover {
         Self { observer: Box::new(observer), ..self }
     }
 
-    /// Loads the journal, and checks that `command` is valid in its phase and for these mesh files.
+    /// Starts `command`, if it is valid in the journal's phase and for these mesh files.
     async fn begin(&self, command: Command, phases: &[Phase]) -> Result<Record> {
-        let record = self.load().await?;
+        let record = self.start().await?;
         let phase = record.phase;
         if !phases.contains(&phase) {
             return Err(CutoverError::OutOfOrder { command, phase, next: Some(phase.next()) });
@@ -232,14 +250,16 @@ impl Cutover {
         Ok(record)
     }
 
-    async fn load(&self) -> Result<Record> {
+    /// Starts the time limit of a command, and loads the journal.
+    async fn start(&self) -> Result<Record> {
+        *self.time_limit.lock() = TimeLimit::new(self.ports.clock.monotonic(), self.timeout);
         Record::load(&*self.ports.journal).await.map_err(storage("reading the journal"))
     }
 
     /// Writes the journal, and then gives each user the phase that follows from it.
     async fn save(&self, record: &Record) -> Result<()> {
         record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))?;
-        for user in self.users_in(&record.staged).filter(|user| takes_part(&user.principal)) {
+        for user in self.users_in(&record.staged) {
             let Some(phase) = record.phase_of(&user.name) else { continue };
             let result = self.ports.credentials.set_phase(&user.principal, phase).await;
             result.map_err(storage(format!("updating the phase of {}", user.name)))?;
@@ -339,6 +359,12 @@ pub enum CutoverError {
         step: String,
         /// The cause.
         source: TransportError,
+    },
+    /// A broker had not answered when the timeout ended. The request may still take effect.
+    #[error("{step} had no answer within the timeout")]
+    TimedOut {
+        /// The operation that was given up.
+        step: String,
     },
     /// The journal or a credential could not be read or written.
     #[error("{step} failed (the command can be repeated)")]

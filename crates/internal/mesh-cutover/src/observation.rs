@@ -1,5 +1,6 @@
 //! The state of one user, and what the cutover needs from it.
 
+use mesh_core::cutover::{UserPhase, takes_part};
 use mesh_core::port::{ConsumerState, Processes, Restrictions};
 
 use crate::processes::Answers;
@@ -59,6 +60,41 @@ impl<'a> Observation<'a> {
     pub(crate) fn has_answered(&self) -> bool {
         let Processes { live, restart_only } = self.processes;
         !self.on_source() || self.answers.on_source() >= (live + restart_only).max(1)
+    }
+
+    /// Returns how many processes on the source can answer a request.
+    pub(crate) fn expected_answers(&self) -> usize {
+        // The statistics omit a new process. Its two connections are listed at once.
+        self.processes.live.max(self.connections.len() / 2)
+    }
+
+    /// Returns whether a process has reported a phase from before the user's handover.
+    pub(crate) fn has_outdated_phase(&self) -> bool {
+        self.answers.list.iter().any(|answer| answer.phase != UserPhase::Switched)
+    }
+
+    /// Returns whether `switch` still needs a running process to report the phase `switched`.
+    ///
+    /// A process with an older phase assumes that an unreachable target holds none of its events.
+    /// After a rollback, it would then handle newer events from the source first.
+    pub(crate) fn owes_phase(&self, record: &Record) -> bool {
+        let is_frozen = self.answers.has_listener && self.answers.list.is_empty();
+        let has_reported = self.has_answered() && !is_frozen && !self.has_outdated_phase();
+        takes_part(&self.user.principal) && !self.is_excused(record) && !has_reported
+    }
+
+    fn is_excused(&self, record: &Record) -> bool {
+        record.restart_only.contains(&self.user.name) || record.without.contains(&self.user.name)
+    }
+
+    /// Returns the condition of a user with a process that does not answer on the target.
+    fn silence(&self, address: &str) -> Condition {
+        let name = &self.user.name;
+        let text = format!(
+            "has a process that does not answer on the target; check that it has \
+             {name}.json.move and can reach {address}"
+        );
+        (WaitingKind::Arming, text)
     }
 
     /// Returns whether the connections from before the user's latest restriction have ended.
@@ -129,14 +165,18 @@ impl<'a> Observation<'a> {
     }
 
     /// Returns what the cutover needs from this user. `may_stop` is whether no restart-only module
-    /// has a backlog.
-    pub(crate) fn condition(&self, record: &Record, may_stop: bool) -> Option<Condition> {
+    /// has a backlog, and `address` is that of the target.
+    pub(crate) fn condition(
+        &self,
+        record: &Record,
+        may_stop: bool,
+        address: &str,
+    ) -> Option<Condition> {
         use UserState::{Offline, RestartOnly, Source, Unknown};
         use WaitingKind::{Arming, Disconnection, Start, Stop};
 
         let Self { user, state, .. } = *self;
         let restarts = record.restart_only.contains(&user.name);
-        let is_excused = restarts || record.without.contains(&user.name);
         let (kind, text) = match record.phase {
             Phase::RollingBack
                 if state == Unknown && restarts && record.unordered && !self.on_source() =>
@@ -150,17 +190,22 @@ impl<'a> Observation<'a> {
                 "is still connected to the target; it leaves once its `.move` file is gone",
             ),
             Phase::Armed if user.is_module() || user.appends => match state {
-                Source => (Arming, "has a process that does not answer on the target yet"),
+                Source if !restarts => return Some(self.silence(address)),
                 RestartOnly if !restarts => (
                     Arming,
                     "cannot switch live; if it speaks NATS, name it in `arm --restart-only`",
                 ),
-                Offline if !is_excused && user.is_module() => {
+                Offline if !self.is_excused(record) && user.is_module() => {
                     (Arming, "is offline; start it or name it in `--without`")
+                }
+                _ if self.answers.list.iter().any(|answer| answer.lacks_tools) => {
+                    (Arming, "has a process that cannot serve its tools on the target; see its log")
                 }
                 _ => return None,
             },
-            Phase::Switching | Phase::Switched => return self.switch_condition(record, may_stop),
+            Phase::Switching | Phase::Switched => {
+                return self.switch_condition(record, may_stop, address);
+            }
             Phase::RollingBack => return self.rollback_condition(record, may_stop),
             Phase::Finishing if state == RestartOnly => (Stop, STOP),
             Phase::Finishing if self.on_source() || self.answers.has_listener => {
@@ -171,7 +216,12 @@ impl<'a> Observation<'a> {
         Some((kind, text.to_owned()))
     }
 
-    fn switch_condition(&self, record: &Record, may_stop: bool) -> Option<Condition> {
+    fn switch_condition(
+        &self,
+        record: &Record,
+        may_stop: bool,
+        address: &str,
+    ) -> Option<Condition> {
         use WaitingKind::{Arming, Disconnection, Fence, Proof, Start, Stop};
 
         let Self { user, state, .. } = *self;
@@ -209,11 +259,19 @@ impl<'a> Observation<'a> {
                 (Proof, "is idle on the source, and waits until all publishers are fenced")
             }
             UserState::Offline if restarts => (Start, START),
-            UserState::Source | UserState::RestartOnly if user.is_module() || user.appends => (
-                Arming,
-                "has a process that does not answer on the target; check that it has its `.move` file",
-            ),
-            _ => return None,
+            UserState::Source | UserState::RestartOnly if user.is_module() || user.appends => {
+                return Some(self.silence(address));
+            }
+            _ if record.phase != Phase::Switched || !self.owes_phase(record) => return None,
+            _ if self.has_outdated_phase() => {
+                let text = format!(
+                    "has a process that has not read the new phase; check that it has the current \
+                     {}.json.move",
+                    user.name
+                );
+                return Some((Arming, text));
+            }
+            _ => return Some(self.silence(address)),
         };
         Some((kind, text.to_owned()))
     }

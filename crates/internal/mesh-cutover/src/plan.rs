@@ -11,8 +11,8 @@ use mesh_core::topology::{AmqpExchange, ConsumerSpec, StreamName, Topology, is_l
 
 use crate::observation::Observation;
 use crate::{
-    ACCOUNTS, Cutover, Finding, Phase, Plan, Record, Result, SOURCE, UserState, WaitingKind, all,
-    broker,
+    ACCOUNTS, Cutover, Finding, Phase, Plan, Record, Result, SOURCE, TARGET, UserState,
+    WaitingKind, all, broker,
 };
 
 /// The prefixes of the mesh's queues for tools, replies, locks and at-most-once subscriptions.
@@ -55,20 +55,23 @@ impl Cutover {
     /// Fails after `finish`, or if the source or the journal cannot be read. An unreachable target is
     /// a blocker.
     pub async fn plan(&self) -> Result<Plan> {
-        let record = self.load().await?;
+        self.assess(&self.start().await?).await
+    }
+
+    pub(crate) async fn assess(&self, record: &Record) -> Result<Plan> {
         let topology = self.topology()?;
         if record.phase == Phase::Finished {
             return Err(super::blocked("finished", "the cutover has already finished"));
         }
-        let mut survey = self.survey(&record).await;
+        let mut survey = self.survey(record).await;
         survey.source_error.take().map_or(Ok(()), Err)?;
         let mut found = Assessment::default();
         for seen in &survey.users {
-            self.assess_user(seen, &record, &mut found).await;
+            self.assess_user(seen, record, &mut found).await;
         }
         let consumers: Vec<_> = self.consumers().collect();
-        let queues = all(consumers.iter().map(|(_, consumer)| self.ports.accounts.queue(consumer)));
-        let queues = queues.await.map_err(broker(ACCOUNTS))?;
+        let queues = consumers.iter().map(|(_, consumer)| self.ports.accounts.queue(consumer));
+        let queues = all(queues.map(|queue| self.request(ACCOUNTS, queue))).await?;
         for ((user, consumer), queue) in consumers.into_iter().zip(queues) {
             match queue.zip(topology.consumer(consumer)) {
                 Some((queue, spec)) => self.assess_queue(&user.name, &queue, spec, &mut found),
@@ -223,7 +226,7 @@ impl Cutover {
 
     async fn assess_source(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {
         let Assessment { blockers, warnings, .. } = found;
-        let inventory = self.ports.accounts.inventory().await.map_err(broker(ACCOUNTS))?;
+        let inventory = self.request(ACCOUNTS, self.ports.accounts.inventory()).await?;
         if inventory.lacks_statistics {
             let text = "its statistics are off, so the connected processes cannot be counted; set \
                 `management_agent.disable_metrics_collector` and `management.disable_stats` to \
@@ -263,7 +266,7 @@ impl Cutover {
             }
         }
         let admin = self.source()?.administration().map_err(broker(SOURCE))?;
-        let dead = admin.inspect(StreamName::EventsDead).await.map_err(broker(SOURCE))?;
+        let dead = self.request(SOURCE, admin.inspect(StreamName::EventsDead)).await?;
         if let Some(count @ 1..) = dead.map(|dead| dead.messages) {
             let text = format!(
                 "has dead letters ({count}), which cannot be replayed from `arm` until `finish`"
@@ -277,8 +280,8 @@ impl Cutover {
     }
 
     async fn assess_target(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {
-        let report =
-            Genesis::new(topology).with_fence(true).run(self.target()?, Mode::DryRun).await;
+        let genesis = Genesis::new(topology).with_fence(true);
+        let report = self.limit(TARGET, genesis.run(self.target()?, Mode::DryRun)).await?;
         let drift = report.drift.iter().map(|drift| {
             format!("{} of {} differs from the mesh files", drift.field, drift.object)
         });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::cutover::{Answer, QueueAccess, Request, takes_part};
 use mesh_core::message::Message;
-use mesh_core::port::{ConsumerState, ErrorKind, PublishOptions, TransportError, timeout};
+use mesh_core::port::{ConsumerState, ErrorKind, PublishOptions, timeout};
 
 use crate::{Cutover, Result, TARGET, User, broker};
 
@@ -58,28 +58,28 @@ impl Cutover {
         // A process needs two round trips to count its events on the source, and gets one more.
         let extra = *self.source_latency.lock() * 3;
         let extra_ms = extra.as_millis().try_into().unwrap_or(u16::MAX);
-        match self.collect(user, Request { id, queue, extra_ms }, expected).await {
-            Err(error) if error.kind() == ErrorKind::NoResponders => Ok(Answers::default()),
-            result => result.map_err(broker(TARGET)),
-        }
+        let answers = self.collect(user, Request { id, queue, extra_ms }, expected).await?;
+        let mut known = self.known_processes.lock();
+        let known = known.entry(user.name.clone()).or_default();
+        *known = answers.list.len().max(*known);
+        Ok(answers)
     }
 
-    async fn collect(
-        &self,
-        user: &User,
-        request: Request,
-        expected: usize,
-    ) -> Result<Answers, TransportError> {
-        let transport = self.ports.requests.as_ref().map_err(Clone::clone)?.transport();
+    async fn collect(&self, user: &User, request: Request, expected: usize) -> Result<Answers> {
+        let connection = self.ports.requests.as_ref();
+        let transport = connection.map_err(|error| broker(TARGET)(error.clone()))?.transport();
         let subject = Answer::subject(&user.principal);
         let started = self.ports.clock.monotonic();
-        let mut messages = transport.subscribe(subject.clone().into(), Default::default()).await?;
+        let subscribe = transport.subscribe(subject.clone().into(), Default::default());
+        let mut messages = self.request(TARGET, subscribe).await?;
         // Serializing a number and a name cannot fail.
         let payload = serde_json::to_vec(&request).unwrap_or_default();
         let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
-        transport
-            .publish(Message::new(Request::subject(&user.principal), payload), options)
-            .await?;
+        let message = Message::new(Request::subject(&user.principal), payload);
+        match self.limit(TARGET, transport.publish(message, options)).await? {
+            Err(error) if error.kind() == ErrorKind::NoResponders => return Ok(Answers::default()),
+            result => result.map_err(broker(TARGET))?,
+        }
 
         let mut answers = Answers { has_listener: true, list: Vec::new() };
         let receive = async {

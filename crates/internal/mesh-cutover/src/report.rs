@@ -185,7 +185,7 @@ pub struct Waiting {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum WaitingKind {
-    /// The user must connect to the target, or be named in `--without`.
+    /// The user must connect to the target with its current `.move` file, or be named in `--without`.
     Arming,
     /// The user's connections must end.
     Disconnection,

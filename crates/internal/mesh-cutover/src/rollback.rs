@@ -110,7 +110,7 @@ impl Cutover {
     /// # Errors
     /// Fails if a broker is unreachable.
     pub async fn resume_rollback(&self) -> Result<()> {
-        let mut record = self.load().await?;
+        let mut record = self.start().await?;
         if !record.has_pending_rollback() {
             return Ok(());
         }
@@ -123,7 +123,7 @@ impl Cutover {
 
     /// Refuses a rollback that would interrupt the service.
     async fn check_rollback(&self, record: &Record, survey: &Survey<'_>) -> Result<()> {
-        if self.ports.accounts.has_resource_alarm().await.map_err(broker(ACCOUNTS))? {
+        if self.request(ACCOUNTS, self.ports.accounts.has_resource_alarm()).await? {
             let message = "the source blocks publishers because of a memory or disk alarm";
             return Err(blocked("source-alarm", message));
         }
@@ -152,6 +152,12 @@ impl Cutover {
         }
         if record.phase != Phase::RollingBack {
             self.check_rollback(record, &survey).await?;
+            let ordered = survey.users.iter().filter(|it| it.user.is_ordered && !record.unordered);
+            for seen in ordered.filter(|seen| seen.has_outdated_phase()) {
+                let message = "has an outdated `.move` file; until the current one arrives, a \
+                    restart while the target is down can reorder its events";
+                self.report("unconfirmed", Some(seen.user), message);
+            }
             record.phase = Phase::RollingBack;
             record.is_returning = true;
             record.stopped = false;
@@ -176,9 +182,8 @@ impl Cutover {
             }
             return Ok(());
         }
-        let deadline = self.deadline();
         let mut run = Run::default();
-        while self.repeats(self.hand_back_once(record, &mut run).await, deadline).await? {}
+        while self.repeats(self.hand_back_once(record, &mut run).await).await? {}
         Ok(())
     }
 
@@ -292,15 +297,14 @@ impl Cutover {
     /// An ordered module returns to its queue once its consumer reports no backlog, and cannot read
     /// the stream to check that. NATS confirms an event before its consumers count it.
     async fn wait_until_counted(&self, survey: &Survey<'_>) -> Result<()> {
-        let admin = self.target_admin()?;
         let denied = survey.users.iter().filter(|seen| !seen.may_read());
         let ordered = denied.map(|seen| seen.user).filter(|user| user.is_ordered);
         let consumers: Vec<_> = ordered.filter_map(|user| user.consumer.as_ref()).collect();
         let deadline = self.ports.clock.monotonic() + MAX_COUNT_DELAY;
         while self.ports.clock.monotonic() < deadline {
-            let states = all(consumers.iter().map(|consumer| admin.inspect_consumer(consumer)));
+            let states = all(consumers.iter().map(|consumer| self.target_state(consumer))).await?;
             let mut drained = Vec::new();
-            for (consumer, state) in consumers.iter().zip(states.await.map_err(broker(TARGET))?) {
+            for (consumer, state) in consumers.iter().zip(states) {
                 if state.is_some_and(|state| state.backlog() == 0) {
                     drained.push(*consumer);
                 }
@@ -333,12 +337,12 @@ impl Cutover {
             return Ok(false);
         }
         let admin = self.target_admin()?;
-        let floors = admin.ack_floors(StreamName::Events).await.map_err(broker(TARGET))?;
+        let floors = self.request(TARGET, admin.ack_floors(StreamName::Events)).await?;
         let floors = floors.iter().filter(
             |floor| matches!(&floor.consumer, Resource::Consumer(it) if consumers.contains(&it)),
         );
-        let events = all(floors.map(|floor| oldest_unsettled(admin, floor))).await;
-        Ok(events.map_err(broker(TARGET))?.iter().any(Option::is_some))
+        let events = all(floors.map(|floor| self.request(TARGET, oldest_unsettled(admin, floor))));
+        Ok(events.await?.iter().any(Option::is_some))
     }
 
     async fn restore(&self, names: &BTreeSet<String>) -> Result<()> {

@@ -1,7 +1,6 @@
 //! Reading the state of a cutover from the brokers.
 
 use std::collections::BTreeMap;
-use std::error::Error as _;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join};
@@ -19,9 +18,10 @@ use crate::{
 
 /// RabbitMQ takes more than 30 s to report that a queue's node is down.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+const CLIENTS: &str = "listing the target broker's clients";
 
-pub(crate) const UNORDERED: &str =
-    "order is given up: new events can overtake those that are still on the target";
+pub(crate) const UNORDERED: &str = "order is given up: new events can overtake those that are still on the target. This takes \
+     effect in each process when its new `.move` file arrives";
 
 /// The observations of all users, and the status that follows from them.
 pub(crate) struct Survey<'a> {
@@ -72,7 +72,7 @@ impl Cutover {
     /// # Errors
     /// Fails only if the journal is unreadable.
     pub async fn status(&self) -> Result<Status> {
-        Ok(self.survey(&self.load().await?).await.status)
+        Ok(self.survey(&self.start().await?).await.status)
     }
 
     /// Returns the status at the end of a command that should lead to the phase `goal`.
@@ -119,7 +119,7 @@ impl Cutover {
                 seen.target = target.as_ref().ok().and_then(|states| *states.get(index)?);
             }
 
-            let mut status = summarise(record, &users);
+            let mut status = summarise(record, &users, &self.target_address);
             let mut source_error = accounts.err().or(source.err());
             let mut target_error = target.err().or(processes.err());
             status.waiting_for.extend(self.host_conditions(record).await);
@@ -149,7 +149,7 @@ impl Cutover {
     /// Reads the users on the source, and returns the names of its stopped nodes.
     async fn read_accounts(&self, users: &mut [Observation<'_>]) -> Result<Vec<String>> {
         let accounts = &self.ports.accounts;
-        let processes = &accounts.processes().await.map_err(broker(ACCOUNTS))?;
+        let processes = &self.request(ACCOUNTS, accounts.processes()).await?;
         let reads = all(users.iter_mut().map(|seen| async move {
             seen.processes = processes.get(&seen.user.principal).copied().unwrap_or_default();
             seen.restrictions = self.restrictions(seen.user).await?;
@@ -157,7 +157,7 @@ impl Cutover {
             Ok(())
         }));
         reads.await?;
-        let nodes = accounts.stopped_nodes().await.map_err(broker(ACCOUNTS))?;
+        let nodes = self.request(ACCOUNTS, accounts.stopped_nodes()).await?;
         Ok(nodes.iter().map(|node| node.escape_debug().to_string()).collect())
     }
 
@@ -166,19 +166,20 @@ impl Cutover {
         // A process that has only its target credential does not answer.
         let clients = match record.phase {
             Phase::Finishing | Phase::Finished => {
-                self.ports.clients.clients().await.unwrap_or_default()
+                self.request(CLIENTS, self.ports.clients.clients()).await.unwrap_or_default()
             }
             _ if record.restart_only.is_empty() => Default::default(),
-            _ => {
-                let clients = self.ports.clients.clients().await;
-                clients.map_err(broker("listing the target broker's clients"))?
-            }
+            _ => self.request(CLIENTS, self.ports.clients.clients()).await?,
         };
         let clients = &clients;
         let reads = all(users.iter_mut().map(|seen| async move {
             if record.phase != Phase::Finished {
-                // The statistics omit a new process. Its two connections are listed at once.
-                let expected = seen.processes.live.max(seen.connections.len() / 2);
+                let mut expected = seen.expected_answers();
+                // A replica that is reconnecting after the fence is not listed, but its phase counts.
+                if record.phase == Phase::Switched {
+                    let known = self.known_processes.lock().get(&seen.user.name).copied();
+                    expected = expected.max(known.unwrap_or(0));
+                }
                 seen.answers = self.ask(seen.user, None, expected).await?;
             }
             seen.on_target =
@@ -191,7 +192,7 @@ impl Cutover {
     async fn check_control_queues(&self, status: &mut Status) -> Result<()> {
         let admin = self.source()?.administration().map_err(broker(SOURCE))?;
         for stream in [StreamName::Control, StreamName::Builds] {
-            let state = admin.inspect(stream).await.map_err(broker(SOURCE))?;
+            let state = self.request(SOURCE, admin.inspect(stream)).await?;
             status
                 .waiting_for
                 .extend(state.and_then(|state| unread(stream, state.messages, "source")));
@@ -201,15 +202,17 @@ impl Cutover {
 
     /// Returns a warning if the broker that carries no events has dead letters.
     async fn dead_letters_on_idle_broker(&self, phase: Phase) -> Option<Finding> {
-        let (connection, code, text) = match phase {
+        let (connection, step, code, text) = match phase {
             Phase::Switched => {
-                (self.source(), "old-dead-letters", "on the source, which `finish` moves")
+                (self.source(), SOURCE, "old-dead-letters", "on the source, which `finish` moves")
             }
-            Phase::Idle => (self.target(), "target-dead-letters", "that stay on the target"),
+            Phase::Idle => {
+                (self.target(), TARGET, "target-dead-letters", "that stay on the target")
+            }
             _ => return None,
         };
         let admin = connection.ok()?.administration().ok()?;
-        let count = admin.inspect(StreamName::EventsDead).await.ok()??.messages;
+        let count = self.request(step, admin.inspect(StreamName::EventsDead)).await.ok()??.messages;
         (count > 0).then(|| Finding::new(code, format!("dead letters {text}: {count}")))
     }
 
@@ -221,7 +224,7 @@ impl Cutover {
     ) -> Result<()> {
         let admin = self.target_admin()?;
         if record.phase == Phase::RollingBack {
-            let state = admin.inspect(StreamName::Control).await.map_err(broker(TARGET))?;
+            let state = self.request(TARGET, admin.inspect(StreamName::Control)).await?;
             status.waiting_for.extend(
                 state.and_then(|state| unread(StreamName::Control, state.messages, "target")),
             );
@@ -237,7 +240,7 @@ impl Cutover {
             .count();
         if unread > 0
             && record.phase == Phase::Switching
-            && let Some(events) = admin.inspect(StreamName::Events).await.map_err(broker(TARGET))?
+            && let Some(events) = self.request(TARGET, admin.inspect(StreamName::Events)).await?
         {
             let limits = self.mesh.bus().events;
             let expiry = Timestamp::from_millis(record.switched_at).saturating_add(limits.max_age);
@@ -257,11 +260,11 @@ impl Cutover {
     }
 
     pub(crate) async fn restrictions(&self, user: &User) -> Result<Option<Restrictions>> {
-        self.ports.accounts.restrictions(&user.principal).await.map_err(broker(ACCOUNTS))
+        self.request(ACCOUNTS, self.ports.accounts.restrictions(&user.principal)).await
     }
 
     pub(crate) async fn connections(&self, user: &User) -> Result<Vec<String>> {
-        self.ports.accounts.connections(&user.principal).await.map_err(broker(ACCOUNTS))
+        self.request(ACCOUNTS, self.ports.accounts.connections(&user.principal)).await
     }
 
     /// Returns the state of a queue. A queue that does not exist is empty.
@@ -280,8 +283,8 @@ impl Cutover {
             broker(SOURCE)(error.with_subject(consumer.to_string()).with_detail(detail))
         };
         let started = self.ports.clock.monotonic();
-        let state =
-            timeout(&*self.ports.clock, QUEUE_TIMEOUT, admin.inspect_consumer(consumer)).await;
+        let read = timeout(&*self.ports.clock, QUEUE_TIMEOUT, admin.inspect_consumer(consumer));
+        let state = self.limit(SOURCE, read).await?;
         let is_down = |error: &TransportError| error.kind() == ErrorKind::Unavailable;
         let state = state.filter(|state| !state.as_ref().is_err_and(is_down));
         if let Some(state) = state.ok_or_else(unavailable)?.map_err(broker(SOURCE))? {
@@ -289,7 +292,7 @@ impl Cutover {
             return Ok(state);
         }
         // AMQP also reports a queue as missing while its node is down.
-        if self.ports.accounts.queue(consumer).await.map_err(broker(ACCOUNTS))?.is_some() {
+        if self.request(ACCOUNTS, self.ports.accounts.queue(consumer)).await?.is_some() {
             return Err(unavailable());
         }
         Ok(ConsumerState {
@@ -306,7 +309,7 @@ impl Cutover {
         &self,
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerState>> {
-        self.target_admin()?.inspect_consumer(consumer).await.map_err(broker(TARGET))
+        self.request(TARGET, self.target_admin()?.inspect_consumer(consumer)).await
     }
 }
 
@@ -367,11 +370,13 @@ fn add_outages(
     target: Option<&CutoverError>,
 ) {
     for (code, error) in [("source-unreachable", source), ("target-unreachable", target)] {
-        if let Some(error @ CutoverError::Broker { step, .. }) = error {
-            let message = format!("{step} failed: {}", error.source().unwrap_or(error));
-            status.errors.push(Finding::new(code, &message));
-            status.waiting_for.push(Waiting { kind: WaitingKind::Broker, user: None, message });
-        }
+        let message = match error {
+            Some(CutoverError::Broker { step, source }) => format!("{step} failed: {source}"),
+            Some(error @ CutoverError::TimedOut { .. }) => error.to_string(),
+            _ => continue,
+        };
+        status.errors.push(Finding::new(code, &message));
+        status.waiting_for.push(Waiting { kind: WaitingKind::Broker, user: None, message });
     }
     if !status.errors.is_empty() {
         status.next = Some(Command::Status);
@@ -379,7 +384,7 @@ fn add_outages(
     }
 }
 
-fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
+fn summarise(record: &Record, users: &[Observation<'_>], target_address: &str) -> Status {
     let mut status = Status {
         complete: false,
         phase: record.phase,
@@ -397,9 +402,10 @@ fn summarise(record: &Record, users: &[Observation<'_>]) -> Status {
     let may_stop = restart_only.all(|seen| seen.backlog(record.phase) == 0);
     for seen in users {
         let user = seen.user.name.clone();
-        if let Some((kind, condition)) = seen.condition(record, may_stop) {
+        if let Some((kind, condition)) = seen.condition(record, may_stop, target_address) {
             if record.phase == Phase::Switched && status.next != Some(Command::Switch) {
-                let needs_operator = kind == WaitingKind::Arming;
+                // `switch` does not wait for a process of a user in `--without`.
+                let needs_operator = kind == WaitingKind::Arming && !seen.owes_phase(record);
                 status.next = Some(if needs_operator { Command::Status } else { Command::Switch });
             }
             let message = format!("{user} {condition}");

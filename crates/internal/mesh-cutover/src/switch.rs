@@ -57,15 +57,14 @@ impl Cutover {
     /// Waits for outstanding builds, refuses the plan's blockers, and then waits for the processes
     /// of an earlier cutover to leave the target.
     async fn wait_until_armable(&self, record: &Record) -> Result<Status> {
-        let deadline = self.deadline();
         if self.hosts.is_some() {
-            self.wait(record, deadline).await?;
+            self.wait(record).await?;
         }
-        let blockers = self.plan().await?.blockers;
+        let blockers = self.assess(record).await?.blockers;
         if !blockers.is_empty() {
             return Err(CutoverError::Blocked(blockers));
         }
-        Ok(self.wait(record, deadline).await?.status)
+        Ok(self.wait(record).await?.status)
     }
 
     /// Adds the users that get a target credential to the record.
@@ -95,14 +94,17 @@ impl Cutover {
         target: &Connection,
         topology: &Topology,
     ) -> Result<()> {
-        let report = Genesis::new(topology).with_fence(true).run(target, Mode::Create).await;
+        let genesis = Genesis::new(topology).with_fence(true);
+        let report = self.limit(TARGET, genesis.run(target, Mode::Create)).await?;
         report.error.map_or(Ok(()), |error| Err(broker(TARGET)(error.source)))
     }
 
-    /// Waits until every user is armed, moves the traffic, and proves that the source is drained.
-    /// Only the phase waits for slow and retrying handlers; delivery continues.
+    /// Waits until every user is armed, moves the traffic, proves that the source is drained, and
+    /// waits until the running processes report the new phase. Only the phase waits for slow and
+    /// retrying handlers; delivery continues.
     ///
-    /// `without` names users that may be offline, in addition to those of earlier calls.
+    /// `without` names users that may be offline and need not report the new phase, in addition to
+    /// those of earlier calls.
     ///
     /// # Errors
     /// Returns [`CutoverError::Blocked`] if `without` names an unknown user, or if the target is no
@@ -117,14 +119,15 @@ impl Cutover {
         }
         self.save(&record).await?;
         if record.phase == Phase::Armed {
-            let survey = self.wait(&record, self.deadline()).await?;
+            let survey = self.wait(&record).await?;
             if !survey.status.complete {
                 return Ok(survey.status);
             }
             self.start_switch(&mut record, &survey).await?;
         }
-        self.drain(&mut record, &BTreeSet::new()).await?;
-        Ok(self.outcome(&record, Phase::Switched).await)
+        let is_confirmed = self.drain(&mut record, &BTreeSet::new()).await?;
+        let status = self.outcome(&record, Phase::Switched).await;
+        Ok(Status { complete: status.complete && is_confirmed, ..status })
     }
 
     /// Checks that the target is as `arm` left it, and records the phase `Switching`.

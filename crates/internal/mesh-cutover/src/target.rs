@@ -1,25 +1,90 @@
 //! The two switches on the target that move the traffic: the marker, and the subjects of EVENTS.
 
+use std::time::Duration;
+
 use mesh_admin::genesis::{events_fenced, set_events_fenced};
 use mesh_core::cutover::{marker, marker_subject};
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, DriftMode, ErrorKind};
+use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom, StreamName, Topology};
 
 use crate::status::Survey;
-use crate::{Cutover, Result, TARGET, all, broker};
+use crate::{Cutover, Record, Result, TARGET, User, Waiting, WaitingKind, all, broker};
+
+/// How long EVENTS stays closed for a publisher that has not seen the marker.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Cutover {
     /// Moves all publishers to the target at once: they try it first, and then it starts to accept.
-    pub(crate) async fn move_to_target(&self, survey: &Survey<'_>) -> Result<()> {
-        self.resume_consumers(survey).await?;
-        if self.is_target_in_use().await? {
-            return Ok(());
+    /// Returns `false` while it is waiting for a publisher, and must then be called again.
+    ///
+    /// A process that has not seen the marker keeps publishing on the source, where its events would
+    /// overtake the earlier events of other processes on the target. The source stays in use while
+    /// EVENTS is closed, so the wait delays no event.
+    pub(crate) async fn move_to_target(
+        &self,
+        record: &mut Record,
+        survey: &Survey<'_>,
+    ) -> Result<bool> {
+        if self.resume_target(survey).await? {
+            return Ok(true);
         }
+        let is_closed = self.is_events_closed().await?;
+        // The start of the wait is journalled, so that a repeated command does not start it again.
+        if is_closed && self.target_state(&marker()).await?.is_none() {
+            let now = self.ports.clock.now().as_millis();
+            self.update(record, |record| record.switched_at = now).await?;
+        }
+        let silent = self.announce_marker(record, survey).await?;
+        let end = Timestamp::from_millis(record.switched_at).saturating_add(MARKER_TIMEOUT);
+        if is_closed && !silent.is_empty() && self.ports.clock.now() < end {
+            let conditions = silent.iter().map(|User { name, .. }| Waiting {
+                kind: WaitingKind::Arming,
+                user: Some(name.clone()),
+                message: format!(
+                    "{name} has a process that has not seen the switch, which waits for it for \
+                     {MARKER_TIMEOUT:?}"
+                ),
+            });
+            self.report_conditions(&Vec::from_iter(conditions));
+            return Ok(false);
+        }
+        for user in silent {
+            let message = "has a process that has not seen the switch; until it does, its events \
+                can overtake those of other processes";
+            self.report("unconfirmed", Some(user), message);
+        }
+        self.open_target().await?;
+        Ok(true)
+    }
+
+    /// Resumes the paused consumers, and returns whether the target is in use already.
+    pub(crate) async fn resume_target(&self, survey: &Survey<'_>) -> Result<bool> {
+        self.resume_consumers(survey).await?;
+        self.is_target_in_use().await
+    }
+
+    /// Creates the marker, and makes each process look for it now. Returns the publishers with a
+    /// process that is connected to the source and has not reported the marker.
+    pub(crate) async fn announce_marker<'u>(
+        &self,
+        record: &Record,
+        survey: &Survey<'u>,
+    ) -> Result<Vec<&'u User>> {
         self.create_marker().await?;
-        // A request makes each process look for the marker now.
-        let users = survey.users.iter();
-        all(users.map(|seen| self.ask(seen.user, None, seen.answers.on_source()))).await?;
+        let silent = all(survey.users.iter().map(|seen| async move {
+            let can_follow = !record.restart_only.contains(&seen.user.name);
+            let expected = seen.expected_answers().max(seen.answers.on_source());
+            let answers = self.ask(seen.user, None, expected).await?;
+            let has_seen =
+                answers.list.len() >= expected && answers.list.iter().all(|it| it.marker);
+            Ok((seen.user.appends && can_follow && !has_seen).then_some(seen.user))
+        }));
+        Ok(silent.await?.into_iter().flatten().collect())
+    }
+
+    pub(crate) async fn open_target(&self) -> Result<()> {
         self.open_events().await?;
         self.report("opened", None, "new events go to the target");
         Ok(())
@@ -31,15 +96,15 @@ impl Cutover {
     }
 
     pub(crate) async fn is_events_closed(&self) -> Result<bool> {
-        events_fenced(self.target_admin()?, &self.topology()?).await.map_err(broker(TARGET))
+        self.request(TARGET, events_fenced(self.target_admin()?, &self.topology()?)).await
     }
 
     pub(crate) async fn resume_consumers(&self, survey: &Survey<'_>) -> Result<()> {
         let paused = survey.users.iter().filter(|seen| seen.target.is_some_and(|it| it.paused));
         let consumers = paused.filter_map(|seen| seen.user.consumer.as_ref());
         let admin = self.target_admin()?;
-        let resumed = all(consumers.map(|consumer| admin.set_paused(consumer, false))).await;
-        resumed.map(drop).map_err(broker(TARGET))
+        let requests = consumers.map(|consumer| admin.set_paused(consumer, false));
+        all(requests.map(|request| self.request(TARGET, request))).await.map(drop)
     }
 
     async fn create_marker(&self) -> Result<()> {
@@ -51,30 +116,31 @@ impl Cutover {
             deliver_from: DeliverFrom::New,
             legacy: false,
         });
-        let created = self.target_admin()?.assert(&topology, DriftMode::Report).await;
-        created.map(drop).map_err(broker(TARGET))
+        let admin = self.target_admin()?;
+        self.request(TARGET, admin.assert(&topology, DriftMode::Report)).await.map(drop)
     }
 
     pub(crate) async fn delete_marker(&self) -> Result<()> {
-        self.target_admin()?.retire(&marker()).await.map(drop).map_err(broker(TARGET))
+        self.request(TARGET, self.target_admin()?.retire(&marker())).await.map(drop)
     }
 
     pub(crate) async fn open_events(&self) -> Result<()> {
-        set_events_fenced(self.target_admin()?, &self.topology()?, false)
+        self.request(TARGET, set_events_fenced(self.target_admin()?, &self.topology()?, false))
             .await
-            .map_err(broker(TARGET))
     }
 
     /// Makes EVENTS refuse events, and waits until it has stored those that it had received.
     pub(crate) async fn close_events(&self) -> Result<()> {
-        match set_events_fenced(self.target_admin()?, &self.topology()?, true).await {
+        let topology = self.topology()?;
+        match self.limit(TARGET, set_events_fenced(self.target_admin()?, &topology, true)).await? {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             result => result.map_err(broker(TARGET))?,
         }
         // The stream refuses this message after it has processed all earlier ones.
         let options = AppendOptions { expected_last: Some(1), ..AppendOptions::default() };
         let streams = self.target()?.streams().map_err(broker(TARGET))?;
-        match streams.append(Message::new(marker_subject(), ""), options).await {
+        let flush = streams.append(Message::new(marker_subject(), ""), options);
+        match self.limit(TARGET, flush).await? {
             Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Full) => Ok(()),
             result => result.map(drop).map_err(broker(TARGET)),
         }

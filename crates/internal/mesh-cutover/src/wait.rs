@@ -1,11 +1,23 @@
-//! Repeats the rounds of a command, and reports what it is waiting for.
+//! Repeats the rounds of a command, reports what it is waiting for, and ends it in time.
+//!
+//! A command has one deadline. After that, it starts no further round, and gives up any request that
+//! takes longer than [`SLOW_REQUEST`]. Quick requests still work, so that a command which has run out
+//! of time can read the status that it returns. Giving up is safe, because a command may be killed at
+//! any point.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
-use crate::status::Survey;
-use crate::{Cutover, CutoverError, Progress, Record, Result, TARGET, Waiting, WaitingKind};
+use mesh_core::port::{Clock, TransportError, timeout};
 
+use crate::status::Survey;
+use crate::{
+    Cutover, CutoverError, Progress, Record, Result, TARGET, Waiting, WaitingKind, broker,
+};
+
+/// How long a request may take before it is reported.
+const SLOW_REQUEST: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often conditions are reported if they change, and if they do not.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,24 +39,86 @@ pub(crate) struct Reported {
     messages: BTreeMap<String, Duration>,
 }
 
+/// The deadline of the running command, and the steps that have been slow to answer.
+#[derive(Default)]
+pub(crate) struct TimeLimit {
+    /// In monotonic time.
+    deadline: Duration,
+    slow: BTreeSet<&'static str>,
+    given_up: BTreeSet<&'static str>,
+}
+
+impl TimeLimit {
+    pub(crate) fn new(now: Duration, timeout: Duration) -> Self {
+        Self { deadline: now.saturating_add(timeout), ..Self::default() }
+    }
+}
+
+/// Waits for `request`, which `step` describes, until the monotonic time `deadline` but for at least
+/// 2 s. After those 2 s, it passes a message for the operator to `report`.
+///
+/// # Errors
+/// Returns [`CutoverError::TimedOut`] if `request` has not completed by then.
+pub async fn within_deadline<T>(
+    clock: &dyn Clock,
+    deadline: Duration,
+    step: &str,
+    report: impl FnOnce(Progress),
+    request: impl Future<Output = T> + Send,
+) -> Result<T> {
+    let mut request = pin!(request);
+    if let Some(output) = timeout(clock, SLOW_REQUEST, &mut request).await {
+        return Ok(output);
+    }
+    let message = format!("{step} has had no answer for {SLOW_REQUEST:?}");
+    report(Progress { step: "waiting", user: None, message });
+    let output = timeout(clock, deadline.saturating_sub(clock.monotonic()), request).await;
+    output.ok_or_else(|| CutoverError::TimedOut { step: step.to_owned() })
+}
+
 impl Cutover {
-    pub(crate) fn deadline(&self) -> Duration {
-        self.ports.clock.monotonic().saturating_add(self.timeout)
+    /// Makes a request to the broker that `step` names, within the command's time limit.
+    pub(crate) async fn request<T>(
+        &self,
+        step: &'static str,
+        request: impl Future<Output = Result<T, TransportError>> + Send,
+    ) -> Result<T> {
+        self.limit(step, request).await?.map_err(broker(step))
     }
 
-    /// Waits until there is nothing to wait for, only the operator can help, or `deadline` passes.
-    pub(crate) async fn wait(&self, record: &Record, deadline: Duration) -> Result<Survey<'_>> {
+    /// Like [`request`](Self::request), for a caller that interprets the output itself.
+    pub(crate) async fn limit<T>(
+        &self,
+        step: &'static str,
+        request: impl Future<Output = T> + Send,
+    ) -> Result<T> {
+        // Otherwise, each further request to a frozen broker would prolong the command.
+        if self.time_limit.lock().given_up.contains(step) {
+            return Err(CutoverError::TimedOut { step: step.to_owned() });
+        }
+        let deadline = self.time_limit.lock().deadline;
+        let report = |progress| {
+            if self.time_limit.lock().slow.insert(step) {
+                (self.observer)(&progress);
+            }
+        };
+        let result = within_deadline(&*self.ports.clock, deadline, step, report, request).await;
+        result.inspect_err(|_| _ = self.time_limit.lock().given_up.insert(step))
+    }
+
+    /// Waits until there is nothing to wait for, only the operator can help, or the time is up.
+    pub(crate) async fn wait(&self, record: &Record) -> Result<Survey<'_>> {
         loop {
             let survey = self.survey(record).await.checked()?;
-            if !self.repeats(Ok(self.waiting(&survey)), deadline).await? {
+            if !self.repeats(Ok(self.waiting(&survey))).await? {
                 return Ok(survey);
             }
         }
     }
 
     /// Returns whether there is another round, and if so waits for it.
-    pub(crate) async fn repeats(&self, round: Result<Round>, deadline: Duration) -> Result<bool> {
-        let has_time = self.ports.clock.monotonic() < deadline;
+    pub(crate) async fn repeats(&self, round: Result<Round>) -> Result<bool> {
+        let has_time = self.ports.clock.monotonic() < self.time_limit.lock().deadline;
         let is_connected = self.ports.target.is_ok();
         match round {
             Ok(Round::Repeat) if has_time => {}
@@ -71,7 +145,7 @@ impl Cutover {
         Round::Repeat
     }
 
-    fn report_conditions(&self, conditions: &[Waiting]) {
+    pub(crate) fn report_conditions(&self, conditions: &[Waiting]) {
         let now = self.ports.clock.monotonic();
         let mut reported = self.reported.lock();
         // Other conditions usually end within the first interval.

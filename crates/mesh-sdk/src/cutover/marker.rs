@@ -88,6 +88,8 @@ impl Shared {
             unsettled: unsettled.unwrap_or(0),
             caught_up: backlog.is_some_and(|backlog| backlog.caught_up),
             busy: unsettled.is_none() || !self.source.operations.is_idle(),
+            phase: self.phase().unwrap_or_default(),
+            lacks_tools: target.tools.active() < self.source.tools.active(),
         };
         // Serializing numbers and flags cannot fail.
         let payload = serde_json::to_vec(&answer).unwrap_or_default();

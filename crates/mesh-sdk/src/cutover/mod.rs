@@ -10,9 +10,10 @@
 //! ```
 //!
 //! In `Both`, two facts from the orchestrator decide where the traffic goes. The *marker* on the
-//! target moves publishing there. The *fence* is the source's denial of this process's appends,
-//! which follows the marker, and of its queue, once that is drained. A rollback removes both again.
-//! Neither can be read from a broker that is down, so the *phase* says what such a broker may hold.
+//! target moves publishing and calls there. The *fence* is the source's denial of this process's
+//! appends, which follows the marker, and of its queue, once that is drained. A rollback removes both
+//! again. Neither can be read from a broker that is down, so the *phase* says what such a broker may
+//! hold.
 //!
 //! | Module | Decides |
 //! |---|---|
@@ -75,7 +76,7 @@ const NO_TARGET: &str = "the mesh has moved to the cutover's target, which is un
 /// | `append` | Uses the target if the marker exists, and otherwise the source. |
 /// | `publish` | Uses the same broker as `append`. Heartbeats go to both. |
 /// | `consume`, `serve`, `subscribe` | Receives from both, and fails only if both fail. An ordered consumer keeps its order, and waits for a broker that may hold older events. |
-/// | `request` | Uses the target, or the source if the target is disconnected or has no responder. |
+/// | `request` | Uses the same broker as `append`, or the other one if that is disconnected or has no responder. |
 ///
 /// The connection has the source's name, limits, capabilities and deduplication store, and no
 /// administration port. Its state is that of the broker that it prefers, so that an outage of
@@ -151,6 +152,8 @@ struct Side {
     unsettled: Arc<InFlight>,
     /// The running publishes and calls, in either direction.
     operations: Arc<InFlight>,
+    /// The subscriptions for calls that the broker has confirmed.
+    tools: Arc<InFlight>,
     /// Used only on a target.
     marker: Mutex<Marker>,
     is_removed: AtomicBool,
@@ -347,7 +350,7 @@ impl Shared {
         state.phase.filter(|_| !matches!(state.route, Route::Target(_)))
     }
 
-    /// Returns whether new events belong on the target, even if that is not connected.
+    /// Returns whether new events and calls belong on the target, even if that is not connected.
     fn prefers_target(&self) -> bool {
         let marker = self.target().and_then(|target| target.marker.lock().exists);
         match self.phase() {
@@ -454,6 +457,7 @@ impl Side {
             in_flight: Arc::default(),
             unsettled: Arc::default(),
             operations: Arc::default(),
+            tools: Arc::default(),
             marker: Mutex::default(),
             is_removed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),

@@ -249,21 +249,21 @@ impl Requests for Ports {
                 .request(responder.clone(), message.clone(), remaining())
                 .await
         };
-        match self.0.route() {
-            Route::Source(side) | Route::Target(side) => request(side).await,
-            Route::Both { source, target } if target.is_disconnected() => request(source).await,
-            // A fallback to the lost source would only hide the target's error.
-            Route::Both { source, target }
-                if source.is_disconnected() && !self.0.in_use().is_source() =>
-            {
-                request(target).await
-            }
-            Route::Both { source, target } => match request(target).await {
-                // After any other error, the call may have run.
-                Err(error) if error.kind() == ErrorKind::NoResponders => request(source).await,
-                result => result,
-            },
+        let (preferred, other) = match self.0.route() {
+            Route::Source(side) | Route::Target(side) => return request(side).await,
+            Route::Both { source, target } if self.0.prefers_target() => (target, source),
+            Route::Both { source, target } => (source, target),
+        };
+        if preferred.is_disconnected() && !other.is_disconnected() {
+            return request(other).await;
         }
+        let result = request(preferred).await;
+        // After any other error, the call may have run. A broker that is down would only hide the
+        // error of the preferred one.
+        if failed_with(&result, ErrorKind::NoResponders) && !other.is_disconnected() {
+            return request(other).await;
+        }
+        result
     }
 
     async fn serve(&self, filter: Filter, options: ServeOptions) -> Result<Calls> {
@@ -275,7 +275,10 @@ impl Requests for Ports {
             async move {
                 let calls = side.connection.requests()?.serve(filter, options).await?;
                 let is_scoped = side.has(Capability::ScopedReplies);
+                let served = side.tools.begin_owned();
                 Ok(Incoming::new(calls.map_ok(move |mut call| {
+                    // The closure owns the guard, so the tool counts until the subscription ends.
+                    let _ = &served;
                     // The monotonic time of each connection has its own origin.
                     if let Some(time) = call.received_at() {
                         let age = side.connection.clock().monotonic().saturating_sub(time);

@@ -247,6 +247,23 @@ async fn call_on_a_target_with_a_younger_clock_has_not_expired() {
 }
 
 #[tokio::test]
+async fn calls_avoid_the_idle_broker_unless_the_other_has_no_responder() {
+    let (source, target, cutover, audit) = start("audit").await;
+    source.mail.handle("send", |_| async { Ok("source") }).await.unwrap();
+    target.mail.handle("send", |_| async { Ok("target") }).await.unwrap();
+    cutover.arm(target.connect("audit")).unwrap();
+    let call = async || spawn_request(&audit, "send", (), SECOND).await.unwrap().unwrap();
+    assert_eq!(call().await, "source");
+    create_marker(&target).await;
+    source.advance(3 * SECOND).await;
+    assert_eq!(call().await, "target");
+    cutover.set_phase(Some(UserPhase::Unordered));
+    assert_eq!(call().await, "source");
+    source.mail.close(SECOND).await;
+    assert_eq!(call().await, "target");
+}
+
+#[tokio::test]
 async fn route_change_does_not_cancel_a_running_consume() {
     let source = Fixture::new().await;
     let fake = source.fake("audit");

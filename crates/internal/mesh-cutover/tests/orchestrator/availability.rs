@@ -128,7 +128,7 @@ fn publisher_that_ignores_the_cutover_is_closed_before_the_proof() {
         assert_waits(racing.switch(NOBODY).await, &[Proof, Proof, Disconnection]);
         let late = late.lock().take().unwrap();
         late.publish("sold", &1).await.unwrap();
-        assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
+        assert_eq!(assert_waits(cutover.switch(NOBODY).await, &[Arming]).phase, Phase::Switched);
         late.publish("sold", &2).await.unwrap_err();
         context.assert_mailed(&[1]).await;
     });

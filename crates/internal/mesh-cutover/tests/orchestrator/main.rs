@@ -5,6 +5,7 @@ mod availability;
 mod late_count;
 mod outages;
 mod shortcuts;
+mod stragglers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,11 +51,13 @@ fn only(name: &str) -> BTreeSet<Principal> {
     BTreeSet::from([user(name)])
 }
 
-/// Returns a mesh in which `mail` and `audit` consume the events of `shop`.
+/// Returns a mesh in which `mail` and `audit` consume the events of `shop`, and `audit` calls `mail`.
 fn mesh(bus: &str) -> Mesh {
     let mut file = format!("nodes = [{{ name = 'n1' }}]\nbus = {{ {bus} }}\n");
     let consumes = "consumes = ['shop.sold']\ndelivery = { ordered = true, max_in_flight = 16 }";
-    let modules = [("shop", "emits = ['sold']"), ("mail", consumes), ("audit", consumes)];
+    let mail = format!("{consumes}\ntools = [{{ name = 'send', description = 'Sends' }}]");
+    let audit = format!("{consumes}\ncalls = ['mail.send']");
+    let modules = [("shop", "emits = ['sold']"), ("mail", &mail), ("audit", &audit)];
     let manifests = modules.map(|(name, rest)| {
         file +=
             &format!("[[assignments]]\nmodule = '{name}'\nmanifest = '{name}'\nnodes = ['n1']\n");

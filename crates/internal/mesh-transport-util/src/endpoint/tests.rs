@@ -36,6 +36,16 @@ fn invalid_urls_are_rejected_without_quoting_them() {
         ("tls://a,nats://u:s3cr3t@b", "same scheme"),
         ("amqp://a/x,amqp://b/y", "virtual host"),
         ("nats://s3cr3t@a,nats://other@b", "same login"),
+        ("amqps://a?verify=verify_none", "`verify` in the URL's query"),
+        ("amqps://a?password=s3cr3t", "`password` in the URL's query"),
+        ("amqps://a?s3cr3t", "a parameter in the URL's query"),
+        ("amqps://u:s3cr3t@a?auth_mechanism=external", "`auth_mechanism`"),
+        ("amqp://a?cacertfile=ca.pem", "require amqps://"),
+        ("amqps://a?certfile=c.pem", "must be set together"),
+        ("amqp://a?heartbeat=s3cr3t", "0 to 65535"),
+        ("nats://a?heartbeat=1", "no query"),
+        ("amqp://u:1?s3cr3t@a", "must be percent-encoded"),
+        ("amqp://u:s3cr3t,x@a", "%2C"),
     ] {
         let error = format!("{0} {0:?}", text.parse::<Endpoint>().unwrap_err());
         assert!(error.contains(expected) && !error.contains("s3cr3t"), "{text}: {error}");
@@ -116,25 +126,6 @@ fn amqp_query_sets_the_heartbeat_and_the_tls_files() {
     let tls = endpoint.tls.unwrap();
     assert!(matches!(tls.trust, Trust::Roots(path) if path == Path::new("/ca.pem")));
     assert_eq!(tls.client_certificate, Some(("c.pem".into(), "k.pem".into())));
-}
-
-#[test]
-fn query_that_cannot_be_honoured_is_refused_without_its_values() {
-    for (url, expected) in [
-        ("amqps://a?verify=verify_none", "`verify` in the URL's query"),
-        ("amqps://a?password=s3cr3t", "`password` in the URL's query"),
-        ("amqps://a?s3cr3t", "a parameter in the URL's query"),
-        ("amqps://u:s3cr3t@a?auth_mechanism=external", "`auth_mechanism`"),
-        ("amqp://a?cacertfile=ca.pem", "require amqps://"),
-        ("amqps://a?certfile=c.pem", "must be set together"),
-        ("amqp://a?heartbeat=s3cr3t", "0 to 65535"),
-        ("nats://a?heartbeat=1", "no query"),
-        ("amqp://u:1?s3cr3t@a", "must be percent-encoded"),
-        ("amqp://u:s3cr3t,x@a", "%2C"),
-    ] {
-        let error = format!("{0} {0:?}", url.parse::<Endpoint>().unwrap_err());
-        assert!(error.contains(expected) && !error.contains("s3cr3t"), "{url}: {error}");
-    }
 }
 
 #[test]

@@ -46,7 +46,8 @@ enum Verb {
     Status,
     /// Move the traffic to NATS, then prove that nothing is left on RabbitMQ.
     Switch {
-        /// Do not wait for these offline users to arm, for example n1.mail.
+        /// Let these users be offline, and do not wait for them to report the new phase.
+        /// For example, n1.mail.
         #[arg(long, value_name = "USER", num_args = 1..)]
         without: Vec<String>,
     },
@@ -111,7 +112,7 @@ async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Ex
         Verb::Rollback { unordered: true } => cutover.rollback_unordered().await,
     };
     let status = match result {
-        // An unmet precondition is an answer (exit code 1), not a failure of the command (2).
+        // An unmet precondition or a timeout is an answer (exit code 1), not a failure (2).
         Err(error) if error.kind == ErrorKind::Blocked => {
             shell.print_error(&Failure::from(error));
             return Ok(Exit::Failed);

@@ -284,6 +284,27 @@ async fn rollback_keeps_the_order_while_nats_is_frozen() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
+async fn frozen_nats_ends_commands_at_their_timeout_and_does_not_disturb_an_armed_mesh() {
+    let mut rig = Rig::start(setup(4, 20)).await;
+    rig.complete(ARM).await;
+    rig.complete(STATUS).await;
+
+    rig.signal_nats(Signal::STOP);
+    for command in [SWITCH, STATUS] {
+        let output = rig.expect(1, &format!("{command} --timeout 3s")).await;
+        assert_contains(&output, "connecting to NATS (the target) has had no answer for 2s");
+        assert_contains(&output, "no answer within the timeout");
+        rig.expect_traffic(Backend::RabbitMq).await;
+    }
+    rig.signal_nats(Signal::CONT);
+
+    rig.complete(SWITCH).await;
+    rig.expect_traffic(Backend::Nats).await;
+    assert_undisturbed(&mut rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
 async fn modules_restart_in_each_phase_with_each_broker_down() {
     let mut rig = Rig::start(setup(4, 8)).await;
     // Each command, and the only broker that the mesh needs after it, unless it needs both.
