@@ -190,21 +190,26 @@ async fn request_keeps_its_timeout_behind_a_slower_one() {
 async fn connection_closed_by_an_operator_is_reported_and_replaced() {
     let fixture = with_event_queue(Fixture::new().await).await;
     let mail = fixture.connect("n1.mail").await;
+    let _calls = serve(&mail, TOOL).await.unwrap();
     let states = StateRecorder::new(&mail);
     let management = fixture.host.management();
     // The management API lists connections with a delay.
-    let two_connections = async || loop {
+    let two_connections_except = async |old: &[String]| loop {
         let all = management.get(&["vhosts", fixture.host.name(), "connections"]).await.unwrap();
-        match all.as_array().unwrap().as_slice() {
-            [first, _] => break first["name"].as_str().unwrap().to_owned(),
-            _ => tokio::time::sleep(Duration::from_millis(100)).await,
+        let names = all.as_array().unwrap().iter().map(|it| it["name"].as_str().unwrap());
+        let names = Vec::from_iter(names.map(String::from));
+        if names.len() == 2 && !names.iter().any(|name| old.contains(name)) {
+            break names;
         }
+        tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    management.delete(&["connections", &wait(two_connections()).await]).await.unwrap();
+    let old = wait(two_connections_except(&[])).await;
+    management.delete(&["connections", &old[0]]).await.unwrap();
     states.wait_for_disconnect("CONNECTION_FORCED").await;
     states.wait_for_reconnect().await;
     append(&mail, EVENT, "1").await;
-    wait(two_connections()).await;
+    // The client closes the other old connection itself. No subscription may keep it open.
+    wait(two_connections_except(&old)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

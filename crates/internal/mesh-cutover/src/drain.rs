@@ -38,6 +38,15 @@ const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How many users are closed at a time. If all reconnected at once, that would delay their events.
 const CLOSE_CONCURRENCY: usize = 2;
 
+/// What one run of `drain` has done so far.
+#[derive(Default)]
+struct Run {
+    /// The restart-only modules that were given their target credential.
+    promoted: BTreeSet<String>,
+    /// Whether the source is drained, and the running processes have reported that phase.
+    is_confirmed: bool,
+}
+
 /// The next step for one user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -58,29 +67,37 @@ impl Cutover {
         record: &mut Record,
         abandon: &BTreeSet<Principal>,
     ) -> Result<bool> {
-        let mut is_confirmed = false;
-        while self.repeats(self.drain_once(record, abandon, &mut is_confirmed).await).await? {}
-        // A restart-only module may start on the target once it has nothing left on the source.
+        let mut run = Run::default();
+        while self.repeats(self.drain_once(record, abandon, &mut run).await).await? {}
+        self.promote_drained(record, &mut run).await?;
+        Ok(run.is_confirmed)
+    }
+
+    /// Lets each restart-only module start on the target once it has nothing left on the source.
+    async fn promote_drained(&self, record: &Record, run: &mut Run) -> Result<()> {
         for user in self.users_in(&record.restart_only) {
-            if record.stopped && (user.consumer.is_none() || record.drained.contains(&user.name)) {
+            let is_drained = user.consumer.is_none() || record.drained.contains(&user.name);
+            if record.stopped && is_drained && run.promoted.insert(user.name.clone()) {
                 self.promote(user).await?;
             }
         }
-        Ok(is_confirmed)
+        Ok(())
     }
 
-    /// Surveys the brokers, and takes every step whose guard holds. The last step sets `is_confirmed`.
+    /// Surveys the brokers, and takes every step whose guard holds.
     async fn drain_once(
         &self,
         record: &mut Record,
         abandon: &BTreeSet<Principal>,
-        is_confirmed: &mut bool,
+        run: &mut Run,
     ) -> Result<Round> {
         let survey = self.survey(record).await.checked()?;
         self.update(record, |record| observe(record, &survey, self.ports.clock.now())).await?;
         if !self.move_to_target(record, &survey).await? {
             return Ok(Round::Repeat);
         }
+        // This precedes any report that tells the operator to start such a module.
+        self.promote_drained(record, run).await?;
         if self.deny_writing(record, &survey).await? {
             // The survey shows the former permissions, so the later guards need a new one.
             return Ok(Round::Repeat);
@@ -96,7 +113,7 @@ impl Cutover {
         if record.stopped {
             has_advanced |= self.prove_drained(record, &survey).await?;
             if survey.users.iter().all(|seen| seen.is_switched(record)) {
-                return self.confirm_phase(record, &survey, is_confirmed).await;
+                return self.confirm_phase(record, &survey, run).await;
             }
             has_advanced |= self.take_steps(record, &survey).await?;
         }
@@ -108,14 +125,14 @@ impl Cutover {
         &self,
         record: &mut Record,
         survey: &Survey<'_>,
-        is_confirmed: &mut bool,
+        run: &mut Run,
     ) -> Result<Round> {
         if record.phase != Phase::Switched {
             self.update(record, |record| record.phase = Phase::Switched).await?;
             return Ok(Round::Repeat);
         }
-        *is_confirmed = !survey.users.iter().any(|seen| seen.owes_phase(record));
-        Ok(if *is_confirmed { Round::Done } else { self.waiting(survey) })
+        run.is_confirmed = !survey.users.iter().any(|seen| seen.owes_phase(record));
+        Ok(if run.is_confirmed { Round::Done } else { self.waiting(survey) })
     }
 
     /// Returns whether a permission has changed.

@@ -91,7 +91,7 @@ pub struct Ports {
     /// The controller's connection to the modules' account on the target, for requests to their
     /// processes. With a single account, it is a clone of `target`.
     pub requests: Result<Connection, TransportError>,
-    /// The target broker's clients. Only a cutover with restart-only modules depends on them.
+    /// The target broker's clients. Only a cutover with restart-only modules fails without them.
     pub clients: Arc<dyn ClientDirectory>,
     /// The distribution of credentials.
     pub credentials: Arc<dyn Credentials>,
@@ -123,8 +123,6 @@ pub struct Cutover {
     reported: parking_lot::Mutex<Reported>,
     /// How long the latest survey took to read a queue on the source.
     source_latency: parking_lot::Mutex<Duration>,
-    /// The largest number of processes of each user that have answered one request.
-    known_processes: parking_lot::Mutex<BTreeMap<String, usize>>,
     /// How messages refer to the target's address.
     target_address: String,
     timeout: Duration,
@@ -195,7 +193,6 @@ impl Cutover {
             restart_only: BTreeSet::new(),
             reported: Default::default(),
             source_latency: Default::default(),
-            known_processes: Default::default(),
             target_address: "the address in that file".to_owned(),
             timeout: Duration::from_secs(60),
             time_limit: Default::default(),
@@ -252,7 +249,9 @@ impl Cutover {
 
     /// Starts the time limit of a command, and loads the journal.
     async fn start(&self) -> Result<Record> {
-        *self.time_limit.lock() = TimeLimit::new(self.ports.clock.monotonic(), self.timeout);
+        let now = self.ports.clock.monotonic();
+        *self.time_limit.lock() = TimeLimit::new(now, self.timeout);
+        *self.reported.lock() = Reported::new(now);
         Record::load(&*self.ports.journal).await.map_err(storage("reading the journal"))
     }
 

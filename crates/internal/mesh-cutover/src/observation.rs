@@ -7,7 +7,7 @@ use crate::processes::Answers;
 use crate::{ConsumerPhase, Phase, Record, User, UserState, WaitingKind};
 
 pub(crate) const STOP: &str = "cannot change brokers while it runs; stop it and repeat the command";
-const START: &str = "is stopped; start it with its current credential";
+const START: &str = "is stopped; its credential file has changed, so start it with the current one";
 
 /// A condition, as a sentence without the user's name.
 type Condition = (WaitingKind, String);
@@ -20,7 +20,8 @@ pub(crate) struct Observation<'a> {
     pub(crate) connections: Vec<String>,
     pub(crate) processes: Processes,
     pub(crate) answers: Answers,
-    pub(crate) on_target: bool,
+    /// The number of processes on the target. It is at most 1 unless its clients were listed.
+    pub(crate) target_processes: usize,
     pub(crate) source: Option<ConsumerState>,
     pub(crate) target: Option<ConsumerState>,
 }
@@ -34,7 +35,7 @@ impl<'a> Observation<'a> {
             connections: Vec::new(),
             processes: Processes::default(),
             answers: Answers::default(),
-            on_target: false,
+            target_processes: 0,
             source: None,
             target: None,
         }
@@ -44,8 +45,12 @@ impl<'a> Observation<'a> {
         !self.connections.is_empty()
     }
 
+    pub(crate) fn on_target(&self) -> bool {
+        self.target_processes > 0
+    }
+
     pub(crate) fn is_restart_only_on_target(&self, record: &Record) -> bool {
-        self.on_target && record.restart_only.contains(&self.user.name)
+        self.on_target() && record.restart_only.contains(&self.user.name)
     }
 
     pub(crate) fn may_write(&self) -> bool {
@@ -78,8 +83,8 @@ impl<'a> Observation<'a> {
     /// A process with an older phase assumes that an unreachable target holds none of its events.
     /// After a rollback, it would then handle newer events from the source first.
     pub(crate) fn owes_phase(&self, record: &Record) -> bool {
-        let is_frozen = self.answers.has_listener && self.answers.list.is_empty();
-        let has_reported = self.has_answered() && !is_frozen && !self.has_outdated_phase();
+        let has_answered = self.has_answered() && self.answers.list.len() >= self.target_processes;
+        let has_reported = has_answered && !self.has_outdated_phase();
         takes_part(&self.user.principal) && !self.is_excused(record) && !has_reported
     }
 
@@ -91,8 +96,8 @@ impl<'a> Observation<'a> {
     fn silence(&self, address: &str) -> Condition {
         let name = &self.user.name;
         let text = format!(
-            "has a process that does not answer on the target; check that it has \
-             {name}.json.move and can reach {address}"
+            "has a process that does not answer on the target yet; it needs {name}.json.move, and \
+             must be able to reach {address}"
         );
         (WaitingKind::Arming, text)
     }
@@ -136,7 +141,7 @@ impl<'a> Observation<'a> {
     }
 
     pub(crate) fn user_state(&self, phase: Phase) -> UserState {
-        match (self.on_source(), self.on_target) {
+        match (self.on_source(), self.on_target()) {
             (false, false) => UserState::Offline,
             (false, true) => UserState::Target,
             _ if self.processes.restart_only > 0 => UserState::RestartOnly,
@@ -248,10 +253,11 @@ impl<'a> Observation<'a> {
                 return (may_stop || record.stopped).then(|| (Stop, STOP.to_owned()));
             }
             _ if !record.stopped => return None,
-            _ if is_pending && !self.has_answered() => (
-                Disconnection,
-                "has a process that does not answer; it is disconnected after 10 s, and needs its `.move` file",
-            ),
+            _ if is_pending && !self.has_answered() => {
+                let (_, text) = self.silence(address);
+                let text = format!("{text}; it is disconnected from the source after 10 s");
+                return Some((Disconnection, text));
+            }
             _ if is_pending && !self.answers.are_idle() => {
                 (Disconnection, "has a publish or a call running on the source")
             }
@@ -284,11 +290,11 @@ impl<'a> Observation<'a> {
             Some(_) if self.state == UserState::Offline => {
                 (Start, "has a backlog on the target; start it")
             }
-            Some(_) if restarts && !self.on_target => (Stop, STOP),
+            Some(_) if restarts && !self.on_target() => (Stop, STOP),
             Some(state) => {
                 return Some(backlog(state.pending, state.in_flight.unwrap_or(0), "target"));
             }
-            None if restarts && self.on_target && may_stop => (Stop, STOP),
+            None if restarts && self.on_target() && may_stop => (Stop, STOP),
             None if restarts && record.stopped && self.state == UserState::Offline => {
                 (Start, START)
             }

@@ -58,11 +58,7 @@ impl Cutover {
         // A process needs two round trips to count its events on the source, and gets one more.
         let extra = *self.source_latency.lock() * 3;
         let extra_ms = extra.as_millis().try_into().unwrap_or(u16::MAX);
-        let answers = self.collect(user, Request { id, queue, extra_ms }, expected).await?;
-        let mut known = self.known_processes.lock();
-        let known = known.entry(user.name.clone()).or_default();
-        *known = answers.list.len().max(*known);
-        Ok(answers)
+        self.collect(user, Request { id, queue, extra_ms }, expected).await
     }
 
     async fn collect(&self, user: &User, request: Request, expected: usize) -> Result<Answers> {

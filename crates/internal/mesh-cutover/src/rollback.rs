@@ -240,7 +240,7 @@ impl Cutover {
         let mut remaining = Vec::new();
         for seen in &survey.users {
             let has_backlog = seen.backlog(record.phase) > 0;
-            if record.restart_only.contains(&seen.user.name) && (has_backlog || seen.on_target) {
+            if record.restart_only.contains(&seen.user.name) && (has_backlog || seen.on_target()) {
                 remaining.push(seen);
                 if has_backlog && run.promoted.insert(seen.user.name.clone()) {
                     self.update(record, |record| record.stopped = false).await?;

@@ -163,27 +163,24 @@ impl Cutover {
 
     /// Finds the processes that are connected to the target.
     async fn read_processes(&self, record: &Record, users: &mut [Observation<'_>]) -> Result<()> {
-        // A process that has only its target credential does not answer.
+        // A process does not answer if it is frozen, or has only its target credential.
+        let list_clients = || self.request(CLIENTS, self.ports.clients.clients());
         let clients = match record.phase {
-            Phase::Finishing | Phase::Finished => {
-                self.request(CLIENTS, self.ports.clients.clients()).await.unwrap_or_default()
-            }
-            _ if record.restart_only.is_empty() => Default::default(),
-            _ => self.request(CLIENTS, self.ports.clients.clients()).await?,
+            Phase::Finishing | Phase::Finished => list_clients().await.unwrap_or_default(),
+            _ if !record.restart_only.is_empty() => list_clients().await?,
+            Phase::Switched => list_clients().await.unwrap_or_default(),
+            _ => Default::default(),
         };
         let clients = &clients;
         let reads = all(users.iter_mut().map(|seen| async move {
+            let listed = clients.get(&seen.user.principal).copied().unwrap_or(0);
             if record.phase != Phase::Finished {
-                let mut expected = seen.expected_answers();
-                // A replica that is reconnecting after the fence is not listed, but its phase counts.
-                if record.phase == Phase::Switched {
-                    let known = self.known_processes.lock().get(&seen.user.name).copied();
-                    expected = expected.max(known.unwrap_or(0));
-                }
-                seen.answers = self.ask(seen.user, None, expected).await?;
+                // After the fence, a replica may be absent from the source, but its phase counts.
+                let on_target = if record.phase == Phase::Switched { listed } else { 0 };
+                seen.answers =
+                    self.ask(seen.user, None, seen.expected_answers().max(on_target)).await?;
             }
-            seen.on_target =
-                seen.answers.has_listener || clients.contains_key(&seen.user.principal);
+            seen.target_processes = listed.max(seen.answers.has_listener.into());
             Ok(())
         }));
         reads.await.map(drop)
@@ -236,7 +233,7 @@ impl Cutover {
         }
         let unread = users
             .iter()
-            .filter(|seen| !seen.on_target && seen.target.is_some_and(|state| state.pending > 0))
+            .filter(|seen| !seen.on_target() && seen.target.is_some_and(|state| state.pending > 0))
             .count();
         if unread > 0
             && record.phase == Phase::Switching
@@ -461,7 +458,7 @@ fn add_warnings(status: &mut Status, record: &Record, users: &[Observation<'_>])
     }
     if record.was_unarmed {
         let absent =
-            users.iter().filter(|it| !it.on_target && record.staged.contains(&it.user.name));
+            users.iter().filter(|it| !it.on_target() && record.staged.contains(&it.user.name));
         status.warnings.extend(absent.filter_map(|seen| delivery_step(seen.user)));
     }
     if let Some(count @ 1..) = record.left_behind {

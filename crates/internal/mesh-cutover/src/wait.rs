@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
 
-use mesh_core::port::{Clock, TransportError, timeout};
+use mesh_core::port::{Clock, ErrorKind, TransportError, timeout};
 
 use crate::status::Survey;
 use crate::{
-    Cutover, CutoverError, Progress, Record, Result, TARGET, Waiting, WaitingKind, broker,
+    ACCOUNTS, Cutover, CutoverError, Progress, Record, Result, TARGET, Waiting, WaitingKind, broker,
 };
 
 /// How long a request may take before it is reported.
@@ -35,8 +35,15 @@ pub(crate) enum Round {
 /// The monotonic times of the latest report, and of each recently reported message.
 #[derive(Default)]
 pub(crate) struct Reported {
-    latest: Option<Duration>,
+    latest: Duration,
     messages: BTreeMap<String, Duration>,
+}
+
+impl Reported {
+    /// Counts the first interval from the start of a command.
+    pub(crate) fn new(now: Duration) -> Self {
+        Self { latest: now, messages: BTreeMap::new() }
+    }
 }
 
 /// The deadline of the running command, and the steps that have been slow to answer.
@@ -119,12 +126,10 @@ impl Cutover {
     /// Returns whether there is another round, and if so waits for it.
     pub(crate) async fn repeats(&self, round: Result<Round>) -> Result<bool> {
         let has_time = self.ports.clock.monotonic() < self.time_limit.lock().deadline;
-        let is_connected = self.ports.target.is_ok();
         match round {
             Ok(Round::Repeat) if has_time => {}
-            // The target may be restarting or electing a leader.
             Err(CutoverError::Broker { step, source })
-                if has_time && step == TARGET && source.is_retryable() && is_connected =>
+                if has_time && self.may_recover(&step, &source) =>
             {
                 let message = format!("{step} failed: {source}");
                 let condition = Waiting { kind: WaitingKind::Broker, user: None, message };
@@ -134,6 +139,18 @@ impl Cutover {
         }
         self.ports.clock.sleep(POLL_INTERVAL).await;
         Ok(true)
+    }
+
+    /// Returns whether a failed request is likely to succeed in a later round.
+    fn may_recover(&self, step: &str, error: &TransportError) -> bool {
+        match step {
+            // The target may be restarting or electing a leader.
+            TARGET => error.is_retryable() && self.ports.target.is_ok(),
+            // For a minute after a node has crashed, RabbitMQ cannot close a connection that has
+            // looked up one of its queues.
+            ACCOUNTS => error.kind() == ErrorKind::TimedOut,
+            _ => false,
+        }
     }
 
     /// Ends a round in which there was nothing to do.
@@ -151,11 +168,11 @@ impl Cutover {
         // Other conditions usually end within the first interval.
         let is_first_backlog = reported.messages.is_empty()
             && conditions.iter().any(|it| it.kind == WaitingKind::Backlog);
-        let is_due = now >= *reported.latest.get_or_insert(now) + REPORT_INTERVAL;
+        let is_due = now >= reported.latest + REPORT_INTERVAL;
         if !is_due && !is_first_backlog {
             return;
         }
-        reported.latest = Some(now);
+        reported.latest = now;
         reported.messages.retain(|_, time| now < *time + REPEAT_INTERVAL);
         for Waiting { kind, user, message } in conditions {
             // A proof only waits for the other conditions.

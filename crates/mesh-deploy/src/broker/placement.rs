@@ -63,13 +63,11 @@ pub(crate) async fn spread_replies(
         return;
     }
     let running = nodes.iter().filter(|(_, is_running)| **is_running);
+    let running = running.map(|(node, _)| node.as_str());
     let placed = Vec::from_iter(missing.into_iter().zip(running.cycle()));
     let create = async {
         amqp.api.import(&json!({ "vhosts": definitions.rows("vhosts") })).await?;
-        for (queue, (node, _)) in placed {
-            amqp.api.create_queue_on(queue, node).await?;
-        }
-        Ok::<_, mesh_core::port::TransportError>(())
+        amqp.api.create_queues_on(&placed).await
     };
     if let Err(error) = create.await {
         tracing::warn!(%error, "cannot spread the reply queues over the nodes");

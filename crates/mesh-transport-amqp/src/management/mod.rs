@@ -188,15 +188,36 @@ impl ManagementApi {
         Ok(classic.map(|queue| (text(&queue["name"]), text(&queue["node"]))).collect())
     }
 
-    /// Creates a durable classic queue on `node`. An import cannot choose the node.
+    /// Creates durable classic queues, each on the node that is paired with it. An import cannot
+    /// choose the node.
+    ///
+    /// Unlike an import, this needs the `configure` permission. An administrator without any
+    /// permissions in the virtual host is given that one for the duration of the call.
     ///
     /// # Errors
-    /// The errors of [`import`](Self::import). The administrator needs the `configure` permission in
-    /// the virtual host.
-    pub async fn create_queue_on(&self, queue: &str, node: &str) -> Result<(), TransportError> {
-        let arguments = json!({ AmqpArgument::TYPE: "classic" });
-        let body = json!({ "durable": true, "arguments": arguments, "node": node });
-        self.http.put(&["queues", &self.vhost, queue], &body).await
+    /// The errors of [`import`](Self::import).
+    pub async fn create_queues_on(&self, queues: &[(&str, &str)]) -> Result<(), TransportError> {
+        let administrator: Value = self.http.get(&["whoami"], None).await?;
+        let name = text(&administrator["name"]);
+        let permissions = ["permissions", &self.vhost, &name];
+        let lacks_permissions = self.find::<IgnoredAny>(&permissions, None).await?.is_none();
+        if lacks_permissions {
+            let body = json!({ "configure": ".*", "write": "^$", "read": "^$" });
+            self.http.put(&permissions, &body).await?;
+        }
+        let created = async {
+            for (queue, node) in queues {
+                let arguments = json!({ AmqpArgument::TYPE: "classic" });
+                let body = json!({ "durable": true, "arguments": arguments, "node": node });
+                self.http.put(&["queues", &self.vhost, queue], &body).await?;
+            }
+            Ok(())
+        };
+        let created = created.await;
+        if lacks_permissions {
+            self.http.delete(&permissions).await?;
+        }
+        created
     }
 
     /// Returns the virtual host's `max-connections`, if it has such a limit.

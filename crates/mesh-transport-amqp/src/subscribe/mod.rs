@@ -246,17 +246,22 @@ enum Exit {
 impl<T: Send> Task<T> {
     async fn run(
         mut self,
-        mut session: Arc<Session>,
+        session: Arc<Session>,
         ready: oneshot::Sender<Result<(), TransportError>>,
     ) {
         let first = self.router.open(Arc::clone(&session), self.router.config.deadline).await;
         let is_tool = matches!(self.router.config.queue, QueueKind::Tool(_));
+        // The open queue, or the session in which to open it. A lost session must not be kept,
+        // because its sockets stay open until it is dropped.
         let mut current = match first {
-            Ok(queue) => Some(queue),
+            Ok(queue) => {
+                drop(session);
+                Ok(queue)
+            }
             // No request can arrive meanwhile, and the rest of the module must be able to start.
             Err(error) if is_tool && error.kind() == ErrorKind::Unavailable => {
                 tracing::warn!(%error, "cannot serve the tool yet; retrying");
-                None
+                Err(session)
             }
             Err(error) => {
                 self.registration.unregister();
@@ -266,13 +271,16 @@ impl<T: Send> Task<T> {
         };
         let _ = ready.send(Ok(()));
         let error = loop {
-            if let Some(mut queue) = current.take() {
-                if let Exit::Stopped = self.read(&mut queue).await {
-                    break None;
+            let session = match current {
+                Ok(mut queue) => {
+                    if let Exit::Stopped = self.read(&mut queue).await {
+                        break None;
+                    }
+                    self.router.buffer.interrupt();
+                    Arc::clone(&queue.session)
                 }
-                session = Arc::clone(&queue.session);
-                self.router.buffer.interrupt();
-            }
+                Err(session) => session,
+            };
             let router = &self.router;
             let open = |session: Arc<Session>, deadline| async move {
                 let opened = router.open(Arc::clone(&session), deadline).await;
@@ -283,7 +291,7 @@ impl<T: Send> Task<T> {
                 opened
             };
             let is_fatal = |error: &TransportError| !error.is_retryable();
-            let reopening = self.registration.resubscribe(Arc::clone(&session), open, is_fatal);
+            let reopening = self.registration.resubscribe(session, open, is_fatal);
             let drain_request = self.drain_request.as_mut().map(watch::Receiver::changed);
             let reopened = tokio::select! {
                 biased;
@@ -292,7 +300,7 @@ impl<T: Send> Task<T> {
                 reopened = reopening => Some(reopened),
             };
             match reopened {
-                Some(Ok(Some(queue))) => current = Some(queue),
+                Some(Ok(Some(queue))) => current = Ok(queue),
                 Some(ended) => break ended.err(),
                 None => {
                     self.finish_draining().await;

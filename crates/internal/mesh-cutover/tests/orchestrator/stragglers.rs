@@ -72,6 +72,18 @@ fn switch_ends_only_when_every_replica_has_read_the_new_phase() {
 }
 
 #[test]
+fn frozen_replica_is_awaited_after_the_source_has_dropped_it() {
+    scenario(async |context, cutover| {
+        let _current = context.mail().await;
+        context.arm().await;
+        let frozen = context.rehearsal.target().connect_live(user("n1.mail")).unwrap();
+        assert_eq!(assert_waits(cutover.switch(NOBODY).await, &[Arming]).phase, Phase::Switched);
+        frozen.transport().close(SECOND).await;
+        assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
+    });
+}
+
+#[test]
 fn neither_an_excused_module_nor_a_rollback_waits_for_the_phase() {
     scenario(async |context, cutover| {
         context.arm().await;
@@ -177,7 +189,7 @@ fn silent_process_is_reported_with_its_file_and_the_address() {
         let _unarmed = context.rehearsal.source().connect_live(user("n1.shop")).unwrap();
         let cutover = context.impatient().with_target_address("tls://bus:4222".into());
         let status = assert_waits(cutover.switch(NOBODY).await, &[Arming]);
-        let advice = "check that it has n1.shop.json.move and can reach tls://bus:4222";
+        let advice = "it needs n1.shop.json.move, and must be able to reach tls://bus:4222";
         assert!(status.waiting_for[0].message.ends_with(advice), "{status:#?}");
     });
 }
@@ -192,9 +204,14 @@ fn module_whose_files_never_change_can_move_with_a_restart() {
         assert_waits(cutover.switch(NOBODY).await, &[Stop]);
         mail.close(SECOND).await;
         context.publish(1).await;
-        assert_waits(cutover.switch(NOBODY).await, &[Start]);
+
+        // A late file prolongs the command, but the stopped module need not wait for that.
+        let _late = context.process("n1.shop", |target| target);
+        let (cutover, log) = Log::attach(cutover, &context.clock);
+        assert_waits(cutover.switch(NOBODY).await, &[Start, Arming]);
+        assert!(log.seconds_until("promoted", Some("n1.mail")).unwrap() < 5);
         let _mail = context.restart_only_mail().await;
-        assert_complete(cutover.switch(NOBODY).await, Phase::Switched);
+        assert_complete(cutover.switch(&only("n1.shop")).await, Phase::Switched);
         context.assert_mailed(&[1]).await;
     });
 }

@@ -97,11 +97,13 @@ pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure
 
 async fn execute(verb: &Verb, cutover: &Cutover, shell: &mut Shell) -> Result<Exit, Failure> {
     let result = match verb {
-        Verb::Plan(_) => {
-            let plan = cutover.plan().await?;
-            shell.print(&Output(&plan))?;
-            return Ok(Exit::success_if(plan.blockers.is_empty()));
-        }
+        Verb::Plan(_) => match cutover.plan().await {
+            Ok(plan) => {
+                shell.print(&Output(&plan))?;
+                return Ok(Exit::success_if(plan.blockers.is_empty()));
+            }
+            Err(error) => Err(error),
+        },
         Verb::Retire { quiet } => return retire(cutover, *quiet, shell).await,
         Verb::Arm(_) => cutover.arm().await,
         Verb::Status => cutover.status().await,

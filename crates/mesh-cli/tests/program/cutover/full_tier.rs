@@ -425,6 +425,8 @@ async fn mesh_leaves_a_rabbitmq_cluster_that_lost_its_classic_queues() {
     let victim = rig.source.nodes[2].name().to_owned();
     let control = rig.source.management.get(&["queues", "mesh", "control"]).await.unwrap();
     assert_eq!(control["node"], victim);
+    // `apply` has spread the reply queues, although its administrator has no permissions here.
+    assert!(!rig.run("mesh status").await.1.contains("the only node of these queues"));
     rig.complete(ARM).await;
     rig.complete(STATUS).await;
 
