@@ -32,7 +32,7 @@ use mesh_core::time::Timestamp;
 
 use crate::observation::Observation;
 use crate::status::Survey;
-use crate::{ACCOUNTS, Cutover, Phase, Record, Result, Round, User, all};
+use crate::{ACCOUNTS, Cutover, CutoverError, DISCONNECT, Phase, Record, Result, Round, User, all};
 
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How many users are closed at a time. If all reconnected at once, that would delay their events.
@@ -242,7 +242,12 @@ impl Cutover {
             return Ok(None);
         }
         if !names.is_empty() {
-            self.request(ACCOUNTS, self.ports.accounts.disconnect(&user.principal)).await?;
+            match self.request(DISCONNECT, self.ports.accounts.disconnect(&user.principal)).await {
+                // Even a healthy broker is slow to close a frozen client. The command can still end
+                // with its status, and the next one repeats this step.
+                Err(CutoverError::TimedOut { .. }) => return Ok(None),
+                result => result?,
+            }
         }
         Ok(Some(names))
     }

@@ -54,6 +54,7 @@ const STATISTICS_LAG: Duration = Duration::from_secs(10);
 const ACCOUNTS: &str = "a request to the source broker's management API";
 const SOURCE: &str = "a request to the source broker";
 const TARGET: &str = "a request to the target broker";
+const DISCONNECT: &str = "a request to close a user's connections to the source broker";
 const CONTROLLER: &str = "a request to the controller";
 
 type Result<T, E = CutoverError> = std::result::Result<T, E>;

@@ -13,7 +13,8 @@ use mesh_core::port::{Clock, ErrorKind, TransportError, timeout};
 
 use crate::status::Survey;
 use crate::{
-    ACCOUNTS, Cutover, CutoverError, Progress, Record, Result, TARGET, Waiting, WaitingKind, broker,
+    Cutover, CutoverError, DISCONNECT, Progress, Record, Result, TARGET, Waiting, WaitingKind,
+    broker,
 };
 
 /// How long a request may take before it is reported.
@@ -148,7 +149,7 @@ impl Cutover {
             TARGET => error.is_retryable() && self.ports.target.is_ok(),
             // For a minute after a node has crashed, RabbitMQ cannot close a connection that has
             // looked up one of its queues.
-            ACCOUNTS => error.kind() == ErrorKind::TimedOut,
+            DISCONNECT => error.kind() == ErrorKind::TimedOut,
             _ => false,
         }
     }
