@@ -36,6 +36,12 @@ fn deny_all(fixture: &Fixture, name: &str) {
     fixture.broker.set_permissions(&principal, &permissions(&principal, &[], &[]));
 }
 
+fn ordered_audit(cutover: &CutoverConnection) -> Broker {
+    let text = "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\ndelivery.ordered = true";
+    let manifest = ModuleManifest::parse("module.toml", text).unwrap();
+    Broker::builder(cutover.connection()).manifest(&manifest).build().unwrap()
+}
+
 /// An ordered `audit` after a switch: the marker exists, and the source denies its queue.
 struct Switched {
     source: Fixture,
@@ -57,9 +63,7 @@ impl Switched {
         let on_target = target.fake("audit");
         cutover.arm(on_target.connection()).unwrap();
 
-        let text = "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\ndelivery.ordered = true";
-        let manifest = ModuleManifest::parse("module.toml", text).unwrap();
-        let audit = Broker::builder(cutover.connection()).manifest(&manifest).build().unwrap();
+        let audit = ordered_audit(&cutover);
         let one_key = SubscribeOptions::new(filter("mail.sent")).ordered_by(|_| 0);
         let handler = Gate::default();
         let runs = listen(&audit, one_key, data, handler.handler()).await;
@@ -113,6 +117,31 @@ async fn rollback_waits_for_a_silent_target_even_if_the_phase_is_outdated() {
     mesh.on_target.faults.lock().unanswered_backlog = None;
     mesh.source.advance(SECOND).await;
     assert_eq!(mesh.runs.read(), ["1 #1"]);
+}
+
+#[tokio::test]
+async fn replica_without_the_target_yields_its_queue_after_a_reconnection() {
+    let (source, target, ..) = start("audit").await;
+    source.make_ordered().await;
+    let on_source = source.fake("audit");
+    let cutover = CutoverConnection::new(on_source.connection());
+    cutover.arm(target.connect("audit")).unwrap();
+    let audit = ordered_audit(&cutover);
+    let runs = listen(&audit, "mail.sent", data, hang).await;
+    let reconnect = async || {
+        on_source.faults.lock().reconnections += 1;
+        source.advance(SECOND).await;
+        ["consume", "dropped"].map(|call| on_source.calls.count(call))
+    };
+    source.advance(SECOND).await;
+    assert_eq!(reconnect().await, [1, 0]);
+    target.broker.disconnect(&module("n1", "audit"));
+    assert_eq!(reconnect().await, [1, 1]);
+
+    // No other replica has taken the queue, so this one returns to it.
+    source.publish(1).await;
+    source.advance(3 * SECOND).await;
+    assert_eq!(runs.read(), ["1 #1"]);
 }
 
 #[tokio::test]
@@ -261,6 +290,25 @@ async fn calls_avoid_the_idle_broker_unless_the_other_has_no_responder() {
     assert_eq!(call().await, "source");
     source.mail.close(SECOND).await;
     assert_eq!(call().await, "target");
+}
+
+#[tokio::test]
+async fn calls_of_a_person_follow_the_phase() {
+    let (source, target, ..) = start("audit").await;
+    source.mail.handle("send", |_| async { Ok("source") }).await.unwrap();
+    target.mail.handle("send", |_| async { Ok("target") }).await.unwrap();
+    let connect = |fixture: &Fixture| {
+        let alice = Principal::Person { name: "alice".parse().unwrap() };
+        fixture.broker.connect(alice, Permissions::allow_all()).unwrap()
+    };
+    let cutover = CutoverConnection::new(connect(&source));
+    cutover.arm(connect(&target)).unwrap();
+    let alice = Broker::builder(cutover.connection()).build_scoped::<crate::RequestOnly>().unwrap();
+    for (phase, expected) in [(UserPhase::Armed, "source"), (UserPhase::Switched, "target")] {
+        cutover.set_phase(Some(phase));
+        let reply = spawn_request(&alice, "send", (), SECOND).await.unwrap().unwrap();
+        assert_eq!(reply, expected);
+    }
 }
 
 #[tokio::test]

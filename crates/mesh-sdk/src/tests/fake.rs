@@ -36,6 +36,8 @@ pub(super) struct Faults {
     /// The consumer that the credential names.
     pub(super) consumer: Option<ConsumerName>,
     pub(super) revoked: bool,
+    /// How often the connection has been replaced.
+    pub(super) reconnections: u64,
     /// Errors for the next appends. With `TimedOut` the message is stored first.
     pub(super) append_errors: VecDeque<ErrorKind>,
     /// Requests for this consumer's backlog time out.
@@ -93,6 +95,10 @@ impl Transport for FakeTransport {
 
     fn states(&self) -> ConnectionStates {
         self.inner.transport().states()
+    }
+
+    fn session(&self) -> u64 {
+        1 + self.faults.lock().reconnections
     }
 
     async fn publish(

@@ -18,7 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::future::join;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use mesh_core::cutover::QueueAccess;
+use mesh_core::cutover::{QueueAccess, UserPhase};
 use mesh_core::port::{
     AckKind, Acker, DEFAULT_TIMEOUT, Deliveries, Delivery, ErrorKind, Incoming, Operation, Reason,
     ReceiveError, TransportError, timeout,
@@ -72,6 +72,8 @@ struct State {
     held: VecDeque<Delivery>,
     /// The session in which the source was last read.
     session: u64,
+    /// Until when the process leaves its queue to the other replicas.
+    yields_until: Duration,
     role: Role,
     role_since: Duration,
     /// The broker that is being checked, and since when it has not answered.
@@ -106,6 +108,11 @@ impl Gate {
     /// Waits until the process may subscribe on `side`.
     pub(super) async fn wait_for_turn(&self, side: SideKind) {
         if side == SideKind::Source {
+            let clock = self.shared.clock();
+            let pause = self.state.lock().yields_until.saturating_sub(clock.monotonic());
+            if !pause.is_zero() {
+                clock.sleep(pause).await;
+            }
             self.update(|state| state.machine.recheck());
         }
         loop {
@@ -202,6 +209,17 @@ impl Gate {
         let is_late = |(asked, since)| asked == side && now >= since + limit;
         broker.is_none_or(|broker| broker.is_disconnected())
             || state.unanswered.is_some_and(is_late)
+    }
+
+    /// Returns whether the process is armed, but could not read the target for its module.
+    ///
+    /// Only the active subscriber reads the target, so such a process would stall the module after
+    /// a switch. The orchestrator then disconnects all the replicas, but this one would usually be
+    /// the first to attach again. It therefore yields the queue at the start of each session.
+    fn must_yield(&self) -> bool {
+        let is_armed = self.shared.phase().is_some_and(|phase| phase != UserPhase::Unordered);
+        let target = self.shared.target();
+        is_armed && target.is_none_or(|it| it.is_disconnected() || it.marker.lock().is_stale)
     }
 
     /// Runs the checks that the machine asks for, one at a time.
@@ -324,8 +342,7 @@ impl Reader {
     fn poll_next(&self, context: &mut Context<'_>) -> Poll<Option<Item>> {
         let state = &mut *self.gate.observe();
         let Some(mut subscription) = state.lanes[self.side as usize].subscription.take() else {
-            let error = TransportError::new(ErrorKind::Conflict, Operation::Consume);
-            return Poll::Ready(Some(Err(ReceiveError::Ended(error))));
+            return unsubscribed();
         };
         let item = match self.side {
             SideKind::Source => self.poll_source(state, &mut subscription, context),
@@ -346,6 +363,10 @@ impl Reader {
         if std::mem::replace(&mut state.session, session) != session {
             state.machine.recheck();
             self.gate.changed.notify_waiters();
+            if self.gate.must_yield() {
+                state.yields_until = self.gate.shared.clock().monotonic() + GRACE;
+                return unsubscribed();
+            }
         }
         if !state.machine.may_pass(SideKind::Source) {
             return Poll::Pending;
@@ -392,6 +413,12 @@ impl Reader {
         };
         Delivery::new(message, info, Box::new(acker)).with_sender_verified(is_verified)
     }
+}
+
+/// Ends a stream with the error that makes its owner drop it, and wait for its next turn.
+fn unsubscribed() -> Poll<Option<Item>> {
+    let error = TransportError::new(ErrorKind::Conflict, Operation::Consume);
+    Poll::Ready(Some(Err(ReceiveError::Ended(error))))
 }
 
 impl Drop for Reader {
