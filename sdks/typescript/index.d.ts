@@ -61,7 +61,7 @@ export class Service {
    */
   start(): Promise<void>;
 
-  /** Starts the service, and closes it at SIGTERM or Ctrl-C. */
+  /** Starts the service, and closes it at SIGTERM or Ctrl-C. Another Ctrl-C ends the process at once. */
   run(options?: CloseOptions): Promise<void>;
 
   /** See {@link Broker.close}. The service can then be started again. */
@@ -69,6 +69,8 @@ export class Service {
 }
 
 export interface ServiceOptions extends ConnectOptions {
+  /** The version in the manifest. A host restarts the module when it changes. Default: `0.1.0`. */
+  version?: string;
   /** The events that the service publishes, such as `reserved`. */
   emits?: readonly string[];
   /** The tools that it calls, such as `shop.price`. */
@@ -282,7 +284,10 @@ export interface Broker {
    */
   health(): Promise<Health>;
 
-  /** Waits for SIGTERM or Ctrl-C, and then closes. It fails if the runtime dies first. */
+  /**
+   * Waits for SIGTERM or Ctrl-C, and then closes. It fails if the runtime dies first. Another Ctrl-C
+   * ends the process at once with status 130, and the broker redelivers the unfinished events.
+   */
   run(options?: CloseOptions): Promise<void>;
 
   /**
@@ -407,6 +412,7 @@ export interface Health {
   standby: boolean;
   stalled: boolean;
   timedOutHandlers: number;
+  overdueCalls: number;
 }
 
 /** JSON text that is sent unchanged, in place of data, an input or an output. */
@@ -457,5 +463,3 @@ export class Retry extends Error {
   constructor(message: string, delayMs: number);
   readonly delayMs: number;
 }
-
-export {};

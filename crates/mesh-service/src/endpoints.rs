@@ -64,8 +64,22 @@ impl Endpoints {
 
     /// Serves requests until the future is dropped. `is_ready` decides the result of `/readyz`.
     pub async fn serve(self, is_ready: impl Fn() -> bool + Send + Sync + 'static) {
+        self.serve_with_liveness(|| true, is_ready).await;
+    }
+
+    /// Like [`serve`](Self::serve), for a process that answers on behalf of another one.
+    #[doc(hidden)]
+    pub async fn serve_with_liveness(
+        self,
+        is_live: impl Fn() -> bool + Clone + Send + Sync + 'static,
+        is_ready: impl Fn() -> bool + Send + Sync + 'static,
+    ) {
         let is_ready = Arc::new(is_ready);
-        let mut routes = Router::new().route("/livez", get("live\n"));
+        let livez = move || match is_live() {
+            true => ready((StatusCode::OK, "live\n")),
+            false => ready((StatusCode::SERVICE_UNAVAILABLE, "not live\n")),
+        };
+        let mut routes = Router::new().route("/livez", get(livez));
         if let Some(metrics) = self.metrics {
             let is_ready = Arc::clone(&is_ready);
             let extra_metrics = self.extra_metrics.clone();

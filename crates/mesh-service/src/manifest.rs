@@ -17,6 +17,7 @@ use crate::message::Tool;
 #[derive(Debug, Default)]
 pub(crate) struct Declarations {
     pub(crate) name: String,
+    pub(crate) version: Option<String>,
     pub(crate) emits: BTreeSet<&'static str>,
     pub(crate) schemas: BTreeMap<&'static str, Value>,
     pub(crate) consumes: Vec<&'static str>,
@@ -43,7 +44,8 @@ impl Declarations {
             ("consumes", self.consumes.clone()),
             ("calls", self.calls.iter().copied().collect()),
         ];
-        let mut top = vec![("name", self.name.as_str().into()), ("version", "0.1.0".into())];
+        let version = self.version.as_deref().unwrap_or("0.1.0");
+        let mut top = vec![("name", self.name.as_str().into()), ("version", version.into())];
         for (key, names) in lists.into_iter().filter(|(_, names)| !names.is_empty()) {
             top.push((key, names.into()));
         }

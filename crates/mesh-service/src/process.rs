@@ -5,6 +5,7 @@ use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use mesh_admin::standalone::{self, Registration};
@@ -22,8 +23,12 @@ use crate::error::Error;
 use crate::service::Service;
 use crate::start::{Handle, IfUnavailable};
 
+/// A wrapper may pass on a Ctrl-C that this process has also received. It arrives within this time.
+const REPEATED_SIGNAL: Duration = Duration::from_millis(500);
+
 impl Service {
-    /// [Starts](Self::start) the service, and shuts it down on SIGTERM or Ctrl-C.
+    /// [Starts](Self::start) the service, and shuts it down on SIGTERM or Ctrl-C. Another Ctrl-C exits
+    /// the process at once with status 130, and the broker redelivers the unfinished events.
     ///
     /// It logs to standard error unless the application has installed a `tracing` subscriber.
     ///
@@ -47,8 +52,14 @@ impl Service {
         };
         signal.await;
         tracing::info!("shutting down");
-        handle.shutdown().await;
-        Ok(())
+        let interrupt = async {
+            tokio::time::sleep(REPEATED_SIGNAL).await;
+            tokio::signal::ctrl_c().await
+        };
+        tokio::select! {
+            _ = handle.shutdown() => Ok(()),
+            Ok(()) = interrupt => std::process::exit(130),
+        }
     }
 
     /// Connects to the broker and registers all handlers. It waits for an unreachable broker without

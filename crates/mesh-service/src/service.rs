@@ -114,6 +114,20 @@ impl<S: Send + Sync + 'static> Service<S> {
         Self { handlers: Vec::new(), declared, options: Options::default() }
     }
 
+    /// Sets the version in the printed manifest. A host restarts a module when its version changes.
+    /// Default: `0.1.0`.
+    ///
+    /// ```
+    /// # use mesh_service::Service;
+    /// let stock: Service = Service::new("stock").version("1.2.0");
+    /// assert_eq!(stock.manifest()?.version, "1.2.0");
+    /// # Ok::<(), mesh_service::Error>(())
+    /// ```
+    pub fn version(mut self, version: impl Into<String>) -> Self {
+        self.declared.version = Some(version.into());
+        self
+    }
+
     /// Handles the events of type `E`, concurrently and in no particular order.
     ///
     /// An error or a panic is [retried](Self::retry), unless a [`Failure`] says otherwise. A payload

@@ -10,9 +10,9 @@ from ._errors import (
     Retry,
     RuntimeExitedError,
     TimedOutError,
+    TooLargeError,
     ToolFailedError,
     ToolFailure,
-    TooLargeError,
 )
 from ._service import Service
 from ._types import Context, Event, Health, Published, RawJson, Subscription, ToolCall

@@ -1,5 +1,6 @@
 """Publishes and calls from threads. It uses no event loop, because none would survive a fork."""
 
+import _thread
 import asyncio
 import io
 import itertools
@@ -7,16 +8,18 @@ import json
 import os
 import subprocess
 import threading
+import time
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from ._broker import PROTOCOL, Broker, Options, build, full_name, millis
+from ._broker import PROTOCOL, Broker, Options, build, full_name, logger, millis
 from ._errors import MeshError, TimedOutError, from_response
 from ._payloads import encode
-from ._runtime import Message, cannot_start, exited, find_program, is_other_program, request_line
+from ._runtime import Handover, Message, cannot_start, exited, find_program, is_other_program, request_line
 from ._tracing import span
 from ._types import Context, Published
 
@@ -25,30 +28,52 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+# These are in seconds. The runtime enforces each timeout, so the margin matters only if it has stopped responding.
+DEFAULT_PUBLISH_TIMEOUT = 20
+RESPONSE_MARGIN = 5
+RECONNECT_DELAY = 5
+
 
 class BlockingClient:
     """Publishes and calls for a `Service`, from any thread of any process.
 
         shop.blocking.publish("order.placed", {"id": 7})
 
-    It uses the service's connection if the service is running in this process. Otherwise each process connects at
-    its first use, without handlers or `endpoints`. If that fails, the method raises `MeshError`, and the next one tries
-    again.
+    It uses the service's connection if the service is running in this process. Otherwise each process has a
+    connection of its own, without handlers or `endpoints`. A server calls `connect` to keep one open. Without that, a
+    process connects at its first use; if that fails, the method raises `MeshError`, and the next one tries again.
     """
 
     def __init__(self, service: "Service") -> None:
         self._service = service
         # By process ID. A forked child must neither use nor close what it has inherited.
         self._slots: dict[int, _Slot] = {}
+        self._stays_connected = False
 
     def connect(self) -> None:
-        """Connects now, which tells a host that a service without handlers is ready.
+        """Keeps this process and its forks connected, in the background. It does not wait for the broker.
 
-        With `MESH_PRINT_MANIFEST=1`, it prints the manifest and ends the process instead.
+        A host considers the module ready once it has connected. A refused credential is logged, and tried again every
+        5 s. Meanwhile, `publish` and `request` fail, or wait for an unreachable broker until their timeouts.
+        With `MESH_PRINT_MANIFEST=1`, this prints the manifest and ends the process instead.
+
+        Raises:
+            RuntimeExitedError: `mesh` is not installed.
         """
         self._service._print_manifest_if_asked()
-        if not self._running_broker():
-            self._connection(None)
+        if self._stays_connected:
+            return
+        self._stays_connected = True
+        # A server may fork as soon as this returns. Its children must not inherit the pipes of an unfinished `Popen`.
+        self._attempt()
+
+        # `Thread.start` would wait for the thread. Under gevent, that would run it in the fork that `Popen` makes.
+        def start_thread() -> None:
+            _thread.start_new_thread(self._stay_connected, ())
+
+        start_thread()
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=start_thread)
 
     def publish(
         self,
@@ -64,8 +89,7 @@ class BlockingClient:
             return _wait(broker, lambda: broker.publish(event, data, id=id, schema=schema, context=context))
         with span("publish", full_name(self._service.name, event), context, {}) as context:
             params = {"event": event, "body": encode(data), "id": id, "schema": schema, "context": context}
-            connection = self._connection(self._service._options.get("publish_timeout"))
-            return build(Published, connection.send("publish", params).result())
+            return build(Published, self._call("publish", params, self._publish_timeout()))
 
     def request(self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None) -> Any:
         """Calls a tool, and returns its output. See `Broker.request`."""
@@ -73,30 +97,60 @@ class BlockingClient:
             return _wait(broker, lambda: broker.request(tool, input, timeout=timeout, context=context))
         with span("request", tool, context, {}) as context:
             params = {"tool": tool, "body": encode(input), "timeoutMs": millis(timeout), "context": context}
-            return json.loads(self._connection(timeout).send("request", params).result()["body"])
+            return json.loads(self._call("request", params, timeout)["body"])
 
     def _running_broker(self) -> Broker | None:
         broker = self._service._broker
         return broker if broker and not broker._runtime.is_inherited else None
 
-    def _connection(self, timeout: float | None) -> "_Connection":
-        slot = self._slots.setdefault(os.getpid(), _Slot())
-        with slot.lock:
-            if slot.connection is None or slot.connection.ended:
-                options = self._service._options
-                params = {"protocol": PROTOCOL, "service": self._service._declaration(), "wait": False}
-                params["publishTimeoutMs"] = millis(options.get("publish_timeout"))
-                connection = _Connection(options)
-                slot.initialized = connection.send("initialize", params)
-                slot.initialized.add_done_callback(connection.end_if_failed)
-                slot.connection = connection
-            connection, initialized = slot.connection, slot.initialized
+    def _publish_timeout(self) -> float:
+        timeout = self._service._options.get("publish_timeout")
+        return DEFAULT_PUBLISH_TIMEOUT if timeout is None else timeout
+
+    def _call(self, method: str, params: Message, timeout: float) -> Any:
+        timeout = min(timeout, threading.TIMEOUT_MAX - RESPONSE_MARGIN)
+        connection, initialized = self._attempt()
         # Threads wait outside the lock, so that they share one attempt instead of making theirs in turn.
         try:
             initialized.result(timeout)
         except TimeoutError:
             raise TimedOutError("timed_out", f"cannot connect to the broker within {timeout} s") from None
-        return connection
+        try:
+            return connection.send(method, params).result(timeout + RESPONSE_MARGIN)
+        except TimeoutError:
+            raise TimedOutError("timed_out", f"`mesh runtime` has not responded within {timeout} s") from None
+
+    def _attempt(self) -> tuple["_Connection", Future[Any]]:
+        """Returns this process's runtime, and the result of its attempt to connect. It starts one if necessary."""
+        slot = self._slots.setdefault(os.getpid(), _Slot())
+        with slot.lock:
+            if slot.connection is None or slot.connection.ended:
+                params = {
+                    "protocol": PROTOCOL,
+                    "service": self._service._declaration(),
+                    "wait": self._stays_connected,
+                    "publishTimeoutMs": millis(self._publish_timeout()),
+                }
+                connection = _Connection(self._service._options)
+                slot.initialized = connection.send("initialize", params)
+                slot.initialized.add_done_callback(connection.end_if_failed)
+                slot.connection = connection
+            return slot.connection, slot.initialized
+
+    def _stay_connected(self) -> None:
+        """Replaces a runtime that has failed. One that has connected reconnects by itself."""
+        logged = None
+        while True:
+            try:
+                connection, initialized = self._attempt()
+                initialized.result()
+                logged = None
+                raise connection.exited.result()
+            except MeshError as error:
+                if str(error) != logged:
+                    logged = str(error)
+                    logger.error("%s is not connected, and tries again: %s", self._service.name, error)
+            time.sleep(RECONNECT_DELAY)
 
 
 @dataclass
@@ -112,7 +166,7 @@ def _wait(broker: Broker, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
             hint = "await the service's own method, or move the caller to a thread"
             raise MeshError("invalid", f"a blocking call would stop the service's event loop; {hint}")
     broker._runtime.check_usable()
-    return asyncio.run_coroutine_threadsafe(operation(), broker._loop).result()
+    return Handover(broker._loop, operation).result()
 
 
 def render_manifest(declaration: Message, options: Options) -> str:
@@ -136,11 +190,14 @@ class _Connection:
             )
         except OSError as error:
             raise cannot_start(self._program, error) from None
+        self._process_id = os.getpid()
+        _connections.add(self)
         self._ids = itertools.count(1)
         self._pending: dict[int, Future[Any]] = {}
         # Held while a line is written, and while `ended` is set.
         self._lock = threading.Lock()
         self.ended: MeshError | None = None
+        self.exited = Future[MeshError]()
         threading.Thread(target=self._read, name="mesh", daemon=True).start()
 
     def send(self, method: str, params: Message) -> Future[Any]:
@@ -164,6 +221,13 @@ class _Connection:
         if isinstance(error := response.exception(), MeshError):
             self.end(error)
 
+    def detach_after_fork(self) -> None:
+        """Ends the reader's input. Under gevent the reader survives a fork, and would take the parent's responses."""
+        assert self._process.stdout
+        if not self._process.stdout.closed:
+            with open(os.devnull) as empty:
+                os.dup2(empty.fileno(), self._process.stdout.fileno(), inheritable=False)
+
     def _write(self, line: bytes) -> None:
         assert self._process.stdin
         try:
@@ -177,8 +241,9 @@ class _Connection:
             raise
 
     def _read(self) -> None:
-        assert isinstance(self._process.stdout, io.RawIOBase) and self._process.stdin
-        with io.BufferedReader(self._process.stdout) as output:
+        assert self._process.stdout and self._process.stdin
+        # gevent replaces the pipe with a wrapper of its own.
+        with io.BufferedReader(cast(io.RawIOBase, self._process.stdout)) as output:
             try:
                 while (line := output.readline()).endswith(b"\n"):
                     message = json.loads(line)
@@ -186,10 +251,26 @@ class _Connection:
                         self._pending.pop(message["id"]).set_exception(from_response(message["error"]))
                     elif "result" in message:
                         self._pending.pop(message["id"]).set_result(message["result"])
+                if os.getpid() != self._process_id:
+                    return
                 self.end(exited(self._program, self._process.wait()))
             except ValueError:
                 self.end(is_other_program(self._program))
         self._process.stdin.close()
         self._process.wait()
+        assert self.ended
         for response in self._pending.values():
             response.set_exception(self.ended)
+        self.exited.set_result(self.ended)
+
+
+_connections: weakref.WeakSet[_Connection] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for connection in _connections:
+        connection.detach_after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -12,6 +12,7 @@ import re
 import signal
 import sys
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +29,8 @@ from ._types import Context, Event, EventHandler, Health, Published, Subscriptio
 
 PROTOCOL = 2
 MAX_ERROR_LENGTH = 4096
+# A wrapper such as `uv run` may pass on a Ctrl-C that this process has also received, within this many seconds.
+REPEATED_SIGNAL = 0.5
 
 _DELIBERATE = (Reject, Retry, ToolFailure, Undecodable)
 _YIELDS = "a handler cannot contain `yield`, because its code would never run; return a value instead"
@@ -53,6 +56,9 @@ class _Run(NamedTuple):
 
     id: int | None
     context: Context
+
+
+_NO_RUN = _Run(None, Context())
 
 
 class Options(TypedDict, total=False):
@@ -167,7 +173,7 @@ class Broker:
         self._handlers: list[tuple[Callable[[Any], object], str]] = []
         # The running handlers, by the ID of the runtime's request.
         self._runs: dict[int, asyncio.Task[object]] = {}
-        self._current_run = ContextVar("current_run", default=_Run(None, Context()))
+        self._current_run = ContextVar("current_run", default=_NO_RUN)
         # The signals that `run` is handling.
         self._signals: list[signal.Signals] = []
         self._closing: asyncio.Task[None] | None = None
@@ -260,12 +266,17 @@ class Broker:
         return build(Health, await self._runtime.request("health", {}))
 
     async def run(self, timeout: float = 8) -> None:
-        """Waits for SIGTERM or Ctrl-C, and then closes. It raises `RuntimeExitedError` if the runtime dies first."""
+        """Waits for SIGTERM or Ctrl-C, and then closes. It raises `RuntimeExitedError` if the runtime dies first.
+
+        Another Ctrl-C ends the process at once with status 130, and the broker redelivers the unfinished events.
+        """
         self._runtime.check_usable()
         # On Windows, Ctrl-C cancels the main task instead.
         self._signals = [] if sys.platform == "win32" else [signal.SIGTERM, signal.SIGINT]
         for number in self._signals:
             self._loop.add_signal_handler(number, self._start_closing, timeout)
+        if self._signals:
+            _exit_at_second_interrupt()
         try:
             reason = await asyncio.shield(self._reader)
         finally:
@@ -356,9 +367,10 @@ class Broker:
     def _start_handler(
         self, request: Message, received: Event | ToolCall, to_result: Callable[[object, BaseException | None], Message]
     ) -> None:
+        handler, name = self._handlers[request["params"]["handler"]]
+
         async def run() -> object:
             self._current_run.set(_Run(request["id"], received.context))
-            handler, name = self._handlers[request["params"]["handler"]]
             if isinstance(received, Event):
                 running = span("process", f"{received.module}.{received.name}", received.context, {}, received.id)
             else:
@@ -371,7 +383,7 @@ class Broker:
             del self._runs[request["id"]]
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, (*_DELIBERATE, asyncio.CancelledError)):
-                logger.error("a handler failed", exc_info=error)
+                logger.error("the handler failed for %s", _describe_message(received, name), exc_info=error)
             try:
                 self._runtime.respond(request["id"], to_result(task.result() if error is None else None, error))
             except Exception as unsendable:
@@ -380,6 +392,22 @@ class Broker:
 
         self._runs[request["id"]] = asyncio.create_task(run())
         self._runs[request["id"]].add_done_callback(respond)
+
+
+def _exit_at_second_interrupt() -> None:
+    """Adds to the event loop's handling of Ctrl-C. Unlike that, this also runs while a handler blocks the loop."""
+    previous = signal.getsignal(signal.SIGINT)
+    first = math.inf
+
+    def on_interrupt(number: int, frame: FrameType | None) -> None:
+        nonlocal first
+        first = min(first, time.monotonic())
+        if time.monotonic() - first > REPEATED_SIGNAL:
+            os._exit(130)
+        if callable(previous):
+            previous(number, frame)
+
+    signal.signal(signal.SIGINT, on_interrupt)
 
 
 def check_handler(handler: object) -> None:
@@ -432,6 +460,12 @@ def _call_result(output: object, error: BaseException | None) -> Message:
         return {"failure": {"code": "MESH.BAD_REQUEST", "message": _describe(error)}}
     code = "MESH.HANDLER_FAILED" if isinstance(error, MeshError) else "MESH.HANDLER_PANICKED"
     return {"failure": {"code": code, "message": _describe(error)}}
+
+
+def _describe_message(received: Event | ToolCall, tool: str) -> str:
+    if isinstance(received, ToolCall):
+        return f"a call of {tool}"
+    return f"the event {received.module}.{received.name} with ID {received.id!r}, attempt {received.attempt}"
 
 
 def _describe(error: BaseException) -> str:

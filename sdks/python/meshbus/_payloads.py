@@ -202,7 +202,9 @@ def _dataclass(cls: Any, known: dict[Any, Converter]) -> Converter:
 def _is_pydantic(annotation: Any) -> bool:
     """Returns whether a type contains a pydantic model or constraint, as `list[Order]` may."""
     is_constraint = type(annotation).__module__.startswith("pydantic.")
-    return is_constraint or hasattr(annotation, "__pydantic_validator__") or any(map(_is_pydantic, get_args(annotation)))
+    return (
+        is_constraint or hasattr(annotation, "__pydantic_validator__") or any(map(_is_pydantic, get_args(annotation)))
+    )
 
 
 @functools.lru_cache(maxsize=1024)

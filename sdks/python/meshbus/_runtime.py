@@ -1,20 +1,24 @@
 """The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md."""
 
 import asyncio
+import concurrent.futures
 import itertools
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from ._errors import MeshError, RuntimeExitedError, TimedOutError, TooLargeError, from_response
 
 MAX_LINE_BYTES = 8 << 20
 # The limit for unanswered publishes, and for calls. The runtime then never has to stop reading.
 WINDOW = 256
+# How many seconds another thread waits for the broker's event loop to begin an operation.
+HANDOVER_TIMEOUT = 20.0
 
 INSTALL = (
     "install the meshbus wheel for this platform, which contains `mesh`, or set MESH_BIN to the path of `mesh`"
@@ -24,6 +28,7 @@ INSTALL = (
 
 NEEDS_OWN_LOOP = "keep the event loop that connected running, or use a `Service` and its `blocking` client"
 
+T = TypeVar("T")
 Message = dict[str, Any]
 _ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
 
@@ -39,7 +44,9 @@ def cannot_start(program: str, error: OSError) -> MeshError:
 
 
 def exited(program: str, status: int) -> MeshError:
-    return RuntimeExitedError("runtime", f"`{program} runtime` has exited (status {status}); its log is on standard error")
+    return RuntimeExitedError(
+        "runtime", f"`{program} runtime` has exited (status {status}); its log is on standard error"
+    )
 
 
 def is_other_program(program: str) -> MeshError:
@@ -55,6 +62,44 @@ def _line(message: Message) -> bytes:
     if len(line) > MAX_LINE_BYTES:
         raise TooLargeError("too_large", f"the message is larger than {MAX_LINE_BYTES} bytes")
     return line
+
+
+class Handover(Generic[T]):
+    """Runs an operation on the broker's event loop, on behalf of another thread.
+
+    That loop may itself be waiting for the thread, as it does if an async test calls a synchronous test client. The
+    caller therefore gives up unless the operation begins in time, and it then never runs.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, operation: Callable[[], Awaitable[T]]) -> None:
+        # The first to acquire this decides: the loop by beginning, or the caller by giving up.
+        self._decision = threading.Lock()
+
+        async def run() -> T:
+            if not self._decision.acquire(blocking=False):
+                raise asyncio.CancelledError
+            return await operation()
+
+        self._future = asyncio.run_coroutine_threadsafe(run(), loop)
+
+    def result(self) -> T:
+        concurrent.futures.wait([self._future], HANDOVER_TIMEOUT)
+        self._check_begun()
+        return self._future.result()
+
+    async def result_async(self) -> T:
+        result = asyncio.wrap_future(self._future)
+        try:
+            await asyncio.wait([result], timeout=HANDOVER_TIMEOUT)
+            self._check_begun()
+            return await result
+        finally:
+            result.cancel()
+
+    def _check_begun(self) -> None:
+        if self._decision.acquire(blocking=False):
+            hint = "in a test, call a synchronous client with `asyncio.to_thread`"
+            raise TimedOutError("timed_out", f"the broker's event loop is blocked, so nothing was sent; {hint}")
 
 
 class Runtime:
@@ -130,7 +175,7 @@ class Runtime:
         self.check_usable()
         if asyncio.get_running_loop() is not self._loop:
             # The caller is on another thread, such as that of a plain function's handler.
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.request(method, params), self._loop))
+            return await Handover(self._loop, lambda: self.request(method, params)).result_async()
         # The response is a result or a MeshError, because a cancelled caller never retrieves it.
         response = self._loop.create_future()
         if method == "publish":

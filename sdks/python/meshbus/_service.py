@@ -34,6 +34,7 @@ class Service:
     `MESH_PRINT_MANIFEST=1`, they print the manifest and end the process.
 
     Args:
+        version: The version in the manifest. A host restarts the module when it changes.
         emits: The events that the service publishes, such as `reserved`.
         calls: The tools that it calls, such as `shop.price`.
         delivery: The settings of a manifest's `[delivery]` table, such as `{"handler_timeout": "30s"}`.
@@ -46,6 +47,7 @@ class Service:
         self,
         name: str,
         *,
+        version: str = "0.1.0",
         emits: Sequence[str] = (),
         calls: Sequence[str] = (),
         delivery: Mapping[str, int | str] | None = None,
@@ -53,12 +55,13 @@ class Service:
     ) -> None:
         self.name = name
         self.blocking = BlockingClient(self)
-        self._declared = {"name": name, "sdk": "mesh-python", "emits": emits, "calls": calls}
+        self._declared = {"name": name, "version": version, "sdk": "mesh-python", "emits": emits, "calls": calls}
         self._delivery = dict(delivery or {})
         self._options = options
         self._subscriptions: list[Subscription] = []
         self._tools: list[tuple[str, str, Callable[[ToolCall], object]]] = []
         self._broker: Broker | None = None
+        self._is_in_test_mesh = False
 
     def on(self, pattern: str, *, ordered_by: str | None = None) -> Callable[[Handler], Handler]:
         """Registers an event handler, as `Broker.subscribe` does. `ordered_by` makes the module ordered.
@@ -121,17 +124,23 @@ class Service:
         return render_manifest(self._declaration(), self._options)
 
     def run(self, timeout: float = 8) -> None:
-        """Runs the service until SIGTERM or Ctrl-C. Its handlers then have `timeout` seconds to finish."""
+        """Runs the service until SIGTERM or Ctrl-C. Its handlers then have `timeout` seconds to finish.
+
+        Another Ctrl-C ends the process at once.
+        """
         with suppress(asyncio.CancelledError, KeyboardInterrupt):
             asyncio.run(self._run(timeout))
 
     async def __aenter__(self) -> Self:
-        async with until_signal():
-            await self._start()
+        # A test client may run the application's lifespan while `TestMesh` is running the service.
+        if not self._is_in_test_mesh:
+            async with until_signal():
+                await self._start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._stop()
+        if not self._is_in_test_mesh:
+            await self._stop()
 
     async def _run(self, timeout: float) -> None:
         # This ends the wait for the broker. `Broker.run` then takes the signal over.

@@ -118,3 +118,4 @@ class Health:
     standby: bool
     stalled: bool
     timed_out_handlers: int
+    overdue_calls: int

@@ -54,9 +54,11 @@ class TestMesh:
     async def __aenter__(self) -> Self:
         self._fakes.clear()
         await self._service._start(in_memory=True)
+        self._service._is_in_test_mesh = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        self._service._is_in_test_mesh = False
         await self._service._stop(0)
 
     async def publish(self, event: str, data: object, *, id: str | None = None) -> Published:
@@ -69,7 +71,7 @@ class TestMesh:
         return json.loads(reply["body"])
 
     async def fake(self, tool: str, handler: Callable[..., object]) -> None:
-        """Serves one of the service's `calls`, such as `shop.price`, like `Service.serve`. It replaces an earlier fake."""
+        """Serves one of the service's `calls`, such as `shop.price`, like `Service.serve`. It replaces any other."""
         broker = self._service.broker
         if tool in self._fakes:
             broker._handlers[self._fakes[tool]] = (with_payload(handler, ToolCall), tool)
@@ -87,7 +89,10 @@ class TestMesh:
         history = await self._send("test.settle", timeoutMs=millis(timeout))
         return History(
             {name: [json.loads(body) for body in bodies] for name, bodies in history["published"].items()},
-            [DeadLetter(it["name"], json.loads(it["body"]), it["reason"], it["error"]) for it in history["deadLetters"]],
+            [
+                DeadLetter(it["name"], json.loads(it["body"]), it["reason"], it["error"])
+                for it in history["deadLetters"]
+            ],
         )
 
     async def _send(self, method: str, **params: object) -> Any:

@@ -9,6 +9,8 @@ import queue
 import signal
 import socket
 import subprocess
+import sys
+import threading
 import time
 import unittest
 import urllib.error
@@ -25,10 +27,10 @@ from meshbus import (
     RuntimeExitedError,
     Service,
     TimedOutError,
+    TooLargeError,
     ToolCall,
     ToolFailedError,
     ToolFailure,
-    TooLargeError,
     connect,
 )
 
@@ -39,7 +41,26 @@ async def hang(_: object) -> None:
     await asyncio.Future()
 
 
+async def get(address: str, path: str) -> str:
+    """Returns the body of a successful response, or else its status."""
+    while True:
+        try:
+            with urllib.request.urlopen(f"http://{address}{path}") as response:
+                return str(response.read().decode())
+        except urllib.error.HTTPError as error:
+            return str(error.code)
+        except urllib.error.URLError:
+            await asyncio.sleep(0.01)
+
+
 class ClientTest(unittest.IsolatedAsyncioTestCase):
+    def reserve_address(self) -> str:
+        """A socket that does not listen refuses connections, and keeps its port from other tests."""
+        reserved = self.enterContext(socket.socket())
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        return f"127.0.0.1:{reserved.getsockname()[1]}"
+
     async def open(self, name: str, manifest: str) -> Broker:
         Path(f"{name}.toml").write_text(f"name = '{name}'\nversion = '1'\n{manifest}")
         broker = await connect(f"{name}.toml")
@@ -231,7 +252,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             child.start()
             publish(40)
             child.join(60)
-            connection = shop.blocking._connection(None)
+            connection = shop.blocking._attempt()[0]
             connection._process.kill()
             while not connection.ended:
                 time.sleep(0.01)
@@ -241,25 +262,58 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             await asyncio.to_thread(publish_everywhere)
             self.assertEqual({await asyncio.wait_for(received.get(), 60) for _ in range(80)}, set(range(80)))
 
-    async def test_without_a_broker_the_service_is_unready_and_a_signal_ends_the_wait(self) -> None:
-        # A socket that does not listen refuses connections, and keeps its port from other tests.
-        broker, endpoints = [self.enterContext(socket.socket()) for _ in range(2)]
-        endpoints.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        for reserved in broker, endpoints:
-            reserved.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{endpoints.getsockname()[1]}"
-        down = Service("shop", emits=["a"], endpoints=address, env={"MESH_URL": f"nats://127.0.0.1:{broker.getsockname()[1]}"})
+    def test_background_connection_logs_a_refusal_and_is_made_again_after_a_fork(self) -> None:
+        # This has a process of its own, because the hook for forks cannot be removed.
+        script = """if True:
+            import logging, os, pathlib, time
+            from meshbus import Service, _blocking
 
-        async def get(path: str) -> str:
-            while True:
-                try:
-                    with urllib.request.urlopen(f"http://{address}{path}") as response:
-                        return str(response.read().decode())
-                except urllib.error.HTTPError as error:
-                    return str(error.code)
-                except urllib.error.URLError:
+            def wait_for(name):
+                while not os.path.exists(name):
+                    time.sleep(0.01)
+
+            _blocking.RECONNECT_DELAY = 0.05
+            pathlib.Path("web.toml").write_text("name = 'web'\\nversion = '1'")
+            logging.basicConfig(handlers=[logging.FileHandler("web.log", delay=True)])
+            env = {"MESH_CREDENTIAL": "missing.json", "MESH_MANIFEST": "web.toml", "MESH_READY_FILE": "ready"}
+            Service("web", env=env).blocking.connect()
+            wait_for("web.log")
+            assert not os.path.exists("ready")
+            del env["MESH_CREDENTIAL"]
+            wait_for("ready")
+            os.remove("ready")
+            if os.fork() == 0:
+                wait_for("ready")
+                os._exit(0)
+            os.wait()
+        """
+        subprocess.run([sys.executable, "-c", script], check=True, timeout=120)
+        self.assertRegex(Path("web.log").read_text(), "web is not connected.*missing.json")
+
+    async def test_tool_that_ignores_its_cancellation_fails_the_probes_until_it_returns(self) -> None:
+        address = self.reserve_address()
+        name = f"m{uuid.uuid4()}"
+        shop = Service(f"{name}-shop", calls=[f"{name}.count"])
+        stock = Service(name, delivery={"handler_timeout": "1s"}, grace=0.1, endpoints=address)
+        released = threading.Event()
+        self.addCleanup(released.set)
+        stock.serve("count")(lambda: released.wait())
+
+        async def expect(responses: list[str]) -> None:
+            async with asyncio.timeout(60):
+                while [await get(address, "/livez"), await get(address, "/readyz")] != responses:
                     await asyncio.sleep(0.01)
 
+        async with stock, shop:
+            with self.assertRaises(TimedOutError):
+                await shop.request(f"{name}.count", None, timeout=2)
+            await expect(["503", "503"])
+            released.set()
+            await expect(["live\n", "ready\n"])
+
+    async def test_without_a_broker_the_service_is_unready_and_a_signal_ends_the_wait(self) -> None:
+        address = self.reserve_address()
+        down = Service("shop", emits=["a"], endpoints=address, env={"MESH_URL": f"nats://{self.reserve_address()}"})
         with self.assertRaises(MeshError) as raised:
             down.blocking.publish("a", 1)
         self.assertEqual(pickle.loads(pickle.dumps(raised.exception)).kind, "disconnected")
@@ -268,7 +322,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
         noted: list[int] = []
         self.addCleanup(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda it, _: noted.append(it)))
         starting = asyncio.create_task(down.__aenter__())
-        self.assertEqual([await get("/livez"), await get("/readyz")], ["live\n", "503"])
+        self.assertEqual([await get(address, "/livez"), await get(address, "/readyz")], ["live\n", "503"])
         signal.raise_signal(signal.SIGTERM)
         with self.assertRaisesRegex(MeshError, "a signal has ended the wait"):
             await starting
@@ -276,11 +330,11 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
 
         Path("up.toml").write_text("name = 'up'\nversion = '1'\nemits = ['a']\nconsumes = ['shop.a']")
         async with await connect("up.toml", endpoints=address) as up:
-            self.assertEqual(await get("/readyz"), "503")
+            self.assertEqual(await get(address, "/readyz"), "503")
             await up.subscribe("shop.a", hang)
             await up.publish("a", 1)
-            self.assertEqual(await get("/readyz"), "ready\n")
-            self.assertRegex(await get("/metrics"), r"messaging_client_sent_messages.*mesh.events.up.a.* 1")
+            self.assertEqual(await get(address, "/readyz"), "ready\n")
+            self.assertRegex(await get(address, "/metrics"), r"messaging_client_sent_messages.*mesh.events.up.a.* 1")
 
 
 if __name__ == "__main__":

@@ -5,11 +5,13 @@ import functools
 import re
 import unittest
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Any, Literal
+from unittest.mock import patch
 from uuid import UUID
 
 from meshbus import Event, MeshError, NoRespondersError, Service, TimedOutError, ToolCall, ToolFailedError
@@ -78,7 +80,10 @@ class PayloadTest(unittest.TestCase):
             ('{"id": -1}', "data: the ID is negative"),
             ('{"id": 1, "key": "secret"}', "data.key: expected a UUID"),
             ('{"id": 1, "days": "secret"}', "data.days: expected an array"),
-            ('{"id": 1, "totals": {"net": "NaN"}}', "data.totals.net: expected a decimal number, or data.totals.net: expected a number"),
+            (
+                '{"id": 1, "totals": {"net": "NaN"}}',
+                "data.totals.net: expected a decimal number, or data.totals.net: expected a number",
+            ),
             ('{"id": 1, "size": true}', "data.size: expected one of [1, 2]"),
             ('{"id": 1, "replaces": {"id": 1, "colour": "secret"}}', "data.replaces.colour: expected one of ['red']"),
             ('{"id": 1, "lines": [{"unitPrice": 0}]}', "data.lines[0].unitPrice: Input should be greater than 0"),
@@ -111,7 +116,7 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
                 Service("stock").on("shop.placed")(handler)
 
     def test_manifest_follows_the_code(self) -> None:
-        stock = Service("stock", delivery={"max_attempts": 3})
+        stock = Service("stock", version="2", delivery={"max_attempts": 3})
         stock.on("shop.placed", ordered_by="/id")(lambda: None)
 
         @stock.serve("count")
@@ -120,6 +125,7 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
 
         for line in ['sdk = "mesh-python"', 'consumes = ["shop.placed"]', "ordered = true", 'description = "Counts."']:
             self.assertIn(line, stock.manifest())
+        self.assertIn('version = "2"', stock.manifest())
         with self.assertRaisesRegex(MeshError, "expected a sequence"):
             Service("stock", emits="reserved").manifest()
 
@@ -183,6 +189,29 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
             await mesh.fake("shop.price", lambda: asyncio.sleep(3600))
             with self.assertRaises(TimedOutError):
                 await stock.request("shop.price", None, timeout=0.05)
+
+    async def test_failure_is_logged_with_its_event(self) -> None:
+        stock = Service("stock", delivery={"max_attempts": 1})
+        stock.on("shop.*")(lambda: 1 / 0)
+        async with TestMesh(stock) as mesh:
+            with self.assertLogs("meshbus") as log:
+                await mesh.publish("shop.placed", 1, id="first")
+                await mesh.settle()
+        self.assertIn("shop.placed with ID 'first', attempt 1", log.output[0])
+
+    async def test_thread_gives_up_if_the_event_loop_is_waiting_for_it(self) -> None:
+        shop = Service("shop", emits=["placed"])
+
+        async def publish() -> None:
+            await shop.publish("placed", 1)
+
+        # The second `async with` is an application's lifespan.
+        async with TestMesh(shop) as mesh, shop:
+            with ThreadPoolExecutor() as threads, patch("meshbus._runtime.HANDOVER_TIMEOUT", 0.01):
+                for call in threads.submit(asyncio.run, publish()), threads.submit(shop.blocking.publish, "placed", 2):
+                    self.assertRegex(str(call.exception(60)), "event loop is blocked")
+            await shop.publish("placed", 3)
+            self.assertEqual((await mesh.settle()).published, {"shop.placed": [3]})
 
     async def test_misuse_fails_at_once(self) -> None:
         shop = Service("shop", emits=["placed"])

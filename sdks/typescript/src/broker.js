@@ -1,14 +1,16 @@
 // index.d.ts documents the public API.
 
-import { AsyncLocalStorage } from "node:async_hooks";
-import { setMaxListeners } from "node:events";
-import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
-import { types } from "node:util";
+"use strict";
 
-import { MeshError, Reject, Retry, ToolFailure, Undecodable } from "./errors.js";
-import { MAX_TIMER_MS, Runtime, Window, withCallerStack } from "./runtime.js";
-import { inSpan, loadTracing } from "./tracing.js";
+const { AsyncLocalStorage } = require("node:async_hooks");
+const { setMaxListeners } = require("node:events");
+const { setTimeout: sleep } = require("node:timers/promises");
+const { fileURLToPath } = require("node:url");
+const { types } = require("node:util");
+
+const { MeshError, Reject, Retry, ToolFailure, Undecodable } = require("./errors.js");
+const { MAX_TIMER_MS, Runtime, Window, withCallerStack } = require("./runtime.js");
+const { inSpan } = require("./tracing.js");
 
 /** @import * as api from "../index.js" */
 /** @typedef {{ context: api.Context, controller: AbortController, isFinished: boolean }} Run */
@@ -17,10 +19,12 @@ const PROTOCOL = 2;
 const DEFAULT_GRACE_MS = 10_000;
 const DEFAULT_REQUEST_MS = 30_000;
 const DEFAULT_CLOSE_MS = 8000;
+/** A wrapper such as `npm start` may pass on a Ctrl-C that this process has also received, within this time. */
+const REPEATED_SIGNAL_MS = 500;
 const MAX_ERROR_LENGTH = 4096;
 const YIELDS = "a handler cannot be a generator, because its code would never run; return a value instead";
 
-export class RawJson {
+class RawJson {
   /** @param {string} text */
   constructor(text) {
     this.text = text;
@@ -28,14 +32,14 @@ export class RawJson {
 }
 
 /** @type {typeof api.connect} */
-export async function connect(manifest, options = {}) {
+async function connect(manifest, options = {}) {
   const broker = new Broker(options);
   await broker.initialize({ manifest: manifest instanceof URL ? fileURLToPath(manifest) : manifest });
   return broker;
 }
 
 /** @implements {api.Broker} */
-export class Broker {
+class Broker {
   node = "";
   module = "";
   closed = Promise.resolve();
@@ -67,7 +71,6 @@ export class Broker {
     const timeouts = { publishTimeoutMs: millis(publishTimeoutMs), graceMs: millis(graceMs) };
     const params = { protocol: PROTOCOL, processId: process.pid, wait, concurrency, endpoints, ...source, ...timeouts };
     try {
-      await loadTracing();
       const identity = await this.runtime.request("initialize", params);
       this.node = identity.node;
       this.module = identity.module;
@@ -79,7 +82,10 @@ export class Broker {
       if (reason.kind === "closed") return;
       // The broker redelivers the events of the running handlers.
       for (const run of this.#runs.values()) run.controller.abort(reason);
-      setTimeout(() => this.#runs.size > 0 && exit(`${reason.message}, and a handler has not stopped`), graceMs).unref();
+      setTimeout(
+        () => this.#runs.size > 0 && exit(`${reason.message}, and a handler has not stopped`),
+        graceMs,
+      ).unref();
       throw reason;
     });
   }
@@ -132,12 +138,11 @@ export class Broker {
 
   /** @type {api.Broker["run"]} */
   async run(options) {
-    const close = () => void this.close(options);
-    process.on("SIGTERM", close).on("SIGINT", close);
+    const stopListening = onSignal(() => void this.close(options));
     try {
       await this.closed;
     } finally {
-      process.off("SIGTERM", close).off("SIGINT", close);
+      stopListening();
     }
   }
 
@@ -225,21 +230,27 @@ export class Broker {
    */
   async #runHandler(id, { handler, body, ...received }, payload, onSuccess, onFailure) {
     const run = { context: received.context, controller: new AbortController(), isFinished: false };
+    const { handler: handle, name: registered } = this.#handlers[handler];
+    const isEvent = payload === "data";
+    const name = isEvent ? `${received.module}.${received.name}` : registered;
     this.#runs.set(id, run);
     try {
       received[payload] = JSON.parse(body);
       received.json = body;
       received.signal = run.controller.signal;
-      const { handler: handle, name } = this.#handlers[handler];
-      const isEvent = payload === "data";
-      const message = { name: isEvent ? `${received.module}.${received.name}` : name, parent: run.context, id: received.id };
-      const output = await inSpan(isEvent ? "process" : "handle", message, () => this.#currentRun.run(run, handle, received));
+      const message = { name, parent: run.context, id: received.id };
+      const output = await inSpan(isEvent ? "process" : "handle", message, () =>
+        this.#currentRun.run(run, handle, received),
+      );
       // A wrapper hides a generator function from `checkHandler`.
       if (types.isGeneratorObject(output)) throw new MeshError("invalid", YIELDS);
       this.runtime.respond(id, onSuccess(output));
     } catch (error) {
       const isDeliberate = [Reject, Retry, ToolFailure, Undecodable].some((kind) => error instanceof kind);
-      if (!isDeliberate && !run.controller.signal.aborted) console.error(error);
+      if (!isDeliberate && !run.controller.signal.aborted) {
+        const event = `the event ${name} with ID ${JSON.stringify(received.id)}, attempt ${received.attempt}`;
+        console.error("mesh: the handler failed for %s:", isEvent ? event : `a call of ${name}`, error);
+      }
       try {
         this.runtime.respond(id, onFailure(error));
       } catch (unsendable) {
@@ -252,8 +263,24 @@ export class Broker {
   }
 }
 
+/**
+ * Calls `close` at SIGTERM or Ctrl-C, and exits at a further Ctrl-C. Returns the function that undoes this.
+ *
+ * @param {() => void} close
+ */
+function onSignal(close) {
+  let firstMs = Infinity;
+  const listener = (/** @type {NodeJS.Signals} */ signal) => {
+    firstMs = Math.min(firstMs, performance.now());
+    if (signal === "SIGINT" && performance.now() - firstMs > REPEATED_SIGNAL_MS) process.exit(130);
+    close();
+  };
+  process.on("SIGTERM", listener).on("SIGINT", listener);
+  return () => process.off("SIGTERM", listener).off("SIGINT", listener);
+}
+
 /** @param {unknown} handler */
-export function checkHandler(handler) {
+function checkHandler(handler) {
   if (typeof handler !== "function") throw new MeshError("invalid", "the handler is not a function");
   if (types.isGeneratorFunction(handler)) throw new MeshError("invalid", YIELDS);
 }
@@ -269,7 +296,13 @@ function eventFailure(error) {
 /** @param {unknown} error */
 function toolFailure(error) {
   if (error instanceof ToolFailure) {
-    return { failure: { code: error.code, message: describe(error), details: error.details === undefined ? null : encode(error.details) } };
+    return {
+      failure: {
+        code: error.code,
+        message: describe(error),
+        details: error.details === undefined ? null : encode(error.details),
+      },
+    };
   }
   if (error instanceof Undecodable) return { failure: { code: "MESH.BAD_REQUEST", message: describe(error) } };
   const code = error instanceof MeshError ? "MESH.HANDLER_FAILED" : "MESH.HANDLER_PANICKED";
@@ -292,7 +325,7 @@ function describe(error) {
  *
  * @param {unknown} value
  */
-export function encode(value) {
+function encode(value) {
   if (value instanceof RawJson) return value.text;
   try {
     const json = JSON.stringify(value ?? null);
@@ -316,7 +349,7 @@ function refuseLoss(_, value) {
  *
  * @param {number | undefined} duration
  */
-export function millis(duration) {
+function millis(duration) {
   return duration === undefined ? undefined : Math.ceil(Math.min(Math.max(duration, 0), MAX_TIMER_MS));
 }
 
@@ -326,7 +359,7 @@ export function millis(duration) {
  * @param {AbortSignal | undefined} signal
  * @returns {Promise<T>}
  */
-export function untilAborted(promise, signal) {
+function untilAborted(promise, signal) {
   if (signal === undefined) return promise;
   return new Promise((resolve, reject) => {
     const abort = () => reject(signal.reason);
@@ -347,3 +380,5 @@ function exit(reason) {
   console.error(`mesh: exiting, because ${reason}`);
   process.exit(1);
 }
+
+module.exports = { Broker, checkHandler, connect, encode, millis, onSignal, RawJson, untilAborted };

@@ -1,6 +1,8 @@
 // index.d.ts documents these classes.
 
-export class MeshError extends Error {
+"use strict";
+
+class MeshError extends Error {
   /** @override */
   name = "MeshError";
 
@@ -16,7 +18,7 @@ export class MeshError extends Error {
   }
 }
 
-export class ToolFailure extends Error {
+class ToolFailure extends Error {
   /** @override */
   name = "ToolFailure";
 
@@ -32,12 +34,12 @@ export class ToolFailure extends Error {
   }
 }
 
-export class Reject extends Error {
+class Reject extends Error {
   /** @override */
   name = "Reject";
 }
 
-export class Retry extends Error {
+class Retry extends Error {
   /** @override */
   name = "Retry";
 
@@ -52,7 +54,9 @@ export class Retry extends Error {
 }
 
 /** A payload does not match its handler's schema. */
-export class Undecodable extends Error {
+class Undecodable extends Error {
   /** @override */
   name = "Undecodable";
 }
+
+module.exports = { MeshError, Reject, Retry, ToolFailure, Undecodable };

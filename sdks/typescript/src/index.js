@@ -1,5 +1,9 @@
-// index.d.ts documents the public API.
+// index.d.ts documents the public API. The package is CommonJS, because Jest cannot load an ES module by default.
 
-export { connect, RawJson } from "./broker.js";
-export { MeshError, Reject, Retry, ToolFailure } from "./errors.js";
-export { Service, TestMesh } from "./service.js";
+"use strict";
+
+const { connect, RawJson } = require("./broker.js");
+const { MeshError, Reject, Retry, ToolFailure } = require("./errors.js");
+const { Service, TestMesh } = require("./service.js");
+
+module.exports = { connect, MeshError, RawJson, Reject, Retry, Service, TestMesh, ToolFailure };

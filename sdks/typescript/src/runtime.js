@@ -1,14 +1,15 @@
 // The JSON-RPC connection to `mesh runtime`, as specified in docs/reference/runtime.md.
 
-import { spawn } from "node:child_process";
-// Bundlers' usual banner imports `createRequire` by name, which may be done only once.
-import nodeModule from "node:module";
+"use strict";
 
-import { MeshError, ToolFailure } from "./errors.js";
+const { spawn } = require("node:child_process");
+const { createRequire } = require("node:module");
+
+const { MeshError, ToolFailure } = require("./errors.js");
 
 const MAX_LINE_BYTES = 8 << 20;
 /** Node.js fires a longer timer at once. */
-export const MAX_TIMER_MS = 2 ** 31 - 1;
+const MAX_TIMER_MS = 2 ** 31 - 1;
 
 const BINARY_PACKAGE = `@meshbus/cli-${process.platform}-${process.arch}`;
 const INSTALL = ["linux", "darwin"].includes(process.platform)
@@ -22,8 +23,10 @@ const INSTALL = ["linux", "darwin"].includes(process.platform)
 function findProgram(env) {
   if (env.MESH_BIN) return env.MESH_BIN;
   try {
-    // A CommonJS bundle has no `import.meta`.
-    return nodeModule.createRequire(import.meta.url ?? __filename).resolve(`${BINARY_PACKAGE}/bin/mesh`);
+    // A bundler would rewrite `require.resolve`, and a bundle that is an ES module has no `__filename`.
+    return createRequire(typeof __filename === "string" ? __filename : process.argv[1]).resolve(
+      `${BINARY_PACKAGE}/bin/mesh`,
+    );
   } catch {
     return "mesh";
   }
@@ -31,7 +34,7 @@ function findProgram(env) {
 
 /** @typedef {{ id?: number, method?: string, params?: any, result?: any, error?: any }} Message */
 
-export class Runtime {
+class Runtime {
   #child;
   #onRequest;
   #nextId = 1;
@@ -108,7 +111,7 @@ export class Runtime {
    * @param {object} message
    */
   #write(message) {
-    const line = JSON.stringify(message) + "\n";
+    const line = `${JSON.stringify(message)}\n`;
     // A UTF-16 code unit takes at most three bytes, so most lines need no counting.
     if (line.length * 3 > MAX_LINE_BYTES && Buffer.byteLength(line) > MAX_LINE_BYTES) {
       throw new MeshError("too_large", `the message is larger than ${MAX_LINE_BYTES} bytes`);
@@ -161,7 +164,7 @@ export class Runtime {
  * @template T
  * @param {Promise<T>} response
  */
-export async function withCallerStack(response) {
+async function withCallerStack(response) {
   try {
     return await response;
   } catch (error) {
@@ -171,7 +174,7 @@ export async function withCallerStack(response) {
 }
 
 /** Limits the number of unanswered requests, so that the runtime never has to stop reading. */
-export class Window {
+class Window {
   #free = 256;
   /** @type {Map<number, () => void>} The waiting senders, by their place in the queue. */
   #waiting = new Map();
@@ -224,3 +227,5 @@ export class Window {
     this.#free++;
   }
 }
+
+module.exports = { MAX_TIMER_MS, Runtime, Window, withCallerStack };

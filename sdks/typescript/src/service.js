@@ -1,8 +1,10 @@
 // index.d.ts documents these classes.
 
-import { Broker, checkHandler, encode, millis, untilAborted } from "./broker.js";
-import { MeshError, Undecodable } from "./errors.js";
-import { Runtime } from "./runtime.js";
+"use strict";
+
+const { Broker, checkHandler, encode, millis, onSignal, untilAborted } = require("./broker.js");
+const { MeshError, Undecodable } = require("./errors.js");
+const { Runtime } = require("./runtime.js");
 
 /** @import * as api from "../index.js" */
 
@@ -10,7 +12,7 @@ import { Runtime } from "./runtime.js";
 let startInMemory;
 
 /** @implements {api.Service} */
-export class Service {
+class Service {
   #declared;
   #options;
   /** @type {api.Subscription[]} */
@@ -28,9 +30,9 @@ export class Service {
    * @param {string} name
    * @param {api.ServiceOptions} options
    */
-  constructor(name, { emits, calls, delivery, ...options } = {}) {
+  constructor(name, { version, emits, calls, delivery, ...options } = {}) {
     this.name = name;
-    this.#declared = { name, sdk: "mesh-typescript", emits, calls, delivery };
+    this.#declared = { name, version, sdk: "mesh-typescript", emits, calls, delivery };
     this.#options = options;
   }
 
@@ -83,15 +85,14 @@ export class Service {
   /** @type {api.Broker["run"]} */
   async run(options) {
     // Listening comes first, so that a signal also ends the wait for an unreachable broker.
-    const close = () => void this.close(options);
-    process.on("SIGTERM", close).on("SIGINT", close);
+    const stopListening = onSignal(() => void this.close(options));
     try {
       const broker = await this.#start(false);
       await broker.closed;
     } catch (error) {
       if (!(error instanceof MeshError && error.kind === "closed")) throw error;
     } finally {
-      process.off("SIGTERM", close).off("SIGINT", close);
+      stopListening();
     }
   }
 
@@ -138,7 +139,7 @@ export class Service {
 }
 
 /** @implements {api.TestMesh} */
-export class TestMesh {
+class TestMesh {
   #broker;
   /** @type {Map<string, (call: api.ToolCall) => unknown>} */
   #fakes = new Map();
@@ -171,14 +172,18 @@ export class TestMesh {
     this.#fakes.set(tool, handler);
     if (isServed) return;
     // A fake that never answers is the way to test a timeout, so it must not keep the mesh busy.
-    const serve = (/** @type {api.ToolCall} */ call) => untilAborted(Promise.resolve(this.#fakes.get(tool)?.(call)), call.signal);
+    const serve = (/** @type {api.ToolCall} */ call) =>
+      untilAborted(Promise.resolve(this.#fakes.get(tool)?.(call)), call.signal);
     await this.#broker.runtime.request("test.handle", { tool, handler: this.#broker.register(serve, tool) });
   }
 
   /** @type {api.TestMesh["settle"]} */
   async settle({ timeoutMs } = {}) {
-    const { published, deadLetters } = await this.#broker.runtime.request("test.settle", { timeoutMs: millis(timeoutMs) });
-    for (const name in published) published[name] = published[name].map((/** @type {string} */ body) => JSON.parse(body));
+    const { published, deadLetters } = await this.#broker.runtime.request("test.settle", {
+      timeoutMs: millis(timeoutMs),
+    });
+    for (const name in published)
+      published[name] = published[name].map((/** @type {string} */ body) => JSON.parse(body));
     const parse = (/** @type {any} */ { body, ...letter }) => ({ ...letter, data: JSON.parse(body) });
     return { published, deadLetters: deadLetters.map(parse) };
   }
@@ -214,3 +219,5 @@ function withPayload(root, given) {
   };
   return [checked, options];
 }
+
+module.exports = { Service, TestMesh };

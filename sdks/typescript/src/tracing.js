@@ -1,6 +1,8 @@
 // Records spans if the OpenTelemetry API is installed. Their names are those of the Rust SDK.
 
-import { MeshError } from "./errors.js";
+"use strict";
+
+const { MeshError } = require("./errors.js");
 
 /** @import { Context } from "../index.js" */
 
@@ -14,10 +16,11 @@ const OPERATIONS = /** @type {const} */ ({
 
 /** @type {typeof import("@opentelemetry/api") | undefined} */
 let otel;
-
-/** Looks for the API. A top-level `await` would keep CommonJS programs from loading this package. */
-export async function loadTracing() {
-  otel ??= await import("@opentelemetry/api").catch(() => undefined);
+try {
+  // Bundlers treat a `require` as optional only in a `try` block.
+  otel = require("@opentelemetry/api");
+} catch {
+  otel = undefined;
 }
 
 /**
@@ -30,7 +33,7 @@ export async function loadTracing() {
  * @param {(trace?: Context) => T | Promise<T>} run Receives the span's headers.
  * @returns {T | Promise<T>}
  */
-export function inSpan(operation, { name, parent = {}, id }, run) {
+function inSpan(operation, { name, parent = {}, id }, run) {
   if (otel === undefined) return run();
   const { context, propagation, trace, ROOT_CONTEXT, SpanKind, SpanStatusCode } = otel;
   const [kind, type, prefix] = OPERATIONS[operation];
@@ -44,7 +47,9 @@ export function inSpan(operation, { name, parent = {}, id }, run) {
   };
   // A handler has inherited whatever span was active when the module connected.
   const base = propagation.extract(type === "process" ? ROOT_CONTEXT : context.active(), parent);
-  const span = trace.getTracer("meshbus").startSpan(`${operation} ${subject}`, { kind: SpanKind[kind], attributes }, base);
+  const span = trace
+    .getTracer("meshbus")
+    .startSpan(`${operation} ${subject}`, { kind: SpanKind[kind], attributes }, base);
   const active = trace.setSpan(base, span);
   return context.with(active, async () => {
     try {
@@ -61,3 +66,5 @@ export function inSpan(operation, { name, parent = {}, id }, run) {
     }
   });
 }
+
+module.exports = { inSpan };

@@ -14,8 +14,14 @@
 //! Until then the SDK holds the event and its ordering key, so a retry never runs beside the
 //! original. The result of a cancelled run is ignored, because a handler that returns early can look
 //! as if it had succeeded.
+//!
+//! A call is never retried, so a tool that ignores its cancellation does not fail the module. It may
+//! have blocked the module's event loop, though, which the runtime's own probes would not show. Such
+//! a call is *overdue* after the grace period, and the module is unready until it is answered. Once it
+//! has also run for longer than an event handler may, the module is *hung*, and not live.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -63,6 +69,9 @@ pub(crate) struct RemoteHandlers {
     /// The sources of event IDs, by the ID of the run.
     event_ids: Mutex<HashMap<u64, Arc<EventIds>>>,
     pub(crate) timeouts: AtomicU64,
+    /// Each overdue call holds a receiver of the first, and each hung run one of the second.
+    overdue: watch::Sender<()>,
+    hung: watch::Sender<()>,
 }
 
 impl RemoteHandlers {
@@ -74,7 +83,19 @@ impl RemoteHandlers {
             cancel_all: watch::Sender::new(false),
             event_ids: Mutex::default(),
             timeouts: AtomicU64::new(0),
+            overdue: watch::Sender::new(()),
+            hung: watch::Sender::new(()),
         }
+    }
+
+    /// Returns the number of calls that are unanswered a grace period after their cancellation.
+    pub(crate) fn overdue_calls(&self) -> usize {
+        self.overdue.receiver_count()
+    }
+
+    /// Returns whether only a restart can be expected to help the module.
+    pub(crate) fn is_hung(&self) -> bool {
+        self.hung.receiver_count() > 0
     }
 
     pub(crate) async fn event(
@@ -135,18 +156,19 @@ impl RemoteHandlers {
             timeout_ms: call.timeout.map(|timeout| timeout.as_millis()),
         };
         let failed = |message: String| ToolFailure::new(codes::FAILED, message);
-        // A call is never retried, so a handler that ignores this cancellation does no harm.
         let mut has_expired = false;
         let cancel_when_expired = async {
             sleep_for(call.timeout).await;
             has_expired = true;
-            self.cancel(id).await;
-            pending().await
+            // The notification waits if the module has stopped reading.
+            join(self.cancel(id), self.watch_expired(tool, call.timeout.unwrap_or_default()))
+                .await
+                .1
         };
         let result = tokio::select! {
             biased;
             result = self.run(Run { id, method: "call", name: tool, timeout: None }, &params) => result,
-            never = cancel_when_expired => never,
+            never = cancel_when_expired => match never {},
         };
         match result {
             // This reply can overtake the caller's own timer, and is not the handler's fault.
@@ -161,6 +183,28 @@ impl RemoteHandlers {
                 Err(failed("the handler was cancelled, because its module is closing".to_owned()))
             }
         }
+    }
+
+    /// Counts a call that has been cancelled after `elapsed` as overdue and then as hung, until the
+    /// future is dropped.
+    async fn watch_expired(&self, tool: &str, elapsed: Duration) -> Infallible {
+        sleep(self.grace).await;
+        if self.overdue_calls() == 0 {
+            tracing::warn!(
+                "the module is not ready, because the tool {tool} is still running {:?} after it \
+                 was cancelled; it may be blocking the event loop",
+                self.grace
+            );
+        }
+        let _overdue = self.overdue.subscribe();
+        sleep(self.event_timeout.saturating_sub(elapsed)).await;
+        if !self.is_hung() {
+            tracing::error!(
+                "the module is not live, because the tool {tool} has exceeded the handler timeout"
+            );
+        }
+        let _hung = self.hung.subscribe();
+        pending().await
     }
 
     /// Returns the source of event IDs of an event handler that is still running.
@@ -201,6 +245,8 @@ impl RemoteHandlers {
                 "the handler for {} is still running {:?} after it was cancelled",
                 run.name, self.grace
             );
+            // Process 1 of a container cannot be killed from inside, but a liveness probe can end it.
+            let _hung = self.hung.subscribe();
             drop(join(self.peer.fail(&reason), confirmed).await);
         }
         Err(stopped)

@@ -150,14 +150,27 @@ impl Session {
             _ => return Err(Error::invalid_params("expected either `manifest` or `service`")),
         };
 
+        let grace = params.grace_ms.map_or(DEFAULT_GRACE, millis);
+        let peer = Arc::clone(&self.peer);
+        let handlers =
+            Arc::new(RemoteHandlers::new(peer, manifest.delivery.handler_timeout, grace));
+
         // The endpoints answer while the module waits for the broker, and report it as unready.
         let mut tasks = JoinSet::new();
         let started = Arc::new(OnceLock::new());
         if let Some(address) = &params.endpoints {
             let started = Arc::clone(&started);
             let manifest = manifest.clone();
-            let is_ready = move || started.get().is_some_and(|broker| is_ready(broker, &manifest));
-            tasks.spawn(Endpoints::bind(address).await?.serve(is_ready));
+            let handlers = Arc::clone(&handlers);
+            let is_live = {
+                let handlers = Arc::clone(&handlers);
+                move || !handlers.is_hung()
+            };
+            let is_ready = move || {
+                handlers.overdue_calls() == 0
+                    && started.get().is_some_and(|broker| is_ready(broker, &manifest))
+            };
+            tasks.spawn(Endpoints::bind(address).await?.serve_with_liveness(is_live, is_ready));
         }
 
         let if_unavailable = match params.wait {
@@ -183,11 +196,9 @@ impl Session {
         let broker = builder.build().map_err(Error::invalid)?;
         started.get_or_init(|| broker.clone());
 
-        let grace = params.grace_ms.map_or(DEFAULT_GRACE, millis);
-        let peer = Arc::clone(&self.peer);
         Ok(Module {
             broker,
-            handlers: Arc::new(RemoteHandlers::new(peer, manifest.delivery.handler_timeout, grace)),
+            handlers,
             manifest,
             manifest_source,
             if_unavailable,
@@ -281,8 +292,10 @@ impl Module {
 
     fn health(&self) -> Value {
         let health = self.broker.health();
+        let overdue_calls = self.handlers.overdue_calls();
         json!({
-            "healthy": health.is_healthy(),
+            "healthy": health.is_healthy() && overdue_calls == 0,
+            "overdueCalls": overdue_calls,
             "connected": health.is_connected(),
             "subscriptions": errors_by_name(&health.subscriptions),
             "tools": errors_by_name(&health.tools),

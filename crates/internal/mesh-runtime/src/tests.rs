@@ -361,13 +361,19 @@ async fn another_modules_failure_cannot_add_lines_to_the_output() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tool_handler_is_cancelled_when_its_caller_gives_up_but_never_fails_the_module() {
+async fn tool_handler_is_cancelled_when_its_caller_gives_up_and_only_makes_the_module_unhealthy() {
     let mut client = Client::new().await.subscribed().await;
     client.call("handle", json!({ "handler": 2, "tool": "count" })).await;
     assert!(client.shop.request::<_, _, u8>("stock.count", &()).await.is_err());
     let call = client.expect("call").await;
     assert_eq!(client.expect("cancel").await["params"]["id"], call["id"]);
-    client.expect_silence(3600 * SECOND).await;
+    for (wait, is_healthy) in [(9, true), (2, false), (3600, false)] {
+        client.expect_silence(wait * SECOND).await;
+        assert_eq!(client.call("health", json!({})).await["result"]["healthy"], is_healthy);
+    }
+    client.answer(&call, json!({ "body": "1" })).await;
+    client.expect_silence(SECOND).await;
+    assert_eq!(client.call("health", json!({})).await["result"]["healthy"], true);
 }
 
 #[tokio::test(start_paused = true)]

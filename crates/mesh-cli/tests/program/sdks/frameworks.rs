@@ -10,7 +10,7 @@ use mesh_core::event::TraceContext;
 use mesh_sdk::{Endpoint, Propagator};
 use mesh_service::standalone::{self, Registration};
 use mesh_service::{Context, Event, Service};
-use mesh_tests::servers::Port;
+use mesh_tests::servers::{Port, PostgresServer};
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
@@ -24,10 +24,13 @@ use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::*;
 
-const PYTHON_PACKAGES: &str = "fastapi==0.170.9 flask==3.1.3 gunicorn==27.0.1 \
-    opentelemetry-sdk==1.46.2 uvicorn==0.58.0 uvloop==0.24.0";
+const PYTHON_PACKAGES: &str = "django==5.2.20 fastapi==0.170.9 flask==3.1.3 gevent==26.9.0 \
+    gunicorn==27.0.1 httpx==0.29.0 opentelemetry-sdk==1.46.2 psycopg[binary]==3.3.11 pytest==9.2.0 \
+    pytest-asyncio==1.5.0 uvicorn==0.58.0 uvloop==0.24.0";
 const NODE_PACKAGES: &str = "@opentelemetry/api@1.9.1 @opentelemetry/sdk-trace-node@2.12.2 \
     express@5.3.0 tsx@4.23.18 vitest@4.1.12";
+const COMMONJS_PACKAGES: &str =
+    "@types/node@20.19.43 jest@30.5.2 ts-jest@29.4.16 typescript@5.9.3 webpack@5.114.5";
 const WEB_GUIDE: &str = include_str!("../../../../../docs/guides/web.md");
 
 /// A virtual environment with the SDK and the frameworks.
@@ -86,14 +89,17 @@ impl Shop {
         let headers = format!("content-type: application/json\r\ncontent-length: {}", body.len());
         write!(stream, "{request} HTTP/1.0\r\n{headers}\r\n\r\n{body}").unwrap();
         let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
+        // A worker that is being replaced may close the connection.
+        drop(stream.read_to_string(&mut response));
         response
     }
 
     async fn place_orders(&self, ids: std::ops::Range<u32>) {
         for id in ids {
             let order = json!({ "id": id, "article": "lamp" }).to_string();
-            assert_contains(&self.send("POST /orders", &order).await, &format!("placed-{id}"));
+            // Like a customer, this tries again while the server is connecting.
+            let place = async || self.send("POST /orders", &order).await;
+            wait_until(async || place().await.contains(&format!("placed-{id}"))).await;
             self.bus.expect(&format!("reserved order {id}")).await;
         }
     }
@@ -109,6 +115,8 @@ async fn terminate(mut server: Module) -> Option<i32> {
 #[ignore = "full tier"]
 async fn full_tier_fastapi_runs_on_two_workers_and_stops_without_a_broker() {
     let shop = Shop::new(Sdk::Python).await;
+    let mut tests = shop.bus.command(&python("-m pytest test_shop_fastapi.py"));
+    assert_contains(&run(tests.env_remove("MESH_URL")), "1 passed");
     let port = shop.port.address().port();
     let uvicorn = format!("-m uvicorn shop_fastapi:app --workers 2 --loop uvloop --port {port}");
     let _stock = shop.bus.start_until_subscribed(&python("stock.py")).await;
@@ -139,20 +147,90 @@ async fn full_tier_python_tests_pass_on_uvloop() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn full_tier_flask_publishes_and_calls_under_preloading_gunicorn() {
+async fn full_tier_flask_starts_without_a_broker_and_connects_in_each_worker() {
+    for options in ["--preload --threads 4", "--worker-class gevent"] {
+        let shop = Shop::new(Sdk::Python).await;
+        let mut print = shop.bus.command(&python("shop_flask.py"));
+        assert_contains(&run(print.env("MESH_PRINT_MANIFEST", "1")), "billing.tax");
+        let _stock = shop.bus.start_until_subscribed(&python("stock.py")).await;
+        let _billing = shop.spawn(&python("billing.py"));
+
+        shop.server.stop().await.unwrap();
+        // Each worker is replaced after a few requests.
+        let gunicorn = format!("-m gunicorn shop_flask:app --workers 2 --max-requests 5 {options}");
+        let web = shop.spawn(&python(&gunicorn));
+        for _ in 0..15 {
+            wait_until(async || shop.send("GET /", "").await.contains("404 NOT FOUND")).await;
+        }
+        assert_contains(&shop.send("POST /orders", r#"{"id":0}"#).await, "503 SERVICE");
+        shop.server.start().await.unwrap();
+        shop.place_orders(0..20).await;
+        wait_until(async || shop.send("GET /tax/500", "").await.contains(r#"{"tax":100}"#)).await;
+        assert_eq!(terminate(web).await, Some(0));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_fork_under_gevent_leaves_its_parent_the_responses() {
     let shop = Shop::new(Sdk::Python).await;
-    // With the guide's line for deployments, the workers inherit a connection.
-    shop.bus.write("shop_flask.py", &(shop.bus.read("shop_flask.py") + "shop.blocking.connect()"));
-    let manifest = run(shop.bus.command(&python("shop_flask.py")).env("MESH_PRINT_MANIFEST", "1"));
-    assert_contains(&manifest, "billing.tax");
-    let _stock = shop.bus.start_until_subscribed(&python("stock.py")).await;
-    let _billing = shop.spawn(&python("billing.py"));
-    let web = shop.spawn(&python("-m gunicorn shop_flask:app --preload --workers 2 --threads 4"));
-    shop.place_orders(0..20).await;
-    wait_until(async || shop.send("GET /tax/500", "").await.contains(r#"{"tax":100}"#)).await;
-    shop.server.restart().await.unwrap();
-    shop.place_orders(20..30).await;
-    assert_eq!(terminate(web).await, Some(0));
+    let script = "from gevent import monkey; monkey.patch_all()
+import multiprocessing, time
+from shop_flask import shop
+shop.blocking.publish('order.placed', 0)
+multiprocessing.get_context('fork').Process(target=time.sleep, args=(600,), daemon=True).start()
+for order in range(500): shop.blocking.publish('order.placed', order)";
+    run(shop.bus.command(&python("-c")).arg(script));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_django_handler_outlasts_a_restart_of_its_database() {
+    let shop = Shop::new(Sdk::Python).await;
+    let mut database = PostgresServer::launch().await.unwrap();
+    let settings = format!(
+        "DATABASES = {{'default': {{'ENGINE': 'django.db.backends.postgresql', 'NAME': 'postgres',
+            'USER': 'postgres', 'HOST': '127.0.0.1', 'PORT': {}}}}}",
+        database.address().port()
+    );
+    shop.bus.write("settings.py", &settings);
+    let create = "from django.db import connection
+connection.cursor().execute('CREATE TABLE reservations (id integer PRIMARY KEY)')";
+    let django = |arguments| {
+        [command_line("env", "DJANGO_SETTINGS_MODULE=settings"), python(arguments)].concat()
+    };
+    run(shop.bus.command(&django("-c")).arg(create));
+    let _stock = shop.bus.start_until_subscribed(&django("stock_django.py")).await;
+
+    database.kill();
+    database.start().await.unwrap();
+    shop.bus.mesh(r#"event publish shop.order.placed {"id":7}"#);
+    shop.bus.expect("reserved order 7").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_jest_and_webpack_load_the_client_without_opentelemetry() {
+    let shop = Shop::new(Sdk::TypeScript).await;
+    let bus = &shop.bus;
+    bus.install_package(COMMONJS_PACKAGES);
+    let tests = bus.read("billing.test.mts").replace("node:test", "@jest/globals");
+    bus.write("billing.test.ts", &tests.replace("billing.mjs", "billing"));
+    bus.write("billing.ts", &bus.read("billing.mts"));
+    bus.write(
+        "tsconfig.json",
+        r#"{"compilerOptions": {"strict": true, "esModuleInterop": true, "target": "es2022"}}"#,
+    );
+    let jest = "node_modules/jest/bin/jest.js --preset ts-jest --json billing.test.ts$";
+    assert_contains(&run(&mut bus.command(&node(jest))), r#""numPassedTests":2"#);
+
+    // This file of the guide has no type annotations.
+    bus.write("stock.mjs", &bus.read("stock.mts"));
+    let bundle = "require('webpack')({ entry: './stock.mjs', target: 'node', mode: 'none' },
+        (error, stats) => { console.log(error ?? `${stats}`); process.exit(+stats.hasErrors()); })";
+    run(bus.command(&node("--eval")).arg(bundle));
+    fs::remove_dir_all(bus.dir.path().join("node_modules")).unwrap();
+    bus.start_until_subscribed(&node("dist/main.js")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -79,7 +79,7 @@ impl Sdk {
         let paths = match self {
             Self::TypeScript => [
                 find_node().unwrap().join("node"),
-                TYPESCRIPT.join(format!("build/test/{name}.js")),
+                TYPESCRIPT.join(format!("build/test/{name}.mjs")),
             ],
             Self::Python => {
                 [PYTHON.join("venv/bin/python"), PYTHON.join(format!("tests/{name}.py"))]
@@ -332,11 +332,28 @@ async fn interrupt_handlers(sdk: Sdk, bus: &Bus) {
     }
 }
 
+/// A module would wait 8 s for its handler, and then fail.
+async fn interrupt_twice(sdk: Sdk) {
+    let server = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
+    let bus = Bus::new(server.url());
+    bus.write("stock.toml", "name = 'stock'\nversion = '1'\nconsumes = ['shop.placed']");
+    let mut module = bus.start(&sdk.program("stubborn")).await;
+    bus.mesh(r#"event publish shop.placed "hanging""#);
+    bus.expect("hanging: attempt 1").await;
+    wait_until(async || {
+        module.signal_group(Signal::INT);
+        module.0.try_wait().unwrap().is_some()
+    })
+    .await;
+    assert_eq!(module.wait().await, Some(130));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn typescript_guide_and_tests_pass() {
     follow_guide(Sdk::TypeScript).await;
     run_own_tests(Sdk::TypeScript, ["client.test", "service.test"]).await;
+    interrupt_twice(Sdk::TypeScript).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -344,6 +361,7 @@ async fn typescript_guide_and_tests_pass() {
 async fn python_guide_and_tests_pass() {
     follow_guide(Sdk::Python).await;
     run_own_tests(Sdk::Python, ["test_client", "test_service"]).await;
+    interrupt_twice(Sdk::Python).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ import { execFileSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import { writeFileSync } from "node:fs";
-import { test, type TestContext } from "node:test";
+import { type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { connect, type MeshError, type ReceivedEvent, Retry, ToolFailure } from "meshbus";
@@ -30,14 +30,17 @@ async function start(t: TestContext, delivery = "") {
 
 test("a missing program is reported with the way to install it", async () => {
   for (const MESH_BIN of ["no-such-program", "echo"]) {
-    await assert.rejects(connect("a.toml", { env: { MESH_BIN } }), { kind: "runtime", message: /install the package @meshbus/ });
+    await assert.rejects(connect("a.toml", { env: { MESH_BIN } }), {
+      kind: "runtime",
+      message: /install the package @meshbus/,
+    });
   }
 });
 
 test("an invalid payload fails only its own operation", async (t) => {
   const { broker, peer, tool } = await start(t);
   for (const data of [NaN, 1n, "\ud800", () => {}, { cents: Promise.resolve(1) }, [new Set([1])]]) {
-    await assert.rejects(broker.publish("a", data), { kind: "invalid", stack: /client\.test\.js/ });
+    await assert.rejects(broker.publish("a", data), { kind: "invalid", stack: /client\.test\.mjs/ });
   }
   for (const size of [1 << 20, 9 << 20]) {
     await assert.rejects(broker.publish("a", "x".repeat(size)), { kind: "too_large" });

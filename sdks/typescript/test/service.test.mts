@@ -21,12 +21,26 @@ test("a wrong payload is undecodable or a refused call", async (t) => {
   await mesh.publish("shop.placed", wrong);
   const { published, deadLetters } = await mesh.settle();
   assert.deepEqual(published, { "stock.reserved": [[0, "first"]] });
-  assert.deepEqual(deadLetters.map(({ name, reason, data }) => [name, reason, data]), [["shop.placed", "undecodable", wrong]]);
+  assert.deepEqual(
+    deadLetters.map(({ name, reason, data }) => [name, reason, data]),
+    [["shop.placed", "undecodable", wrong]],
+  );
   assert.match(deadLetters[0].error, /data\.lines\[0\]\.price: /);
 
   assert.equal(await mesh.request("count", { id: 7 }), 7);
   const failure = await mesh.request<never>("count", {}).catch((error: MeshError) => error.failure);
   assert.match(`${failure?.code} ${failure?.message}`, /^MESH\.BAD_REQUEST input\.id: /);
+});
+
+test("a failure is logged with its event", async (t) => {
+  const log = t.mock.method(console, "error", () => {});
+  const stock = new Service("stock", { version: "2", delivery: { max_attempts: 1 } });
+  const mesh = await TestMesh.start(stock.on("shop.*", () => Promise.reject(new Error("down"))));
+  t.after(() => mesh.close());
+  await mesh.publish("shop.placed", 1, { id: "first" });
+  await mesh.settle();
+  assert.match(log.mock.calls[0].arguments.join(" "), /shop\.placed with ID "first", attempt 1/);
+  assert.match(await stock.manifest(), /version = "2"/);
 });
 
 test("a schema can be an asynchronous function with path segments", async (t) => {
@@ -60,7 +74,12 @@ test("a fake replaces an earlier one, and need not answer", async (t) => {
 test("the manifest follows the code", async () => {
   const stock = new Service("stock").on("shop.placed", () => {}, { orderedBy: "/id" });
   const manifest = await stock.serve("count", () => 1, { description: "Counts." }).manifest();
-  for (const line of ['sdk = "mesh-typescript"', 'consumes = ["shop.placed"]', "ordered = true", 'description = "Counts."']) {
+  for (const line of [
+    'sdk = "mesh-typescript"',
+    'consumes = ["shop.placed"]',
+    "ordered = true",
+    'description = "Counts."',
+  ]) {
     assert.ok(manifest.includes(line), manifest);
   }
 });

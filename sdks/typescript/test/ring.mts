@@ -16,7 +16,7 @@ const millis = ({ secs, nanos }: Duration) => secs * 1000 + nanos / 1e6;
 const now = () => Date.now() * 1000;
 
 function log(record: unknown) {
-  appendFileSync(`logs/${config.name}.jsonl`, JSON.stringify([now(), record]) + "\n");
+  appendFileSync(`logs/${config.name}.jsonl`, `${JSON.stringify([now(), record])}\n`);
 }
 
 async function handle({ name, data: [stream, number], interrupted }: ReceivedEvent<[string, number]>) {
