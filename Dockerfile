@@ -1,13 +1,14 @@
 # The `mesh` command and the official nats-server. The build context is a directory with a release's Linux archive:
 #
-#     docker build --tag mesh --file Dockerfile target/dist
+#     docker build --tag mesh:0.1.0 --file Dockerfile target/dist
 
 FROM nats:2.15.1-alpine AS nats
 
 FROM debian:13-slim
-# The root certificates verify brokers whose certificate is not pinned.
+# The root certificates verify brokers whose certificate is not pinned. The examples use curl for a health check, and
+# to update Kubernetes Secrets.
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates \
+    && apt-get install --yes --no-install-recommends ca-certificates curl \
     && rm -r /var/lib/apt/lists/* \
     && useradd --uid 10001 --home-dir /var/lib/mesh --create-home mesh
 COPY --from=nats /usr/local/bin/nats-server /usr/local/bin/

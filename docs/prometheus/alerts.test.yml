@@ -59,6 +59,28 @@ tests:
           - exp_labels: { consumer: slow, severity: warning }
             exp_annotations: { summary: "slow is falling behind; check its log, or add replicas" }
 
+  - name: one service stops succeeding, one has many bad events, and a quiet one has a single bad event
+    interval: 1m
+    input_series:
+      - series: 'messaging_process_duration_count{messaging_system="rabbitmq",messaging_operation_name="process",messaging_operation_type="process",messaging_destination_name="d",messaging_consumer_group_name="down"}'
+        values: 0+60x10 600+0x30
+      - series: 'messaging_process_duration_count{messaging_system="rabbitmq",messaging_operation_name="process",messaging_operation_type="process",messaging_destination_name="d",messaging_consumer_group_name="down",error_type="retry"}'
+        values: 0+0x10 60+60x30
+      - series: 'messaging_process_duration_count{messaging_system="rabbitmq",messaging_operation_name="process",messaging_operation_type="process",messaging_destination_name="d",messaging_consumer_group_name="busy"}'
+        values: 0+60x40
+      - series: 'messaging_process_duration_count{messaging_system="rabbitmq",messaging_operation_name="process",messaging_operation_type="process",messaging_destination_name="d",messaging_consumer_group_name="busy",error_type="retry"}'
+        values: 0+60x40
+      - series: 'messaging_process_duration_count{messaging_system="rabbitmq",messaging_operation_name="process",messaging_operation_type="process",messaging_destination_name="d",messaging_consumer_group_name="quiet",error_type="retry"}'
+        values: 0 6+1x5 12+0x30
+    alert_rule_test:
+      - { alertname: MeshHandlersFailing, eval_time: 4m }
+      - { alertname: MeshHandlersFailing, eval_time: 13m }
+      - alertname: MeshHandlersFailing
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { messaging_consumer_group_name: down, severity: critical }
+            exp_annotations: { summary: "down fails every event; check its log" }
+
   - name: one module crashes every minute, and another has crashed once
     interval: 1m
     input_series:

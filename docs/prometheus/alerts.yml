@@ -1,4 +1,5 @@
-# Alert rules for `mesh up --http` and `mesh status --http`. See ../guides/alerts.md.
+# Alert rules for `mesh up --http`, `mesh status --http` and the services' own endpoints.
+# See ../guides/alerts.md.
 groups:
   - name: mesh
     interval: 15s
@@ -37,6 +38,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.consumer }} is falling behind; check its log, or add replicas"
+
+      # RabbitMQ reports no failures, so this rule uses the metrics of the services themselves. One bad
+      # event fails at most eight times in four minutes.
+      - alert: MeshHandlersFailing
+        expr: |
+          sum by (messaging_consumer_group_name) (
+            increase(messaging_process_duration_count{messaging_consumer_group_name!="", error_type!=""}[4m])
+          ) > 24
+          unless sum by (messaging_consumer_group_name) (
+            increase(messaging_process_duration_count{error_type=""}[4m])
+          ) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.messaging_consumer_group_name }} fails every event; check its log"
 
       # A module that runs for a while between crashes never stays failed for long enough.
       - alert: MeshModuleRestarting

@@ -1,4 +1,4 @@
-"""Usage: conda_install.py PREFIX SPEC. Installs a conda-forge package and its dependencies."""
+"""Usage: conda_install.py PREFIX SPEC... Installs conda-forge packages and their dependencies."""
 
 import asyncio
 import os
@@ -7,8 +7,8 @@ import sys
 from rattler import VirtualPackage, install, solve
 
 
-async def main(prefix, spec):
-    records = await solve(["conda-forge"], [spec], virtual_packages=VirtualPackage.detect())
+async def main(prefix, *specs):
+    records = await solve(["conda-forge"], specs, virtual_packages=VirtualPackage.detect())
     await install(records, target_prefix=prefix, show_progress=False)
 
 

@@ -22,6 +22,7 @@ enum Stage {
 const STAGES: &[(&str, Stage)] = &[
     ("load", Stage::Tests(&["cutover::full_tier::twenty_modules"])),
     ("cutover", Stage::Tests(&["cutover::"])),
+    ("kubernetes", Stage::Tests(&["deployment::kubernetes::"])),
     ("deployment", Stage::Tests(&["deployment::"])),
     ("attacks", Stage::Tests(&["attacks::"])),
     ("delivery", Stage::Tests(&["delivery::", "cluster::", "slow::", "recovery::"])),

@@ -1,6 +1,7 @@
 //! The options that several commands share.
 
-use std::path::PathBuf;
+use std::env;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,8 @@ use mesh_deploy::{BrokerKind, MeshFiles, Project, find_mesh_file};
 
 use crate::shell::{Failure, Shell, secret_file};
 use crate::view::progress;
+
+pub(crate) const STATE_DIR_VARIABLE: &str = "MESH_DIR";
 
 #[derive(Debug, Args)]
 pub(crate) struct MeshArgs {
@@ -37,12 +40,22 @@ impl MeshArgs {
 
     /// Opens the project, whose progress is printed.
     pub(crate) fn project(&self, shell: &Shell) -> Result<Project, Failure> {
-        let project = Project::open(self.path()?)?;
+        let project = open_project(self.path()?)?.with_observer(progress::printer(shell.options()));
+        project.remove_group_access()?;
         for broker in [BrokerKind::Amqp, BrokerKind::Nats] {
             secret_file::warn_if_exposed(&project.controller_credential(broker));
         }
-        Ok(project.with_observer(progress::printer(shell.options())))
+        Ok(project)
     }
+}
+
+/// Opens the project of a mesh file or its directory, with the state directory in `MESH_DIR`.
+pub(crate) fn open_project(path: impl AsRef<Path>) -> mesh_deploy::Result<Project> {
+    state_dir_from_env().into_iter().try_fold(Project::open(path)?, Project::with_state_dir)
+}
+
+fn state_dir_from_env() -> Option<PathBuf> {
+    env::var_os(STATE_DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(Into::into)
 }
 
 #[derive(Debug, Args)]
@@ -54,15 +67,17 @@ pub(crate) struct TimeoutArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct HostDirArgs {
-    /// The host's state directory.
-    #[arg(long, value_name = "DIR", default_value = ".mesh/host")]
-    host_dir: PathBuf,
+    /// The host's state directory. Default: `host` in MESH_DIR, or else .mesh/host.
+    #[arg(long, value_name = "DIR")]
+    host_dir: Option<PathBuf>,
 }
 
 impl HostDirArgs {
     /// Creates the directory and the node's keys if necessary, and locks the directory.
     pub(crate) fn open(&self) -> Result<HostDir, Failure> {
-        Ok(HostDir::open(&self.host_dir).map_err(mesh_deploy::Error::from)?)
+        let default = || state_dir_from_env().unwrap_or_else(|| ".mesh".into()).join("host");
+        let dir = self.host_dir.clone().unwrap_or_else(default);
+        Ok(HostDir::open(dir).map_err(mesh_deploy::Error::from)?)
     }
 }
 

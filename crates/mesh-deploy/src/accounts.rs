@@ -54,6 +54,19 @@ impl Stores {
         .await?
     }
 
+    /// Like [`lock`](Self::lock), for an operation that only reads. It creates nothing.
+    pub(crate) async fn lock_existing(project: &Project, purpose: &'static str) -> Result<Self> {
+        let missing = |broker| {
+            let dir = project.store_dir(broker);
+            (!dir.exists()).then(|| SecretStore::missing(dir))
+        };
+        let stores = match missing(BrokerKind::Nats) {
+            Some(nats) => Self { project: project.clone(), nats, amqp: None },
+            None => Self::lock(project, purpose).await?,
+        };
+        Ok(Self { amqp: missing(BrokerKind::Amqp), ..stores })
+    }
+
     pub(crate) fn get(&mut self, broker: BrokerKind) -> Result<&mut SecretStore> {
         match (broker, &mut self.amqp) {
             (BrokerKind::Nats, _) => Ok(&mut self.nats),

@@ -28,7 +28,7 @@ use mesh_core::credential::{BrokerUrl, Protocol, ServerAddress};
 use mesh_core::name::{ModuleName, SeatName};
 use mesh_core::port::Resource;
 use mesh_policy::perm::Diff;
-use mesh_transport_nats::{CredentialProvider, NatsOptions, NatsSeats};
+use mesh_transport_nats::{NatsOptions, NatsSeats};
 use serde::Serialize;
 
 use crate::accounts::{self, IssuedFile, Stores, Synced};
@@ -300,11 +300,10 @@ fn superseded() -> Error {
 }
 
 /// Refuses a missing approval, and one that cannot be acted on.
-fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
+pub(crate) fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()> {
     if let Some(missing) = plan.missing_approval(approvals) {
         let change = match missing {
             Approval::Install => return Err(undeclared_installation("mesh apply")),
-            Approval::Secrets => "giving a module a secret from a new source",
             Approval::Recreate => "recreating users",
             Approval::TakeOver => "taking over existing users",
             Approval::Prune => "discarding a backlog, a grant or an enrolment",
@@ -750,7 +749,7 @@ pub(crate) async fn record_seat(old: Option<&Deployment>, new: &Deployment) -> R
         return Ok(());
     }
     let credential =
-        CredentialProvider::from_file(new.project.controller_credential(BrokerKind::Nats));
+        new.project.controller_endpoint(&new.project.controller_credential(BrokerKind::Nats));
     let seats = NatsSeats::connect(credential, NatsOptions::default()).await.map_err(seat_error)?;
     let is_outdated = |stored: &str| match (Claim::parse(stored), &claim) {
         (Some(stored), Some(claim)) => !stored.has_same_holder(claim),

@@ -9,7 +9,7 @@ use mesh_core::credential::Fingerprints;
 use serde::Serialize;
 
 use crate::accounts::Stores;
-use crate::broker::cluster;
+use crate::broker::{cluster, own};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::BrokerKind::Nats;
@@ -250,7 +250,11 @@ impl Rotation {
     /// Logs in as the controller, accepting only this certificate.
     async fn handshake(&self, certificate: &Pem) -> Result<()> {
         let controller = read_credential(&self.deployment.project.controller_credential(Nats))?;
-        let endpoint = self.endpoint(certificate.fingerprint.into())?;
+        let mut endpoint = self.endpoint(certificate.fingerprint.into())?;
+        let local = self.bus.listen_address().and_then(own::local_address);
+        if let Some(url) = local.and_then(|address| format!("tls://{address}").parse().ok()) {
+            endpoint.url = url;
+        }
         connect::close(issued::connect_at(&controller, &endpoint).await?).await;
         Ok(())
     }

@@ -14,11 +14,9 @@ pub enum Approval {
     /// A broker that someone else runs may get its first accounts from this directory. Never give
     /// this unattended: in a directory without state, it replaces the accounts of a running mesh.
     Install,
-    /// Modules may receive the content of further files and environment variables.
-    Secrets,
     /// Users that the AMQP broker has lost may be created again, with their old passwords.
     Recreate,
-    /// Users may gain permissions.
+    /// Users may gain permissions, and modules may get a first `[run]` or a secret from a new source.
     Widen,
     /// Existing AMQP users may get the permissions of the mesh files. Their passwords are kept.
     TakeOver,
@@ -43,6 +41,22 @@ pub enum Change {
         name: String,
         /// A description of the source, with any path resolved.
         source: String,
+    },
+    /// Hosts start a module that they have not run before.
+    Start {
+        /// The module.
+        module: ModuleName,
+        /// The program and its arguments.
+        command: Vec<String>,
+    },
+    /// Hosts run a module with another command, artefact or environment.
+    Run {
+        /// The module.
+        module: ModuleName,
+        /// The new program and its arguments.
+        command: Vec<String>,
+        /// The keys of `[run]` that have changed.
+        keys: Vec<&'static str>,
     },
     /// A user that the AMQP broker has lost is created again, with its old password.
     Recreate {
@@ -105,13 +119,19 @@ impl Change {
     pub(crate) fn required_approval(&self) -> Option<Approval> {
         match self {
             Self::Install => Some(Approval::Install),
-            Self::Secret { .. } => Some(Approval::Secrets),
+            Self::Secret { .. } | Self::Start { .. } => Some(Approval::Widen),
             Self::Recreate { .. } => Some(Approval::Recreate),
             Self::TakeOver { .. } => Some(Approval::TakeOver),
             Self::Withdraw { .. } => Some(Approval::Prune),
             Self::Update(drift) if drops_backlog(drift) => Some(Approval::Prune),
             _ => None,
         }
+    }
+
+    /// Returns whether the change needs [`Approval::Widen`].
+    #[must_use]
+    pub fn widens(&self) -> bool {
+        self.required_approval() == Some(Approval::Widen)
     }
 
     /// Returns whether `apply` makes this change, given these approvals.

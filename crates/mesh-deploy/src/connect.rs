@@ -26,8 +26,19 @@ pub async fn once(credential: &Path) -> Result<Connection> {
 /// # Errors
 /// Fails at once if the file is unusable or the login is refused.
 pub async fn when_available(credential: &Path) -> Result<Connection> {
-    let connect = || async move {
-        match mesh_sdk::connect(credential).await {
+    wait_for_broker(credential, || mesh_sdk::connect(credential)).await
+}
+
+/// Like [`when_available`], with another way to `connect` as the user of `credential`.
+pub(crate) async fn wait_for_broker<F>(
+    credential: &Path,
+    connect: impl Fn() -> F + Sync,
+) -> Result<Connection>
+where
+    F: Future<Output = Result<Connection, ConnectError>>,
+{
+    let connect = || async {
+        match connect().await {
             Err(ConnectError::Transport(error)) => Err(error),
             other => Ok(other),
         }

@@ -202,7 +202,11 @@ impl Project {
         };
         let selected = select_for_revocation(users, deployment.as_ref(), &mut stores)?;
         if let Some(deployment) = &deployment {
-            deployment.refuse_if_outdated().await?;
+            // Another server at the mesh's address is noticed afterwards. It must not be able to keep
+            // a revocation from being recorded.
+            for broker in deployment.brokers() {
+                deployment.refuse_if_superseded(broker).await?;
+            }
         }
 
         // The stores are updated first, so that a later `apply` cannot bring the users back.

@@ -21,7 +21,6 @@ use mesh_cutover::{
     CutoverError, FileCredentials, FileJournal, Hosts, Journal, Phase, Plan, Ports, Progress,
     Retirement, Status, StorageError, within_deadline,
 };
-use mesh_sdk::CredentialProvider;
 use mesh_transport_util::SystemClock;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};
@@ -350,7 +349,7 @@ impl Cutover {
 
         // A step fails only if it needs a broker that is down.
         let controller =
-            |broker| CredentialProvider::from_file(project.controller_credential(broker));
+            |broker| project.controller_endpoint(&project.controller_credential(broker));
         let timed_out = || TransportError::new(port::ErrorKind::TimedOut, Operation::Connect);
         let target = async {
             if brokers == Brokers::Source {
@@ -360,7 +359,7 @@ impl Cutover {
             let target = connect(controller(BrokerKind::Nats)).await;
             // With split accounts, the modules' processes answer only in their own account.
             let requests = if target.is_ok() && deployment.bus().isolation == Isolation::Split {
-                connect(CredentialProvider::from_file(project.controller_edge_credential())).await
+                connect(project.controller_endpoint(&project.controller_edge_credential())).await
             } else {
                 target.clone()
             };

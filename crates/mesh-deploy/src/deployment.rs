@@ -1,22 +1,23 @@
 //! One version of the mesh files, combined with the state directory: its brokers, accounts and paths.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use mesh_admin::genesis::{FloorFile, Genesis};
 use mesh_admin::secrets::{Endpoint, Method, Record, SecretStore};
-use mesh_core::credential::{BrokerUrl, LegacyModules, ServerTrust};
+use mesh_core::credential::{BrokerUrl, LegacyModules, Protocol, ServerAddress, ServerTrust};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{AmqpBroker, BrokerTrust, Bus};
 use mesh_core::name::UserName;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
 use mesh_policy::compose::User;
+use mesh_transport_nats::CredentialProvider;
 
 use crate::broker::adopted::Adopted;
+use crate::broker::own;
 use crate::error::{Error, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, never_applied};
@@ -92,7 +93,26 @@ impl Project {
             if !credential.exists() && !self.applied_file().exists() {
                 return Err(never_applied());
             }
-            connect::once(&credential).await
+            let connection = mesh_sdk::connect_endpoint(self.controller_endpoint(&credential));
+            connection.await.map_err(|error| connect::explain(&error, &credential))
+        })
+    }
+
+    /// Returns the endpoint in one of the controller's credential files.
+    ///
+    /// A server that runs in this state directory is dialled directly, with the same pins. Its
+    /// advertised name is for the modules, and in a container may not resolve before it is ready.
+    pub(crate) fn controller_endpoint(&self, credential: &Path) -> CredentialProvider {
+        let file = CredentialProvider::from_file(credential);
+        let bus = self.bus_dir();
+        CredentialProvider::from_fn(move || {
+            let mut endpoint = file.read()?;
+            if endpoint.protocol == Protocol::Nats
+                && let Some(address) = bus.listen_address().and_then(own::local_address)
+            {
+                endpoint.servers = vec![address];
+            }
+            Ok(endpoint)
         })
     }
 
@@ -147,6 +167,11 @@ impl Deployment {
     /// Returns whether the mesh has a NATS server or cluster of its own.
     pub(crate) fn runs_nats(&self) -> bool {
         self.has_nats() && self.bus().adopted.is_none()
+    }
+
+    /// Returns whether `up` itself runs a server. The members of a cluster run on their own machines.
+    pub(crate) fn runs_single_server(&self) -> bool {
+        self.runs_nats() && self.bus().servers.is_empty()
     }
 
     /// Returns whether the mesh has accounts on a broker that someone else runs.
@@ -297,7 +322,11 @@ impl Deployment {
     pub(crate) fn genesis(&self) -> Genesis<'_> {
         // From `arm` on, the target accepts events only while it is switched to.
         let may_be_fenced = self.is_on_amqp() && self.project.was_armed();
+        let delivery = self.files.mesh().modules().flat_map(|module| {
+            module.consumers().into_iter().map(|consumer| (consumer, module.manifest.delivery))
+        });
         Genesis::new(self.files.composition().topology())
+            .with_delivery(delivery.collect())
             .with_fence(may_be_fenced)
             .with_floors(FloorFile::new(self.project.floors_file()))
     }
@@ -305,15 +334,12 @@ impl Deployment {
 
 /// Returns the URL at which clients reach the mesh's own server, or its cluster's first member.
 fn own_url(bus: &Bus) -> Result<BrokerUrl> {
-    let mut address = bus.listen;
-    match address {
-        _ if !address.ip().is_unspecified() => {}
-        SocketAddr::V4(_) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
-        SocketAddr::V6(_) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
-    }
-    let url = match &bus.advertise {
-        Some(host) => format!("tls://{host}:{}", address.port()),
-        None => format!("tls://{address}"),
+    let address = match &bus.advertise {
+        Some(host) => Some(ServerAddress { host: host.clone(), port: bus.listen.port() }),
+        None => own::local_address(bus.listen),
     };
-    url.parse::<BrokerUrl>().map_err(|error| Error::invalid(error, "check `listen` under `[bus]`"))
+    let url = address.and_then(|address| format!("tls://{address}").parse().ok());
+    url.ok_or_else(|| {
+        Error::invalid("the bus has no valid address", "check `listen` under `[bus]`")
+    })
 }

@@ -1,20 +1,19 @@
 //! Loads a mesh file and the manifests that it references.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{
-    Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile, SecretSource,
-};
-use mesh_core::name::ModuleName;
+use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile};
 use mesh_core::subject::Filter;
 use mesh_policy::compose::{ComposeOptions, Composition, Source, User};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 use crate::read;
+use crate::releases::secrets::{SecretSources, declared_sources};
 
 /// The default name of a mesh file.
 pub const MESH_FILE: &str = "mesh.toml";
@@ -29,9 +28,12 @@ pub(crate) struct Sources {
     pub(crate) manifests: Vec<(String, String)>,
     /// What the hosts run. It is empty until the files have been planned.
     pub(crate) releases: mesh_control::controller::Releases,
-    /// The approved source of each module's secrets, by the name of the variable. Unlike in a
-    /// manifest, a path is resolved, and is absolute or relative to the mesh file.
-    pub(crate) secret_sources: BTreeMap<ModuleName, BTreeMap<String, SecretSource>>,
+    /// The approved sources. Unlike in a manifest, a path is resolved, and is absolute or relative
+    /// to the mesh file.
+    pub(crate) secret_sources: SecretSources,
+    /// The key of the first secrets, which is stored only when they are applied.
+    #[serde(skip)]
+    pub(crate) new_key: Option<Secret>,
 }
 
 impl Sources {
@@ -108,7 +110,9 @@ impl MeshFiles {
             }
         }
         let sources = Sources { mesh: (name, text), manifests, ..Sources::default() };
-        Ok(Self { unreadable, ..sources.parse()? })
+        let mut files = Self { unreadable, ..sources.parse()? };
+        files.sources.secret_sources = declared_sources(&files, &path.with_file_name(""));
+        Ok(files)
     }
 
     /// Returns the parsed mesh file.

@@ -10,7 +10,7 @@
 //! | RabbitMQ | A policy that matches no queue | The ID is not in its history |
 //! | The mesh's cluster | The first line of each member's configuration | A member's ID is not in its history |
 //! | An adopted server | The login of the accounts file's revision | The server accepts none of its revisions |
-//! | The mesh's single server | Nothing, because it reads only its own directory | That server runs in another directory |
+//! | The mesh's single server | Nothing, because it reads only its own directory | A server answers, but does not run here |
 //!
 //! A broker that does not answer is not an objection, because a revocation or a rollback must work
 //! during an outage. A command that needs that broker fails by itself.
@@ -63,6 +63,15 @@ impl Deployment {
     }
 
     pub(crate) async fn refuse_if_outdated_on(&self, broker: BrokerKind) -> Result<()> {
+        self.refuse_if_superseded(broker).await?;
+        if broker == BrokerKind::Nats && self.runs_nats() {
+            own::refuse_other_server(self).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a broker shows the ID of a change that this directory lacks.
+    pub(crate) async fn refuse_if_superseded(&self, broker: BrokerKind) -> Result<()> {
         match self.confirm_current(broker).await {
             Err(error) if error.kind == ErrorKind::Refused => Err(error),
             _ => Ok(()),
@@ -81,7 +90,7 @@ impl Deployment {
             } else if let Some(cluster) = cluster::recorded(&self.project)? {
                 cluster::confirm_current(&cluster).await
             } else {
-                own::confirm_current(&self.project).await
+                Ok(())
             }
         })
     }

@@ -21,6 +21,7 @@ pub mod host;
 #[doc(hidden)]
 pub mod inspection;
 mod issued;
+mod modes;
 mod nodes;
 mod plan;
 mod project;

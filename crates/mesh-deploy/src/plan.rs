@@ -50,6 +50,8 @@ pub(crate) struct Facts {
     pub(crate) may_hold_events: bool,
     /// Whether the NATS server of the new files runs with the mesh's accounts.
     pub(crate) is_nats_running: bool,
+    /// Whether the old files are those of a backup, and so need not describe the consumers.
+    pub(crate) is_restored: bool,
 }
 
 impl Plan {
@@ -94,7 +96,6 @@ impl Plan {
             Approval::Prune,
             Approval::Recreate,
             Approval::TakeOver,
-            Approval::Secrets,
             Approval::Widen,
         ];
         all.into_iter().filter(|approval| needed.contains(approval)).collect()
@@ -133,10 +134,7 @@ impl Plan {
         if (new.is_on_amqp() && old.is_none()) || (new.bus().adopted.is_some() && !was_adopted) {
             changes.push(Change::Install);
         }
-        changes.extend(releases::secrets::new_sources(
-            old.as_ref().map(|old| &*old.files),
-            &new.files,
-        ));
+        changes.extend(new.files.run_changes(old.as_ref().map(|old| &*old.files)));
         if let Some(old) = &old {
             notes.extend(rollout::describe_changes(old.files.mesh(), new.files.mesh()));
             notes.extend(delivery_warnings(old, &new));
@@ -419,7 +417,7 @@ fn orphaned(
 
 impl Project {
     /// Compares the current mesh files with those last applied and with the brokers. It changes
-    /// neither a broker nor a credential.
+    /// nothing, and does not create the state directory.
     ///
     /// # Errors
     /// - [`Invalid`](ErrorKind::Invalid) if `mesh check` would reject the files, or a secret in
@@ -432,7 +430,7 @@ impl Project {
         let mut files = MeshFiles::read(self.mesh_file())?;
         files.require_valid()?;
         // This also waits for an `up` that is starting.
-        let stores = Stores::lock(self, "mesh apply").await?;
+        let stores = Stores::lock_existing(self, "mesh apply").await?;
         let notes = releases::resolve(self, &mut files)?;
         let mut plan = match self.plan_files(files, stores).await {
             Ok(plan) => plan,
@@ -444,7 +442,7 @@ impl Project {
 
     /// Adds what the operator must know first if the state is missing, or from before a cutover.
     async fn explain(&self, error: Error) -> Error {
-        if !self.applied_file().exists() {
+        if !self.applied_file().exists() && !error.hint.starts_with(WRONG_DIRECTORY) {
             let hint = format!("{WRONG_DIRECTORY}; for a new mesh: {}", error.hint);
             return Error { hint, ..error };
         }
@@ -514,6 +512,7 @@ impl Facts {
             may_hold_events: current.has_streams()
                 && (!current.is_on_amqp() || project.was_armed()),
             is_nats_running,
+            is_restored: project.is_restored(),
         })
     }
 }
@@ -647,10 +646,11 @@ fn check_stored_events(old: &Deployment, new: &Deployment, facts: Facts) -> Resu
             new addresses if it keeps its name";
         return Err(Error::refused(message, hint));
     }
-    // At the next start, publishers could reconnect before these consumers are updated.
+    // At the next start, publishers could reconnect before these consumers are updated. After a
+    // restore, refusing would be worse: that start would return the consumers to the backup's.
     let consumers = new.files.changed_consumers(&old.files);
     let is_stopped = !new.is_on_amqp() && new.runs_nats() && !facts.is_nats_running;
-    if is_stopped && !consumers.is_empty() {
+    if is_stopped && !facts.is_restored && !consumers.is_empty() {
         return Err(not_running(&consumers.join(", ")));
     }
     Ok(())
@@ -682,8 +682,12 @@ mod tests {
 
     const AMQP: &str = "amqp = { url = 'amqps://h/a', fingerprint = PIN }";
     const ADOPTED: &str = "adopted = { url = 'tls://h', fingerprint = PIN }";
-    const UNUSED: Facts =
-        Facts { is_cutover_active: false, may_hold_events: false, is_nats_running: false };
+    const UNUSED: Facts = Facts {
+        is_cutover_active: false,
+        may_hold_events: false,
+        is_nats_running: false,
+        is_restored: false,
+    };
     const STOPPED: Facts = Facts { may_hold_events: true, ..UNUSED };
     const RUNNING: Facts = Facts { is_nats_running: true, ..STOPPED };
     const MOVING: Facts = Facts { is_cutover_active: true, ..RUNNING };
@@ -836,6 +840,7 @@ mod tests {
             check_transition(Some(&mesh(bus, "")), &mesh(bus, "consumes = ['b.>']"), facts)
         };
         assert_eq!(check("", STOPPED).unwrap_err().kind, ErrorKind::NotRunning);
+        assert!(check("", Facts { is_restored: true, ..STOPPED }).is_ok());
         assert!(
             check("", RUNNING).is_ok() && check("", UNUSED).is_ok() && check(AMQP, STOPPED).is_ok()
         );

@@ -46,6 +46,7 @@ pub(crate) const FORMAT: Format = Format(2);
 #[derive(Clone)]
 pub struct Project {
     mesh_file: PathBuf,
+    state_dir: PathBuf,
     pub(crate) timeout: Duration,
     observer: Arc<dyn Fn(Event) + Send + Sync>,
     /// The last result of [`files`](Self::files). Parsing is half the cost of a large mesh's status.
@@ -60,7 +61,29 @@ impl Project {
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let mesh_file = find_mesh_file(Some(path.as_ref()))?;
         let timeout = Duration::from_secs(120);
-        Ok(Self { mesh_file, timeout, observer: Arc::new(drop), parsed: Arc::default() })
+        let state_dir = mesh_file.with_file_name(".mesh");
+        Ok(Self { mesh_file, state_dir, timeout, observer: Arc::new(drop), parsed: Arc::default() })
+    }
+
+    /// Keeps the state in `dir`, for example because the mesh file is read-only. Its parent must
+    /// exist. Default: `.mesh` beside the mesh file. The `mesh` command passes `MESH_DIR`.
+    ///
+    /// # Errors
+    /// Fails if `dir` has other files, because a restore would replace everything in it.
+    pub fn with_state_dir(self, dir: impl Into<PathBuf>) -> Result<Self> {
+        // These can exist before the first `apply`.
+        const EXPECTED: [&str; 4] = ["bus", "host", "lost+found", "management.json"];
+        let state_dir = dir.into();
+        let entries = fs::read_dir(&state_dir).into_iter().flatten().flatten();
+        let mut names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+        let has_other_files = names.any(|it| !it.starts_with('.') && !EXPECTED.contains(&&*it));
+        if has_other_files && !state_dir.join("format").exists() {
+            let message = "not a state directory, and not empty";
+            return Err(
+                Error::invalid(message, "give the state a directory of its own").at(state_dir)
+            );
+        }
+        Ok(Self { state_dir, ..self })
     }
 
     /// Calls `observer` with the progress of every operation. Default: events are dropped.
@@ -89,10 +112,11 @@ impl Project {
         &self.mesh_file
     }
 
-    /// Returns whether the state directory exists. A fresh checkout has none.
+    /// Returns whether the state directory describes a mesh. That of a fresh checkout is missing, or
+    /// has only RabbitMQ's login.
     #[must_use]
     pub fn has_state(&self) -> bool {
-        self.state_dir().exists()
+        self.applied_file().exists() || self.default_credentials_dir().exists()
     }
 
     /// Returns the path of the file with the login of RabbitMQ's administrator. See
@@ -114,8 +138,10 @@ impl Project {
         self.mesh_file.with_file_name("").join(path)
     }
 
-    pub(crate) fn state_dir(&self) -> PathBuf {
-        self.resolve(".mesh")
+    /// Returns the path of the state directory.
+    #[must_use]
+    pub fn state_dir(&self) -> PathBuf {
+        self.state_dir.clone()
     }
 
     pub(crate) fn applied_file(&self) -> PathBuf {
@@ -190,13 +216,18 @@ impl Project {
     pub fn create_state_dir(&self) -> Result<()> {
         let dir = self.state_dir();
         check_format(&dir)?;
+        self.remove_group_access()?;
         let ignore = dir.join(".gitignore");
         if ignore.exists() && dir.join("format").exists() {
             return Ok(());
         }
         prepare_dir(&dir)?;
         // The operator may have created the directory, for the administrator's login.
-        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).map_err(Error::io(&dir))?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).map_err(|error| {
+            let hint = "run as its owner; if it is the root of a volume, use a directory inside it";
+            Error::new(ErrorKind::Storage, format!("cannot make it private: {error}"), hint)
+                .at(&dir)
+        })?;
         FORMAT.mark_dir(&dir).map_err(Error::io(&dir))?;
         fs::write(&ignore, "*\n").map_err(Error::io(&ignore))
     }
@@ -264,6 +295,9 @@ impl Project {
 
     /// Records the files as applied. The caller must hold the lock on the secret stores.
     pub(crate) fn save_applied(&self, files: &MeshFiles) -> Result<()> {
+        if let Some(key) = &files.sources.new_key {
+            write_private(&self.secrets_key_file(), key, Overwrite::Never)?;
+        }
         let json = Secret::new(serde_json::json!(files.sources).to_string());
         write_private(&self.applied_file(), &json, Overwrite::Replace)?;
         Ok(())

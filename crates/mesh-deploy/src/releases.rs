@@ -5,11 +5,13 @@ pub(crate) mod transition;
 
 use std::collections::BTreeMap;
 
+use mesh_admin::secrets::Identity;
 use mesh_control::controller::{Release, Releases};
 use mesh_core::manifest::{MeshFile, ModuleManifest};
 use mesh_core::name::ModuleName;
 
 use self::secrets::{Reference, credential_dirs};
+use crate::change::Change;
 use crate::error::Result;
 use crate::files::{MeshFiles, Sources};
 use crate::project::Project;
@@ -25,6 +27,38 @@ impl Sources {
 }
 
 impl MeshFiles {
+    /// Returns the changes from `old` to what hosts run, and to the secrets that modules receive.
+    /// `old` is `None` for a new mesh.
+    ///
+    /// A module's first `[run]` and a new source of a secret [widen](Change::widens) access, because
+    /// they give its authors a process on the nodes, or the content of a file. A changed command does
+    /// not, because those authors could already run anything.
+    #[must_use]
+    pub fn run_changes(&self, old: Option<&Self>) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for manifest in self.mesh().modules().map(|module| &module.manifest) {
+            let Some((run, old)) = manifest.run.as_ref().zip(old) else { continue };
+            let module = manifest.name.clone();
+            let command = run.command.clone();
+            let Some(before) = old.mesh().module(&module).and_then(|it| it.manifest.run.as_ref())
+            else {
+                changes.push(Change::Start { module, command });
+                continue;
+            };
+            let differences = [
+                ("command", before.command != run.command),
+                ("artefact", before.artefact != run.artefact),
+                ("env", before.env != run.env || before.secrets != run.secrets),
+            ];
+            let keys = Vec::from_iter(differences.iter().filter(|it| it.1).map(|it| it.0));
+            if !keys.is_empty() {
+                changes.push(Change::Run { module, command, keys });
+            }
+        }
+        changes.extend(secrets::new_sources(old, self));
+        changes
+    }
+
     /// Returns the position of a module's manifest in the sources of valid files.
     fn position(&self, module: &ModuleName) -> Option<usize> {
         self.file().assignments.iter().position(|assignment| assignment.module == *module)
@@ -65,6 +99,13 @@ pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<St
     let applied_file = MeshFile::parse(&applied.mesh.0, &applied.mesh.1).ok();
     let private_dirs = &credential_dirs(project, applied_file.iter().chain([files.file()]));
 
+    let mut runs = files.mesh().modules().filter_map(|module| module.manifest.run.as_ref());
+    let has_secrets = runs.any(|run| !run.secrets.is_empty());
+    drop(runs);
+    let stored_key = if has_secrets { secrets::read_key(project)? } else { None };
+    let needs_key = has_secrets && stored_key.is_none();
+    let key = stored_key.unwrap_or_else(Identity::generate);
+
     let mut notes = Vec::new();
     let mut modules = BTreeMap::new();
     let mut sources = BTreeMap::<_, BTreeMap<_, _>>::new();
@@ -75,7 +116,10 @@ pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<St
             let path = files.manifest_source(module).map_or("", |(path, _)| path);
             let reference = Reference::new(project, path, module, name, source);
             reference.check_path(private_dirs)?;
-            secrets.insert(name.clone(), reference.resolve(old.modules.get(module), &mut notes)?);
+            secrets.insert(
+                name.clone(),
+                reference.resolve(&key, old.modules.get(module), &mut notes)?,
+            );
             // A missing file has no resolved path, and the module keeps its old value.
             let approved = || applied.secret_sources.get(module)?.get(name).cloned();
             let origin = reference.origin().or_else(approved);
@@ -91,6 +135,7 @@ pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<St
     }
     files.sources.releases = Releases { attempt: rand::random(), modules };
     files.sources.secret_sources = sources;
+    files.sources.new_key = needs_key.then(|| key.to_file());
     Ok(notes)
 }
 

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use mesh_admin::cluster::term_file;
 use mesh_admin::history::History;
@@ -89,9 +90,15 @@ impl Project {
         let before = self.applied_deployment().ok();
         let latest = latest_secrets(before.as_ref(), &stores).await;
         let old = before.as_ref().and_then(|before| Identity::of(before).ok());
+        let is_in_place = is_same_file(dir, &self.state_dir());
+        // Without a later state, the mesh files are the best evidence of what the nodes run.
+        let deployed = match before.as_ref().filter(|_| !is_in_place) {
+            Some(before) => Some(Arc::clone(&before.files)),
+            None => MeshFiles::read(self.mesh_file()).ok().map(Arc::new),
+        };
 
         let mut replaced = None;
-        if is_same_file(dir, &self.state_dir()) {
+        if is_in_place {
             self.refuse_during_restore()?;
         } else {
             replaced = self.exchange_files(dir, &backup.file().bus, before.as_ref())?;
@@ -109,6 +116,7 @@ impl Project {
         if let Some(old) = old.filter(|_| warnings.is_empty()) {
             warnings = old.differences(&Identity::of(&after)?);
         }
+        warnings.extend(deployed.and_then(|deployed| undone_releases(&deployed, &after.files)));
         let mut export = None;
         if let Some(Ok(amqp)) = after.is_on_amqp().then(|| Amqp::new(&after)) {
             export = amqp.export().await.ok();
@@ -234,6 +242,26 @@ impl Identity {
     }
 }
 
+/// Warns that hosts will replace the `deployed` releases with those of the `restored` files.
+fn undone_releases(deployed: &MeshFiles, restored: &MeshFiles) -> Option<String> {
+    let mut changes = Vec::new();
+    for now in deployed.mesh().modules().map(|it| &it.manifest).filter(|it| it.run.is_some()) {
+        let name = &now.name;
+        match restored.mesh().module(name).map(|it| &it.manifest).filter(|it| it.run.is_some()) {
+            None => changes.push(format!("stop {name}")),
+            Some(old) if old.version != now.version => changes
+                .push(format!("return {name} from version {} to {}", now.version, old.version)),
+            Some(old) if old.run != now.run => {
+                changes.push(format!("return {name} to its old `[run]`"));
+            }
+            Some(_) => {}
+        }
+    }
+    let remedy = "to avoid that, restore a later backup; without one, run `mesh apply` before `mesh up`, \
+        so that a node has the old release at most until the rollout reaches it";
+    (!changes.is_empty()).then(|| format!("the hosts will {}; {remedy}", changes.join(", and ")))
+}
+
 /// Returns the applied files of a backup.
 fn read_backup(dir: &Path) -> Result<MeshFiles> {
     check_format(dir)?;
@@ -305,6 +333,9 @@ async fn latest_secrets(before: Option<&Deployment>, stores: &Stores) -> Option<
     // A backup that was put in place by hand has no floors.
     before.project.floors_file().exists().then_some(())?;
     before.confirm_current(BrokerKind::Nats).await.ok()?;
+    if before.runs_nats() {
+        own::refuse_other_server(before).await.ok()?;
+    }
     let store = &stores.nats;
     let secret = |user: &UserName| Some((user.clone(), store.active(user.as_str())?.clone()));
     Some(store.users().filter_map(secret).collect())

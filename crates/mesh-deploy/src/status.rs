@@ -162,10 +162,19 @@ impl Project {
             alarms.extend(rotation_alarms(&deployment)?);
         }
         let mut unverified = None;
-        if let Some(server) = Adopted::new(&deployment).filter(|_| scope == Scope::Audit) {
-            alarms.extend(adoption_alarm(&server).await);
-            // A failure to connect has just become an alarm.
-            unverified = server.unreached_members().await.unwrap_or_default();
+        if let Some(server) = Adopted::new(&deployment) {
+            // No events depend on the idle target of a cutover.
+            let outage =
+                if broker == BrokerKind::Nats { Kind::Server } else { Kind::Configuration };
+            if scope == Scope::Audit {
+                alarms.extend(adoption_alarms(&server, outage).await);
+                // A failure to connect has just become an alarm.
+                unverified = server.unreached_members().await.unwrap_or_default();
+            } else if broker == BrokerKind::Nats
+                && let Err(error) = server.check_one_member().await
+            {
+                alarms.push(Alarm::new(outage, error.message, error.hint));
+            }
         }
 
         let inspected = inspect_broker(&deployment, broker, scope, ignore_before).await;
@@ -469,20 +478,22 @@ fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
     Ok(alarms)
 }
 
-async fn adoption_alarm(server: &Adopted<'_>) -> Option<Alarm> {
-    match server.inspect().await {
-        Ok(Progress::Waiting(step)) => Some(Alarm::new(
-            Kind::Configuration,
-            "the mesh's latest accounts are not live on the server",
-            step,
-        )),
-        Ok(Progress::Done(activation)) => Some(Alarm::new(
-            Kind::Configuration,
-            format!("{}; it may admit revoked users", activation.unconfirmed().first()?),
-            "ask the server's owner to check the cluster",
-        )),
-        Err(error) => Some(Alarm::new(Kind::Configuration, error.message, error.hint)),
-    }
+/// Checks an adopted server's accounts, its members, and the modules' path to the streams. `outage`
+/// is the kind of alarm for what stops events, or soon may.
+async fn adoption_alarms(server: &Adopted<'_>, outage: Kind) -> Vec<Alarm> {
+    let failed = |error: Error| Alarm::new(outage, error.message, error.hint);
+    let accounts = match server.inspect().await {
+        Ok(Progress::Waiting(step)) => {
+            let message = "the mesh's latest accounts are not live on the server";
+            Some(Alarm::new(Kind::Configuration, message, step))
+        }
+        Ok(Progress::Done(activation)) => activation.unconfirmed().first().map(|silent| {
+            let message = format!("{silent}; it may admit revoked users");
+            Alarm::new(outage, message, "ask the server's owner to check the cluster")
+        }),
+        Err(error) => return vec![failed(error)],
+    };
+    accounts.into_iter().chain(server.check_streams().await.err().map(failed)).collect()
 }
 
 /// Returns the alarms about the controller and the nodes. A rollout in progress is not one.

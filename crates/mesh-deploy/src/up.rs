@@ -34,11 +34,12 @@ use crate::broker::adopted::Adopted;
 use crate::broker::{cluster, growth, own};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::{BrokerKind, Project, lock_process, remove};
+use crate::project::{BrokerKind, Project, lock_process, remove, undeclared_installation};
 use crate::{apply, server, target, tls};
 
 /// The pause after a failed start of a cutover's target.
 const TARGET_RETRY: Duration = Duration::from_secs(5);
+const APPLY_POLL: Duration = Duration::from_millis(250);
 
 /// The options of [`Project::up`].
 #[derive(Debug, Clone, Default)]
@@ -139,7 +140,9 @@ impl Project {
     /// Starts the mesh's own NATS server, if it has a single one, the controller and a local host.
     /// [`Running::ready`] reports the result.
     ///
-    /// The first start applies the mesh files. Later starts use the files as last applied.
+    /// The first start applies the mesh files. If that needs an [approval](crate::Approval), as on a
+    /// broker that someone else runs, it waits for [`apply`](Self::apply) instead. Later starts use
+    /// the files as last applied.
     ///
     /// # Panics
     /// Panics outside a Tokio runtime.
@@ -182,7 +185,7 @@ impl Up {
         let start = async {
             let (deployment, stores) = self.prepare().await?;
             let mut supervisor = None;
-            if runs_server(&deployment) {
+            if deployment.runs_single_server() {
                 supervisor = Some(self.start_server(&deployment).await?);
             }
             Ok::<_, Error>((deployment, stores, supervisor))
@@ -257,7 +260,7 @@ impl Up {
     ) -> Result<()> {
         target::until_named(&self.project, Deployment::runs_nats).await;
         let (deployment, stores) = self.prepare().await?;
-        if runs_server(&deployment) && started.is_some() {
+        if deployment.runs_single_server() && started.is_some() {
             self.check_server(&deployment)?;
             let supervisor = self.start_server(&deployment).await?;
             if let Some(started) = started.take() {
@@ -277,7 +280,7 @@ impl Up {
             let hint = "add it to the mesh file and run `mesh apply`, or pass another --node";
             return Err(Error::invalid(format!("the mesh has no node {node}"), hint));
         }
-        if runs_server(&deployment) {
+        if deployment.runs_single_server() {
             self.check_server(&deployment)?;
         }
         self.project.create_state_dir()?;
@@ -303,9 +306,7 @@ impl Up {
     async fn prepare(&self) -> Result<(Deployment, Stores)> {
         let project = &self.project;
         if project.applied_sources()?.is_none() {
-            let plan = project.plan().await?;
-            plan.notes().iter().for_each(|note| project.note(note));
-            project.apply_to_brokers(&plan, &[]).await?;
+            self.first_apply().await?;
         } else if project.files()?.file().bus.isolation == Isolation::OneAccount {
             project.note(ONE_ACCOUNT_WARNING);
         }
@@ -323,6 +324,28 @@ impl Up {
             }
         }
         Ok((deployment, stores))
+    }
+
+    /// Applies the files, or waits for `apply` if that needs a person's approval. Exiting would leave
+    /// the person no container in which to run the command.
+    async fn first_apply(&self) -> Result<()> {
+        let project = &self.project;
+        // Planning would fail until the operator has saved RabbitMQ's login.
+        let reason = if project.deployment()?.has_external_broker() {
+            undeclared_installation("mesh apply")
+        } else {
+            let plan = project.plan().await?;
+            plan.notes().iter().for_each(|note| project.note(note));
+            match apply::check_approvals(&plan, &[]) {
+                Ok(()) => return project.apply_to_brokers(&plan, &[]).await.map(drop),
+                Err(error) => error,
+            }
+        };
+        project.note(format!("waiting for the first `mesh apply`: {reason}"));
+        while !project.applied_file().exists() {
+            tokio::time::sleep(APPLY_POLL).await;
+        }
+        Ok(())
     }
 
     async fn serve(
@@ -485,11 +508,6 @@ impl Up {
             Some(Command::Stop) = commands.recv() => {}
         }
     }
-}
-
-/// Returns whether `up` itself runs a server. The members of a cluster run on their own machines.
-fn runs_server(deployment: &Deployment) -> bool {
-    deployment.runs_nats() && deployment.bus().servers.is_empty()
 }
 
 fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {

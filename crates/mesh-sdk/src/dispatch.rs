@@ -332,6 +332,10 @@ impl Dispatcher {
         }
     }
 
+    pub(crate) fn is_starting(&self) -> bool {
+        self.clock.monotonic() < self.startup_end
+    }
+
     /// During startup, waits for the handlers that the manifest suggests are still to come.
     async fn wait_for_startup(
         &self,

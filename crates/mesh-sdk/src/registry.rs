@@ -75,13 +75,20 @@ impl Registry {
         }
     }
 
-    /// Adds all of the handlers, or none.
-    pub(crate) fn register(&self, new: &[Arc<Handler>]) -> Result<(), SubscribeError> {
+    /// Adds all of the handlers, or none. While the module `is_starting`, events wait until each entry
+    /// of `consumes` that matches them has a handler.
+    pub(crate) fn register(
+        &self,
+        new: &[Arc<Handler>],
+        is_starting: bool,
+    ) -> Result<(), SubscribeError> {
         let mut pending = self.pending.lock();
         let earlier = self.add(new)?;
+        let awaited = if is_starting { pending.unserved.clone() } else { Vec::new() };
         for handler in new {
+            let was_awaited = awaited.iter().any(|entry| entry.contains(&handler.pattern));
             let overlapping = earlier.iter().find(|it| overlap(&it.pattern, &handler.pattern));
-            if let Some(other) = overlapping {
+            if let Some(other) = overlapping.filter(|_| !was_awaited) {
                 tracing::warn!(
                     "the handler for {} misses any events that the handler for {} has already \
                     processed; register both with `subscribe_all`",

@@ -21,6 +21,7 @@ use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::MeshSubject;
+use mesh_transport_util::LogLimit;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -163,6 +164,7 @@ impl<S: Has<Tools>> Broker<S> {
             receive_labels: labels.operation("handle", "receive"),
             process_labels: labels.operation("process", "process"),
             labels: labels.clone(),
+            log_limit: LogLimit::default(),
         });
         let requests = Arc::clone(&self.scope::<Tools>().client.requests);
         let shared = Arc::clone(&server);
@@ -206,6 +208,8 @@ struct Server {
     labels: Labels,
     receive_labels: Labels,
     process_labels: Labels,
+    /// For the warnings that a caller can cause.
+    log_limit: LogLimit,
 }
 
 impl Server {
@@ -218,7 +222,9 @@ impl Server {
             Ok(call) if !is_authorized(&self.subject, call.caller(), is_scoped) => {
                 let tool = &self.subject;
                 let caller = call.caller();
-                tracing::warn!(%tool, ?caller, "dropped a call that only the controller may make");
+                if self.log_limit.admit(self.clock.monotonic()) {
+                    tracing::warn!(%tool, ?caller, "dropped a call that only the controller may make");
+                }
             }
             _ => return true,
         }
@@ -310,7 +316,9 @@ impl Server {
     fn report_failed_reply(&self, error: &TransportError) {
         self.observer.failed_replies.fetch_add(1, Ordering::Relaxed);
         self.labels.increment(observe::FAILED_REPLIES);
-        tracing::warn!(tool = %self.subject, %error, "a reply did not reach its caller");
+        if self.log_limit.admit(self.clock.monotonic()) {
+            tracing::warn!(tool = %self.subject, %error, "a reply did not reach its caller");
+        }
     }
 }
 

@@ -149,7 +149,7 @@ impl<S: Has<Events>> Broker<S> {
         }
 
         // The worker takes no event until the pool is open, so the first handlers miss none.
-        dispatcher.registry.register(handlers)?;
+        dispatcher.registry.register(handlers, dispatcher.is_starting())?;
         dispatcher.pool.open();
         self.0.signal_if_ready();
         Ok(())

@@ -22,6 +22,7 @@ use futures_util::future::BoxFuture;
 use mesh_core::port::{
     Clock, ErrorKind, Incoming, Operation, ReceiveError, ServeOptions, TransportError,
 };
+use mesh_transport_util::LogLimit;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
 use tokio::task::{JoinHandle, JoinSet};
@@ -183,6 +184,8 @@ impl<T: Send + 'static> Reader<T> {
     ) -> TransportError {
         // A message is only taken from the transport when a slot is ready for it.
         let mut slot = None;
+        // Any module can have the server send its replies to this subscription.
+        let log_limit = LogLimit::default();
         loop {
             tokio::select! {
                 biased;
@@ -200,7 +203,9 @@ impl<T: Send + 'static> Reader<T> {
                     }
                     Some(Err(ReceiveError::Ended(error))) => return error,
                     Some(Err(error)) => {
-                        tracing::warn!(name = self.source.name, %error, "receive error");
+                        if log_limit.admit(self.source.clock.monotonic()) {
+                            tracing::warn!(name = self.source.name, %error, "receive error");
+                        }
                         if matches!(error, ReceiveError::Refused { .. }) {
                             let Source { observer, labels, operation, .. } = &self.source;
                             observer.record_refusal(labels, *operation);

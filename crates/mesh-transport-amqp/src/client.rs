@@ -12,7 +12,7 @@ use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Operation, TransportError};
 use mesh_core::time::Backoff;
 use mesh_core::topology::ConsumerRef;
-use mesh_transport_util::{CloseStage, ConnectionSlot, deadline};
+use mesh_transport_util::{CloseStage, ConnectionSlot, LogLimit, deadline};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -34,6 +34,8 @@ pub(crate) struct Client {
     pub(crate) late: Counter,
     /// Messages with an unexpected routing key, no `user_id` or an invalid encoding.
     pub(crate) refused: Counter,
+    /// For the warnings about those messages.
+    pub(crate) refusal_log: LogLimit,
     /// Appends that were sent again.
     pub(crate) resent: Counter,
     /// For each consumer, the deliveries that were requeued when its latest stream ended. They

@@ -14,7 +14,9 @@ use mesh_core::port::{
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
-use mesh_transport_util::{ConnectionSlot, InFlightCounts, SystemClock, deadline, supervise};
+use mesh_transport_util::{
+    ConnectionSlot, InFlightCounts, LogLimit, SystemClock, deadline, supervise,
+};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -103,6 +105,7 @@ fn open(
             capabilities: Capabilities::new(limits, CAPABILITIES),
             late: Counter::default(),
             refused: Counter::default(),
+            refusal_log: LogLimit::default(),
             resent: Counter::default(),
             requeued: Mutex::default(),
         });

@@ -241,7 +241,9 @@ impl ReplyTask {
         };
         let user = user_of(&reply.properties);
         if !senders.accepts_reply(subject, responder, user) {
-            tracing::warn!(%subject, user, reason = %refusal(user), "refused a reply");
+            if self.client.refusal_log.admit(self.client.clock.monotonic()) {
+                tracing::warn!(%subject, user, reason = %refusal(user), "refused a reply");
+            }
             return self.client.refused.increment();
         }
         if pending.remove(id).is_none_or(|(.., sender)| sender.send(reply).is_err()) {

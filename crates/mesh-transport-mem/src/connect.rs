@@ -539,6 +539,7 @@ impl Administration for Ports {
                     last_ack: None,
                     backlog: counts.backlog(),
                     in_flight: counts.in_flight.unwrap_or(0),
+                    retrying: false,
                     ordered: consumer.spec.config.ordered,
                 }
             });

@@ -3,7 +3,8 @@
 //! Programs are installed under `target/tools`, without root: nats-server and the Python clients
 //! from the Python package index, and RabbitMQ with its Erlang runtime, PostgreSQL and Node.js from
 //! conda-forge. Only Python 3.11 or newer with `venv` is required. The full tier also takes promtool
-//! and PgBouncer from the distribution's packages, and the AsyncAPI parser from npm.
+//! and PgBouncer from the distribution's packages, the AsyncAPI parser from npm, and the Kubernetes
+//! API server from conda-forge.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -41,6 +42,8 @@ pub const POSTGRES_CURRENT: &str = "18.6";
 const NODE_CURRENT: &str = "22.22.3";
 /// The oldest supported major version of Node.js.
 const NODE_OLDEST: u32 = 20;
+/// The version of the API server that checks the example's manifests.
+const KUBERNETES_CURRENT: &str = "1.34.3";
 /// The version that the benchmark compares the Python SDK with.
 const FASTSTREAM_CURRENT: &str = "0.7.8";
 /// The version of the library that drives Chromium. It has no dependencies.
@@ -283,6 +286,18 @@ pub fn install_playwright() -> Result<PathBuf, ServerError> {
     Ok(prefix.join("node_modules"))
 }
 
+/// Installs kube-apiserver, kubectl and etcd, and returns their directory.
+pub fn install_kubernetes() -> Result<PathBuf, ServerError> {
+    let prefix = install_once(&format!("kubernetes-{KUBERNETES_CURRENT}"), |prefix| {
+        let version = KUBERNETES_CURRENT;
+        conda_install(
+            prefix,
+            &format!("kubernetes-server=={version} kubernetes-client=={version} etcd"),
+        )
+    })?;
+    Ok(prefix.join("bin"))
+}
+
 /// Installs FastStream into a virtual environment of its own, and returns the interpreter.
 pub fn install_faststream() -> Result<PathBuf, ServerError> {
     let directory = install_once(&format!("faststream-{FASTSTREAM_CURRENT}"), |directory| {
@@ -377,11 +392,11 @@ fn virtual_environment() -> Result<PathBuf, ServerError> {
     Ok(python_path())
 }
 
-/// Installs a conda-forge package and its dependencies into `prefix`.
-fn conda_install(prefix: &Path, package: &str) -> Result<(), ServerError> {
+/// Installs space-separated conda-forge packages and their dependencies into `prefix`.
+fn conda_install(prefix: &Path, packages: &str) -> Result<(), ServerError> {
     run(&mut pip_install("tools/rattler.txt")?)?;
     let script = tests().join("tools/conda_install.py");
-    run(Command::new(virtual_environment()?).arg(script).arg(prefix).arg(package))
+    run(Command::new(virtual_environment()?).arg(script).arg(prefix).args(packages.split(' ')))
 }
 
 /// Returns the command that installs requirements which are pinned by hash.

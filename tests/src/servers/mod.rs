@@ -4,6 +4,7 @@ mod certificate;
 mod error;
 pub(crate) mod http;
 pub mod install;
+pub mod kubernetes;
 pub mod nats;
 mod pgbouncer;
 mod port;

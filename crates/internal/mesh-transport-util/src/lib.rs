@@ -5,6 +5,7 @@ mod credential;
 #[cfg(feature = "tls")]
 mod endpoint;
 mod in_flight;
+mod log_limit;
 mod nats_version;
 #[cfg(feature = "tls")]
 mod provider;
@@ -22,6 +23,7 @@ pub use credential::{credential_error, insecure_file_mode, read_credential_file}
 #[cfg(feature = "tls")]
 pub use endpoint::{Auth, Endpoint, connect_tcp};
 pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};
+pub use log_limit::LogLimit;
 pub use nats_version::{NatsFeature, NatsVersion};
 #[cfg(feature = "tls")]
 pub use provider::CredentialProvider;

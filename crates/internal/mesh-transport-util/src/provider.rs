@@ -25,13 +25,14 @@ impl CredentialProvider {
     /// A replacement file must be for the same principal. Replace it with an atomic rename, because
     /// a partly written file cannot be parsed.
     ///
-    /// If other users can access the file, a warning is logged. The file is still used, because
-    /// container runtimes often mount secrets with such modes.
+    /// If users outside its group can access the file, a warning is logged. The file is still used,
+    /// because container runtimes often mount secrets with such modes.
     pub fn from_file(path: impl Into<PathBuf>) -> Self {
         let path = path.into();
         let warned_mode = AtomicU32::new(0);
         Self::from_fn(move || {
-            let insecure = insecure_file_mode(&path);
+            // A pod that is not root can read a Secret only through its group.
+            let insecure = insecure_file_mode(&path).filter(|it| it.mode() & 0o007 != 0);
             let mode = insecure.map_or(0, InsecureFileMode::mode);
             // Warn once for each mode, not on every attempt.
             if let Some(insecure) =

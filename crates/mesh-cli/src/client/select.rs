@@ -10,6 +10,7 @@ use mesh_deploy::{Project, find_mesh_file};
 
 use super::contexts::Contexts;
 use super::credential::CredentialFiles;
+use crate::args::open_project;
 use crate::shell::{Failure, secret_file};
 
 /// The kind of credential that a command needs.
@@ -125,7 +126,7 @@ impl ClientArgs {
 /// Fails if that mesh's state has the format of another version.
 fn local_operator() -> Result<Option<CredentialFiles>, Failure> {
     let Ok(mesh_file) = find_mesh_file(None) else { return Ok(None) };
-    let project = Project::open(mesh_file)?;
+    let project = open_project(mesh_file)?;
     if let Err(error) = project.files()
         && error.kind == mesh_deploy::ErrorKind::Refused
     {

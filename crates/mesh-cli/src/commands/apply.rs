@@ -34,8 +34,8 @@ Exit codes:
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Apply {
-    /// Widen permissions, give modules new secrets, and take over or recreate RabbitMQ users without
-    /// asking.
+    /// Widen permissions, and take over or recreate RabbitMQ users, without asking. A module's first
+    /// `[run]` and a new source of a secret count as widening.
     #[arg(long, short)]
     yes: bool,
     /// Declare that RabbitMQ or the adopted server has never had this mesh. Keep this out of
@@ -115,7 +115,10 @@ fn obtain_approvals(
 
 fn print_plan(plan: &Plan, approvals: &[Approval], shell: &mut Shell) -> Result<(), Failure> {
     if let Some(old) = plan.old_files() {
-        shell.print(&permissions::compare(old, plan.new_files()))?;
+        let mut comparison = permissions::compare(old, plan.new_files());
+        // These are among the plan's changes.
+        comparison.runs.clear();
+        shell.print(&comparison)?;
     }
     plan.notes().iter().for_each(|note| shell.print_note(note));
     shell.print(&Changes { changes: plan.changes(), approvals })
@@ -125,7 +128,6 @@ fn print_plan(plan: &Plan, approvals: &[Approval], shell: &mut Shell) -> Result<
 fn confirm(approval: &Approval) -> bool {
     let question = match approval {
         Approval::TakeOver => "Give these existing users the permissions of the mesh files?",
-        Approval::Secrets => "Give the modules these secrets?",
         Approval::Recreate => "Create these users again, with their old passwords?",
         _ => "Widen these permissions?",
     };

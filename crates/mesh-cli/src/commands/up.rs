@@ -13,7 +13,7 @@ use mesh_core::text::Printable;
 use mesh_deploy::{Launcher, LocalHost, Project, Ready, UpOptions, host};
 use serde::Serialize;
 
-use crate::args::{HostDirArgs, MeshArgs};
+use crate::args::{HostDirArgs, MeshArgs, STATE_DIR_VARIABLE};
 use crate::service::{Service, ServiceArgs};
 use crate::shell::signals::{ServerSignals, Signals};
 use crate::shell::style::{GOOD, HINT, STRONG, WARNING};
@@ -26,7 +26,8 @@ const LISTED: usize = 10;
 
 const AFTER_HELP: &str = "\
 The server is the executable in MESH_NATS_SERVER, or else nats-server in PATH. Its warnings and
-errors are logged; MESH_LOG=info,nats_server=debug adds the rest of its log.
+errors are logged; MESH_LOG=info,nats_server=debug adds the rest of its log. The state is in the
+directory MESH_DIR, or else in .mesh beside the mesh file.
 
 Exit codes:
   0    stopped by SIGTERM
@@ -40,8 +41,9 @@ Exit codes:
 /// The first start applies the mesh files. After that, only `mesh apply` deploys edits. A host
 /// starts the modules that have a `[run]` table.
 ///
-/// On RabbitMQ or an adopted server, this runs no broker. If the mesh file lists three servers, it
-/// writes a directory for each member's `mesh bus run`, and waits for the members.
+/// On RabbitMQ or an adopted server, this runs no broker, and waits until the mesh has been
+/// installed with `mesh apply --first-install`. If the mesh file lists three servers, it writes a
+/// directory for each member's `mesh bus run`, and waits for the members.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP, mut_arg("host_dir", |dir| dir.requires("join")))]
 pub(crate) struct Up {
@@ -150,6 +152,7 @@ struct Subcommands {
     /// Read once, because the path changes when an upgrade replaces the executable.
     program: PathBuf,
     mesh_file: PathBuf,
+    state_dir: PathBuf,
     json: bool,
     http: Option<SocketAddr>,
     build_command: Option<PathBuf>,
@@ -160,6 +163,7 @@ impl Subcommands {
         Ok(Self {
             program: env::current_exe()?,
             mesh_file: path::absolute(project.mesh_file())?,
+            state_dir: path::absolute(project.state_dir())?,
             json: shell.is_json(),
             http: args.service.http,
             // A bare name is looked up in PATH.
@@ -175,6 +179,10 @@ impl Launcher for Subcommands {
     fn command(&self, service: mesh_deploy::Service) -> Command {
         let mut command = Command::new(&self.program);
         command.current_dir(self.mesh_file.with_file_name("")).env_remove(TOKEN_VARIABLE);
+        // The variable may be relative to this process's directory.
+        if env::var_os(STATE_DIR_VARIABLE).is_some() {
+            command.env(STATE_DIR_VARIABLE, &self.state_dir);
+        }
         if service == mesh_deploy::Service::Controller {
             command.args(["controller", "run", "--mesh"]).args(self.mesh_file.file_name());
             command.args(self.http.map(|address| format!("--http={address}")));

@@ -35,6 +35,14 @@ pub(crate) fn write_change(
         Change::Secret { module, name, source } => {
             (WARNING, "give", format!("{module} the content of {source}, as {name}"))
         }
+        Change::Start { module, command } => {
+            (WARNING, "start", format!("{module} on its hosts, as {command:?}"))
+        }
+        Change::Run { module, command, keys } => (
+            STRONG,
+            "change",
+            format!("the {} of {module}, which runs {command:?}", keys.join(" and ")),
+        ),
         Change::Recreate { user } => {
             (WARNING, "recreate", format!("{user}, which RabbitMQ no longer has"))
         }

@@ -4,11 +4,12 @@ use std::fmt;
 
 use mesh_core::permissions::{Direction, Effect, ResponseBudget};
 use mesh_core::text::Printable;
-use mesh_deploy::MeshFiles;
+use mesh_deploy::{Change, MeshFiles};
 use mesh_policy::compose::{Grant, GrantSource, User};
 use mesh_policy::perm::{ChangeKind, Diff, GrantDiff, QueueGroupScope, UserDiff};
 use serde::Serialize;
 
+use super::changes::write_change;
 use crate::shell::CommandOutput;
 use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
 
@@ -69,8 +70,10 @@ pub(crate) fn compare(old: &MeshFiles, new: &MeshFiles) -> Output {
         widens: setting.widens,
         meaning: setting.explanation.filter(|_| !is_new(setting.field)),
     });
+    let runs = new.run_changes(Some(old));
     Output {
-        widens: diff.widens(),
+        widens: diff.widens() || runs.iter().any(Change::widens),
+        runs,
         settings: settings.collect(),
         users: diff.users.iter().map(|user| UserChange::new(user, [new, old])).collect(),
         changed_consumers: new.changed_consumers(old),
@@ -83,6 +86,8 @@ pub(crate) struct Output {
     pub(crate) widens: bool,
     settings: Vec<SettingChange>,
     users: Vec<UserChange>,
+    /// The changes to what hosts run, and to the secrets that modules receive.
+    pub(crate) runs: Vec<Change>,
     /// The consumers that are new or have different filters or settings.
     changed_consumers: Vec<String>,
     invalid_manifests: Vec<String>,
@@ -200,6 +205,7 @@ impl fmt::Display for Output {
             }
             responses.iter().try_for_each(|change| writeln!(f, "    allow_responses: {change}"))?;
         }
+        self.runs.iter().try_for_each(|change| write_change(f, change, &[]))?;
         write_manifest_errors(f, &self.invalid_manifests)?;
         match (self.widens, self.users.is_empty() && self.settings.is_empty()) {
             (true, _) => writeln!(f, "{ERROR}permissions are widened{ERROR:#}"),

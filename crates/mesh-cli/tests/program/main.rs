@@ -36,6 +36,7 @@ fn program() -> Command {
     program.stdin(Stdio::null());
     program
         .env_remove("MESH_CONTEXT")
+        .env_remove("MESH_DIR")
         .env_remove("MESH_URL")
         .env("XDG_CONFIG_HOME", env!("CARGO_TARGET_TMPDIR"));
     for name in ["CI", "MESH_CREDENTIAL", "MESH_LOG", "NO_COLOR", "CLICOLOR", "CLICOLOR_FORCE"] {

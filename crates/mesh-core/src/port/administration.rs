@@ -217,6 +217,9 @@ pub struct AckFloor {
     pub backlog: u64,
     /// The number of those that have been delivered.
     pub in_flight: u64,
+    /// Whether the broker's counters suggest that those are waiting for a retry, rather than being
+    /// worked on. `false` if it cannot tell.
+    pub retrying: bool,
     /// Whether the consumer is [ordered](crate::topology::ConsumerConfig::ordered).
     pub ordered: bool,
 }

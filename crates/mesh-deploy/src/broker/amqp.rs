@@ -177,6 +177,7 @@ impl<'a> Amqp<'a> {
             let example = r#"{"url": "https://USER:PASSWORD@HOST:15671"}"#;
             let hint = format!(
                 "put the login of the broker's administrator in {}, as {example}; \
+                 create the directory with `mkdir -m 700` if it is missing; \
                  the path of any \"ca\" there is relative to that file",
                 file.display()
             );

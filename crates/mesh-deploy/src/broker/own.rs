@@ -1,24 +1,37 @@
 //! The NATS server or cluster that the mesh runs.
 
 use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
 
+use futures_util::future::join_all;
 use mesh_admin::cluster::{Cluster, MemberState};
 use mesh_admin::digest::Digest;
 use mesh_admin::dir::{BusDir, Outcome, ReloadStatus};
 use mesh_admin::monitor::Disk;
 use mesh_admin::secrets::{Overwrite, SecretStore, read_credential};
 use mesh_admin::supervisor::StartError;
+use mesh_core::credential::{Fingerprint, ServerAddress};
+use mesh_core::manifest::Bus;
 use mesh_core::name::UserName;
-use mesh_transport_nats::{Endpoint, NatsProbe};
+use mesh_core::port;
+use mesh_transport_nats::{Endpoint, NatsProbe, Tls, Trust};
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 use super::activation::Activation;
 use super::cluster;
 use super::config::Config;
+use crate::backup::EXTERNAL;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::{BrokerKind, Project};
+use crate::project::{BrokerKind, Project, WRONG_DIRECTORY};
 use crate::{issued, tls};
+
+/// An address that is silent for this long has no server. It may be one that drops packets until
+/// this directory's server has started.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates the certificate if there is none, and checks that a configuration can be written.
 pub(crate) fn prepare(deployment: &Deployment, store: &SecretStore) -> Result<()> {
@@ -87,7 +100,26 @@ pub(crate) async fn remove_users(
     if removal.reverted {
         project.note("the server had not loaded the composed file, so it was reverted");
     }
+    if cluster::recorded(project)?.is_none() {
+        check_no_other_server(project).await?;
+    }
     wait_for_reload(project, removal.file).await
+}
+
+/// Fails if a server that does not run here answers at the mesh's address, because it may still admit
+/// users who have been removed here.
+async fn check_no_other_server(project: &Project) -> Result<()> {
+    let controller = read_credential(&project.controller_credential(BrokerKind::Nats)).ok();
+    let issued = controller.and_then(|it| it.url().server().map(ServerAddress::from));
+    let applied = project.applied().ok().flatten();
+    let addresses = applied.iter().flat_map(|files| addresses(&files.file().bus)).chain(issued);
+    let Some(server) = find_unsupervised(project, addresses.collect()).await?.pop() else {
+        return Ok(());
+    };
+    let message = format!("the revocation is recorded here, but is not confirmed: {server}");
+    let hint = "repeat this command in the directory of `mesh up`; a server that you run yourself \
+        needs a new `mesh bus export` and a reload, which mesh cannot confirm";
+    Err(Error::unavailable(message, hint))
 }
 
 /// Waits until the server has loaded the composed `file`, which is `None` if there is none. On a
@@ -134,22 +166,88 @@ pub(crate) fn is_running(deployment: &Deployment) -> Result<bool> {
     if dir.is_supervised()? { Ok(true) } else { check_stopped(&dir).map(|()| false) }
 }
 
-/// Fails if the single server is running, but in another copy of the state directory.
-pub(crate) async fn confirm_current(project: &Project) -> Result<()> {
+/// Fails if a server answers at the mesh's address, but runs from another state directory.
+pub(crate) async fn refuse_other_server(deployment: &Deployment) -> Result<()> {
+    let project = &deployment.project;
+    // Once a cluster has had this state, its members show its history instead.
+    let is_cluster = !deployment.bus().servers.is_empty();
+    if is_cluster && (deployment.has_streams() || project.is_restored()) {
+        return Ok(());
+    }
+    // If no server has run here, the operator may run one from `mesh bus export`. A backup has no
+    // report either.
+    let is_backup = project.is_restored() || project.state_dir().join(EXTERNAL).exists();
+    let may_be_exported = !project.bus_dir().report_file().exists() && !is_backup;
+    let may_run_elsewhere = is_cluster || may_be_exported;
+
+    let servers = find_unsupervised(project, addresses(deployment.bus())).await?;
+    let Some(server) = servers.iter().find(|it| !(it.is_pinned && may_run_elsewhere)) else {
+        return Ok(());
+    };
+    let hint =
+        format!("{WRONG_DIRECTORY}; for a separate mesh, change the addresses under `[bus]`");
+    Err(Error::refused(format!("{server}, so changes here would not reach it"), hint))
+}
+
+/// A server that answers although none runs in this state directory.
+struct Unsupervised {
+    address: ServerAddress,
+    /// Whether this directory's credentials accept its certificate.
+    is_pinned: bool,
+}
+
+impl fmt::Display for Unsupervised {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let owner = if self.is_pinned { "" } else { "belongs to another mesh, or " };
+        write!(f, "the server at {} {owner}runs from another copy of .mesh", self.address)
+    }
+}
+
+/// Returns the addresses at which the servers of `bus` would answer, here or on their own machines.
+fn addresses(bus: &Bus) -> Vec<ServerAddress> {
+    if !bus.servers.is_empty() {
+        return bus.servers.iter().map(|member| member.client.clone()).collect();
+    }
+    let advertised =
+        bus.advertise.clone().map(|host| ServerAddress { host, port: bus.listen.port() });
+    advertised.into_iter().chain(local_address(bus.listen)).collect()
+}
+
+/// Returns the address at which this machine reaches a server that listens on `listen`.
+pub(crate) fn local_address(mut listen: SocketAddr) -> Option<ServerAddress> {
+    match listen {
+        _ if !listen.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    listen.to_string().parse().ok()
+}
+
+/// Greets each address, unless a server runs in this state directory.
+async fn find_unsupervised(
+    project: &Project,
+    addresses: Vec<ServerAddress>,
+) -> Result<Vec<Unsupervised>> {
     let dir = project.bus_dir();
-    // Without a report, the operator may run the server from `mesh bus export`.
-    let may_be_exported = !dir.report_file().exists() && !project.is_restored();
-    if dir.is_supervised()? || dir.has_server()? || may_be_exported {
-        return Ok(());
+    if dir.is_supervised()? || dir.has_server()? {
+        return Ok(Vec::new());
     }
-    let credential = read_credential(&project.controller_credential(BrokerKind::Nats))?;
-    let Ok(endpoint) = Endpoint::from_credential(&credential) else { return Ok(()) };
-    // The greeting succeeds only with the mesh's certificate.
-    if NatsProbe::greet(&endpoint).await.is_err() || dir.is_supervised()? {
-        return Ok(());
-    }
-    let message = "the bus runs from another copy of .mesh, so changes here would not reach it";
-    Err(Error::refused(message, "run this command in the directory of `mesh up`"))
+    // A directory without credentials pins nothing, which a fingerprint of zeros expresses.
+    let trust = match read_credential(&project.controller_credential(BrokerKind::Nats)) {
+        Ok(controller) => controller.trust().into(),
+        Err(_) => Trust::Pinned(Fingerprint::from_bytes([0; 32]).into()),
+    };
+    let tls = &Tls::new(trust);
+    let greet = |address: ServerAddress| async move {
+        let endpoint = format!("tls://{address}").parse::<Endpoint>().ok()?.with_tls(tls.clone());
+        match timeout(GREETING_TIMEOUT, NatsProbe::greet(&endpoint)).await.ok()? {
+            Err(error) if error.kind() != port::ErrorKind::Denied => None,
+            greeting => Some(Unsupervised { address, is_pinned: greeting.is_ok() }),
+        }
+    };
+    let servers = join_all(addresses.into_iter().map(greet)).await;
+    // This directory's own server may have started meanwhile.
+    Ok(if dir.is_supervised()? { Vec::new() } else { servers.into_iter().flatten().collect() })
 }
 
 /// Returns whether the single server has events on its disk, which is known while it is stopped.

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 mod desired;
 
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -106,9 +107,13 @@ async fn wait_for_target<T>(
 
 async fn link(deployment: &Deployment, broker: BrokerKind) -> Result<Link> {
     let project = &deployment.project;
-    let streams = connect::when_available(&project.controller_credential(broker)).await?;
+    let connect = async |credential: PathBuf| {
+        let endpoint = project.controller_endpoint(&credential);
+        connect::wait_for_broker(&credential, || mesh_sdk::connect_endpoint(endpoint.clone())).await
+    };
+    let streams = connect(project.controller_credential(broker)).await?;
     let requests = if broker == BrokerKind::Nats && deployment.bus().isolation == Isolation::Split {
-        connect::when_available(&project.controller_edge_credential()).await?
+        connect(project.controller_edge_credential()).await?
     } else {
         streams.clone()
     };

@@ -1,9 +1,10 @@
 //! The secrets in the modules' `[run]` tables: their sources, approval and encryption.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeMap;
+use std::path::{Component, Path, PathBuf};
 use std::{env, fs, io};
 
-use mesh_admin::secrets::{Identity, Overwrite, decrypt, encrypt, write_private};
+use mesh_admin::secrets::{Identity, decrypt, encrypt};
 use mesh_control::controller::Release;
 use mesh_core::credential::Secret;
 use mesh_core::manifest::{MeshFile, SecretSource};
@@ -16,6 +17,11 @@ use crate::project::Project;
 use crate::read;
 
 const MAX_SECRET_BYTES: usize = 32 * 1024;
+/// Linux gives up on a path at this number of links.
+const MAX_LINKS: usize = 40;
+
+/// The source of each module's secrets, by the name of the variable.
+pub(crate) type SecretSources = BTreeMap<ModuleName, BTreeMap<String, SecretSource>>;
 
 /// Returns the resolved directories in which these mesh files keep credentials.
 pub(super) fn credential_dirs<'a>(
@@ -29,19 +35,84 @@ pub(super) fn credential_dirs<'a>(
     dirs.filter_map(|dir| project.resolve(dir).canonicalize().ok()).collect()
 }
 
-/// Returns a change for each secret whose source the `old` files have not approved.
-pub(crate) fn new_sources(old: Option<&MeshFiles>, new: &MeshFiles) -> Vec<Change> {
+/// Returns the source of each module's secrets without reading any, for files that are only compared.
+/// `root` is the directory of the mesh file.
+pub(crate) fn declared_sources(files: &MeshFiles, root: &Path) -> SecretSources {
+    let mut sources = SecretSources::new();
+    for assignment in &files.file().assignments {
+        for (name, source) in written_sources(files, &assignment.module) {
+            let source = match source {
+                SecretSource::File(path) => {
+                    let path = Path::new(&assignment.manifest).with_file_name("").join(path);
+                    let mut links = Vec::new();
+                    let path = follow_links(root, PathBuf::new(), &path, &mut links);
+                    // The same text can lead elsewhere on the controller's machine, where the
+                    // directories have other names. Any change of a link therefore counts.
+                    let through =
+                        links.iter().map(|it| format!(", through a link to {}", it.display()));
+                    SecretSource::File(format!("{}{}", path.display(), String::from_iter(through)))
+                }
+                SecretSource::Variable(_) => source.clone(),
+            };
+            sources.entry(assignment.module.clone()).or_default().insert(name.clone(), source);
+        }
+    }
+    sources
+}
+
+/// Appends `path` to `resolved`, which is relative to `root`, and replaces each link with its target,
+/// which it adds to `links`. Unlike `canonicalize`, this works in a checkout that has no secrets.
+fn follow_links(
+    root: &Path,
+    mut resolved: PathBuf,
+    path: &Path,
+    links: &mut Vec<PathBuf>,
+) -> PathBuf {
+    for component in path.components() {
+        match component {
+            Component::CurDir => {}
+            Component::ParentDir if resolved.file_name().is_some() => _ = resolved.pop(),
+            _ => resolved.push(component),
+        }
+        if let Ok(target) = fs::read_link(root.join(&resolved))
+            && links.len() < MAX_LINKS
+        {
+            links.push(target.clone());
+            resolved.pop();
+            resolved = follow_links(root, resolved, &target, links);
+        }
+    }
+    resolved
+}
+
+/// Returns a change for each secret whose source the `old` files have not approved: it is written
+/// differently, or it leads to another file.
+pub(super) fn new_sources(old: Option<&MeshFiles>, new: &MeshFiles) -> Vec<Change> {
     let mut changes = Vec::new();
     for (module, sources) in &new.sources.secret_sources {
         let approved = old.and_then(|old| old.sources.secret_sources.get(module));
         for (name, source) in sources.clone() {
-            if approved.is_none_or(|approved| approved.values().all(|it| *it != source)) {
+            let written = written_sources(new, module).filter(|(key, _)| **key == name);
+            let is_written_alike = written.map(|(_, it)| it).all(|written| {
+                old.iter().flat_map(|old| written_sources(old, module)).any(|(_, it)| it == written)
+            });
+            let is_same_file =
+                approved.is_some_and(|approved| approved.values().any(|it| *it == source));
+            if !is_written_alike || !is_same_file {
                 let source = describe(&source);
                 changes.push(Change::Secret { module: module.clone(), name, source });
             }
         }
     }
     changes
+}
+
+fn written_sources<'a>(
+    files: &'a MeshFiles,
+    module: &ModuleName,
+) -> impl Iterator<Item = (&'a String, &'a SecretSource)> + use<'a> {
+    let run = files.mesh().module(module).and_then(|it| it.manifest.run.as_ref());
+    run.into_iter().flat_map(|run| &run.secrets)
 }
 
 fn describe(source: &SecretSource) -> String {
@@ -112,17 +183,21 @@ impl<'a> Reference<'a> {
     }
 
     /// Returns the encrypted value, which is the one in `old` unless the value has changed.
-    pub(super) fn resolve(&self, old: Option<&Release>, notes: &mut Vec<String>) -> Result<String> {
+    pub(super) fn resolve(
+        &self,
+        key: &Identity,
+        old: Option<&Release>,
+        notes: &mut Vec<String>,
+    ) -> Result<String> {
         let Self { module, name, .. } = *self;
         let origin = describe(self.source);
         let invalid = |cause: &str| {
             let message = format!("cannot read {name} for {module} from {origin}: {cause}");
             Error::invalid(message, "provide the secret, or correct `env` under `[run]`")
         };
-        let key = open_key(self.project)?;
         let old = old.filter(|old| old.run.secrets.get(name) == Some(self.source));
         let stored = old.and_then(|old| old.secrets.get(name));
-        let stored = stored.and_then(|text| Some((text, decrypt(text.as_bytes(), &key).ok()?)));
+        let stored = stored.and_then(|text| Some((text, decrypt(text.as_bytes(), key).ok()?)));
 
         match (self.read().map_err(|cause| invalid(&cause))?, stored) {
             (Some(value), Some((text, old))) if value == old => Ok(text.clone()),
@@ -177,13 +252,4 @@ pub(crate) fn read_key(project: &Project) -> Result<Option<Identity>> {
         let hint = "remove the file, and run `mesh apply` with every secret";
         Error::new(ErrorKind::Storage, error, hint).at(&path)
     })
-}
-
-fn open_key(project: &Project) -> Result<Identity> {
-    if let Some(key) = read_key(project)? {
-        return Ok(key);
-    }
-    let key = Identity::generate();
-    write_private(&project.secrets_key_file(), &key.to_file(), Overwrite::Never)?;
-    Ok(key)
 }

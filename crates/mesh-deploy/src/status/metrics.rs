@@ -3,6 +3,9 @@
 //! One task inspects the bus and renders the whole text, which every scrape then copies. Scrapes
 //! therefore never reach the broker, and a series disappears with the first inspection that lacks
 //! it. A `metrics` recorder would keep it for ever.
+//!
+//! The warnings outlast a failed inspection. Otherwise one failure would resolve their alerts, and
+//! restart the time that each must be pending.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -37,19 +40,24 @@ impl Project {
 }
 
 /// Calls `inspect` with pauses of 10 s, and passes each result to `publish` in the Prometheus text
-/// format. If it fails or takes 180 s, the text has `mesh_broker_up 0` and no figures of the bus.
+/// format. If it fails or takes 180 s, the text has `mesh_broker_up 0` and the latest warnings,
+/// but no figures of the bus.
 pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
     inspect: impl Fn() -> F,
     cutover_phase: impl Fn() -> Option<Phase>,
     publish: impl Fn(String),
 ) -> Infallible {
     let mut last_error = None;
+    let mut alarms = Vec::new();
     loop {
         let result = match timeout(TIMEOUT, inspect()).await {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no answer within {TIMEOUT:?}")),
         };
-        publish(render(result.as_ref().ok(), cutover_phase()));
+        if let Ok(status) = &result {
+            alarms.clone_from(&status.bus.alarms);
+        }
+        publish(render(result.as_ref().ok(), &alarms, cutover_phase()));
 
         let error = result.err();
         if let Some(error) = error.as_ref().filter(|_| error != last_error) {
@@ -60,7 +68,7 @@ pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
     }
 }
 
-fn render(status: Option<&Status>, phase: Option<Phase>) -> String {
+fn render(status: Option<&Status>, alarms: &[Alarm], phase: Option<Phase>) -> String {
     let mut text = Text::default();
     let is_up = f64::from(status.is_some());
     text.gauge("broker_up", "1 if the bus could be inspected", [(String::new(), is_up)]);
@@ -77,8 +85,8 @@ fn render(status: Option<&Status>, phase: Option<Phase>) -> String {
             nodes.clone().map(node_state),
         );
         text.gauge("node_restarts", "Restarts of a node's current releases", nodes.map(restarts));
-        text.warnings(&status.bus.alarms);
     }
+    text.warnings(alarms);
     text.0
 }
 
@@ -168,20 +176,35 @@ fn json_name(state: impl Serialize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::future::pending;
+
+    use mesh_admin::genesis::{self, AlarmKind, DeadLetters, Report};
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn silent_broker_is_reported_as_down() {
+    async fn silent_broker_is_reported_as_down_and_keeps_its_warnings() {
+        let bus = serde_json::json!({
+            "streams": [], "consumers": [], "genesis": Report::default(),
+            "dead_letters": DeadLetters::default(), "alarms": [Alarm::new(AlarmKind::Disk, "", "")],
+        });
+        let first = Cell::new(Some(serde_json::from_value::<genesis::Status>(bus).unwrap()));
+        let inspect = async || match first.take() {
+            Some(bus) => Ok::<_, String>(bus.into()),
+            None => pending().await,
+        };
         let (sender, mut texts) = tokio::sync::mpsc::unbounded_channel();
-        let inspect = pending::<Result<Status, String>>;
         let export = export_status(inspect, || Some(Phase::RollingBack), |it| _ = sender.send(it));
         let text = tokio::select! {
             never = export => match never {},
-            text = texts.recv() => text.unwrap(),
+            text = async { texts.recv().await.and(texts.recv().await) } => text.unwrap(),
         };
-        let series = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
-        assert_eq!(series, ["mesh_broker_up 0", "mesh_cutover_phase{phase=\"rolling-back\"} 1"]);
+        let expected = [
+            "mesh_broker_up 0",
+            r#"mesh_cutover_phase{phase="rolling-back"} 1"#,
+            r#"mesh_status_warnings{kind="disk",severity="warning",object="mesh"} 1"#,
+        ];
+        assert_eq!(Vec::from_iter(text.lines().filter(|line| !line.starts_with('#'))), expected);
     }
 }

@@ -190,6 +190,19 @@ async fn failures_and_late_overlapping_handlers_are_logged() {
 }
 
 #[tokio::test]
+async fn overlapping_handler_for_which_events_have_waited_gets_no_warning() {
+    Log::start_capture();
+    for (seconds, warnings) in [(29, 0), (30, 1)] {
+        let fixture = Fixture::new().await;
+        let audit = fixture.audit().consumes(["mail.>", "mail.sent"].map(filter)).build().unwrap();
+        audit.subscribe("mail.>", ok).await.unwrap();
+        fixture.advance(seconds * SECOND).await;
+        audit.subscribe("mail.sent", ok).await.unwrap();
+        assert_eq!(Log::read().warnings.len(), warnings);
+    }
+}
+
+#[tokio::test]
 async fn retry_on_an_unordered_consumer_counts_as_a_redelivery() {
     let recorder = DebuggingRecorder::new();
     let _local = ::metrics::set_default_local_recorder(&recorder);

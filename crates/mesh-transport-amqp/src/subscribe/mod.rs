@@ -396,7 +396,10 @@ impl<T: Send> Task<T> {
     fn push(&self, session: &Session, delivery: Delivery) {
         let refused = &self.registration.client.refused;
         let Ok(key) = Subject::new(delivery.routing_key.as_str()) else {
-            tracing::warn!("refused a message whose routing key is not a valid subject");
+            let client = &self.registration.client;
+            if client.refusal_log.admit(client.clock.monotonic()) {
+                tracing::warn!("refused a message whose routing key is not a valid subject");
+            }
             return refused.increment();
         };
         match self.router.validate(SenderPolicy::of(session), &key, delivery) {

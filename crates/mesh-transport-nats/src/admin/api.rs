@@ -139,6 +139,14 @@ impl ConsumerInfo {
         self.num_waiting > 0 || self.has_recent_progress().unwrap_or(false)
     }
 
+    /// Returns whether the unsettled events have been delivered three times on average, although a
+    /// subscriber is asking for more. Neither alone shows a failure: a busy subscriber hands back
+    /// the events that it cannot start, and a restart delivers every running one a second time.
+    pub(super) fn is_retrying(&self) -> bool {
+        let deliveries = self.delivered.consumer_seq.saturating_sub(self.ack_floor.consumer_seq);
+        self.num_waiting > 0 && self.num_redelivered > 0 && deliveries / 3 >= self.num_ack_pending
+    }
+
     /// A busy subscriber has no waiting pull, but reports progress at every third of the ack wait.
     /// The server records each report as the time of the last delivery.
     fn has_recent_progress(&self) -> Option<bool> {

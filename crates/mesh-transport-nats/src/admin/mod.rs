@@ -369,6 +369,7 @@ fn ack_floor(stream: StreamName, info: &ConsumerInfo) -> Result<AckFloor, Transp
         last_ack: info.ack_floor.last_active.as_deref().and_then(|time| time.parse().ok()),
         backlog: info.num_pending.saturating_add(info.num_ack_pending),
         in_flight: info.num_ack_pending,
+        retrying: info.is_retrying(),
         ordered: info.config.get("priority_groups").is_some_and(|groups| groups.get(0).is_some()),
     })
 }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use self::remove_users::remove_users;
 use crate::atomic_write::{self, Symlinks};
+use crate::conf::Conf;
 use crate::digest::Digest;
 use crate::monitor::Monitor;
 
@@ -291,6 +292,16 @@ impl BusDir {
     /// Fails if the lock file cannot be opened.
     pub fn is_supervised(&self) -> Result<bool, FileError> {
         is_locked(&self.0.join(SUPERVISOR_LOCK))
+    }
+
+    /// Returns the client address of the supervised server, which may differ from that of the
+    /// composed file until its next start. Returns `None` if no supervisor is running.
+    #[must_use]
+    pub fn listen_address(&self) -> Option<SocketAddr> {
+        self.is_supervised().ok().filter(|is_supervised| *is_supervised)?;
+        let running = read_file(&self.running_file()).ok()??;
+        let conf = Conf::parse(str::from_utf8(&running).ok()?).ok()?;
+        conf.root().get("listen")?.value.as_str()?.parse().ok()
     }
 
     /// Returns whether a server started from this directory is alive, even without its supervisor.

@@ -34,6 +34,8 @@ pub enum AlarmKind {
     DataLoss,
     /// A backlog has no subscriber, or its consumer is paused.
     NoSubscriber,
+    /// A module is connected, but has finished none of its events for minutes.
+    Stalled,
     /// A backlog is old, or waits behind a full window or failing events.
     Backlog,
     /// There are dead letters, or failures that wait to become one.
@@ -66,7 +68,8 @@ impl AlarmKind {
             | Self::StreamFull
             | Self::Missing
             | Self::DataLoss
-            | Self::NoSubscriber => Severity::Critical,
+            | Self::NoSubscriber
+            | Self::Stalled => Severity::Critical,
             Self::Backlog
             | Self::DeadLetters
             | Self::Disk

@@ -224,6 +224,7 @@ impl Floors {
                 last_ack: None,
                 backlog: 0,
                 in_flight: 0,
+                retrying: false,
                 ordered: false,
             }
         }));

@@ -1,10 +1,12 @@
 //! The genesis run, and the removal of unmanaged consumers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::manifest::DeliverySettings;
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
     TransportError,
@@ -159,13 +161,20 @@ pub struct Genesis<'a> {
     floors: Option<FloorFile>,
     approvals: Vec<Approval>,
     fenced: bool,
+    pub(super) delivery: BTreeMap<ConsumerName, DeliverySettings>,
 }
 
 impl<'a> Genesis<'a> {
     /// Creates a genesis for a topology.
     #[must_use]
     pub fn new(topology: &'a Topology) -> Self {
-        Self { topology, floors: None, approvals: Vec::new(), fenced: false }
+        Self {
+            topology,
+            floors: None,
+            approvals: Vec::new(),
+            fenced: false,
+            delivery: BTreeMap::new(),
+        }
     }
 
     /// Records the event consumers in `floors`, and recreates a recorded consumer after its ack
@@ -189,6 +198,13 @@ impl<'a> Genesis<'a> {
     #[must_use]
     pub fn with_fence(self, fenced: bool) -> Self {
         Self { fenced, ..self }
+    }
+
+    /// Sets the `[delivery]` table of each event consumer's module, by which a [status](super::Status)
+    /// tells a stalled module from one with long jobs or retries.
+    #[must_use]
+    pub fn with_delivery(self, delivery: BTreeMap<ConsumerName, DeliverySettings>) -> Self {
+        Self { delivery, ..self }
     }
 
     /// Runs genesis on the controller's connection. It is idempotent and resumes an interrupted run.

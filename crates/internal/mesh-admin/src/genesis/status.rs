@@ -92,7 +92,14 @@ impl Status {
             for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
                 let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
                 let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
-                alarms.extend(Progress { status, config: spec.config, since_ack }.alarm());
+                let progress = Progress {
+                    status,
+                    config: spec.config,
+                    since_ack,
+                    is_retrying: floor.is_some_and(|floor| floor.retrying),
+                    delivery: genesis.delivery.get(&spec.reference.consumer).copied(),
+                };
+                alarms.extend(progress.alarm());
                 alarms.extend(capacity::expiry(status, max_age));
             }
             if let Some(listed) = listed {

@@ -39,7 +39,7 @@ pub struct SecretStore {
     path: PathBuf,
     records: BTreeMap<UserName, Record>,
     corrupt: Vec<CorruptFile>,
-    _lock: File,
+    _lock: Option<File>,
 }
 
 /// An invalid file in the store. It is kept until its user is
@@ -66,6 +66,13 @@ impl SecretStore {
         Self::open(path, purpose)
     }
 
+    /// Returns an empty store that stands for one which has not been created, without touching the
+    /// disk. It is not locked, so use it only for reading.
+    #[must_use]
+    pub fn missing(path: PathBuf) -> Self {
+        Self { path, records: BTreeMap::new(), corrupt: Vec::new(), _lock: None }
+    }
+
     /// Opens a store. Any empty directory of mode 700 is a valid store. `purpose` says why this
     /// process holds the lock, and is shown to other processes that find the store locked.
     ///
@@ -90,7 +97,8 @@ impl SecretStore {
         let path = path.into();
         check_directory(&path)?;
         let lock = lock(&path, purpose, timeout, on_wait)?;
-        let mut store = Self { path, records: BTreeMap::new(), corrupt: Vec::new(), _lock: lock };
+        let mut store =
+            Self { path, records: BTreeMap::new(), corrupt: Vec::new(), _lock: Some(lock) };
         store.load()?;
         Ok(store)
     }

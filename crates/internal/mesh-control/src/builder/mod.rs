@@ -19,6 +19,7 @@ use mesh_core::port::{
     ReceiveError, TransportError, timeout,
 };
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
+use mesh_transport_util::LogLimit;
 
 use crate::messages::{BuildOutcome, BuildRequest, MAX_LOG_BYTES, SdkCheck, SdkUsage, Signed as _};
 use crate::signed::{SigningKey, VerifyingKey};
@@ -92,11 +93,15 @@ impl Builder {
         let consumer = ConsumerRef::new(StreamName::Builds, name);
         let options = ConsumeOptions { prefetch: NonZeroUsize::MIN, ..ConsumeOptions::default() };
         let mut deliveries = connection.streams()?.consume(consumer, options).await?;
+        let log_limit = LogLimit::default();
         while let Some(delivery) = deliveries.next().await {
             match delivery {
                 Ok(delivery) => self.handle(connection, delivery).await?,
                 Err(ReceiveError::Ended(error)) => return Err(error),
-                Err(error) => tracing::warn!(%error, "cannot receive a build request"),
+                Err(error) if log_limit.admit(connection.clock().monotonic()) => {
+                    tracing::warn!(%error, "cannot receive a build request");
+                }
+                Err(_) => {}
             }
         }
         Ok(())

@@ -189,11 +189,8 @@ impl Controller {
 
     fn refuse(&self, subject: &str, reason: &str) {
         let refusal = Printable(&format!("{subject}: {reason}")).to_string();
-        let remaining = self.state.lock().refusal_log.admit(self.clock().monotonic());
-        match remaining {
-            Some(0) => tracing::warn!(refusal, "refused a message; logging no more in this minute"),
-            Some(_) => tracing::warn!(refusal, "refused a message"),
-            None => {}
+        if self.state.lock().refusal_log.admit(self.clock().monotonic()) {
+            tracing::warn!(refusal, "refused a message");
         }
         counter!(REFUSED).increment(1);
         let refusals = &mut self.state.lock().refusals;

@@ -9,6 +9,7 @@ use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::{ModuleName, NodeName, TokenId};
 use mesh_core::port::Clock;
 use mesh_core::time::{Backoff, Timestamp};
+use mesh_transport_util::LogLimit;
 
 use super::plan::{NodePlan, plan_nodes};
 use super::records::{BuildRecord, GrantKey, HostRecord, NodeRecord, ReleaseRecord, Side, Write};
@@ -77,27 +78,6 @@ pub(super) struct State {
     pub refusal_log: LogLimit,
     /// The monotonic time of the last delivery from CONTROL.
     pub last_delivery: Duration,
-}
-
-/// Limits a kind of log line, so that a flood of messages cannot fill the disk.
-#[derive(Default)]
-pub(super) struct LogLimit {
-    /// The monotonic time at which the current minute ends.
-    until: Duration,
-    lines: u32,
-}
-
-impl LogLimit {
-    const LINES_PER_MINUTE: u32 = 60;
-
-    /// Counts a line. Returns how many more are allowed, or `None` if this one is not.
-    pub(super) fn admit(&mut self, now: Duration) -> Option<u32> {
-        if now >= self.until {
-            *self = Self { until: now + Duration::from_secs(60), lines: 0 };
-        }
-        self.lines = self.lines.saturating_add(1);
-        Self::LINES_PER_MINUTE.checked_sub(self.lines)
-    }
 }
 
 /// What the controller knows about a host without storing it. Times are monotonic.

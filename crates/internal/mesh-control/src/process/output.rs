@@ -8,6 +8,7 @@ use std::thread::{self, JoinHandle};
 use mesh_admin::secrets::read_credential;
 use mesh_core::credential::Secret;
 use mesh_core::port::Clock as _;
+use mesh_core::text::needs_escape;
 use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 
@@ -32,7 +33,6 @@ pub(super) struct RecentOutput {
 
 impl RecentOutput {
     fn push(&mut self, line: &str) {
-        let line = without_colours(line);
         let kept = &line[..line.floor_char_boundary(MAX_KEPT_LINE_BYTES)];
         let line = kept.replace(char::is_control, " ") + "\n";
         self.bytes += line.len();
@@ -75,7 +75,7 @@ pub(super) fn capture(
         let mut reader = BufReader::new(reader);
         let mut bytes = Vec::new();
         while let Ok(1..) = reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut bytes) {
-            let line = redact(String::from_utf8_lossy(&bytes).trim_end(), &secrets);
+            let line = plain_text(&redact(String::from_utf8_lossy(&bytes).trim_end(), &secrets));
             recent.lock().push(&line);
             // A closed standard error must not stop the module.
             let _ = io::stderr().write_all(format!("{name} | {line}\n").as_bytes());
@@ -85,13 +85,15 @@ pub(super) fn capture(
     Ok((writer, thread))
 }
 
-/// Removes the `ESC [ … m` sequences that many loggers write even to a pipe.
-fn without_colours(line: &str) -> String {
+/// Removes the `ESC [ … m` sequences that many loggers write even to a pipe, and blanks the other
+/// control characters, with which a module could command the operator's terminal.
+fn plain_text(line: &str) -> String {
     let mut parts = line.split("\x1b[");
     let first = parts.next().unwrap_or_default();
     let is_parameter = |it: char| it.is_ascii_digit() || it == ';';
     let rest = parts.map(|it| it.trim_start_matches(is_parameter).strip_prefix('m').unwrap_or(it));
-    [first].into_iter().chain(rest).collect()
+    String::from_iter([first].into_iter().chain(rest))
+        .replace(|it| needs_escape(it) && it != '\t', " ")
 }
 
 fn redact(line: &str, secrets: &[Secret]) -> String {
@@ -141,10 +143,16 @@ mod tests {
     }
 
     #[test]
-    fn output_is_bounded_and_plain() {
+    fn output_cannot_command_a_terminal() {
+        let line = "\x1b[1mred\x1b[0m\t\x1b]52;c;eA==\x07\r\u{9b}2J";
+        assert_eq!(plain_text(line), "red\t ]52;c;eA==   2J");
+    }
+
+    #[test]
+    fn output_is_bounded() {
         let mut recent = RecentOutput::default();
         (0..100).for_each(|_| recent.push(&"é".repeat(5000)));
-        recent.push("\x1b[1mlast\x1b[0m\tline");
+        recent.push("last\tline");
         let text = recent.read().latest;
         assert!((MAX_OUTPUT_BYTES / 2..=MAX_OUTPUT_BYTES).contains(&text.len()));
         assert!(text.ends_with("é\nlast line\n"), "{text}");

@@ -128,7 +128,7 @@ fn candidate_names(emitter: &Principal, name: EventName) -> (EventName, Option<E
     let Some(Ok(rest)) = module.strip_from(name.as_str()).map(EventName::new) else {
         return (name, None);
     };
-    let files = Project::open(".").and_then(|project| project.files()).ok();
+    let files = crate::args::open_project(".").and_then(|project| project.files()).ok();
     let assigned = files.as_ref().and_then(|files| files.mesh().module(module));
     let declared = assigned.and_then(|it| module.find_own(name.as_str(), &it.manifest.emits));
     if declared == Some(&rest) { (rest, Some(name)) } else { (name, Some(rest)) }

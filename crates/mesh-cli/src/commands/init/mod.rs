@@ -11,6 +11,7 @@ use mesh_core::text::Printable;
 use mesh_deploy::MESH_FILE;
 use serde::Serialize;
 
+use crate::args::open_project;
 use crate::shell::style::{GOOD, HINT, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
@@ -101,12 +102,13 @@ pub(crate) fn run(args: &Init, shell: &mut Shell) -> Result<Exit, Failure> {
         created.push(path);
     }
     // The administrator's login goes into the state directory, which hides itself from Git.
+    let mut login_file = None;
     if args.amqp.is_some() {
-        mesh_deploy::Project::open(dir.join(MESH_FILE))?.create_state_dir()?;
+        let project = open_project(args.dir.clone().unwrap_or_default().join(MESH_FILE))?;
+        project.create_state_dir()?;
+        login_file = Some(project.management_file());
     }
-    shell
-        .print(&Output { dir: args.dir.as_deref(), needs_login: args.amqp.is_some(), created })
-        .map(|()| Exit::Success)
+    shell.print(&Output { dir: args.dir.as_deref(), login_file, created }).map(|()| Exit::Success)
 }
 
 fn create(path: &Path, text: &str) -> io::Result<()> {
@@ -119,7 +121,7 @@ struct Output<'a> {
     #[serde(skip)]
     dir: Option<&'a Path>,
     #[serde(skip)]
-    needs_login: bool,
+    login_file: Option<PathBuf>,
     created: Vec<PathBuf>,
 }
 
@@ -133,14 +135,14 @@ impl fmt::Display for Output<'_> {
             writeln!(f, "{GOOD}created{GOOD:#} {}", Printable(&path.to_string_lossy()))?;
         }
         write!(f, "{HINT}next{HINT:#}: ")?;
-        if self.needs_login {
+        if let Some(file) = &self.login_file {
             let example = r#"{"url": "https://USER:PASSWORD@HOST:15671", "fingerprint": "…"}"#;
-            let file = self.dir.unwrap_or(Path::new("")).join(".mesh/management.json");
             let file = file.to_string_lossy();
             let file = Printable(&file);
             write!(f, "put the administrator's login in {file}, as\n  {example}\nand ")?;
         }
-        let command = if self.needs_login { "mesh apply --first-install" } else { "mesh up" };
+        let command =
+            if self.login_file.is_some() { "mesh apply --first-install" } else { "mesh up" };
         write!(f, "run {STRONG}{command}{STRONG:#}")?;
         match self.dir {
             Some(dir) => writeln!(f, " in {}", Printable(&dir.to_string_lossy())),

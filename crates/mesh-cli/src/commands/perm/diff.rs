@@ -17,8 +17,9 @@ Exit codes:
 /// Show the permissions that a change of the mesh files grants and removes.
 ///
 /// Permissions are compared by the subjects they cover, not by their spelling. A permission is
-/// widened if it allows something new. New users, higher limits and weaker account isolation also
-/// count as widening.
+/// widened if it allows something new. New users, higher limits, weaker account isolation, a module's
+/// first `[run]` and a new source of a secret also count as widening. Changed commands are listed,
+/// but the code that they run is not checked.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct DiffArgs {
@@ -31,7 +32,15 @@ pub(super) struct DiffArgs {
 }
 
 pub(super) fn run(args: &DiffArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let output = compare(&MeshFiles::read(&args.old)?, &MeshFiles::read(&args.new)?);
+    let old = MeshFiles::read(&args.old)?;
+    let new = MeshFiles::read(&args.new)?;
+    let output = compare(&old, &new);
     shell.print(&output)?;
+    if new.mesh().modules().any(|module| module.manifest.run.is_some()) {
+        shell.print_note(
+            "this does not vet the modules' code, which can read every secret in .mesh if `mesh up` \
+             runs it; see docs/guides/team.md",
+        );
+    }
     Ok(Exit::success_if(!output.widens))
 }

@@ -538,7 +538,9 @@ async fn full_tier_broken_path_from_the_modules_to_the_streams_is_reported_and_r
     shared.follow(&[INSTALL]).await;
     shared.reload("").await;
     shared.reload(INCLUDE).await;
-    assert_contains!(project.run(1, &["status"]), "does not pass between the accounts");
+    let status = project.run(1, &["status"]);
+    assert_contains!(status, "does not pass between the accounts", "critical: no stream receives");
+    assert_contains!(project.metrics(), r#"kind="server",severity="critical""#);
     let accounts = shared.accounts();
     let (code, output) = run_with_owner(project, &[APPLY], || shared.reload(INCLUDE)).await;
     assert_ne!(shared.accounts(), accounts);
@@ -564,7 +566,10 @@ async fn full_tier_only_the_current_directory_writes_accounts_until_another_is_r
     let checkout = remote.project.copy();
     remote.follow(&[INSTALL]).await;
     assert_contains!(checkout.run(1, &[APPLY]), "use the directory that has its .mesh");
-    for command in ["up", "bus export out", "status"] {
+    let up = checkout.spawn_with_log(checkout.up_command(""));
+    block_until(|| checkout.read("up.log").contains("use the directory that has its .mesh"));
+    drop(up);
+    for command in ["bus export out", "status"] {
         assert_contains!(checkout.fails(&[command]), "use the directory that has its .mesh");
     }
     assert!(!checkout.path(ACCOUNTS_FILE).exists() && !checkout.path("out").exists());

@@ -390,8 +390,8 @@ fn removed_users_do_not_regain_access_when_added_again() {
 #[test]
 fn store_errors_have_hints_and_corrupt_records_are_not_replaced() {
     let project = Project::composed("");
-    project.chmod(".mesh/secrets/nats", 0o750);
-    assert_contains!(project.fails(&[REVOKE, "n1.mail"]), "mode 750", "chmod 700");
+    project.chmod(".mesh/secrets/nats", 0o755);
+    assert_contains!(project.fails(&[REVOKE, "n1.mail"]), "mode 755", "chmod 700");
     project.chmod(".mesh/secrets/nats", 0o700);
     project.write(".mesh/secrets/nats/mail.n1.json", "{");
     assert_contains!(

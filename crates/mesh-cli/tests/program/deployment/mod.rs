@@ -11,6 +11,8 @@ mod credential;
 mod first_mesh;
 mod formats;
 mod from_url;
+#[cfg(target_os = "linux")]
+mod kubernetes;
 mod perm;
 mod plane;
 mod rabbitmq;

@@ -91,6 +91,33 @@ fn diff_reports_changed_consumers() {
 }
 
 #[test]
+fn diff_and_apply_agree_on_what_a_run_table_widens() {
+    let project = Project::composed("");
+    project.write("own", "s3cr3t");
+    project.write("other", "s3cr3t");
+    let with_key = |file| format!("{{ command = ['b'], env.KEY.file = '{file}' }}");
+    for (run, link, code, expected) in [
+        ("{ command = ['a'] }".to_owned(), "own", 1, r#"start mail on its hosts, as ["a"]"#),
+        ("{ command = ['b'] }".to_owned(), "own", 0, r#"the command of mail, which runs ["b"]"#),
+        (with_key("./own"), "own", 1, "the content of the file own"),
+        (with_key("link"), "own", 1, "change the env of mail"),
+        (with_key("link"), "own", 0, "permissions are unchanged"),
+        (with_key("link"), "other", 1, "the content of the file other"),
+    ] {
+        // A checkout has links, but no secrets.
+        let base = project.copy();
+        drop(fs::remove_file(base.path("own")));
+        drop(fs::remove_file(project.path("link")));
+        std::os::unix::fs::symlink(link, project.path("link")).unwrap();
+        project.write("mail.toml", format!("{MAIL}run = {run}"));
+        let diff = project.run(code, &["perm diff", base.dir.path().to_str().unwrap(), "."]);
+        assert_contains!(diff, expected, "does not vet");
+        assert_contains!(project.run(code, &["apply"]), expected);
+        project.ok(&[APPLY]);
+    }
+}
+
+#[test]
 fn apply_issues_missing_credentials_once() {
     let project = Project::new("");
     project.write(MAIL_FILE, "other content");

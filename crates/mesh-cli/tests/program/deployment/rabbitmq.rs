@@ -176,8 +176,11 @@ async fn existing_users_are_taken_over_only_with_their_credentials() {
     assert_contains!(project.fails(&[REVOKE, "mail"]), "never been started");
     project.write("creds/controller.taken.json", controller);
     assert_contains!(project.run(1, &["apply --first-install"]), "take over taken.mail", "--yes");
-    assert_contains!(project.fails(&["up"]), "--first-install");
+    let mut up = project.spawn_with_log(project.up_command("--no-host"));
+    block_until(|| project.read("up.log").contains("--first-install"));
     project.ok(&[INSTALL]);
+    up.wait_for_line("ready");
+    drop(up);
     assert_eq!(project.read(&mesh.mail_file()), mail);
     assert!(
         mesh.admits(&mesh.mail_file()).await && mesh.admits("creds/controller.taken.json").await

@@ -50,11 +50,16 @@ impl Project {
         up
     }
 
+    /// Starts a command with its standard error in `up.log`.
+    pub(super) fn spawn_with_log(&self, mut command: Command) -> Supervisor {
+        let log = File::create(self.path("up.log")).unwrap();
+        let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
+        Supervisor { stdout: BufReader::new(child.stdout.take().unwrap()), child }
+    }
+
     #[track_caller]
     fn up_error(&self) -> String {
-        let log = File::create(self.path("up.log")).unwrap();
-        let mut child = self.up_command("").stdout(Stdio::piped()).stderr(log).spawn().unwrap();
-        let mut up = Supervisor { stdout: BufReader::new(child.stdout.take().unwrap()), child };
+        let mut up = self.spawn_with_log(self.up_command(""));
         assert!(up.stdout.fill_buf().unwrap().is_empty(), "`mesh up` has started");
         assert_eq!(up.wait().0, Some(2));
         self.read("up.log")
@@ -194,6 +199,84 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     assert_eq!(up.wait().0, Some(0));
     assert!(!bus.has_server().unwrap());
     assert_eq!(project.read(SHOP_FILE), credential);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn second_checkout_cannot_pretend_to_change_a_running_mesh() {
+    let running = Project::initialised();
+    let checkout = running.copy();
+    checkout.write("key", "s3cr3t");
+    let run = "run = { command = ['true'], env.KEY.file = '../key' }";
+    let plain = checkout.edit(SHOP, "name = \"shop\"", &format!("{run}\nname = \"shop\""));
+    checkout.ok(&["apply --dry-run"]);
+    assert!(!checkout.path(".mesh").exists());
+    checkout.write(SHOP, plain);
+
+    // One checkout gets a state of its own while the mesh is stopped, and another has none.
+    let fresh = checkout.copy();
+    checkout.ok(&[APPLY]);
+    let _up = running.up_without_host();
+    for project in [&fresh, &checkout] {
+        assert_contains!(project.fails(&[APPLY]), "belongs to another mesh");
+    }
+    assert!(!fresh.path(".mesh").exists());
+    running.ok(&["controller backup", fresh.path(".mesh").to_str().unwrap()]);
+    assert_contains!(fresh.fails(&[ROTATE, "shop"]), "another copy");
+    assert_contains!(checkout.fails(&[ROTATE, "shop"]), "belongs to another mesh");
+    assert_contains!(checkout.fails(&[REVOKE, "shop"]), "recorded here, but is not confirmed");
+    assert_eq!(checkout.state("shop.n1"), Some(State::Revoked));
+
+    let port = Port::reserve().unwrap();
+    checkout.edit(
+        "mesh.toml",
+        &running.ports[0].address().to_string(),
+        &port.address().to_string(),
+    );
+    checkout.ok(&[APPLY]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn controller_runs_and_restarts_as_in_a_pod() {
+    let project = Project::initialised();
+    project.edit("mesh.toml", "[bus]", "[bus]\nadvertise = 'mesh.invalid'");
+    let in_pod = |mut command: Command| {
+        command.env("MESH_DIR", "state");
+        command
+    };
+    let mesh = |arguments| crate::sdks::run(&mut in_pod(project.command(&[arguments])));
+    let start = || {
+        let mut up = project.spawn_with_log(in_pod(project.up_command("--no-host")));
+        up.wait_for_line("ready");
+        up
+    };
+    drop(start());
+
+    project.write("outside", "");
+    project.chmod("outside", 0o660);
+    std::os::unix::fs::symlink("../outside", project.path("state/link")).unwrap();
+    crate::sdks::run(
+        Command::new("chmod").args(["-R", "g+rwX", "state"]).current_dir(&project.dir),
+    );
+    let _up = start();
+    assert_contains!(project.read("up.log"), "it is private again");
+    let files = ["state", "state/credentials/n1.shop.json", "outside"];
+    assert_eq!(files.map(|file| project.mode(file)), [0o700, 0o600, 0o660]);
+    for command in [
+        "credential rotate shop",
+        "apply",
+        "status",
+        "bus certificate stage --generate",
+        "bus certificate switch",
+    ] {
+        mesh(command);
+    }
+    assert_contains!(project.read(files[1]), "mesh.invalid");
+    assert!(!project.path(".mesh").exists());
+
+    let refused = project.command(&["apply"]).env("MESH_DIR", "modules").output().unwrap();
+    assert_contains!(text(&refused.stderr), "not a state directory");
 }
 
 #[test]
@@ -493,10 +576,36 @@ fn controller_waits_for_the_broker_and_stops_on_sigterm() {
 fn series_shape(series: &str) -> Vec<&str> {
     let parts = series.split(' ').next().unwrap().split(['{', ',', '}']);
     let names = parts.map(|part| part.split('=').next().unwrap());
-    names.filter(|name| !["", "job", "instance"].contains(name)).collect()
+    let mut names = Vec::from_iter(names.filter(|name| !["", "job", "instance"].contains(name)));
+    names.sort_unstable();
+    names
 }
 
-#[tokio::test]
+/// Runs `stock` with a handler that succeeds for the first order only, until `mesh status` warns.
+/// Returns the service's metrics.
+async fn failing_service_metrics(project: &Project) -> String {
+    let http = Port::reserve().unwrap();
+    let endpoints = mesh_service::Endpoints::bind(&http.address().to_string()).await.unwrap();
+    tokio::spawn(endpoints.serve(|| true));
+    let connection = project.connect(".mesh/credentials/n1.stock.json").await.unwrap();
+    let manifest = ModuleManifest::parse("stock", &project.read("modules/stock.toml")).unwrap();
+    let stock = Broker::builder(connection).manifest(&manifest).build().unwrap();
+    let handler = async |event: mesh_sdk::ReceivedEvent| match event.decode()? {
+        0 => Ok(()),
+        _ => Err(mesh_sdk::HandlerError::retry("the database is down")),
+    };
+    stock.subscribe("shop.order.placed", handler).await.unwrap();
+    let shop = Broker::builder(project.connect(SHOP_FILE).await.unwrap()).build().unwrap();
+    for order in 0..10 {
+        shop.publish("order.placed", &order).await.unwrap();
+    }
+    // The warning is due after a minute without a success.
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    block_until(|| project.run(1, &["status"]).contains("and keeps retrying 9"));
+    get(&http, "/metrics")
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_alert_rules_match_a_real_scrape() {
     let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/prometheus");
@@ -516,10 +625,11 @@ async fn full_tier_alert_rules_match_a_real_scrape() {
     assert_contains!(&metrics, "subscribed{consumer=\"n1.stock\"} 0", warning);
 
     // Every rule fires on these series in promtool's test, so each must have a real counterpart.
+    let metrics = metrics + &failing_service_metrics(&project).await;
     let real = Vec::from_iter(metrics.lines().map(series_shape));
     let tests = fs::read_to_string(format!("{rules}/alerts.test.yml")).unwrap();
     let inputs = tests.split("series: '").skip(1).map(|rest| rest.split('\'').next().unwrap());
-    let inputs = Vec::from_iter(inputs.filter(|series| series.starts_with("mesh_")));
+    let inputs = Vec::from_iter(inputs.filter(|series| !series.starts_with("up")));
     assert!(inputs.len() >= 10);
     for series in inputs {
         assert!(real.contains(&series_shape(series)), "no {series} in:\n{metrics}");
@@ -572,6 +682,21 @@ fn other_formats_are_refused() {
     }
     fs::remove_file(project.path(".mesh/format")).unwrap();
     assert_contains!(project.fails(&[APPLY]), "format is 1");
+}
+
+#[test]
+fn restore_warns_that_hosts_return_to_an_old_release() {
+    let project = Project::new("");
+    project.edit("mail.toml", "emits", "run.command = ['mail']\nemits");
+    project.ok(&[APPLY]);
+    project.ok(&["controller backup backup"]);
+    project.edit("mail.toml", "'1'", "'2'");
+    project.ok(&[APPLY]);
+    for _ in ["with the later state", "on a new machine"] {
+        let restored = project.ok(&["controller restore backup"]);
+        assert_contains!(restored, "return mail from version 2 to 1", "`mesh apply` before");
+        fs::remove_dir_all(project.path(".mesh")).unwrap();
+    }
 }
 
 #[test]

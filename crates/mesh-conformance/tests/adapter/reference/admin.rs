@@ -301,6 +301,7 @@ impl Administration for Client {
                 last_ack: None,
                 backlog: (pending.count() + consumer.unacked.len()) as u64,
                 in_flight: consumer.unacked.len() as u64,
+                retrying: false,
                 ordered: consumer.spec.config.ordered,
             }
         });

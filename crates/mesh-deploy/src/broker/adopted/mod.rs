@@ -169,7 +169,7 @@ impl<'a> Adopted<'a> {
         self.wait_for_owner(|| self.import_progress()).await.map(drop)
     }
 
-    /// Checks the accounts, the imports between them and the streams behind those, once.
+    /// Checks the accounts and the imports between them, once.
     pub(crate) async fn inspect(&self) -> Result<Progress> {
         if self.digest_file().read()? != Digest::compute(self.file.read()?).to_string() {
             return Ok(restore_file());
@@ -182,7 +182,6 @@ impl<'a> Adopted<'a> {
         if let Progress::Waiting(_) = imports {
             return Ok(imports);
         }
-        self.check_streams().await?;
         Ok(accounts)
     }
 

@@ -174,16 +174,27 @@ impl Adopted<'_> {
 
     /// Checks the last step of the modules' path, from each member to an existing stream.
     pub(crate) async fn check_streams(&self) -> Result<()> {
-        let Some(subject) = self.stream_subject() else { return Ok(()) };
         for (member, edge) in self.on_each_member().await? {
-            if !edge.reaches_stream(&subject).await.map_err(failed)? {
-                let message = format!("no stream receives what modules publish through {member}");
-                let hint = "if the streams exist and have leaders, have the owner restart the servers \
-                    one at a time; they need that after a reload without the mesh's accounts";
-                return Err(Error::unavailable(message, hint));
-            }
+            self.check_stream_through(&member, &edge).await?;
         }
         Ok(())
+    }
+
+    /// Like [`check_streams`](Self::check_streams), but with one login, so that it can be polled.
+    pub(crate) async fn check_one_member(&self) -> Result<()> {
+        let edge = self.require_login(&self.edge_credential()).await?;
+        self.check_stream_through("the server", &edge).await
+    }
+
+    async fn check_stream_through(&self, member: &str, edge: &NatsProbe) -> Result<()> {
+        let Some(subject) = self.stream_subject() else { return Ok(()) };
+        if edge.reaches_stream(&subject).await.map_err(failed)? {
+            return Ok(());
+        }
+        let message = format!("no stream receives what modules publish through {member}");
+        let hint = "if the streams exist and have leaders, have the owner restart the servers one at \
+            a time; they need that after a reload without the mesh's accounts";
+        Err(Error::unavailable(message, hint))
     }
 
     /// Returns a stream's subject on which the controller may publish from the modules' account.

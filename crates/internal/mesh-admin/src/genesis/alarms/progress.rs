@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mesh_core::manifest::{DeliverySettings, RetryPolicy};
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
 
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind};
@@ -13,6 +14,14 @@ const STALL_TIME: Duration = Duration::from_secs(30);
 /// hung: if other events wait for it, and otherwise.
 const BLOCKING_TIME: Duration = Duration::from_secs(5 * 60);
 const OVERDUE_TIME: Duration = Duration::from_secs(15 * 60);
+/// The number of events that must be affected before the module is suspected rather than the events.
+/// The SDK recognises an outage by the same number.
+const OUTAGE_EVENTS: u64 = 8;
+/// The times without a success after which such retries are a warning, and then critical.
+const FAILING_TIME: Duration = Duration::from_secs(60);
+const OUTAGE_TIME: Duration = Duration::from_secs(5 * 60);
+/// How much longer than its settings allow for one event a module must be silent to count as stalled.
+const STALL_MARGIN: Duration = Duration::from_secs(60);
 pub(super) const PAUSED_HINT: &str =
     "mesh pauses no consumer; resume it with `nats consumer resume`";
 
@@ -33,6 +42,10 @@ pub(crate) struct Progress<'a> {
     pub(crate) config: ConsumerConfig,
     /// The time since the latest acknowledgement, if the broker reports one.
     pub(crate) since_ack: Option<Duration>,
+    /// See [`AckFloor::retrying`](mesh_core::port::AckFloor::retrying).
+    pub(crate) is_retrying: bool,
+    /// The module's settings, if its manifest is known.
+    pub(crate) delivery: Option<DeliverySettings>,
 }
 
 impl Progress<'_> {
@@ -85,7 +98,7 @@ impl Progress<'_> {
 
     /// Describes why a consumer that has a subscriber is late.
     fn delay(&self, pending: u64) -> Option<(Kind, String)> {
-        let Self { status, config, since_ack } = self;
+        let Self { status, config, since_ack, is_retrying, delivery } = self;
         let seconds = status.oldest_unsettled_seconds?;
         let age = Duration::from_secs(seconds);
         if age < STALL_TIME {
@@ -102,20 +115,27 @@ impl Progress<'_> {
             format!("has a full `max_in_flight` window: {waiting} events wait behind {in_flight}");
         // Events in flight can be waiting too: for their key, for a handler or for a retry.
         let is_blocking = waiting > 0 || in_flight > 1 && (config.ordered || redelivered > 0);
+        // Jobs that a restart has interrupted look like retries, so a module with long ones is exempt.
+        let has_long_jobs = delivery.is_some_and(|it| it.handler_timeout > OUTAGE_TIME);
+        let is_failing = *is_retrying && !has_long_jobs && redelivered >= OUTAGE_EVENTS;
+        // The broker sees no retries if the module is ordered, or if it fails slowly.
+        let is_overdue = pending >= OUTAGE_EVENTS
+            && delivery.is_some_and(|it| stalled_for >= longest_silence(&it) + STALL_MARGIN);
+        let unfinished =
+            format!("has finished none of its {pending} events for {} s", stalled_for.as_secs());
 
-        Some(if is_full && config.ordered && stalled_for < STALL_TIME {
+        Some(if is_failing && stalled_for >= FAILING_TIME {
+            let kind = if stalled_for < OUTAGE_TIME { Kind::Backlog } else { Kind::Stalled };
+            (kind, format!("{unfinished}, and keeps retrying {redelivered}"))
+        } else if is_overdue {
+            (Kind::Stalled, unfinished)
+        } else if is_full && config.ordered && stalled_for < STALL_TIME {
             (Kind::Backlog, format!("{full}, so one busy key can delay all others"))
         } else if is_full && (config.ordered || redelivered * 2 > in_flight) {
             (Kind::Backlog, full)
         } else if is_blocking && stalled_for >= STALL_TIME {
             let kind = if stalled_for < BLOCKING_TIME { Kind::SlowEvent } else { Kind::Backlog };
-            (
-                kind,
-                format!(
-                    "has finished none of its {pending} events for {} s",
-                    stalled_for.as_secs()
-                ),
-            )
+            (kind, unfinished)
         } else if age < STALL_TIME * 2 {
             return None;
         } else {
@@ -125,12 +145,75 @@ impl Progress<'_> {
     }
 }
 
+/// Returns for how long one event can keep a working module from finishing any: as a long job, or by
+/// holding up an ordered module's only key while it is retried.
+fn longest_silence(delivery: &DeliverySettings) -> Duration {
+    let attempts = delivery.retry.max_attempts.unwrap_or(RetryPolicy::DEFAULT_ATTEMPTS);
+    let retries = (1..attempts).map(|attempt| delivery.retry.delay_after(attempt));
+    let blocked = if delivery.ordered { retries.sum() } else { Duration::ZERO };
+    blocked.max(delivery.handler_timeout).max(OUTAGE_TIME)
+}
+
 #[cfg(test)]
 mod tests {
     use mesh_testkit::fixtures::consumer;
 
     use super::*;
     use crate::genesis::Severity::{Critical, Info, Warning};
+
+    fn status(pending: u64, in_flight: u64, redelivered: u64, age: u64) -> ConsumerStatus {
+        ConsumerStatus {
+            consumer: consumer(StreamName::Events, "n1_mail"),
+            exists: true,
+            pending: Some(pending),
+            in_flight: Some(in_flight),
+            redelivered: Some(redelivered),
+            deliveries: None,
+            oldest_event: Some("e1".to_owned()),
+            has_subscriber: Some(in_flight > 0),
+            paused: false,
+            dead_letters: None,
+            oldest_unsettled_seconds: Some(age),
+        }
+    }
+
+    fn progress(status: &ConsumerStatus, ordered: bool) -> Progress<'_> {
+        let config = ConsumerConfig { ordered, ..ConsumerConfig::for_stream(StreamName::Events) };
+        Progress { status, config, since_ack: None, is_retrying: false, delivery: None }
+    }
+
+    #[test]
+    fn module_that_finishes_nothing_becomes_critical_unless_one_event_or_a_long_job_explains_it() {
+        let default = DeliverySettings::default();
+        let [mut long, mut ordered] = [default; 2];
+        long.handler_timeout = Duration::from_secs(3600);
+        ordered.ordered = true;
+        let mut patient = ordered;
+        patient.retry.max_attempts = Some(30);
+        // Events, whether the broker sees retries, the settings, and seconds since the last ack.
+        for (events, is_retrying, delivery, since_ack, expected) in [
+            (8, true, default, 59, Info),
+            (8, true, default, 60, Warning),
+            (8, true, default, 300, Critical),
+            (1, true, default, 500, Info),
+            (8, true, long, 500, Warning),
+            (8, false, default, 299, Info),
+            (8, false, default, 360, Critical),
+            (8, false, ordered, 422, Warning),
+            (8, false, ordered, 423, Critical),
+            (8, false, patient, 500, Warning),
+        ] {
+            let status = status(events, events, events, 500);
+            let progress = Progress {
+                is_retrying,
+                delivery: Some(delivery),
+                since_ack: Some(Duration::from_secs(since_ack)),
+                ..progress(&status, false)
+            };
+            let alarm = progress.alarm().unwrap();
+            assert_eq!(alarm.severity, expected, "{alarm:?}");
+        }
+    }
 
     #[test]
     fn progress_alarm_distinguishes_stalled_from_busy_consumers() {
@@ -150,23 +233,9 @@ mod tests {
             (false, 18, 18, 14, 400, Some(100), Some((Info, "none of its 18"))),
             (false, 2, 2, 2, 300, None, Some((Warning, "for 300 s; the oldest is e1"))),
         ] {
-            let status = ConsumerStatus {
-                consumer: consumer(StreamName::Events, "n1_mail"),
-                exists: true,
-                pending: Some(pending),
-                in_flight: Some(in_flight),
-                redelivered: Some(redelivered),
-                deliveries: None,
-                oldest_event: Some("e1".to_owned()),
-                has_subscriber: Some(in_flight > 0),
-                paused: false,
-                dead_letters: None,
-                oldest_unsettled_seconds: Some(age),
-            };
-            let config =
-                ConsumerConfig { ordered, ..ConsumerConfig::for_stream(StreamName::Events) };
+            let status = status(pending, in_flight, redelivered, age);
             let since_ack = since_ack.map(Duration::from_secs);
-            let alarm = Progress { status: &status, config, since_ack }.alarm();
+            let alarm = Progress { since_ack, ..progress(&status, ordered) }.alarm();
             assert_eq!(alarm.as_ref().map(|it| it.severity), expected.map(|it| it.0), "{status:?}");
             if let Some((alarm, (_, part))) = alarm.zip(expected) {
                 assert!(alarm.message.contains(part), "{alarm:?}");

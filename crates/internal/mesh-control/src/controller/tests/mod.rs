@@ -253,15 +253,6 @@ async fn grant_that_the_host_cannot_open_is_not_declared() {
     assert!(n1.detail.as_ref().is_some_and(|it| it.ends_with("the limit is 65536")), "{n1:?}");
 }
 
-#[test]
-fn refusal_log_is_limited_in_each_minute() {
-    let mut limit = state::LogLimit::default();
-    for now in [5, 65].map(Duration::from_secs) {
-        assert_eq!((0..1000).filter_map(|_| limit.admit(now)).count(), 60);
-        assert_eq!(limit.admit(now + Duration::from_secs(59)), None);
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn invalid_reports_are_refused() {
     let mut f = Fixture::joined().await;

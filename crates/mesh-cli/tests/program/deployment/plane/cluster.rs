@@ -47,6 +47,10 @@ impl Plane {
     /// Starts a new cluster, with `mesh up` as the process `up`.
     fn start_cluster(&mut self, reserved: &mut Vec<Port>) {
         self.list_members(&MEMBERS.map(|name| member(name, reserved)).concat());
+        self.start_listed_cluster();
+    }
+
+    fn start_listed_cluster(&mut self) {
         self.spawn_up("up", ".");
         self.expect("up", "members must be running");
         for name in MEMBERS {
@@ -215,4 +219,18 @@ fn full_tier_certificate_is_not_switched_until_an_offline_node_has_received_it()
     plane.project.ok(&["bus certificate finish"]);
     plane.restart_host("n1");
     block_until(|| plane.node("n1").is_current);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn full_tier_checkout_with_a_state_of_its_own_notices_the_cluster() {
+    let mut plane = Plane::on_nats();
+    let mut reserved = Vec::new();
+    plane.list_members(&MEMBERS.map(|name| member(name, &mut reserved)).concat());
+    let checkout = plane.project.copy();
+    checkout.ok(&[APPLY]);
+    plane.start_listed_cluster();
+    for command in [APPLY, "credential rotate controller"] {
+        assert_contains!(checkout.fails(&[command]), "belongs to another mesh");
+    }
 }
