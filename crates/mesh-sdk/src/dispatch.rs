@@ -240,7 +240,8 @@ impl Dispatcher {
                 let message = task.delivery.message();
                 let id = Printable(message.headers().value(EVENT_ID).unwrap_or_default());
                 let reason = reason.kind();
-                tracing::warn!(consumer = %self.consumer(), subject = %message.subject(), event = %id, %reason,
+                tracing::warn!(consumer = %self.consumer().display_name(),
+                    subject = %message.subject(), event = %id, %reason,
                     "dead-lettering an event");
                 labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
@@ -271,7 +272,7 @@ impl Dispatcher {
                 Err(error) => error,
             };
             waiting.get_or_insert_with(|| {
-                tracing::warn!(consumer = %self.consumer(), %error,
+                tracing::warn!(consumer = %self.consumer().display_name(), %error,
                     "holding a failed event until it can be dead-lettered; see `mesh status`");
                 self.awaiting_dead_letter.enter()
             });
@@ -430,7 +431,7 @@ impl Dispatcher {
         let is_due = now >= *self.next_warning.lock();
         if is_due && self.pool.has_free_handler() && self.is_window_full() {
             *self.next_warning.lock() = now + WARNING_INTERVAL;
-            tracing::warn!(consumer = %self.consumer(), "{WINDOW_FULL}");
+            tracing::warn!(consumer = %self.consumer().display_name(), "{WINDOW_FULL}");
         }
     }
 

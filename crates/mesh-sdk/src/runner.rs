@@ -1,8 +1,11 @@
 //! Runs one handler for one event, and counts its attempts in the deduplication store (protocol §3).
 //!
-//! A run is two calls to the store with the handler between them. `begin` is a compare-and-set on
-//! the [`RunHistory`]: the runner states the history that it expects, at first an empty one, so a
-//! new event needs no separate read.
+//! The broker can deliver an event again at any time, and to another process. The store therefore
+//! records whether the handler has succeeded, and keeps a [`RunHistory`] of its failures and crashes.
+//!
+//! A run is two calls to the store, `begin` and `finish`, with the handler between them. `begin` is a
+//! compare-and-set: the runner states the history that it expects, and the run starts only if that is
+//! the stored one. The runner first expects an empty history, so a new event needs no separate read.
 //!
 //! | `begin` returns | Meaning | Next step |
 //! |---|---|---|
@@ -11,9 +14,9 @@
 //! | `Running` | Another process is running it | Wait, and ask again |
 //! | `Changed` | Earlier runs failed or were interrupted | Give up, or ask again once the retry is due |
 //!
-//! A failure uses an attempt, unless the mesh is its cause: the store is unavailable, or a full
-//! stream has refused an event of an unordered handler. Such a run is *postponed*. Its event stays in
-//! the process, because each return to the broker would use one of its deliveries.
+//! A failure uses an attempt, unless the mesh is its cause: the store is unavailable, or an unordered
+//! handler could not publish because a stream is full. Such a run is *postponed*. Its event waits in
+//! the process, because each return to the broker would count towards the broker's delivery limit.
 
 use std::collections::HashMap;
 use std::future::ready;
@@ -320,7 +323,7 @@ impl Runner {
         *next = now.saturating_add(SKIP_WARNING_INTERVAL);
         drop(next);
         tracing::warn!(
-            consumer = %key.consumer,
+            consumer = %key.consumer.display_name(),
             name = %format_args!("{}.{}", key.module, key.name),
             event = %Printable(key.event.as_str()),
             store = %self.store.location(),
@@ -340,7 +343,7 @@ impl Runner {
     ) -> HandlerState {
         let message = error.to_string();
         tracing::warn!(
-            consumer = %run.key.consumer,
+            consumer = %run.key.consumer.display_name(),
             handler = %run.key.handler,
             event = %Printable(run.key.event.as_str()),
             attempt,
@@ -382,7 +385,8 @@ impl Runner {
         postponements: u32,
         task: &mut Task<'_>,
     ) -> Result<(), Release> {
-        tracing::warn!(consumer = %run.key.consumer, error = %Printable(&error.to_string()),
+        tracing::warn!(consumer = %run.key.consumer.display_name(),
+            error = %Printable(&error.to_string()),
             "holding an event without using an attempt");
         self.finish(run, &RunOutcome::Cancelled, task.slot).await;
         if error.is_store_unavailable() {
@@ -525,7 +529,7 @@ impl Runner {
         if received.interrupted {
             self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
-                consumer = %received.consumer,
+                consumer = %received.consumer.display_name(),
                 handler = %handler.name,
                 event = %Printable(cause.as_str()),
                 "rerunning an interrupted handler"

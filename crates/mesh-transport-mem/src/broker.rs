@@ -304,7 +304,7 @@ impl Broker {
             time: self.clock.now(),
         };
         let stored = self.append_dead_letter(&letter, message.as_ref()).inspect_err(|error| {
-            let consumer = letter.consumer.consumer.as_str();
+            let consumer = letter.consumer.display_name();
             tracing::warn!(consumer, sequence, %error, "failed to store dead letter");
         });
         let now = self.clock.monotonic();

@@ -326,6 +326,13 @@ impl ConsumerName {
         let (node, module) = self.0.split_once('_')?;
         Some((NodeName::new(node).ok()?, ModuleName::new(module).ok()?))
     }
+
+    /// Returns the name that commands and logs show: `n1.shop` for a module's consumer on one node,
+    /// and the name on the broker for any other.
+    #[must_use]
+    pub fn display_name(&self) -> String {
+        self.module().map_or_else(|| self.to_string(), |(node, module)| format!("{node}.{module}"))
+    }
 }
 
 /// Validates `[a-z0-9][a-z0-9-]{0,62}`, the grammar of node, module and person names.

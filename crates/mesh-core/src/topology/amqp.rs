@@ -256,10 +256,10 @@ impl ConsumerRef {
     /// Returns `n1.shop` or `shop` for an event consumer, and the name on the broker for any other.
     #[must_use]
     pub fn display_name(&self) -> String {
-        match self.consumer.module() {
-            _ if self.stream != StreamName::Events => self.to_string(),
-            Some((node, module)) => format!("{node}.{module}"),
-            None => self.consumer.to_string(),
+        if self.stream == StreamName::Events {
+            self.consumer.display_name()
+        } else {
+            self.to_string()
         }
     }
 

@@ -186,6 +186,7 @@ async fn failures_and_late_overlapping_handlers_are_logged() {
         failure.contains(id.as_str()) && failure.contains("db error: table is missing"),
         "{failure}"
     );
+    assert!(failure.contains("n1.audit"), "the consumer is named as in `mesh status`: {failure}");
     assert!(overlap.contains("subscribe_all"), "{overlap}");
 }
 

@@ -1,10 +1,20 @@
 //! Chooses the active subscriber of an ordered consumer (protocol §7).
 //!
-//! Quorum queues ignore `exclusive`, and an existing queue cannot gain a single active consumer.
-//! A subscriber therefore attaches only to a queue without a consumer, and stays only if it is alone.
+//! Only one process at a time may read an ordered module's queue. RabbitMQ cannot enforce that here:
+//! quorum queues ignore `exclusive`, and `x-single-active-consumer` cannot be added to an existing
+//! queue. The subscribers therefore decide among themselves. Each standby repeats these steps at random
+//! intervals:
 //!
-//! A contender that loses has already taken messages, and returns them out of order. Contenders
-//! therefore attach one at a time, by holding an exclusive consumer on a classic queue.
+//! 1. Count the queue's consumers, and remain a standby if there is one.
+//! 2. Take the lock, which is an exclusive consumer on a separate classic queue.
+//! 3. Count again, and start consuming if there is still no consumer.
+//! 4. Count once more, and close the channel unless this is the only consumer.
+//! 5. Release the lock.
+//!
+//! Step 4 alone would prevent two active subscribers. However, a subscriber that withdraws there has
+//! already taken messages, and returns them out of order. The lock avoids that, because subscribers
+//! attach one at a time. If the lock queue's node is down, they attach without the lock and log a
+//! warning, because waiting would stop the module.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +58,7 @@ impl Consumer {
             Lock::Missing => return Ok(()),
             // Waiting would stop the module for as long as one node of a cluster is down.
             Lock::NodeDown => {
-                tracing::warn!(consumer = %self.reference, lock,
+                tracing::warn!(consumer = %self.reference.display_name(), lock,
                     "the lock queue's node is down; order is at risk if two replicas attach at once");
                 return self.attach(session, queues, deadline).await;
             }

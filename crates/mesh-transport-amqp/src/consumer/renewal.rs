@@ -95,7 +95,7 @@ impl Consumer {
         let prefetch = raised.try_into().unwrap_or(u16::MAX);
         self.prefetch.store(prefetch, Ordering::Relaxed);
         tracing::warn!(
-            consumer = %self.reference,
+            consumer = %self.reference.display_name(),
             prefetch,
             "raising the prefetch because many events are waiting; they will be redelivered"
         );

@@ -82,7 +82,8 @@ impl Task {
             let is_cancelled_by_broker = status.is_cancelled && !stream_dropped;
             if !session.is_open() || is_cancelled_by_broker {
                 if session.is_open() {
-                    tracing::warn!(consumer = %consumer.reference, "consumer cancelled by the broker");
+                    tracing::warn!(consumer = %consumer.reference.display_name(),
+                        "consumer cancelled by the broker");
                 }
                 consumer.state.lock().set_channel(None);
                 match self.reopen(session).await? {

@@ -12,7 +12,8 @@
 //! | Unsubscribed | The subscription has ended | The buffer is requeued. The application can still settle what it holds |
 //! | Stopped | All acknowledgements are confirmed, the connection is closed, or the consumer is lost | The stream yields the error, if any, and ends |
 //!
-//! Acknowledgements are repeated only on a cluster. If one is lost, the server redelivers the message.
+//! If an acknowledgement is lost, the server redelivers the message. On a cluster, a change of leader can
+//! lose acknowledgements, so an unordered subscriber repeats its recent ones afterwards.
 
 mod acker;
 mod pull;
@@ -470,7 +471,8 @@ impl Consumer {
             state.errors.push_back(refused(&message.subject, RefusalReason::ForeignAck));
             state.wake();
         } else {
-            tracing::debug!(consumer = %self.reference, "discarded a message that is not a delivery");
+            tracing::debug!(consumer = %self.reference.display_name(),
+                "discarded a message that is not a delivery");
         }
     }
 
@@ -538,7 +540,9 @@ impl Consumer {
         };
         // Only an invalid subject fails here. Every redelivery would too, and block a work queue.
         let message = state.decoder.decode(message).inspect_err(|_| {
-            tracing::warn!(consumer = %self.reference, sequence = metadata.stream_sequence, "terminated a message with an invalid subject");
+            tracing::warn!(consumer = %self.reference.display_name(),
+                sequence = metadata.stream_sequence,
+                "terminated a message with an invalid subject");
             state.acks_sent += 1;
             self.send_detached(ack_message(ack_subject.clone(), TERM_INVALID_SUBJECT));
         })?;

@@ -250,7 +250,7 @@ impl Consumer {
                     self.perform(state.puller.stand_by(), state);
                 }
                 if state.puller.is_too_slow() && !was_too_slow {
-                    tracing::warn!(consumer = %self.reference, "{TOO_SLOW}");
+                    tracing::warn!(consumer = %self.reference.display_name(), "{TOO_SLOW}");
                 }
                 was_too_slow = state.puller.is_too_slow();
                 let mut wake_at = now + lease.unwrap_or(PIN_TIMEOUT);
@@ -298,7 +298,8 @@ impl Consumer {
 
     pub(super) fn perform(self: &Arc<Self>, action: Option<Action>, state: &mut State) {
         let Some(action) = action else { return };
-        tracing::debug!(consumer = %self.reference, ?action, buffered = state.buffered.len(), "pull state changed");
+        tracing::debug!(consumer = %self.reference.display_name(),
+            ?action, buffered = state.buffered.len(), "pull state changed");
         match action {
             Action::Start => {
                 state.buffered.make_contiguous().sort_by_key(|next| next.metadata.stream_sequence);

@@ -1,17 +1,22 @@
 //! Dead-letters the few unsettled events that keep many settled ones stored (protocol §2).
 //!
-//! Trimming stops at a consumer's oldest unsettled event, so one failing event could fill EVENTS and
-//! stop every publisher. *Evicting* an event stores its dead letter, and then acknowledges it for
-//! that consumer. This happens only if all of these hold:
+//! Trimming stops at a consumer's oldest unsettled event. While one event keeps failing, the consumer's
+//! later events therefore stay stored, although it has settled them. They could fill EVENTS and stop
+//! every publisher.
 //!
-//! | Condition | Reason |
-//! |---|---|
-//! | The stream or a subject is 80% full after trimming | Until then, the event keeps its attempts |
-//! | The consumer is unordered | After a kill, an ordered one would go on without untried events |
-//! | Its backlog is under a tenth of the events that it keeps stored | A slow or stopped module loses nothing |
-//! | No other consumer needs those events | The eviction would free nothing |
-//! | All such consumers together keep a tenth of the limit stored | Otherwise, something else fills the stream |
-//! | The event is delivered, and in the older half of those events | Trimming then reaches 50% |
+//! *Evicting* an event stores its dead letter, and then acknowledges it for that consumer, so that
+//! trimming can continue. The event loses its remaining attempts, so all of these must hold:
+//!
+//! - The stream or a subject is 80% full after trimming. Until then, there is room to keep retrying.
+//! - The consumer is unordered. An ordered one holds untried events that wait for their key. If its
+//!   process were killed after their eviction, the next process would continue without them.
+//! - The consumer's backlog is under a tenth of the events that it keeps stored. A larger backlog shows
+//!   a slow or stopped module, which must lose nothing.
+//! - No other consumer needs the stored events anyway. The eviction would otherwise free nothing.
+//! - All such consumers together keep at least a tenth of the limit stored. Otherwise, something else
+//!   is filling the stream.
+//! - The event has been delivered, and is in the older half of the events that the consumer keeps
+//!   stored. Freeing that half is enough, because trimming aims for a stream that is under half full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -227,7 +232,7 @@ impl<'a> Stuck<'a> {
             }
         }
         if count > 0 {
-            tracing::warn!(consumer = %consumer.consumer, count,
+            tracing::warn!(consumer = %consumer.consumer.display_name(), count,
                 "dead-lettered events that kept EVENTS from being trimmed; see `mesh dlq list`");
         }
         Ok(count > 0)

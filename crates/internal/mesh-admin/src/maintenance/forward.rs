@@ -81,7 +81,8 @@ impl Forwarder {
             let Some(mut entry) = next else { continue };
             let outcome = self.forward(task, &mut entry, &mut listed).await;
             if matches!(outcome, Ok(false)) && !was_holding {
-                tracing::warn!(consumer = %name, "no room in EVENTS_DEAD; holding failed events");
+                tracing::warn!(consumer = %name.display_name(),
+                    "no room in EVENTS_DEAD; holding failed events");
             }
             if !matches!(outcome, Ok(true)) {
                 let queue = self.queues.entry(name.clone()).or_default();
@@ -255,7 +256,8 @@ impl Forwarder {
         }
         let group = consumer.to_string();
         let reason = letter.reason.as_str();
-        tracing::info!(%consumer, sequence = letter.sequence, reason, "stored a dead letter");
+        tracing::info!(consumer = %consumer.display_name(), sequence = letter.sequence, reason,
+            "stored a dead letter");
         counter!(DEAD_LETTERS, "messaging.consumer.group.name" => group, "mesh.reason" => reason)
             .increment(1);
         Ok(true)
