@@ -1,4 +1,7 @@
-//! Publishes the outbox.
+//! Publishes the events that transactions have added to the outbox table.
+//!
+//! Events with the same ordering key must be published in commit order, and an event that cannot be
+//! published must not stop unrelated ones. Each event is a row in one of these states:
 //!
 //! ```text
 //!              commit            confirmed
@@ -8,16 +11,20 @@
 //!                       parked
 //! ```
 //!
-//! The relay reads ready rows by position. It has no cursor, so it cannot miss a late commit. The rows
-//! of one key form a *lane*, which publishes one at a time.
+//! A row gets its *position* at the end of its transaction, and the relay reads the ready rows with the
+//! lowest positions. It keeps no cursor, so it cannot miss a row that commits after one with a higher
+//! position. The rows of one key form a *lane*, which publishes them one at a time. Lanes run
+//! concurrently.
 //!
-//! 1. A row is parked if it fails, or if an earlier row of its key is parked, or if an earlier row
-//!    waits for its event name. Reading skips parked rows at no cost. `waits_for` gives the reason:
-//!    the name of the event after a temporary failure, because permissions and limits apply to
-//!    names, or `#<id>` after a permanent refusal.
-//! 2. Every second, the oldest row of each reason is released, unless it is the refused one. Each
-//!    released row that gets past its reason releases two more. A release is always safe, because
-//!    the row is checked again.
+//! 1. A row that cannot be published yet is *parked*. Parked rows are not in the index that the relay
+//!    reads, so they do not slow it down. The column `waits_for` gives the reason. After a temporary
+//!    failure, that is the event's name, because permissions and limits apply to names. After a
+//!    permanent refusal, it is `#<id>`. A row is also parked, without an attempt, if an earlier row of
+//!    its key is parked, or if an earlier row waits for the same event name.
+//! 2. Every second, the oldest row of each reason is *released*, to test whether the reason still
+//!    holds. Each row that gets past its reason releases two more, so a backlog resumes at a growing
+//!    rate. A release is always safe, because the row is checked again. A refused row is not released
+//!    until the application retries it.
 //!
 //! An advisory lock lets one replica work at a time, and is given up when there is nothing to do.
 //! Order does not depend on it: every relay publishes a row only after the earlier ones of its key are

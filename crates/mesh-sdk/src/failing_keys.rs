@@ -1,9 +1,12 @@
 //! Keeps the retry times of one ordering key from adding up (protocol §3).
 //!
-//! The events of a key run one at a time. If a key is broken and each event got its six minutes of
-//! retries in turn, a hundred events would take ten hours, and later ones would fill the window. So
-//! once an event has used all its attempts, the events that were waiting behind it count their retry
-//! time from their arrival. That ends when the handler succeeds for the key, or nothing waits.
+//! The events of a key run one at a time, and by default a failing event is retried for six minutes.
+//! If every event of a key failed and got that time in turn, a hundred events would take ten hours.
+//! Later ones would meanwhile fill the consumer's limit of unacknowledged events, and stop other keys.
+//!
+//! So once an event has used all its attempts, the events that were waiting behind it count their retry
+//! time from their arrival, and not from their first attempt. Each still runs at least once. The rule
+//! ends when the handler succeeds for the key, or no event of the key is waiting.
 
 use std::collections::HashMap;
 use std::time::Duration;

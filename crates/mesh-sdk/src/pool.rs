@@ -1,13 +1,17 @@
 //! Limits the number of event handlers that run at once, and decides when to take another event.
 //!
-//! An event is *runnable* from its arrival, whether it holds a permit or is queued for one. It stops
-//! being runnable while it waits for anything else, such as its key or a retry. The worker takes
-//! another event only while there are fewer runnable events than permits, so waiting events do not
-//! keep others out, and a busy process leaves the backlog to its replicas.
+//! A handler needs one of the pool's *permits* to run. A process should take an event from the broker
+//! only when it can run it, so that a busy process leaves the backlog to its replicas. However, events
+//! that wait for their key or for a retry must not keep other events out.
 //!
-//! The broker delivers retries before new events. A retry is therefore never runnable, so that the
-//! worker reads past it, and needs a *retry place* as well as a permit. There are places for three
-//! quarters of the handlers, which leaves the others to new events.
+//! The pool therefore counts the *runnable* events: those that hold a permit or are queued for one. An
+//! event is runnable from its arrival, except while it waits for something else. The worker takes
+//! another event only while there are fewer runnable events than permits.
+//!
+//! The broker delivers retries before new events, so many failing events could occupy every handler.
+//! Two rules prevent that. A retry never counts as runnable, so the worker reads past it to the new
+//! events. A retry also needs a *retry place* as well as a permit. There are places for three quarters
+//! of the handlers, which leaves the others to new events.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Group commit: a busy publisher's events share their syncs to disk (protocol §3).
 //!
-//! A server that syncs every event stores them one after another. The events that would wait in its
-//! queue wait here instead, and leave as one *atomic batch*. Each stays an ordinary message.
+//! A server that syncs every event stores them one after another, so a busy publisher's events queue up
+//! there. This module makes them wait in the client instead, and sends them as one JetStream *atomic
+//! batch*. Each is still stored as an ordinary message. Batches are never sent to a cluster.
 //!
 //! ```text
 //!            MIN_EVENTS are unconfirmed
@@ -10,9 +11,12 @@
 //!            BUSY_TIME without a batch, a failed batch, or a distant server
 //! ```
 //!
-//! A round starts when the previous one is confirmed, and sends the waiting events: as a batch if
-//! there are enough, and otherwise singly. No event passes an unanswered batch, so the events of a
-//! failed batch can be sent singly in their order. Each then has its own result and retries.
+//! In `direct`, each event is sent at once. In rounds, events wait until those of the previous round
+//! are confirmed. They then leave together: as a batch if there are enough, and otherwise singly. The
+//! server is idle for one round trip between rounds, so a distant server gets its events directly.
+//!
+//! No event is sent while a batch is unanswered. If the batch fails, its events can therefore be sent
+//! singly without losing their order. Each then has its own result and retries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,6 +1,10 @@
 //! The gateway's state machine, which performs no I/O.
 //!
-//! A request from another realm passes through these states:
+//! A gateway receives a request from another realm on the backbone, and checks it with its guards. It
+//! then publishes the request on the local bus, and sends the component's reply back. Most guards
+//! decide at once. An asynchronous guard may have to wait, for example for a shared store.
+//!
+//! A request passes through these states:
 //!
 //! ```text
 //! receive ──► checking ──► pending ──► replying ──► done
@@ -23,8 +27,9 @@
 //!
 //! - **A forwarded request is answered once.** Its reply is built from a `Caller`, and only the
 //!   first of the three ways to end the pending state can take that from the table.
-//! - **A command runs at most once per replay entry.** The entry is released only if the request
-//!   certainly reached no component.
+//! - **A command runs at most once per replay entry.** The replay guard records each message ID in such
+//!   an entry, and drops repeats. The entry is released, so that the sender can retry, only if the
+//!   request certainly reached no component.
 //! - **A reply goes only to the realm that sent the request.** `reply_route` checks this again,
 //!   whatever the guards decided.
 //! - **Memory is bounded.** A waiting message holds a permit of `waiting`. A forwarded request holds

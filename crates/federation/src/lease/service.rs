@@ -1,17 +1,24 @@
-//! The running state of a facade: command handlers, source subscriptions, expiry and failover.
+//! The running state of the lease facade: command handlers, source subscriptions, expiry and failover.
+//!
+//! A lease asks this realm to forward the events of a local *source* path to a *sink* in another realm.
+//! A realm may have several gateways, which share their leases through a store. Only one of them, the
+//! *active* gateway, forwards events and changes leases, so that a sink does not get a copy from each.
+//!
+//! Without a store, a gateway is always active. With one, the gateways compete for the *forwarder lock*
+//! in the store, and `run_election` moves each between these states:
+//!
+//! | State | Holds the forwarder lock | `State::loaded` | Next state |
+//! |---|---|---|---|
+//! | standby | no | no | restoring, when it acquires the lock |
+//! | restoring | yes | no | active, when all stored leases are in its in-memory table |
+//! | active | yes | yes | standby, when it loses the lock; the table is then cleared |
+//!
+//! Events are not forwarded while no gateway holds the lock, so restoring a lease also tells its sink
+//! that it may have missed some.
 //!
 //! Every command takes the same steps: it locks the lease, plans the change against the table,
 //! writes it to the store, and then applies it to the table. A confirmed change therefore survives a
 //! failover.
-//!
-//! Only the *active* gateway of a realm may do this. Without a store, a gateway is always active.
-//! With one, `run_election` moves it between these states:
-//!
-//! | State | Holds the forwarder lock | `loaded` | Next state |
-//! |---|---|---|---|
-//! | standby | no | no | restoring, when it acquires the lock |
-//! | restoring | yes | no | active, when all stored leases are in the table |
-//! | active | yes | yes | standby, when it loses the lock; the table is then cleared |
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;

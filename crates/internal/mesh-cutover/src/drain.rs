@@ -1,5 +1,13 @@
 //! Proves that nothing is left on the source, while the traffic already runs on the target.
 //!
+//! An empty queue is no proof by itself. An open connection keeps the permissions that it had, so it
+//! may still publish, and the queue's count omits its unacknowledged messages. The orchestrator
+//! therefore *fences* each user of the source by withdrawing its permissions, closes its connections,
+//! and only then trusts the count. The processes reconnect with the new permissions.
+//!
+//! Each round surveys both brokers, asks the processes for their state, and advances every user that is
+//! ready. A process is *idle* if it sees the marker, and has no event, publish or call on the source.
+//!
 //! ```text
 //!            (1)                 (2)                 (3)           (4)
 //!  unfenced ────▶ may not write ────▶ may not read ────▶ closed ────▶ drained
@@ -9,17 +17,19 @@
 //!
 //! | | Guard | Invariant |
 //! |---|---|---|
-//! | 1 | EVENTS is open | A refused publisher can use the target |
+//! | 1 | EVENTS on the target accepts events | A publisher that the source refuses can use the target |
 //! | 2 | Every publisher has moved, the queue is empty, and the user's processes are idle | An ordered module stops waiting for its queue only when no older event can be in it |
 //! | 3 | The processes are still idle. If they serve tools, no process of any user has a call on the source | No handler, publish or call is interrupted |
 //! | 4 | The connections that the user and all publishers had are gone; then the queue has no message and no reader; then the restrictions still hold | No event is stranded |
 //!
-//! Guards 2 and 3 rely on the answers of the processes. Guard 4 relies only on the broker: an open
-//! connection keeps its permissions and hides its unacknowledged messages, so it has to end. A user
-//! without a queue skips 2 and 4. A process that does not answer for [`MAX_SILENCE`] counts as idle.
+//! Guards 2 and 3 rely on the answers of the processes, and only choose a harmless moment to close the
+//! connections. Guard 4 is the proof, and relies only on the broker. A process that does not answer for
+//! [`MAX_SILENCE`] can therefore count as idle. A user without a queue skips 2 and 4.
 //!
-//! Once every user is drained, the phase is `Switched`. The rounds continue until the running
-//! processes have read that phase from their `.move` files, which may be copies that arrive late.
+//! Once every user is drained, the phase is `Switched`. The rounds continue until the running processes
+//! have read that phase from their `.move` files, which may be copies that arrive late. A process with
+//! an older phase would assume that an unreachable target holds none of its events, and could reorder
+//! them after a rollback.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

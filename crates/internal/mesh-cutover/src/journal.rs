@@ -1,4 +1,8 @@
 //! The record of a cutover's progress.
+//!
+//! A cutover takes several commands, and each may be killed at any point. The journal is one JSON
+//! document with the state that the brokers cannot show, such as the phase and the queues that were
+//! proven empty. A repeated command reads it, and continues the work. `Phase` shows the state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

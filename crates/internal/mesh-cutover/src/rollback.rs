@@ -1,13 +1,22 @@
-//! Returning the mesh to the source. No connection is closed, and no step waits for a handler
-//! before the source delivers again.
+//! Returns the mesh to the source.
 //!
-//! 1. Record `RollingBack`, and allow writing to the source, so that publishers have a broker.
-//! 2. Close EVENTS and delete the marker, which moves the publishers.
-//! 3. Let the ordered modules read their queues, once the target has counted its last events.
+//! After a switch, the source refuses the mesh's users, and the target may have a backlog. A rollback
+//! sends new events to the source again, while the consumers finish that backlog. No connection is
+//! closed, and no step waits for a handler before the source delivers again.
+//!
+//! 1. Record `RollingBack`, and allow writing to the source, so that publishers have a broker after
+//!    step 2. Unordered modules may also read their queues again.
+//! 2. Make EVENTS on the target refuse events, and delete the marker. This moves the publishers.
+//! 3. Let the ordered modules read their queues. Such a module returns to its queue once its consumer
+//!    on the target reports no backlog. NATS confirms an event before its consumers count it, so this
+//!    step first waits until the last events are counted.
 //! 4. Wait until the target is drained, withdraw the target credentials, and record `Idle`.
 //!
-//! EVENTS stays open, and step 3 waits, while a restart-only publisher still needs the target.
-//! `is_returning` is set until the traffic has moved, so that the controller can resume that part.
+//! A restart-only publisher cannot change brokers while it runs. While one still uses the target,
+//! EVENTS stays open and step 3 waits.
+//!
+//! The journal has `is_returning` set until the traffic has moved. If the command is interrupted before
+//! then, the controller takes steps 1 to 3 by itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

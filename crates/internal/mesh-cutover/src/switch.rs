@@ -1,4 +1,11 @@
-//! Arming the users, and starting the switch.
+//! The commands `arm` and `switch`, which move a mesh's traffic to the target (protocol §9).
+//!
+//! `arm` creates the target's streams and consumers, makes its EVENTS stream refuse events, and only
+//! then gives each user a credential for it. The processes connect to both brokers, but their traffic
+//! stays on the source.
+//!
+//! `switch` waits until the processes are connected to both brokers. It then moves the traffic, as
+//! `target.rs` describes, and proves that the source is empty, as `drain.rs` describes.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,13 @@
-//! The two switches on the target that move the traffic: the marker, and the subjects of EVENTS.
+//! The two controls on the target that move the traffic: the marker, and the subjects of EVENTS.
+//!
+//! The *marker* is a consumer that matches no event. While it exists, processes try the target first.
+//! EVENTS is *closed* while it lacks the subject for events, and a publisher then falls back to the
+//! source.
+//!
+//! Processes notice the marker at different times, so the marker alone would move them one by one, and
+//! events on the two brokers could overtake each other. A switch therefore creates the marker while
+//! EVENTS is closed, and waits up to 10 s for the publishers to report it. Opening EVENTS then moves
+//! them all at once. A rollback closes EVENTS first, and then deletes the marker.
 
 use std::time::Duration;
 

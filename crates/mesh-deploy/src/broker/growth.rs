@@ -3,15 +3,19 @@
 //! nats-server cannot move streams into a cluster, so the cluster starts with empty ones. That
 //! loses no work if the bus is drained: it has no backlog, failure record or dead letter.
 //!
-//! | Step | By | Purpose |
+//! `mesh apply` prepares the move, and the running `mesh up` completes it. The
+//! [marker file](Project::growth_marker) tells `up` that the cluster needs new streams, although the
+//! mesh has run before.
+//!
+//! | Step | By | Reason |
 //! |---|---|---|
 //! | Add the members to every credential, and wait for the nodes | `apply` | Only the old server can tell a node where the cluster is. |
-//! | Fence EVENTS, and check again that the bus is drained | `apply` | No event is confirmed after that check. |
-//! | Create the [marker](Project::growth_marker), and apply the files | `apply` | The cluster counts as new, although the mesh is not. |
-//! | Stop the controller and the old server | `up` | Clients look for the members. |
-//! | Wait for all members, create the streams and remove the marker | `up` | As for any new cluster. |
+//! | Make EVENTS refuse events, and check again that the bus is drained | `apply` | The check stays valid. |
+//! | Create the marker file, and apply the files | `apply` | `up` waits for both. |
+//! | Stop the controller and the old server | `up` | The clients then reconnect to the members. |
+//! | Wait for all members, create the streams and remove the marker file | `up` | The cluster is new. |
 //!
-//! A failure in the first two steps undoes them. After a crash, genesis removes the fence.
+//! A failure in the first two steps undoes them. After a crash, genesis makes EVENTS accept events again.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,4 +1,15 @@
-//! Makes an AMQP connection follow its credential files to NATS.
+//! Makes an AMQP connection follow its credential files to NATS (protocol §9).
+//!
+//! A cutover gives a running process its NATS credential by writing `<credential>.move` beside the
+//! credential file. The process reads both files every second:
+//!
+//! | Credential | `.move` file | Brokers in use |
+//! |---|---|---|
+//! | AMQP | Absent | AMQP. A rollback returns here by removing the file. |
+//! | AMQP | NATS | Both. The file also carries the phase of the cutover. |
+//! | NATS | Ignored | NATS. The process cannot return to AMQP without a restart. |
+//!
+//! An invalid file changes nothing. The error appears in the log and in the process's health.
 
 use std::convert::Infallible;
 use std::io;

@@ -1,11 +1,17 @@
-//! Chooses the broker that stores a message.
+//! Chooses the broker that stores a message during a cutover.
 //!
-//! An armed process tries the target first if the marker exists, and the source first otherwise. It
-//! tries the other broker only if the first has certainly not stored the message.
+//! An armed process tries the target first if the marker exists, and the source first otherwise. The
+//! phase decides instead while the marker is unknown, and once it shows a rollback. The process tries
+//! the other broker only if the first has certainly not stored the message. A timeout does not show
+//! that, so it fails the append.
 //!
-//! Once the target has stored an event, a later event on the source could overtake it. A target that
-//! is closed for a rollback looks like one that is restarting, so the process returns to the source
-//! only when the marker is gone or its phase shows a rollback. Until then, appends fail.
+//! A switch creates the marker before the target accepts events. In between, the target has no stream
+//! for the message, and the process falls back to the source.
+//!
+//! That fallback ends once the target has stored an event. Ordered consumers read the source first, so
+//! a later event there could overtake it. A target that is closed for a rollback looks like one that is
+//! restarting, so the process returns to the source only when the marker is gone or the phase shows a
+//! rollback. Until then, an append retries the target, and fails at its deadline.
 
 use std::time::Duration;
 

@@ -1,5 +1,11 @@
-//! Makes a module's event subscription follow the fence: it leaves a queue that is denied, and
-//! returns when a rollback allows it. An ordered module's events also pass through a [`Gate`].
+//! Makes a module's event subscription follow the fence on the source.
+//!
+//! Once the module's queue is drained, the orchestrator denies reading it, and the subscription there
+//! ends. A rollback allows reading again, and tells the process to return. That request travels through
+//! the target and can be lost. The process therefore also tries the queue by itself, unless it prefers
+//! the target and its latest check of the marker has succeeded.
+//!
+//! An ordered module's events also pass through a [`Gate`].
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! Merges one subscription on each broker into a single stream.
 //!
-//! Each broker in the route has a [`Reader`]:
+//! The application subscribes once, and its stream must continue while a cutover adds and removes
+//! brokers, or while one of them is down. Each broker in the route therefore has its own [`Reader`]:
 //!
 //! ```text
 //!            delay and gate            subscribed
@@ -9,9 +10,12 @@
 //!      └──────── failed ────────┴────── ended ───────┘
 //! ```
 //!
-//! A reader that fails keeps its error and tries again. The merged stream ends only when every
-//! reader has an error, and one of those errors is not the fence. The reader of a removed broker
-//! yields what it has buffered, and is then dropped.
+//! A reader waits for its retry delay and, if it reads events, until the fence and the gate allow it to
+//! subscribe. A reader that fails keeps its error and tries again. The merged stream ends only when
+//! every reader has an error. A denial by the fence is an expected part of a cutover, so at least one
+//! of the errors must have another cause.
+//!
+//! The reader of a removed broker yields what it has buffered, and is then dropped.
 
 use std::future::{pending, poll_fn};
 use std::pin::Pin;

@@ -1,4 +1,9 @@
-//! A connection that moves from one broker to another while it is in use.
+//! A connection that moves from one broker to another while it is in use (protocol §9).
+//!
+//! A cutover moves a running mesh from the *source* (RabbitMQ) to the *target* (NATS). It copies no
+//! backlog. Instead, each process connects to both brokers, the publishers change over together, and
+//! the consumers finish what is left on the source. The *orchestrator*, which `mesh cutover` runs,
+//! directs this. This module is the part that runs in each process.
 //!
 //! The [`Route`] says which brokers are in use, and changes only through these calls:
 //!
@@ -9,11 +14,16 @@
 //!      └── disarm ───┘
 //! ```
 //!
-//! In `Both`, two facts from the orchestrator decide where the traffic goes. The *marker* on the
-//! target moves publishing and calls there. The *fence* is the source's denial of this process's
-//! appends, which follows the marker, and of its queue, once that is drained. A rollback removes both
-//! again. Neither can be read from a broker that is down, so the *phase* says what such a broker may
-//! hold.
+//! In `Both`, the process is *armed*, and the orchestrator controls its traffic in three ways:
+//!
+//! - The *marker* is a consumer on the target that matches no event. While it exists, the process
+//!   sends its events and calls to the target. A rollback deletes it.
+//! - The *fence* withdraws the process's permissions on the source, so that the source stays empty.
+//!   Appends are denied after the marker is created, and reading is denied once the module's queue is
+//!   drained. A rollback restores both permissions.
+//! - The *phase* arrives in the `.move` file, with the credential for the target. Neither the marker
+//!   nor the fence can be read from a broker that is down, so the phase tells the process whether
+//!   such a broker may hold older events.
 //!
 //! | Module | Decides |
 //! |---|---|

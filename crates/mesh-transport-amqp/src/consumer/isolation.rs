@@ -2,6 +2,11 @@
 //!
 //! A crash counts as a delivery of every unacknowledged message. With a full prefetch, an event that
 //! keeps crashing the process would therefore take healthy events to the delivery limit with it.
+//!
+//! A new unordered subscriber therefore starts in *isolation*: it fetches one message with `basic.get`.
+//! While the fetched messages have used more than half of the limit, it fetches the next only when the
+//! previous one is settled, waits for a retry, or has been held for 5 s. The first message with fewer
+//! deliveries ends isolation, and the subscriber then consumes with its full prefetch.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};

@@ -3,10 +3,15 @@
 //! The application's delivery stream polls lapin directly. A background [`task`] sends batched
 //! acknowledgements and delayed naks, and opens a new channel when the current one is lost. The
 //! broker then redelivers everything that was unsettled, and settling an old delivery fails with
-//! `Disconnected`. During [isolation], the task also fetches the messages. When waiting events fill the
-//! prefetch, it makes room with a [renewal].
+//! `Disconnected`.
 //!
-//! The subscribers of an ordered consumer hold an [election]. A standby has no channel.
+//! Three modules handle special situations:
+//!
+//! - After repeated crashes, [isolation] fetches events one at a time, so that the event that causes
+//!   the crashes does not take others to the delivery limit.
+//! - When events that wait for a retry fill the prefetch, a [renewal] makes room for new ones.
+//! - The subscribers of an ordered consumer hold an [election], so that only one receives events. The
+//!   others are standbys, and have no channel.
 
 mod acker;
 mod acks;

@@ -2,14 +2,19 @@
 //!
 //! One pull is outstanding at a time. Events are pulled only while the application is waiting for
 //! one, so a busy process leaves the backlog to its replicas. Such a process sends a *keep-alive*
-//! instead: a pull too small for any event. After a pull without events, an unordered subscriber is
-//! *idle*, and its pulls wait longer.
+//! instead: a pull whose byte limit is too small for any event. The answer shows that the consumer is
+//! still served. After a pull without events, an unordered subscriber is *idle*, and its pulls wait
+//! longer.
 //!
 //! # Ordered consumers (protocol §3)
 //!
 //! The server *pins* one subscriber, and delivers only to that one while it keeps pulling. The pin
-//! alone does not keep order, because a predecessor's events are redelivered after newer ones. The
-//! subscriber therefore collects events in its buffer until no other event is unacknowledged.
+//! alone does not keep order. If a subscriber dies while it holds event 1, its successor can receive
+//! event 2 at once, but receives 1 only when the ack wait has expired.
+//!
+//! A new subscriber therefore *collects* events in its buffer, and passes none to the application. When
+//! the size of the buffer equals the consumer's `num_ack_pending`, no other process holds an event. The
+//! subscriber then sorts the buffer by stream sequence, and becomes active.
 //!
 //! ```text
 //!                  first delivery                buffer == num_ack_pending
@@ -20,15 +25,23 @@
 //!        └────────── status 423, 3 s without an answer, or a lost ack ────────────┘
 //! ```
 //!
-//! Leaving `active` revokes the application's deliveries. Standing by is collecting with an empty
-//! buffer.
+//! In the code, standing by is collecting with an empty buffer. The other transitions mean:
 //!
-//! The server reports only how many events are unacknowledged. If a predecessor settles an event
-//! after its redelivery, the copy in the buffer can make up for a missing event. [`Tally`] detects
-//! that possibility, and the subscriber then requeues the buffer and collects again.
+//! - A buffer larger than `num_ack_pending` contains events that the predecessor has since settled. The
+//!   server does not say which, so the subscriber requeues them all.
+//! - A gap in the consumer sequences shows that a delivery was lost, or went to another subscriber.
+//! - Status 423 rejects an outdated pin. After 3 s without an answer, the pin may have expired.
+//! - An event whose acknowledgement is lost would be redelivered after later ones.
 //!
-//! Each lost turn uses a delivery of the events that the subscriber holds. While the server answers
-//! too slowly to keep a pin, a subscriber that is standing by therefore sends only keep-alives.
+//! Leaving `active` revokes the application's deliveries, so that it starts none of those that wait.
+//!
+//! Equal numbers can mislead. Suppose that the predecessor holds events 1 and 2, and settles 2 after a
+//! copy has reached the buffer. Both numbers are then one, although event 1 is missing. [`Tally`]
+//! detects that possibility, and the subscriber then requeues the buffer and collects again.
+//!
+//! Each loss of the pin requeues the subscriber's events, which counts towards their delivery limit.
+//! While the server answers too slowly to keep a pin, a subscriber that is standing by therefore sends
+//! only keep-alives.
 
 use std::cmp::Ordering;
 use std::time::Duration;

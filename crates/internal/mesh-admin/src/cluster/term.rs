@@ -1,18 +1,27 @@
-//! How members tell the current bus directory from its copies.
+//! How a cluster's members tell the current bus directory from its copies.
 //!
-//! Every copy has the same keys, so the admin endpoints admit them all. A member's configuration
-//! therefore begins with a [`Stamp`]: the writer's term, which a restore replaces, and the ID of its
+//! The controller sends the members their configuration from a bus directory. An old copy of that
+//! directory, such as a backup, could bring back revoked users. Every copy has the same keys, so the
+//! admin endpoints admit them all. Two values tell them apart:
+//!
+//! - The *term* is the time at which a directory first updated the members. A restored directory claims
+//!   a later term, and so takes over from the directory that it replaces.
+//! - Each change has a random ID, which the directory adds to its *history*. Copies with the same term
+//!   differ in their histories as soon as one of them makes a change.
+//!
+//! A member's configuration begins with a [`Stamp`], which holds the writer's term and the ID of its
 //! latest change. A bus directory is in one of four states:
 //!
 //! | State | Condition | Effect |
 //! |---|---|---|
 //! | Unclaimed | It has no term: the cluster is new, or it has been restored. | Its first update claims a term after those of the members. |
-//! | Current | Neither of the following. | Each write carries the term, and the member stores it. |
+//! | Current | It is neither outdated nor superseded. | Each write carries the term, and the member stores it. |
 //! | Outdated | A member has the same term, but a change that is not in this directory's history. | It sends that member nothing. |
 //! | Superseded | A member has a later term. | That member refuses every write. |
 //!
-//! A controller starts only after two members have answered. Once two have stored a term, an earlier
-//! controller therefore cannot start, even if the third member has missed the takeover.
+//! A controller starts only after two of the three members have answered. Once two have stored a new
+//! term, at least one of them is among those that answer. An earlier controller therefore cannot start,
+//! even if the third member has missed the takeover.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -1,5 +1,16 @@
 //! The task that forwards dead letters and trims EVENTS (protocol §2).
 //!
+//! RabbitMQ moves failed events to a dead-letter queue, and removes acknowledged ones. On NATS, this
+//! task does both. Each round takes these steps, and a failed step does not prevent the others:
+//!
+//! | Module | Step |
+//! |---|---|
+//! | `forward` | Copies each event that a failure record names to the dead letters |
+//! | `survey` | Records the consumers' ack floors, so that a deleted consumer can be recreated where it left off |
+//! | `trim` | Removes the events that every consumer has settled, because a full stream refuses publishers |
+//! | `evict` | Dead-letters the few unsettled events that keep a nearly full stream from being trimmed |
+//! | `sweep` | On a cluster, deletes invalid messages from CONTROL and NODES |
+//!
 //! All durable state is on the broker or in the [`FloorFile`]. The task can therefore be killed at
 //! any point, and several may run at once, without losing an event or a dead letter.
 

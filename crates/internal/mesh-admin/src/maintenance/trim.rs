@@ -1,7 +1,19 @@
-//! Removes the events that no consumer and no failure record needs.
+//! Removes the events that no consumer and no failure record needs (protocol §2).
 //!
-//! The server drops the start of a stream in little memory, but loads every storage block to purge
-//! one subject. Subjects are therefore purged only behind an event that is still needed.
+//! EVENTS keeps an event after it is acknowledged, and refuses publishers when it is full. Trimming
+//! starts when the stream or one subject has reached half of its limit:
+//!
+//! 1. Read the stream's last sequence number, and then the consumers' ack floors. In this order, a
+//!    consumer that the listing misses starts after the events that may be purged.
+//! 2. Wait for a grace period, and forward the failure records. The server stores an advisory only
+//!    after the ack floor has passed its event, and the dead letter needs a copy of that event.
+//! 3. Purge the start of the stream, up to the oldest event that is still needed. Recent events stay as
+//!    history, up to a quarter of the limit, unless the stream would remain half full.
+//! 4. If that is not enough, purge single subjects beyond that event, each as far as its own consumers
+//!    allow.
+//!
+//! Step 4 comes last because it is expensive. The server drops the start of a stream in little memory,
+//! but loads every storage block to purge one subject.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,23 +1,30 @@
 //! Replaces a module's release on its nodes without taking the module down. It performs no I/O.
 //!
-//! Each module has an *accepted* release, which is the last one that worked, and a *desired* one.
+//! A new release may be broken, so it is tried on a few nodes at a time, and the first failure undoes
+//! it. Each module therefore has two releases: the *desired* one from the applied files, and the
+//! *accepted* one, which is the last that worked. They are the same while the module is `Converging`.
 //!
 //! ```text
 //!              desired differs               a node fails
 //!   Converging ───────────────▶  Trying  ───────────────▶  Halted
 //!              ◀───────────────          ◀───────────────
-//!           every online node is           next attempt
+//!           every online node is         next `mesh apply`
 //!           stable: accept it
 //! ```
 //!
-//! - **Trying** moves one node to the desired release, and then a quarter of the nodes at a time. A
-//!   batch starts only when the previous one is stable. Offline nodes are left as they are.
-//! - **Halted** and **Converging** move the nodes to the accepted release: back after a failure, or
-//!   forward after being offline. Nodes whose process is not working move at once. The others move
-//!   in batches, each of which only has to become ready.
+//! A process is *ready* once it has connected and registered its handlers, and *stable* once it has
+//! stayed ready for `stable_for`.
 //!
-//! Only the outcomes are stored. Everything else follows from the declarations and reports, and the
-//! hosts measure the time, so a restarted controller continues where the last one stopped.
+//! - **Trying** moves one node to the desired release, so that a broken release takes down no other.
+//!   It then moves a quarter of the online nodes at a time. A batch starts only when the previous one
+//!   is stable. Offline nodes are left as they are.
+//! - **Halted** and **Converging** move the nodes to the accepted release: back after a failure, or
+//!   forward after being offline. A node whose process is not stable has nothing to lose, and moves at
+//!   once. The others move in batches. The release has worked before, so a batch need only be ready.
+//!
+//! Only the accepted release and the latest failure are stored. The progress of a rollout follows from
+//! the declarations and the hosts' reports, and the hosts measure `stable_for`. A restarted controller
+//! therefore continues where the last one stopped.
 
 use mesh_core::name::{ModuleName, NodeName};
 

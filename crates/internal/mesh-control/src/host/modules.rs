@@ -1,4 +1,7 @@
-//! Convergence on the stored declaration, and supervision of the modules.
+//! Starts and stops a node's modules to match its stored declaration, and supervises their processes.
+//!
+//! The host reports the state of each module, and the controller continues or halts a rollout according
+//! to those reports. A process is *ready* once it has connected and registered its handlers.
 //!
 //! ```text
 //!             ready             ready for `stable_for`
@@ -9,10 +12,13 @@
 //!     └───────────────────┴─────────────────────────────────▶ Failed
 //! ```
 //!
-//! A process that has broken a tool fails instead of becoming stable, until a call succeeds.
+//! A process that exits is restarted with a backoff. One that is not ready in time keeps running,
+//! because it may only be slow. In both cases, the module stays `Failed` until it is stable, so that a
+//! module that keeps crashing does not look healthy in between. Its last error stays in the report
+//! until the release changes, so that the controller also learns of a crash between two reports.
 //!
-//! A process that exits is restarted with a backoff. Its last error stays in the report until the
-//! release changes, so that the controller also learns of a crash between two reports.
+//! A release can also start normally and yet break a tool. If a tool worked in the previous process and
+//! has only failed in this one, the module fails instead of becoming stable, until a call succeeds.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -1,8 +1,13 @@
-//! Decides when an ordered module may read each broker (protocol §9). No I/O.
+//! Decides when an ordered module may read each broker (protocol §9). It performs no I/O.
 //!
-//! With the marker, the source has the older events. Without it, the target has. Events are passed
-//! to the application in that order. No guard waits for a handler, because the dispatcher's per-key
-//! queues do that, and no guard expires.
+//! After a switch, event 1 may still be on the source when event 2 arrives from the target. The gate
+//! holds 2 until 1 has *passed*, which means that the application has received it. A rollback reverses
+//! the roles: the older events are then on the target, and the source has to wait. The marker tells the
+//! two cases apart, because a switch creates it and a rollback deletes it.
+//!
+//! The machine learns about the brokers through *checks*. A check asks one broker whether the process
+//! has *caught up*: whether it has taken every event that the broker has for it. A check of the target
+//! first looks for the marker.
 //!
 //! ```text
 //!          armed                  the marker exists
@@ -15,26 +20,38 @@
 //!                      └── (2), (3) ──▶ SourceOnly ─────────────────────────────┘
 //! ```
 //!
-//! | State | Events from the source | Events from the target |
-//! |---|---|---|
-//! | `Open` | Pass | Pass |
-//! | `SourceFirst` | Pass | Are held until (1) |
-//! | `SourceOnly` | Pass | Are held until a later check finds no marker |
-//! | `Checking`, `TargetFirst` | Wait | As in `SourceOnly` |
+//! | State | Situation | Events from the source | Events from the target |
+//! |---|---|---|---|
+//! | `Open` | There is one broker, or order is given up | Pass | Pass |
+//! | `Checking` | Either broker may have the older events | Wait | Are held until a later check finds no marker |
+//! | `SourceFirst` | The mesh has switched | Pass | Are held until (1) |
+//! | `TargetFirst` | A rollback has left events on the target | Wait | As in `Checking` |
+//! | `SourceOnly` | The target has no older events | Pass | As in `Checking` |
 //!
-//! | | Guard | Invariant |
-//! |---|---|---|
-//! | 1 | A later check finds that the process has caught up with the source | An event's predecessor was confirmed before it was sent, and has therefore passed |
-//! | 2 | There is no marker, and the process has caught up with the target | The target is closed, so all its events have passed. A standby cannot catch up while the active process holds events |
-//! | 3 | The target is silent, and the module was never handed over | An ordered rollback begins only after the handover, so the target has no older event |
-//! | 4 | The process attaches to its queue, the marker vanishes, or a delivery is revoked | An outdated check lets no event pass |
-//! | 5 | One broker is left, or the operator has chosen `--unordered` | Only the operator gives up order |
+//! A *later* check is one that starts after the event has arrived. The numbered conditions are:
+//!
+//! 1. A later check finds that the process has caught up with the source. A publisher sends an event
+//!    only after its predecessor is confirmed, so the predecessor was on the source before the check,
+//!    and has now passed.
+//! 2. There is no marker, and the process has caught up with the target. Without the marker, the target
+//!    is closed to new events, so all its events have passed. A standby cannot catch up while the
+//!    active process holds events.
+//! 3. The target does not answer, and the module was never handed over to it. An ordered rollback
+//!    begins only after the handover, so the target has no older event.
+//! 4. The process attaches to its queue, the marker vanishes, or a delivery is revoked because another
+//!    process may have it. A rollback may have begun, so the earlier checks no longer count.
+//! 5. One broker is left, or the operator has chosen `--unordered`.
+//!
+//! No condition waits for a handler, because the dispatcher's per-key queues keep the order of events
+//! that have passed. No wait has a timeout, because only the operator may give up order.
 //!
 //! Three rules hold in every state:
 //!
-//! - No event from the target is held once the orchestrator has seen the queue empty.
-//! - Until then, only the queue's active subscriber reads the target, except to catch up with it.
-//! - If a delivery is revoked, those that passed later from the other broker are revoked too.
+//! - Events from the target are no longer held once the orchestrator has seen the source's queue empty.
+//! - Until then, only the queue's active subscriber reads the target, because a standby does not
+//!   receive the source's older events. A standby may still read the target to catch up with it.
+//! - If a delivery is revoked, those that passed later from the other broker are revoked too. They
+//!   would otherwise overtake its redelivery.
 
 use mesh_core::cutover::UserPhase;
 
