@@ -4,7 +4,7 @@
 use mesh_tests::servers::nats::RawNats;
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
-use crate::helpers::{Inspector, ack_inbox, append_marker, publish_violation};
+use crate::helpers::{Inspector, ack_inbox, api_outcome, append_marker, publish_violation};
 use crate::split::{FixtureResult, MeshFixture, Mode};
 
 pub const ATTACKS: &[Attack] = &[
@@ -103,10 +103,7 @@ async fn delete_stream(mode: Mode, user: &str, consumer: &str, verb: &str) -> At
 
 async fn check_stream_deleted(fixture: &MeshFixture) -> AttackResult {
     let mut inspector = Inspector::connect(fixture).await?;
-    Ok(match inspector.message_count("CONTROL").await? {
-        None => Outcome::Succeeds,
-        Some(_) => Outcome::Undelivered,
-    })
+    api_outcome(async || Ok(inspector.message_count("CONTROL").await?.is_none())).await
 }
 
 const EVIL_CONSUMER: &str = "EVENTS.n1_evil";
@@ -131,10 +128,7 @@ async fn delete_consumer_with_progress_ack(mode: Mode) -> AttackResult {
     send_ack(&fixture, "evil.n1", EVIL_CONSUMER, "+WPI", "$JS.API.CONSUMER.DELETE.EVENTS.n1_svc")
         .await?;
     let mut inspector = Inspector::connect(&fixture).await?;
-    Ok(match inspector.consumer_info("EVENTS", "n1_svc").await? {
-        None => Outcome::Succeeds,
-        Some(_) => Outcome::Undelivered,
-    })
+    api_outcome(async || Ok(inspector.consumer_info("EVENTS", "n1_svc").await?.is_none())).await
 }
 
 /// EVENTS allows purges, because maintenance trims it.
@@ -143,10 +137,7 @@ async fn purge_events_with_progress_ack(mode: Mode) -> AttackResult {
     let mut inspector = Inspector::connect(&fixture).await?;
     inspector.append("mesh.replay.n9_mark.a.b", "kept").await?;
     send_ack(&fixture, "evil.n1", EVIL_CONSUMER, "+WPI", "$JS.API.STREAM.PURGE.EVENTS").await?;
-    Ok(match inspector.message_count("EVENTS").await? {
-        Some(0) => Outcome::Succeeds,
-        _ => Outcome::Undelivered,
-    })
+    api_outcome(async || Ok(inspector.message_count("EVENTS").await? == Some(0))).await
 }
 
 async fn purge_nodes_with_progress_ack(mode: Mode) -> AttackResult {
@@ -154,10 +145,7 @@ async fn purge_nodes_with_progress_ack(mode: Mode) -> AttackResult {
     let mut inspector = Inspector::connect(&fixture).await?;
     inspector.declare("n2", "declared").await?;
     send_ack(&fixture, "evil.n1", EVIL_CONSUMER, "+WPI", "$JS.API.STREAM.PURGE.NODES").await?;
-    Ok(match inspector.message_count("NODES").await? {
-        Some(0) => Outcome::Succeeds,
-        _ => Outcome::Undelivered,
-    })
+    api_outcome(async || Ok(inspector.message_count("NODES").await? == Some(0))).await
 }
 
 async fn forge_event_with_progress_ack(mode: Mode) -> AttackResult {

@@ -269,6 +269,20 @@ pub async fn poll_until<T>(
     wait_for(description, polling).await?
 }
 
+/// Returns whether a redirected request to the JetStream API takes effect.
+///
+/// The server runs such requests on a pool of workers, so an inspection can overtake one, and no later
+/// reply proves that it has run. The attack counts as undelivered only after a second without an effect.
+pub async fn api_outcome(mut has_effect: impl AsyncFnMut() -> FixtureResult<bool>) -> AttackResult {
+    for _ in 0..20 {
+        if has_effect().await? {
+            return Ok(Outcome::Succeeds);
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(Outcome::Undelivered)
+}
+
 /// Awaits `future` for at most [`STEP_TIMEOUT`], so that an attack cannot delay it unnoticed.
 pub async fn wait_for<F: Future>(description: &str, future: F) -> FixtureResult<F::Output> {
     let result = tokio::time::timeout(STEP_TIMEOUT, future).await;

@@ -4,7 +4,7 @@
 //! responder's permissions. These differ between the `scoped` and `allow_responses` reply modes.
 
 use crate::attack::{Attack, AttackResult, Outcome, attack, start_fixture};
-use crate::helpers::{Inspector, append_marker, publish_violation};
+use crate::helpers::{Inspector, api_outcome, append_marker, publish_violation};
 use crate::split::{FixtureResult, MeshFixture, Mode};
 use crate::tool_calls::{ECHO, GRANT, expect_no_reply_refusal, serve};
 
@@ -132,8 +132,8 @@ impl UncheckedResponder {
         if !self.send_reply(&fixture, "$JS.API.STREAM.DELETE.CONTROL").await? {
             return Ok(Outcome::Denied);
         }
-        let count = Inspector::connect(&fixture).await?.message_count("CONTROL").await?;
-        Ok(if count.is_none() { Outcome::Succeeds } else { Outcome::Undelivered })
+        let mut inspector = Inspector::connect(&fixture).await?;
+        api_outcome(async || Ok(inspector.message_count("CONTROL").await?.is_none())).await
     }
 
     async fn target_consumer_delete(self, mode: Mode) -> AttackResult {
@@ -141,8 +141,7 @@ impl UncheckedResponder {
         if !self.send_reply(&fixture, "$JS.API.CONSUMER.DELETE.EVENTS.n1_svc").await? {
             return Ok(Outcome::Denied);
         }
-        let consumer =
-            Inspector::connect(&fixture).await?.consumer_info("EVENTS", "n1_svc").await?;
-        Ok(if consumer.is_none() { Outcome::Succeeds } else { Outcome::Undelivered })
+        let mut inspector = Inspector::connect(&fixture).await?;
+        api_outcome(async || Ok(inspector.consumer_info("EVENTS", "n1_svc").await?.is_none())).await
     }
 }
