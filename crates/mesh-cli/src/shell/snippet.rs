@@ -144,7 +144,7 @@ const CONTEXT_BYTES: usize = 160;
 /// Renders an annotation in [colour](super::style), without a trailing newline.
 pub(crate) fn render(annotation: &Annotation<'_>) -> String {
     let level = if annotation.is_error { Level::ERROR } else { Level::WARNING };
-    // `annotate-snippets` escapes source text, but not titles, paths or labels.
+    // `annotate-snippets` does not escape titles, paths or labels.
     let [message, file, label, hint] =
         [annotation.message, annotation.file, annotation.label, annotation.hint]
             .map(|text| Printable(text).to_string());
@@ -167,7 +167,7 @@ struct Location<'a> {
 /// Adds the source line to `group`, or only the location if the line cannot be shown.
 fn add_source<'a>(group: Group<'a>, file: &'a str, location: &Location<'a>) -> Group<'a> {
     let origin = Origin::path(file).line(location.line).char_column(location.column);
-    let Some(Excerpt { line, span, has_line_start }) =
+    let Some(Excerpt { line, span, preserves_column }) =
         printable_source(location).map(|text| excerpt(text, &location.span))
     else {
         return group.element(origin);
@@ -175,7 +175,7 @@ fn add_source<'a>(group: Group<'a>, file: &'a str, location: &Location<'a>) -> G
     let label = Some(location.label).filter(|label| !label.is_empty());
     let annotation = AnnotationKind::Primary.span(span).label(label);
     let snippet = Snippet::source(line).line_start(location.line).annotation(annotation);
-    match has_line_start {
+    match preserves_column {
         // The snippet can compute the column itself.
         true => group.element(snippet.path(file)),
         false => group.element(origin).element(snippet),
@@ -200,11 +200,11 @@ struct Excerpt {
     line: String,
     /// The underlined range, relative to `line`.
     span: Range<usize>,
-    /// Whether the excerpt includes the start of the line.
-    has_line_start: bool,
+    /// Whether the text before the span is as in the file, neither truncated nor escaped.
+    preserves_column: bool,
 }
 
-/// Returns the line in which `span` starts, truncated to the context around the span.
+/// Returns the line in which `span` starts, escaped and truncated to the context around the span.
 fn excerpt(text: &str, span: &Range<usize>) -> Excerpt {
     let start = text.floor_char_boundary(span.start);
     let before = &text[..start];
@@ -216,10 +216,22 @@ fn excerpt(text: &str, span: &Range<usize>) -> Excerpt {
     let from = text.ceil_char_boundary(start.saturating_sub(CONTEXT_BYTES)).max(first);
     let to = text.floor_char_boundary(end.min(start + CONTEXT_BYTES) + CONTEXT_BYTES).min(last);
     let cut = |is_cut| if is_cut { "…" } else { "" };
-    let head = cut(from > first);
-    let line = format!("{head}{}{}", &text[from..to], cut(to < last));
-    let position = |offset: usize| head.len() + offset.min(to) - from;
-    Excerpt { line, span: position(start)..position(end), has_line_start: from == first }
+    let [head, marked, tail] =
+        [from..start, start..end.min(to), end.min(to)..to].map(|part| escape_source(&text[part]));
+    let head = format!("{}{head}", cut(from > first));
+    Excerpt {
+        line: format!("{head}{marked}{tail}{}", cut(to < last)),
+        span: head.len()..head.len() + marked.len(),
+        preserves_column: head == text[first..start],
+    }
+}
+
+/// Escapes source text, except for tabs, which `annotate-snippets` displays as spaces.
+///
+/// That library replaces some control characters itself, but not those from U+0080 to U+009F, which
+/// can start a terminal's escape sequence.
+fn escape_source(text: &str) -> String {
+    text.split('\t').map(|part| Printable(part).to_string()).collect::<Vec<_>>().join("\t")
 }
 
 /// Returns the length of a leading byte order mark, which does not count towards the column.
@@ -275,6 +287,18 @@ mod tests {
             assert!(output.contains('^') && output.contains("hint: do"), "{output}");
             assert!(!output.contains(['\u{202e}', '\u{7}', '\r']), "{output:?}");
         }
+    }
+
+    #[test]
+    fn escapes_in_a_source_line_move_the_underline_but_not_the_column() {
+        let text = "\u{9b}2J\u{200b} = b\u{85}d # \u{2028}";
+        let diagnostic = Diagnostic::new("code", "message".to_owned(), "hint");
+        let output = diagnostic.with_source("f", 1, text, 10..14).to_string();
+        let output = anstream::adapter::strip_str(&output).to_string();
+        assert!(output.contains(" f:1:8\n"), "{output}");
+        let line = r"1 | \u{9b}2J\u{200b} = b\u{85}d # \u{2028}";
+        let mark = r"  |                    ^^^^^^^^";
+        assert!(output.contains(&format!("{line}\n{mark}\n")), "{output:?}");
     }
 
     #[test]

@@ -172,7 +172,7 @@ mod tests {
         "mesh.events.", "mesh.tools.", "_INBOX.mail.n1.", "$JS.ACK.EVENTS.", "mx/1/", "public.ingress.",
         "[#1] Received on \"", "\"", "\n", "\r", ": ", "x-event-id", "{", "}", ",",
         r#"{"fromRealm":"shop","toPath":"a.accepts.m","correlationId":""#,
-        "\u{1b}[2J", "\\u001b[2J", "\u{202e}", "\0", "日本",
+        "\u{1b}[2J", "\\u001b[2J", "\u{9b}2J", "\u{202e}", "\u{200b}", "\u{2028}", "\0", "日本",
     ];
 
     proptest! {
