@@ -6,10 +6,12 @@ use lapin::types::{AMQPValue, FieldTable};
 use super::{Seeds, tagged};
 
 pub(super) fn frames() -> Seeds {
-    // `basic.deliver` with valid and invalid UTF-8, and `connection.close`.
-    let methods: [&[u8]; 5] = [
+    // `basic.deliver` and `basic.get-ok` with valid and invalid UTF-8, and `connection.close`.
+    let methods: [&[u8]; 7] = [
         b"\0\x3c\0\x3c\x03tag\0\0\0\0\0\0\0\x09\0\x0bmesh.events\x09mail.sent",
         b"\0\x3c\0\x3c\x02\xc3\xa9\0\0\0\0\0\0\0\x09\0\x01\xfe\x01\xff",
+        b"\0\x3c\0\x47\0\0\0\0\0\0\0\x09\0\x0bmesh.events\x09mail.sent\0\0\0\x02",
+        b"\0\x3c\0\x47\0\0\0\0\0\0\0\x09\0\x01\xfe\x01\xff\0\0\0\0",
         b"\0\x0a\0\x32\0\xc8\x02ok\0\0\0\0",
         b"\0\x0a\0\x32\x01\x40\x06forced\0\0\0\0",
         b"\0\x0a\0\x32\x02\x1d\x08internal\0\0\0\0",

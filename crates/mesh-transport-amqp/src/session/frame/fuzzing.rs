@@ -6,14 +6,14 @@ use std::sync::Arc;
 use futures_util::{AsyncReadExt as _, FutureExt as _};
 use lapin::BasicProperties;
 use lapin::protocol::AMQPError;
-use lapin::protocol::basic::{parse_deliver, parse_properties};
+use lapin::protocol::basic::{parse_deliver, parse_get_ok, parse_properties};
 use lapin::protocol::connection::parse_close;
 use mesh_core::message::is_reserved;
 use mesh_core::subject::Subject;
 
 use super::{
-    BASIC_DELIVER, BODY, CONNECTION_CLOSE, FrameFilter, HEADER, HEARTBEAT, MAX_DEPTH, METHOD,
-    PREFIX_LEN, PROPERTIES_OFFSET, Parser, Returns, close_reason, sanitize,
+    BASIC_DELIVER, BASIC_GET_OK, BODY, CONNECTION_CLOSE, FrameFilter, HEADER, HEARTBEAT, MAX_DEPTH,
+    METHOD, PREFIX_LEN, PROPERTIES_OFFSET, Parser, Returns, close_reason, sanitize,
 };
 use crate::convert::{decode_headers, decode_message, encode_headers};
 
@@ -58,7 +58,8 @@ fn conversion(properties: &BasicProperties) {
     }
 }
 
-/// Checks the sanitizing of `basic.deliver` and the reason parsed from `connection.close`.
+/// Checks the sanitizing of `basic.deliver` and `basic.get-ok`, and the reason parsed from
+/// `connection.close`.
 pub fn method(payload: &[u8]) {
     match payload.strip_prefix(&CONNECTION_CLOSE).map(parse_close) {
         Some(Ok((_, close))) => {
@@ -74,13 +75,16 @@ pub fn method(payload: &[u8]) {
     for (new, old) in output.iter().zip(payload).filter(|(new, old)| new != old) {
         assert!(new.is_ascii() && !old.is_ascii(), "{old:#x} became {new:#x}");
     }
-    let Some(arguments) = output.strip_prefix(&BASIC_DELIVER) else {
-        return assert_eq!(output, payload);
+    // The bytes before each string, and those after the last.
+    let (arguments, gaps, suffix, parsed) = match output.split_first_chunk() {
+        Some((&BASIC_DELIVER, rest)) => (rest, &[0, 9, 0][..], 0, parse_deliver(rest).is_ok()),
+        Some((&BASIC_GET_OK, rest)) => (rest, &[9, 0][..], 4, parse_get_ok(rest).is_ok()),
+        _ => return assert_eq!(output, payload),
     };
     let mut parser = Parser(&mut arguments.to_vec());
-    let complete =
-        [0, 9, 0].into_iter().all(|gap| parser.take(gap).and(parser.short_string()).is_some());
-    assert_eq!(parse_deliver(arguments).is_ok(), complete, "{arguments:?}");
+    let complete = gaps.iter().all(|&gap| parser.take(gap).and(parser.short_string()).is_some())
+        && parser.take(suffix).is_some();
+    assert_eq!(parsed, complete, "{arguments:?}");
 }
 
 /// Checks that filtering `input` in reads of `read_size` bytes equals filtering it frame by frame.
