@@ -342,8 +342,15 @@ impl CoreSession {
             }
         };
         let options = PublishOptions { require_receiver, ..PublishOptions::default() };
-        let publish = self.clients[client].connection.transport().publish(message, options);
-        self.fixture.with_timeout("publish", publish).await.map(status)
+        let connection = &self.clients[client].connection;
+        let publish = connection.transport().publish(message, options);
+        let result = self.fixture.with_timeout("publish", publish).await?;
+        // If nobody is subscribed, no delivery shows that the broker has processed the message.
+        // Another client's next subscription could then overtake it, and receive it.
+        if result.is_ok() {
+            self.fixture.flush(connection).await?;
+        }
+        Ok(status(result))
     }
 
     /// Returns whether a request to the tool `subject` of the module `owner` must time out.
