@@ -294,10 +294,15 @@ async fn full_tier_rabbitmq_listing_is_complete_or_fails() {
     // If a page changed the order of the queue, the next would repeat some and omit others.
     let all = Selection::default();
     let read = async |after| page(&controller, &all, after, Inspect::Contents, true).await.unwrap();
-    let first = read(0).await;
-    let second = read(first.next.unwrap()).await;
-    let paged = first.entries.into_iter().chain(second.entries).map(|entry| entry.id);
-    assert!(second.next.is_none() && BTreeSet::from_iter(paged) == expected);
+    let read_pages = async || -> Vec<String> {
+        let first = read(0).await;
+        let second = read(first.next.unwrap()).await;
+        assert!(second.next.is_none());
+        first.entries.into_iter().chain(second.entries).map(|entry| entry.id).collect()
+    };
+    let paged = read_pages().await;
+    assert!(paged == read_pages().await, "reading changed the order");
+    assert!(BTreeSet::from_iter(paged) == expected);
     // By default, RabbitMQ 4 discards a message after 20 redeliveries.
     for _ in 0..22 {
         project.dlq(0, &format!("drop {}", expected.pop_first().unwrap()));

@@ -131,14 +131,45 @@ impl<'a> Cursor<'a> {
     /// # Errors
     /// Fails if the broker does not confirm the removals within 10 seconds.
     pub async fn close(self) -> Result<(), ScanError> {
-        if let Source::Queue(Queue { subscription, held, .. }) = self.source {
+        if let Source::Queue(Queue { consumer, subscription, held, .. }) = self.source {
             // Unsubscribe first, or the broker would deliver the released messages again.
             drop(subscription);
             self.controller.transport().flush(TIMEOUT).await?;
-            drop(held);
+            release(self.controller, &consumer, held).await?;
         }
         Ok(())
     }
+}
+
+/// Returns deliveries to their queue, in their order.
+///
+/// RabbitMQ orders returned messages by their arrival, and each subscription returns its own on a
+/// separate channel. One window must therefore be back in the queue before the next follows. Only
+/// the queue's length shows that, because the broker does not confirm a return.
+async fn release(
+    controller: &Connection,
+    consumer: &ConsumerRef,
+    held: Vec<Delivery>,
+) -> Result<(), ScanError> {
+    let clock = controller.clock();
+    let length = async || -> Result<u64, ScanError> {
+        let state = controller.administration()?.inspect_consumer(consumer).await?;
+        Ok(state.ok_or(ScanError::Missing)?.pending)
+    };
+    let mut held = held.into_iter();
+    while held.len() > WINDOW.get() {
+        let expected = length().await? + WINDOW.get() as u64;
+        held.by_ref().take(WINDOW.get()).for_each(drop);
+        let deadline = clock.monotonic() + TIMEOUT;
+        while length().await? < expected {
+            // Another client is taking the messages, so their order changes in any case.
+            if clock.monotonic() >= deadline {
+                return Ok(());
+            }
+            clock.sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 /// A stream with sequence numbers.
