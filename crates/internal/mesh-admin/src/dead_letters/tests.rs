@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{ErrorKind, Limits, Position, Reason};
+use mesh_core::port::{ConsumeOptions, ErrorKind, Limits, Position, Reason};
 use mesh_core::topology::ConsumerRef;
 use mesh_testkit::fixtures::{self, consumer_spec, header, message};
 use mesh_transport_mem::InMemoryDurableBroker;
@@ -193,6 +193,31 @@ async fn dead_letter_stored_during_a_scan_is_not_visited() {
     controller.streams().unwrap().append(late, AppendOptions::default()).await.unwrap();
     assert_eq!(cursor.next().await.unwrap().unwrap().id, "1");
     assert!(cursor.next().await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_releases_every_message_while_another_client_takes_them() {
+    // The cursor returns this many in two windows.
+    const COUNT: usize = 2_001;
+    let mut spec = consumer_spec(consumer("n1_stock"), &[PLACED], Duration::from_secs(3_600));
+    spec.config.max_ack_pending = COUNT;
+    let controller = start(&Topology::new().with_consumer(spec), []).await;
+    let streams = controller.streams().unwrap();
+    for _ in 0..COUNT {
+        streams.append(message(PLACED, "7"), AppendOptions::default()).await.unwrap();
+    }
+    let all = Selection::default();
+    let mut cursor = Cursor::backlog(&controller, &all, consumer("n1_stock")).await.unwrap();
+    while cursor.next().await.unwrap().is_some() {}
+
+    let mut other = streams.consume(consumer("n1_stock"), ConsumeOptions::default()).await.unwrap();
+    let take_all = async {
+        for _ in 0..COUNT {
+            other.next().await.unwrap().unwrap().ack().await.unwrap();
+        }
+    };
+    let both = async { tokio::join!(cursor.close(), take_all).0 };
+    tokio::time::timeout(Duration::from_secs(60), both).await.unwrap().unwrap();
 }
 
 #[tokio::test]
