@@ -38,6 +38,8 @@ class Realm:
         )  # fmt: skip
         for profile in (mx.MATRIX3, mx.MXENV1):
             await self.nats.subscribe(mx.mailbox(self.name, profile), cb=self.handler_for(profile))
+        # nats-py writes a flush's PING ahead of its buffered commands, so only a second one follows them.
+        await self.nats.flush(10)
         await self.nats.flush(10)
 
     async def on_error(self, error):
