@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lapin::Channel;
 use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use lapin::{Channel, Queue};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position, Resource,
@@ -19,8 +19,10 @@ use mesh_core::topology::{
 use mesh_transport_util::deadline;
 
 use crate::client::Handle;
+use crate::counts::{self, Counts};
 use crate::delegate::delegate;
 use crate::error::optional;
+use crate::lock::Lock;
 use crate::registry;
 use crate::session::{Session, bind};
 
@@ -99,8 +101,7 @@ impl Admin {
                 }
                 continue;
             }
-            let name = &durable.queue.name;
-            if !create && look_up(&session, ASSERT, &durable.consumer, name).await?.is_none() {
+            if !create && !exists(&session, durable).await? {
                 continue;
             }
             for found in assert_queue(&session, durable).await? {
@@ -116,19 +117,28 @@ impl Admin {
         Ok(drift)
     }
 
-    /// Returns the queues of `consumer` that exist on the broker.
-    async fn queues(
+    /// Adds up the counts of the queues of `consumer`. Returns `None` if none of them exists.
+    async fn counts(
         &self,
         operation: Operation,
         consumer: &ConsumerRef,
-    ) -> Result<Vec<Queue>, TransportError> {
+    ) -> Result<Option<Counts>, TransportError> {
         let session = self.session(operation).await?;
-        let mut queues = Vec::new();
+        let mut found = Vec::new();
         for name in consumer.amqp_queues() {
-            let queue = look_up(&session, operation, consumer, &name).await;
-            queues.extend(queue.map_err(|error| error.with_subject(consumer.to_string()))?);
+            let counts = if is_replicated(&session, consumer) {
+                counts::confirmed(&session, operation, &name, None).await
+            } else {
+                // A classic queue answers for itself, or fails.
+                let queue = session.probe_queue(operation, deadline(TIMEOUT), &name).await;
+                queue.map(|queue| Some(Counts::reported(&queue?).unwrap_or_default()))
+            };
+            found.extend(counts.map_err(|error| error.with_subject(consumer.display_name()))?);
         }
-        Ok(queues)
+        Ok(found.into_iter().reduce(|sum, counts| Counts {
+            ready: sum.ready.saturating_add(counts.ready),
+            consumers: sum.consumers.saturating_add(counts.consumers),
+        }))
     }
 
     /// Returns an `Unsupported` error, or `Closed` if the client is closed.
@@ -194,9 +204,10 @@ impl Admin {
             resources.push(Resource::Other(registry::NAMES.to_owned()));
         }
         for consumer in recorded.unwrap_or_default() {
-            resources.push(match self.inspect_consumer(&consumer).await? {
+            let name = consumer.amqp_queues().concat();
+            resources.push(match session.queue_info(INSPECT, deadline(TIMEOUT), &name).await? {
                 Some(_) => Resource::Consumer(consumer),
-                None => Resource::Other(consumer.amqp_queues().concat()),
+                None => Resource::Other(name),
             });
         }
         Ok(resources)
@@ -232,12 +243,9 @@ impl Admin {
             _ => None,
         };
         let consumer = consumer.ok_or_else(|| unsupported("RabbitMQ has no such stream"))?;
-        let queues = self
-            .queues(INSPECT, &ConsumerRef::new(stream, consumer))
-            .await
-            .map_err(with_context)?;
-        Ok(message_count(&queues).map(|messages| StreamState {
-            messages,
+        let counts = self.counts(INSPECT, &ConsumerRef::new(stream, consumer)).await;
+        Ok(counts.map_err(with_context)?.map(|counts| StreamState {
+            messages: counts.ready.into(),
             bytes: None,
             max_bytes: None,
             max_messages_per_subject: None,
@@ -256,13 +264,12 @@ impl Admin {
             let error = self.unsupported(INSPECT, "RabbitMQ has no such consumer");
             return Err(error.with_subject(consumer.to_string()));
         }
-        let queues = self.queues(INSPECT, consumer).await?;
-        Ok(message_count(&queues).map(|pending| ConsumerState {
-            pending,
+        Ok(self.counts(INSPECT, consumer).await?.map(|counts| ConsumerState {
+            pending: counts.ready.into(),
             in_flight: None,
             redelivered: None,
             deliveries: None,
-            has_subscriber: Some(queues.iter().any(|queue| queue.consumer_count() > 0)),
+            has_subscriber: Some(counts.consumers > 0),
             paused: false,
         }))
     }
@@ -274,19 +281,21 @@ impl Admin {
             let detail = "deleting this consumer's queue would delete the whole stream";
             return Err(with_context(self.unsupported(operation, detail)));
         }
-        let queues = self.queues(operation, consumer).await?;
+        // This fails for a queue that does not answer, which RabbitMQ would delete by force.
+        let exists = self.counts(operation, consumer).await?.is_some();
         let session = self.session(operation).await?;
-        for queue in &queues {
-            let delete = |channel: Channel| async move {
-                channel.queue_delete(queue.name().clone(), QueueDeleteOptions::default()).await
-            };
-            session.isolated(operation, deadline(TIMEOUT), delete).await.map_err(with_context)?;
+        let queue = consumer.amqp_queues().concat();
+        if exists {
+            delete_queue(&session, &queue).await.map_err(with_context)?;
         }
         let mut recorded = None;
         if session.endpoint.standalone {
+            if let Some(lock) = Lock::name(&queue) {
+                unless_unavailable(delete_queue(&session, &lock).await)?;
+            }
             recorded = registry::read(&session, Some(consumer), deadline(TIMEOUT)).await?;
         }
-        Ok(!queues.is_empty() || recorded.is_some_and(|all| all.contains(consumer)))
+        Ok(exists || recorded.is_some_and(|all| all.contains(consumer)))
     }
 
     async fn unbind(&self, spec: &ConsumerSpec) -> Result<(), TransportError> {
@@ -307,23 +316,31 @@ impl Admin {
     }
 }
 
-/// Looks up a queue of `consumer`. Only event queues are expected to survive the loss of a node.
-async fn look_up(
-    session: &Arc<Session>,
-    operation: Operation,
-    consumer: &ConsumerRef,
-    name: &str,
-) -> Result<Option<Queue>, TransportError> {
-    let is_replicated = match consumer.stream {
+/// Returns whether the queues of `consumer` are expected to survive the loss of a node.
+fn is_replicated(session: &Session, consumer: &ConsumerRef) -> bool {
+    match consumer.stream {
         StreamName::Events => true,
         StreamName::EventsDead => !session.endpoint.standalone,
         _ => false,
-    };
-    if is_replicated {
-        session.queue_info(operation, deadline(TIMEOUT), name).await
-    } else {
-        session.probe_queue(operation, deadline(TIMEOUT), name).await
     }
+}
+
+async fn exists(session: &Arc<Session>, durable: &DurableQueue) -> Result<bool, TransportError> {
+    let name = &durable.queue.name;
+    let queue = if is_replicated(session, &durable.consumer) {
+        session.queue_info(ASSERT, deadline(TIMEOUT), name).await?
+    } else {
+        session.probe_queue(ASSERT, deadline(TIMEOUT), name).await?
+    };
+    Ok(queue.is_some())
+}
+
+/// Deletes a queue if it exists.
+async fn delete_queue(session: &Session, name: &str) -> Result<(), TransportError> {
+    let delete = |channel: Channel| async move {
+        channel.queue_delete(name.into(), QueueDeleteOptions::default()).await
+    };
+    optional(session.isolated(Operation::Retire, deadline(TIMEOUT), delete).await).map(drop)
 }
 
 /// Creates the dead-letter queue of a standalone bus if it is missing, and renews its lease.
@@ -335,7 +352,7 @@ async fn maintain_dead_letters(
     session: &Arc<Session>,
     durable: &DurableQueue,
 ) -> Result<(), TransportError> {
-    if look_up(session, ASSERT, &durable.consumer, &durable.queue.name).await?.is_none() {
+    if !exists(session, durable).await? {
         let mut classic = durable.clone();
         // LavinMQ has only one type of queue.
         if !session.consuming.is_lavinmq() {
@@ -364,11 +381,6 @@ async fn bind_queue(session: &Session, durable: &DurableQueue) -> Result<(), Tra
     let bind = |channel| async move { bind(&channel, name, bindings).await };
     let bound = session.isolated(ASSERT, deadline(TIMEOUT), bind).await;
     bound.map_err(|error| error.with_subject(name))
-}
-
-/// Returns the number of ready messages, or `None` if there are no queues.
-fn message_count(queues: &[Queue]) -> Option<u64> {
-    queues.iter().map(|queue| u64::from(queue.message_count())).reduce(|sum, count| sum + count)
 }
 
 fn invalid_topology(error: &DurableQueueError) -> TransportError {

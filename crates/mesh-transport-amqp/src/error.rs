@@ -1,6 +1,7 @@
 //! Conversion of lapin errors to [`TransportError`].
 
 use std::borrow::Cow;
+use std::io;
 
 use lapin::protocol::{AMQPErrorKind, AMQPHardError, AMQPSoftError};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
@@ -8,6 +9,9 @@ use mesh_core::port::{ErrorKind, Operation, TransportError};
 /// RabbitMQ answers `NOT_FOUND` also for a queue that it cannot reach, with one of these endings.
 const NODE_DOWN: [&str; 4] =
     ["is down or inaccessible", "stopped by supervisor", "failed to restart", "due to timeout"];
+
+/// Replaces the text of `UnexpectedEof`, in which rustls suggests a problem with TLS.
+pub(crate) const CLOSED: &str = "the broker closed the connection";
 
 /// Converts an error that lapin or the broker reported during `operation`.
 pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> TransportError {
@@ -24,6 +28,9 @@ pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> Transpor
         }
         lapin::ErrorKind::SerialisationError(_) | lapin::ErrorKind::InvalidProtocolVersion(_) => {
             return convert(ErrorKind::Invalid, &error.to_string());
+        }
+        lapin::ErrorKind::IOError(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
+            return TransportError::new(ErrorKind::Disconnected, operation).with_detail(CLOSED);
         }
         // Any other channel failure is a failure of its connection.
         _ => return convert(ErrorKind::Disconnected, &error.to_string()),
@@ -116,7 +123,7 @@ mod tests {
 
     #[test]
     fn client_errors_are_retryable() {
-        let reset = std::io::Error::from(std::io::ErrorKind::ConnectionReset);
+        let reset = io::Error::from(io::ErrorKind::ConnectionReset);
         for (error, kind) in [
             (reset.into(), ErrorKind::Disconnected),
             (lapin::ErrorKind::MissingHeartbeatError.into(), ErrorKind::Disconnected),

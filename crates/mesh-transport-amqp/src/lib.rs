@@ -5,8 +5,10 @@ mod client;
 mod connect;
 mod consumer;
 mod convert;
+mod counts;
 mod delegate;
 mod error;
+mod lock;
 #[cfg(feature = "management")]
 #[doc(hidden)]
 pub mod management;

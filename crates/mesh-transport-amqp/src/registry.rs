@@ -22,8 +22,8 @@ use crate::error::optional;
 use crate::session::{Session, declare_passive};
 
 pub(crate) const NAMES: &str = "mesh.consumers";
-/// An empty queue. Its exclusive consumer may read the names, or attach to an ordered consumer.
-pub(crate) const LOCK: &str = "mesh.lock";
+/// An empty queue. Its exclusive consumer may read the names.
+const LOCK: &str = "mesh.lock";
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 const PERSISTENT: u8 = 2;
 const REPLY_SUCCESS: u16 = 200;
@@ -57,7 +57,8 @@ pub(crate) async fn maintain(
     Ok(())
 }
 
-async fn ensure_queue(
+/// Creates a classic queue if it is missing.
+pub(crate) async fn ensure_queue(
     session: &Arc<Session>,
     name: &str,
     deadline: Instant,
@@ -123,16 +124,22 @@ async fn read_exclusively(
     let exclusive = BasicConsumeOptions { no_ack: true, exclusive: true, ..Default::default() };
     let _lock = session.consume(&channel, LOCK, exclusive).await?;
     let mut consumers = BTreeSet::new();
+    let mut last_held = None;
     while let Some(message) = channel.basic_get(NAMES.into(), Default::default()).await? {
         let name = String::from_utf8_lossy(&message.delivery.data);
-        let Some(consumer) = ConsumerRef::from_amqp_event_queue(&name) else { continue };
-        if retired == Some(&consumer) {
+        let consumer = ConsumerRef::from_amqp_event_queue(&name);
+        if retired.is_some() && retired == consumer.as_ref() {
             message.delivery.acker.ack(Default::default()).await?;
+        } else {
+            last_held = Some(message.delivery.delivery_tag);
         }
-        consumers.insert(consumer);
+        consumers.extend(consumer);
+    }
+    // LavinMQ closes the channel of a client that settles "all" deliveries while it holds none.
+    if let Some(tag) = last_held {
+        channel.basic_nack(tag, BasicNackOptions { multiple: true, requeue: true }).await?;
     }
     // The round trip through the queue proves that the names are back before the lock is released.
-    channel.basic_nack(0, BasicNackOptions { multiple: true, requeue: true }).await?;
     declare_passive(&channel, NAMES).await?;
     channel.close(REPLY_SUCCESS, "OK".into()).await?;
     Ok(consumers)

@@ -4,7 +4,9 @@
 
 mod accounts;
 mod broker;
+mod cluster;
 mod endpoints;
+mod lavinmq;
 mod legacy;
 mod network;
 mod patterns;

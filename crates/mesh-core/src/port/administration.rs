@@ -87,6 +87,9 @@ pub trait Administration: Send + Sync + fmt::Debug {
     /// With `Sequences`, the count may include a message only shortly after its append was
     /// confirmed. [`read`](Self::read) has no such delay.
     ///
+    /// Callers delete consumers and end cutovers because of these counts. If the broker cannot count,
+    /// for example without a leader, the call therefore fails instead of reporting zero.
+    ///
     /// - `inspect_counts_consumer_backlog`: the backlog is the sum of pending and unsettled
     ///   messages, or only the pending ones if the broker does not report unsettled deliveries.
     /// - `inspect_reports_active_subscriber`: if the broker provides this information.

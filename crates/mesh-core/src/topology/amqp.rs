@@ -331,7 +331,7 @@ impl AmqpQueue {
     }
 
     /// Returns the empty queue `lock.<user>`. A process of an ordered module consumes it exclusively
-    /// while it attaches to the module's events.
+    /// for as long as it reads the module's events.
     #[must_use]
     pub fn for_lock(user: &str) -> Self {
         Self { name: format!("lock.{user}"), kind: AmqpQueueKind::Rpc, bindings: Vec::new() }

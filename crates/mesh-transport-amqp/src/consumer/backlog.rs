@@ -8,6 +8,7 @@ use mesh_core::topology::ConsumerRef;
 use tokio::time::Instant;
 
 use super::{Consumer, Consumers, State};
+use crate::counts::Counts;
 use crate::session::declare_passive;
 
 impl Consumers {
@@ -43,7 +44,7 @@ impl Consumer {
                 || session.call(Operation::Inspect, deadline, declare_passive(&channel, &name));
             let queue = declare().await?;
             // A second consumer can be a dead predecessor that still holds messages.
-            has_arrived &= queue.message_count() == 0 && queue.consumer_count() == 1;
+            has_arrived &= Counts::reported(&queue) == Some(Counts { ready: 0, consumers: 1 });
             // Deliveries can trail the first reply, but the channel sends them before its next one.
             declare().await?;
         }

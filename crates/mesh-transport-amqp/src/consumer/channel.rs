@@ -9,6 +9,7 @@ use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::{Channel, Consumer};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
+use tokio::task::JoinSet;
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
@@ -36,6 +37,8 @@ pub(super) struct ConsumerChannel {
     pub(super) newest_tag: u64,
     /// The value of `newest_tag` at the latest renewal, or 0. Only later tags occupy the prefetch.
     pub(super) renewed_after: u64,
+    /// The task that holds the lock of an ordered consumer for as long as this channel exists.
+    pub(super) lock_task: JoinSet<()>,
 }
 
 /// A delivery to requeue later. RabbitMQ has no delayed nak, so it stays unacknowledged until then.
@@ -105,6 +108,7 @@ impl ConsumerChannel {
             delayed: BTreeSet::new(),
             newest_tag: 0,
             renewed_after: 0,
+            lock_task: JoinSet::new(),
         })
     }
 

@@ -6,34 +6,35 @@
 //! intervals:
 //!
 //! 1. Count the queue's consumers, and remain a standby if there is one.
-//! 2. Take the lock, which is an exclusive consumer on a separate classic queue.
+//! 2. Take the [lock](crate::lock), and keep it while attached.
 //! 3. Count again, and start consuming if there is still no consumer.
 //! 4. Count once more, and close the channel unless this is the only consumer.
-//! 5. Release the lock.
 //!
 //! Step 4 alone would prevent two active subscribers. However, a subscriber that withdraws there has
 //! already taken messages, and returns them out of order. The lock avoids that, because subscribers
 //! attach one at a time. If the lock queue's node is down, they attach without the lock and log a
 //! warning, because waiting would stop the module.
+//!
+//! A queue without a leader reports no consumer, although one may be active, or may have died with
+//! messages that are yet to be returned. Step 3 therefore needs [confirmed](crate::counts) counts. They
+//! take a second longer only if the queue is empty.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::Channel;
-use lapin::options::BasicConsumeOptions;
 use mesh_core::port::{ErrorKind, TransportError};
-use mesh_core::topology::AmqpQueue;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{CONSUME, Consumer, ConsumerChannel, Start};
+use crate::counts::{confirmed, poll_delay, reported};
+use crate::lock::{Attempt, Lock};
+use crate::registry;
 use crate::session::Session;
 
+/// The timeout of a broker call that no caller waits for.
+const TIMEOUT: Duration = Duration::from_secs(30);
 const REPLY_SUCCESS: u16 = 200;
-
-/// Returns a random delay, so that two standbys do not keep attaching at the same time.
-pub(super) fn poll_delay() -> Duration {
-    Duration::from_millis(rand::random_range(250..750))
-}
 
 impl Consumer {
     /// Opens the channel, unless another subscriber is attached.
@@ -43,37 +44,50 @@ impl Consumer {
         queues: &[String],
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        if subscribers(&session, queues, deadline).await? > 0 {
+        let queue = &queues.concat();
+        let lock_name = Lock::name(queue).ok_or_else(|| {
+            TransportError::new(ErrorKind::Unsupported, CONSUME)
+                .with_detail("only a consumer of events can be ordered")
+        })?;
+        let counts = reported(&session, CONSUME, deadline, queue).await?;
+        if counts.is_some_and(|counts| counts.consumers > 0) {
             self.state.lock().lock_error = None;
             return Ok(());
         }
-        let lock = match session.endpoint.standalone {
-            true => crate::registry::LOCK.to_owned(),
-            false => AmqpQueue::for_lock(session.user.as_str()).name,
+        let attempt = take_lock(&session, &lock_name, deadline).await?;
+        self.set_lock_missing(matches!(attempt, Attempt::Missing), &lock_name);
+        let lock = match attempt {
+            Attempt::Taken(lock) => Some(lock),
+            Attempt::NodeDown => None,
+            Attempt::Busy | Attempt::Missing => return Ok(()),
         };
-        let availability = look_up(&session, &lock, deadline).await?;
-        self.set_lock_missing(availability == Lock::Missing, &lock);
-        match availability {
-            Lock::Available => {}
-            Lock::Missing => return Ok(()),
-            // Waiting would stop the module for as long as one node of a cluster is down.
-            Lock::NodeDown => {
-                tracing::warn!(consumer = %self.reference.display_name(), lock,
-                    "the lock queue's node is down; order is at risk if two replicas attach at once");
-                return self.attach(session, queues, deadline).await;
-            }
+        let started = Instant::now();
+        if !is_vacant(&session, queue, lock.as_ref()).await? {
+            return Ok(());
         }
-        let channel = session.consuming.channel(CONSUME, deadline).await?;
-        let options = BasicConsumeOptions { no_ack: true, exclusive: true, ..Default::default() };
-        let take_lock = session.consume(&channel, &lock, options);
-        let _held = match session.call(CONSUME, deadline, take_lock).await {
-            // Another contender has the lock.
-            Err(error) if error.kind() == ErrorKind::Broker => return Ok(()),
-            held => held?,
-        };
-        let result = self.attach(Arc::clone(&session), queues, deadline).await;
-        close(&session, &channel, deadline).await;
-        result
+        let deadline = deadline + started.elapsed();
+        if lock.is_none() {
+            tracing::warn!(consumer = %self.reference.display_name(), lock = lock_name,
+                "the lock queue's node is down; order is at risk if two replicas attach at once");
+        }
+
+        let prefetch = self.prefetch();
+        let mut opened = ConsumerChannel::open(
+            Arc::clone(&session),
+            deadline,
+            queues,
+            prefetch,
+            Start::Consuming,
+        )
+        .await?;
+        let is_alone = is_alone(&session, queue, deadline).await;
+        if matches!(is_alone, Ok(true)) {
+            opened.lock_task.spawn(keep_lock(session, lock_name, lock));
+            self.state.lock().set_channel(Some(opened));
+        } else {
+            close(&session, &opened.channel, deadline).await;
+        }
+        is_alone.map(drop)
     }
 
     /// Reports a missing lock queue in the subscriber's state, and once in the log.
@@ -87,33 +101,6 @@ impl Consumer {
         if let (None, Some(error)) = (previous, error) {
             tracing::warn!(%error, "not consuming");
         }
-    }
-
-    /// Subscribes if the queue has no consumer, and stays only if nobody else did the same.
-    async fn attach(
-        &self,
-        session: Arc<Session>,
-        queues: &[String],
-        deadline: Instant,
-    ) -> Result<(), TransportError> {
-        if subscribers(&session, queues, deadline).await? > 0 {
-            return Ok(());
-        }
-        let opened = ConsumerChannel::open(
-            Arc::clone(&session),
-            deadline,
-            queues,
-            self.prefetch(),
-            Start::Consuming,
-        )
-        .await?;
-        let count = subscribers(&session, queues, deadline).await;
-        if matches!(count, Ok(1)) {
-            self.state.lock().set_channel(Some(opened));
-        } else {
-            close(&session, &opened.channel, deadline).await;
-        }
-        count.map(drop)
     }
 
     /// Returns all unsettled messages to the queue at once, and so in order. Cancelling first would
@@ -136,35 +123,64 @@ impl Consumer {
     }
 }
 
-#[derive(PartialEq, Eq)]
-enum Lock {
-    Available,
-    Missing,
-    NodeDown,
-}
-
-async fn look_up(
+/// Takes the lock. On a standalone bus, nobody else creates its queue.
+async fn take_lock(
     session: &Arc<Session>,
-    lock: &str,
+    name: &str,
     deadline: Instant,
-) -> Result<Lock, TransportError> {
-    match session.probe_queue(CONSUME, deadline, lock).await {
-        Ok(Some(_)) => Ok(Lock::Available),
-        Ok(None) => Ok(Lock::Missing),
-        Err(error) if error.kind() == ErrorKind::Denied => Ok(Lock::Missing),
-        Err(error) if error.kind() == ErrorKind::Unavailable => Ok(Lock::NodeDown),
-        Err(error) => Err(error),
+) -> Result<Attempt, TransportError> {
+    match Lock::take(session, CONSUME, deadline, name).await? {
+        Attempt::Missing if session.endpoint.standalone => {
+            registry::ensure_queue(session, name, deadline).await?;
+            Lock::take(session, CONSUME, deadline, name).await
+        }
+        attempt => Ok(attempt),
     }
 }
 
-pub(super) async fn subscribers(
+/// Holds the lock for the active subscriber, and retakes it whenever it is lost.
+async fn keep_lock(session: Arc<Session>, name: String, lock: Option<Lock>) {
+    if let Some(lock) = lock {
+        lock.lost().await;
+    }
+    while session.is_open() {
+        let deadline = Instant::now() + TIMEOUT;
+        if let Ok(Attempt::Taken(lock)) = take_lock(&session, &name, deadline).await {
+            lock.lost().await;
+        }
+        sleep(poll_delay()).await;
+    }
+}
+
+/// Takes step 3.
+async fn is_vacant(
+    session: &Arc<Session>,
+    queue: &str,
+    lock: Option<&Lock>,
+) -> Result<bool, TransportError> {
+    let counts = confirmed(session, CONSUME, queue, lock).await;
+    // A cutover expects each process to have two connections.
+    let session = Arc::clone(session);
+    tokio::spawn(async move { session.close_probing(Instant::now() + TIMEOUT).await });
+    match counts {
+        Err(error) if error.kind() == ErrorKind::Unavailable => Ok(false),
+        counts => Ok(counts?.is_none_or(|counts| counts.consumers == 0)),
+    }
+}
+
+/// Takes step 4. The queue has at least this consumer, so silence cannot mean that it is unused.
+async fn is_alone(
     session: &Session,
-    queues: &[String],
+    queue: &str,
     deadline: Instant,
-) -> Result<u32, TransportError> {
-    let Some(queue) = queues.first() else { return Ok(0) };
-    let info = session.queue_info(CONSUME, deadline, queue).await?;
-    Ok(info.map_or(0, |queue| queue.consumer_count()))
+) -> Result<bool, TransportError> {
+    while Instant::now() < deadline {
+        match reported(session, CONSUME, deadline, queue).await? {
+            Some(counts) => return Ok(counts.consumers == 1),
+            None => sleep(poll_delay()).await,
+        }
+    }
+    Ok(false)
 }
 
 async fn close(session: &Session, channel: &Channel, deadline: Instant) {

@@ -13,10 +13,10 @@
 //!
 //! # Older brokers
 //!
-//! A cancelled consumer stays in a quorum queue until its deliveries are settled. If the queue has
-//! more than 32, older versions of RabbitMQ return the messages of a lost channel's consumers in an
-//! arbitrary order. That order can differ when the broker replays its log after a restart, and the
-//! logged acknowledgements then remove the wrong messages ([upstream fix]).
+//! A cancelled consumer stays in a quorum queue until its deliveries are settled. If more than 32
+//! are lost at once, with their channel or their node, older versions of RabbitMQ return their messages
+//! in an arbitrary order. That order can differ when the broker replays its log after a restart, and
+//! the logged acknowledgements then remove the wrong messages ([upstream fix]).
 //!
 //! On those versions, the subscriber first counts the queue's consumers, including those of other
 //! processes. If there are too many, it moves to a new channel with a larger prefetch instead. That
@@ -32,8 +32,8 @@ use mesh_core::port::TransportError;
 use tokio::time::Instant;
 
 use super::channel::{ConsumerChannel, Start, take_buffered};
-use super::election::subscribers;
 use super::{CONSUME, Consumer, State};
+use crate::counts::reported;
 use crate::session::Session;
 
 /// The number of consumers at which an older broker's queue gets no more. If nine processes all
@@ -83,7 +83,11 @@ impl Consumer {
         if session.consuming.broker.as_deref().is_some_and(allows_many_consumers) {
             return Ok(true);
         }
-        Ok(subscribers(session, &self.reference.amqp_queues(), deadline).await? < MAX_CONSUMERS)
+        let Some(queue) = self.reference.amqp_queues().into_iter().next() else { return Ok(true) };
+        // If the queue has no leader, the new consumer waits for one. A process then adds only one
+        // too many, for which the limit leaves room.
+        let counts = reported(session, CONSUME, deadline, &queue).await?;
+        Ok(counts.is_none_or(|counts| counts.consumers < MAX_CONSUMERS))
     }
 
     async fn replace_channel(

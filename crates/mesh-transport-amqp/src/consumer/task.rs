@@ -17,8 +17,9 @@ use mesh_transport_util::{CloseStage, deadline, runtime_shutdown_error};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-use super::{CONSUME, Consumer, election};
+use super::{CONSUME, Consumer};
 use crate::client::Registration;
+use crate::counts::poll_delay;
 use crate::session::Session;
 
 /// The timeout of each broker call after the application has dropped its delivery stream.
@@ -174,7 +175,7 @@ impl Task {
             biased;
             () = client.slot.wait_for_stage(CloseStage::Closing) => return Ok(None),
             () = self.registration.stream_dropped() => return Ok(None),
-            () = tokio::time::sleep(election::poll_delay()) => {}
+            () = tokio::time::sleep(poll_delay()) => {}
         }
         match self.consumer.open(Arc::clone(&session), client.default_deadline()).await {
             Ok(()) => Ok(Some(session)),

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
-use std::{fmt, iter};
+use std::{fmt, io, iter};
 
 use futures_util::future::BoxFuture;
 use mesh_core::credential::{Fingerprint, Secret, redact_url};
@@ -16,6 +16,8 @@ use reqwest::{Client, Method, StatusCode, Url, redirect};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use crate::error::CLOSED;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of a `POST`, because an import declares every queue before it returns.
@@ -191,8 +193,12 @@ impl Http {
 
     fn unreachable(&self, error: reqwest::Error) -> TransportError {
         let kind = if error.is_timeout() { ErrorKind::TimedOut } else { ErrorKind::Disconnected };
-        let error: &dyn Error = &error.without_url();
+        let error: &(dyn Error + 'static) = &error.without_url();
         let cause = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
+        let cause = match cause.downcast_ref::<io::Error>() {
+            Some(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => CLOSED.to_owned(),
+            _ => cause.to_string(),
+        };
         self.error(kind, format!("no response from the broker's management API: {cause}"))
     }
 }

@@ -16,7 +16,7 @@ use mesh_transport_util::runtime_shutdown_error;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::Session;
+use super::{Connection, Session};
 use crate::error::{optional, timed_out};
 
 /// How much longer than other requests a lookup may take before its queue counts as unavailable.
@@ -30,8 +30,8 @@ const SHARED_CHANNEL_LIMIT: Duration = Duration::from_secs(1);
 type Lookup = Result<Option<Queue>, TransportError>;
 
 impl Session {
-    /// Looks a queue up, and waits for it until `deadline`. This suits a quorum queue, which soon has
-    /// a new leader.
+    /// Looks a queue up, and waits for it until `deadline`. A quorum queue without a leader
+    /// answers with zeros; see [`counts`](crate::counts).
     pub(crate) async fn queue_info(
         &self,
         operation: Operation,
@@ -43,36 +43,75 @@ impl Session {
     }
 
     /// Looks a queue up, and fails with `Unavailable` if the answer is overdue.
-    ///
-    /// The overdue lookup continues in the background, and later probes fail at once until it ends.
-    /// A queue therefore blocks few channels, and is used again as soon as its node returns.
     pub(crate) async fn probe_queue(
         self: &Arc<Self>,
         operation: Operation,
         deadline: Instant,
         name: &str,
     ) -> Lookup {
+        let open = self.expendable_channel(&self.consuming, operation, deadline);
+        let queue = name.to_owned();
+        let declare = |channel| async move { declare_passive(&channel, &queue).await };
+        optional(self.probe(operation, deadline, name, open, declare).await)
+    }
+
+    /// Like [`probe_queue`](Self::probe_queue), for a call that the broker may answer by closing the
+    /// whole connection.
+    pub(crate) async fn probe_separately<T: Send + 'static, F>(
+        self: &Arc<Self>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+        call: impl FnOnce(Channel) -> F + Send,
+    ) -> Result<T, TransportError>
+    where
+        F: Future<Output = lapin::Result<T>> + Send + 'static,
+    {
+        let open = async {
+            let connect = || self.open_extra("probing", operation);
+            // The broker may have a limit on connections.
+            let probing = self.probing.get_or_create(operation, deadline, connect).await.ok();
+            let connection = probing.as_deref().unwrap_or(&self.consuming);
+            Ok((connection.channel(operation, deadline).await?, probing))
+        };
+        self.probe(operation, deadline, name, open, call).await
+    }
+
+    /// Runs `call` on the channel from `open`, and fails with `Unavailable` if it is overdue.
+    ///
+    /// The overdue call continues in the background, and later probes fail at once until it ends.
+    /// A queue therefore blocks few channels, and is used again as soon as its node returns.
+    async fn probe<T: Send + 'static, F>(
+        self: &Arc<Self>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+        open: impl Future<Output = Result<(Channel, Option<Arc<Connection>>), TransportError>> + Send,
+        call: impl FnOnce(Channel) -> F + Send,
+    ) -> Result<T, TransportError>
+    where
+        F: Future<Output = lapin::Result<T>> + Send + 'static,
+    {
         if self.is_stalled(name) {
             return Err(unavailable(operation, name));
         }
         let started = Instant::now();
-        let (channel, auxiliary) =
-            self.expendable_channel(&self.consuming, operation, deadline).await?;
+        let (channel, connection) = open.await?;
         // A slow broker was just as slow to open the channel.
         let patience = started.elapsed() * 2 + PATIENCE;
+        let call = call(channel);
         let session = Arc::clone(self);
         let name = name.to_owned();
         let (answer, answered) = oneshot::channel();
         tokio::spawn(async move {
-            let _auxiliary = auxiliary;
             let in_progress = Arc::clone(&session.lookups);
             let mut lookup = pin!(async {
                 let limit = started + patience + OVERDUE_LIMIT;
-                let found = session.call(operation, limit, declare_passive(&channel, &name)).await;
-                optional(found.inspect_err(|error| session.record_error(error)))
+                let found = session.call(operation, limit, call).await;
+                found.inspect_err(|error| session.record_error(error))
             });
             if let Ok(found) = timeout(patience, &mut lookup).await {
-                drop(in_progress);
+                drop((in_progress, connection));
                 return drop(answer.send(found));
             }
             let is_pending = Arc::new(());

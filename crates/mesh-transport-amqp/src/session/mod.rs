@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+use crate::counts::Silence;
 use crate::error::{disconnected, is_channel_error, session_lost, timed_out};
 use crate::options::AmqpOptions;
 
@@ -66,6 +67,8 @@ pub(crate) struct Session {
     /// [`Connection::channel`]). After many errors, calls that may fail move to this third
     /// connection, which can be replaced without interrupting consumers.
     auxiliary: Cached<Connection>,
+    /// The connection of [`probe_separately`](Self::probe_separately).
+    probing: Cached<Connection>,
     channel_errors: AtomicU32,
     /// Held while a consumer that acknowledges is starting; see [`consume`](Self::consume).
     starting: Arc<tokio::sync::Mutex<()>>,
@@ -73,6 +76,8 @@ pub(crate) struct Session {
     exchanges: Mutex<HashSet<AmqpExchange>>,
     /// The queues whose [lookup] is overdue. An entry expires with that lookup.
     stalled: Mutex<HashMap<String, Weak<()>>>,
+    /// The queues whose latest declare was [silent](crate::counts).
+    pub(crate) silences: Mutex<HashMap<String, Silence>>,
     /// Cloned by each task that waits for a lookup.
     lookups: Arc<()>,
     /// The event queues that are known to be in the [registry](crate::registry), each with the
@@ -106,6 +111,7 @@ impl mesh_transport_util::Session for Session {
     fn end(&self, reason: &TransportError) {
         self.status.close(reason.clone());
         self.auxiliary.clear();
+        self.probing.clear();
         self.publishing.abort();
         self.consuming.abort();
     }
@@ -152,10 +158,12 @@ impl Session {
             consuming,
             publisher,
             auxiliary: Cached::default(),
+            probing: Cached::default(),
             channel_errors: AtomicU32::new(0),
             starting: Arc::default(),
             exchanges: Mutex::default(),
             stalled: Mutex::default(),
+            silences: Mutex::default(),
             lookups: Arc::default(),
             registered: Mutex::default(),
             endpoint: endpoint.clone(),
@@ -192,7 +200,21 @@ impl Session {
         if has_open_lookups {
             self.consuming.abort();
         }
-        tokio::join!(self.publishing.close(deadline), self.consuming.close(deadline));
+        tokio::join!(
+            self.publishing.close(deadline),
+            self.consuming.close(deadline),
+            self.close_probing(deadline)
+        );
+    }
+
+    /// Closes the connection of [`probe_separately`](Self::probe_separately), if it is open. One with
+    /// an overdue call is dropped when that call ends.
+    pub(crate) async fn close_probing(&self, deadline: Instant) {
+        let probing = self.probing.get();
+        self.probing.clear();
+        if let Some(probing) = probing.and_then(Arc::into_inner) {
+            probing.close(deadline).await;
+        }
     }
 
     /// Awaits a lapin call until it completes, the session ends or `deadline` passes.
@@ -306,16 +328,7 @@ impl Session {
         if self.channel_errors.load(Ordering::Relaxed) < AUXILIARY_THRESHOLD {
             return None;
         }
-        let open = || async {
-            let target = Target::new(&self.endpoint, &self.server, &self.options)?;
-            let status = Arc::default();
-            let returns = Some(Arc::clone(&self.publisher.returns));
-            tokio::select! {
-                biased;
-                reason = self.status.closed() => Err(session_lost(operation, reason)),
-                opened = Connection::open(&target, "auxiliary", &status, returns) => opened,
-            }
-        };
+        let open = || self.open_extra("auxiliary", operation);
         let opened = self.auxiliary.get_or_create(operation, deadline, open).await;
         if let Err(error) = &opened {
             tracing::debug!(%error, "cannot open the auxiliary connection");
@@ -323,6 +336,22 @@ impl Session {
             self.channel_errors.store(0, Ordering::Relaxed);
         }
         opened.ok()
+    }
+
+    /// Opens a connection whose loss does not end the session.
+    async fn open_extra(
+        &self,
+        role: &str,
+        operation: Operation,
+    ) -> Result<Connection, TransportError> {
+        let target = Target::new(&self.endpoint, &self.server, &self.options)?;
+        let status = Arc::default();
+        let returns = Some(Arc::clone(&self.publisher.returns));
+        tokio::select! {
+            biased;
+            reason = self.status.closed() => Err(session_lost(operation, reason)),
+            opened = Connection::open(&target, role, &status, returns) => opened,
+        }
     }
 }
 

@@ -18,4 +18,4 @@ pub(crate) use external::ExternalBroker;
 pub use hosts::VirtualHost;
 pub use management::Management;
 pub use mesh_policy::compose::rabbit::DeclarePolicy;
-pub use server::{RabbitServer, SHARED_NODE_VARIABLE, shared};
+pub use server::{MemberChange, RabbitServer, SHARED_NODE_VARIABLE, shared};

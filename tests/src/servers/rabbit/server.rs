@@ -79,6 +79,18 @@ pub struct RabbitServer {
     paths: NodePaths,
 }
 
+/// What [`RabbitServer::change_member`] does to a member of a quorum queue.
+#[derive(Debug, Clone, Copy)]
+pub enum MemberChange {
+    /// Asks the leader to hand over to this member.
+    Lead,
+    Stop,
+    Start,
+    /// Keeps it from answering, as an overloaded node does.
+    Suspend,
+    Resume,
+}
+
 #[derive(Default)]
 struct State {
     node: Option<ChildProcess>,
@@ -323,6 +335,27 @@ impl RabbitServer {
         Err(ServerError::Rejected(stdout + &String::from_utf8_lossy(&output.stderr)))
     }
 
+    /// Changes this node's member of a quorum queue, and leaves the node's other queues alone.
+    pub async fn change_member(
+        &self,
+        vhost: &str,
+        queue: &str,
+        change: MemberChange,
+    ) -> Result<(), ServerError> {
+        let call = match change {
+            MemberChange::Lead => "ra:transfer_leadership(Member, Member)",
+            MemberChange::Stop => "ok = ra:stop_server(quorum_queues, Member)",
+            MemberChange::Start => "ok = ra:restart_server(quorum_queues, Member)",
+            MemberChange::Suspend => "ok = sys:suspend(Name)",
+            MemberChange::Resume => "ok = sys:resume(Name)",
+        };
+        let script = format!(
+            r#"{{ok, Queue}} = rabbit_amqqueue:lookup({{resource, <<"{vhost}">>, queue, <<"{queue}">>}}),
+            {{Name, _}} = amqqueue:get_pid(Queue), Member = {{Name, node()}}, {call}."#
+        );
+        self.control(&["-n", self.name(), "eval", &script]).await.map(drop)
+    }
+
     /// Creates an empty virtual host for one test.
     pub async fn virtual_host(&self) -> Result<VirtualHost, ServerError> {
         VirtualHost::create(self.address(), self.management.clone(), self.users.clone()).await
@@ -378,7 +411,8 @@ impl RabbitServer {
         &self.paths.directory
     }
 
-    fn signal(&self, signal: Signal) -> Result<(), ServerError> {
+    /// Sends a signal to the node, for example to freeze it.
+    pub fn signal(&self, signal: Signal) -> Result<(), ServerError> {
         let state = self.state.lock();
         let node = state.node.as_ref().ok_or(NOT_RUNNING)?;
         node.signal(signal).map_err(ServerError::io("signalling RabbitMQ"))

@@ -9,7 +9,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
 use serde::{Deserialize, Serialize};
 
-use super::alarm::Alarm;
+use super::alarm::{Alarm, AlarmKind};
 use super::alarms::progress::Progress;
 use super::alarms::{capacity, dead_letters};
 use super::replication::Replication;
@@ -85,6 +85,7 @@ impl Status {
             }
 
             let mut alarms: Vec<Alarm> = report.missing.iter().map(Alarm::missing).collect();
+            alarms.extend(unanswered_queues(&streams, &consumers));
             let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
             alarms.extend(replication.iter().flat_map(Replication::alarms));
             alarms.extend(streams.iter().filter_map(capacity::stream_usage));
@@ -121,4 +122,20 @@ impl Status {
             })
         })
     }
+}
+
+/// Reports the AMQP queues that exist, but whose length is unknown. No event in them is delivered.
+fn unanswered_queues(streams: &[StreamStatus], consumers: &[ConsumerStatus]) -> Vec<Alarm> {
+    let events = consumers.iter().filter(|it| it.consumer.stream == StreamName::Events);
+    let events = events.filter(|it| it.exists && it.pending.is_none());
+    let dead = streams.iter().filter(|it| it.stream == StreamName::EventsDead);
+    let dead = dead.filter(|it| it.exists && it.messages.is_none());
+    let events = events.map(|it| (it.consumer.amqp_queues().concat(), it.consumer.display_name()));
+    let dead = dead.map(|it| ("mesh.events.dead".to_owned(), it.stream.to_string()));
+    let alarm = |(queue, object): (String, String)| {
+        let message = format!("the queue {queue} does not answer, so its length is unknown");
+        let hint = format!("start its nodes, which `rabbitmq-queues quorum_status {queue}` lists");
+        Alarm::new(AlarmKind::Server, message, hint).about(object)
+    };
+    events.chain(dead).map(alarm).collect()
 }

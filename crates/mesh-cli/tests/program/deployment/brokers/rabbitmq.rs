@@ -5,7 +5,7 @@ use std::future::ready;
 use std::sync::{Arc, Mutex};
 
 use mesh_sdk::{Broker, RequestError, ToolCall};
-use mesh_tests::servers::rabbit::{self, RabbitConfig, RabbitServer, VirtualHost};
+use mesh_tests::servers::rabbit::{self, MemberChange, RabbitConfig, RabbitServer, VirtualHost};
 use serde_json::json;
 
 use super::super::rabbitmq::OnRabbit;
@@ -143,6 +143,33 @@ async fn full_tier_deleted_queues_of_a_url_service_are_reported_or_restored() {
     assert_contains!(bus.mesh("status"), "the events for stock are lost");
     assert_contains!(bus.mesh("consumer remove stock"), "removed");
     assert_contains!(bus.mesh("status"), "\nhealthy");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_queue_without_a_leader_is_neither_healthy_nor_deleted() {
+    let server = rabbit::shared().await.unwrap();
+    let mesh = OnRabbit::on(server, "silent").await;
+    mesh.project.ok(&[INSTALL]);
+    let host = server.virtual_host().await.unwrap();
+    let bus = Bus::on_rabbitmq(server, &host).await;
+    drop(bus.assert_works());
+    for (host, queue) in [
+        (&mesh.host, "silent.mail.events"),
+        (&mesh.host, "mesh.events.dead"),
+        (&host, "standalone.stock.events"),
+    ] {
+        server.change_member(host.name(), queue, MemberChange::Stop).await.unwrap();
+    }
+
+    let status = mesh.project.run(1, &["status"]);
+    assert_contains!(status, "silent.mail.events does not", "mesh.events.dead does not");
+    assert_contains!(mesh.project.fails(&["dlq list"]), "does not answer");
+    mesh.project.edit("mesh.toml", "nodes = ['silent']", "nodes = []");
+    assert_contains!(mesh.project.fails(&[APPLY, "--prune"]), "does not answer");
+    for command in ["status", "consumer remove stock"] {
+        assert_contains!(bus.mesh(command), "standalone.stock.events does not answer");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
