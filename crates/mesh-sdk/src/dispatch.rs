@@ -46,7 +46,7 @@ use parking_lot::Mutex;
 use crate::broker::Inner;
 use crate::event::ReceivedEvent;
 use crate::failing_keys::FailingKeys;
-use crate::health::WINDOW_FULL;
+use crate::health::window_full;
 use crate::keyed::Ticket;
 use crate::observe::{self, Gauge, HandlerContext, Labels};
 use crate::pool::{HandlerPool, Permit};
@@ -85,6 +85,8 @@ pub(crate) struct Dispatcher {
     streams: Arc<dyn Streams>,
     /// The number of unsettled events at which the broker stops delivering.
     window: usize,
+    /// What to tell the user when failing events have filled the window.
+    pub(crate) window_full: &'static str,
     /// The monotonic time before which a full window is not logged again.
     next_warning: Mutex<Duration>,
     failing_keys: Mutex<FailingKeys>,
@@ -124,6 +126,7 @@ impl Dispatcher {
             missing_handler: Arc::new(Handler::missing(&labels)?),
             streams,
             window,
+            window_full: window_full(broker.connection.broker(), broker.settings.delivery.ordered),
             next_warning: Mutex::default(),
             failing_keys: Mutex::default(),
             destinations: consumes
@@ -431,7 +434,7 @@ impl Dispatcher {
         let is_due = now >= *self.next_warning.lock();
         if is_due && self.pool.has_free_handler() && self.is_window_full() {
             *self.next_warning.lock() = now + WARNING_INTERVAL;
-            tracing::warn!(consumer = %self.consumer().display_name(), "{WINDOW_FULL}");
+            tracing::warn!(consumer = %self.consumer().display_name(), "{}", self.window_full);
         }
     }
 

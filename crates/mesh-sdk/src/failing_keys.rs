@@ -5,8 +5,8 @@
 //! Later ones would meanwhile fill the consumer's limit of unacknowledged events, and stop other keys.
 //!
 //! So once an event has used all its attempts, the events that were waiting behind it count their retry
-//! time from their arrival, and not from their first attempt. Each still runs at least once. The rule
-//! ends when the handler succeeds for the key, or no event of the key is waiting.
+//! time from their arrival, and not from their first attempt. Each still runs at least once. A success
+//! in between changes nothing, or a key with every second event failing would be just as slow.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -29,7 +29,7 @@ type Identity = (Subject, EventId, Option<u64>);
 /// All times are monotonic.
 #[derive(Default)]
 pub(crate) struct FailingKeys {
-    /// When each handler last gave up on an event of a key. The success of one handler says nothing
+    /// When each handler last gave up on an event of a key. The failure of one handler says nothing
     /// about another.
     exhausted: HashMap<OrderKey, HashMap<Filter, Duration>>,
     /// The arrivals of the events that went back to the broker. RabbitMQ can take them back every
@@ -72,11 +72,6 @@ impl FailingKeys {
             _ if ticket.is_last() => drop(self.exhausted.remove(key)),
             HandlerState::Failed(reason) if reason.kind() == DeadLetterReason::MaxAttempts => {
                 self.exhausted.entry(key.clone()).or_default().insert(handler.name.clone(), now);
-            }
-            HandlerState::Processed => {
-                if let Some(handlers) = self.exhausted.get_mut(key) {
-                    handlers.remove(&handler.name);
-                }
             }
             _ => {}
         }

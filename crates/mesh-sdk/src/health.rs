@@ -9,15 +9,23 @@ use mesh_core::port::{
     ConnectionState, CutoverState, ErrorKind, Operation, SubscriberState, TransportError,
 };
 use mesh_core::subject::Filter;
-use mesh_core::topology::Topology;
+use mesh_core::topology::{Topology, is_lavinmq};
 
 use crate::broker::{Broker, State};
 use crate::runner::Handler;
 use crate::scope::Scope;
 use crate::subscribe::RunningConsumer;
 
-pub(crate) const WINDOW_FULL: &str = "failing events have filled `max_in_flight`, so no new event \
-    is delivered; fix their handler, or raise the limit under `[delivery]`";
+/// Explains a full window on `broker`, which is a product name and version.
+pub(crate) fn window_full(broker: Option<&str>, is_ordered: bool) -> &'static str {
+    if broker.is_some_and(is_lavinmq) && !is_ordered {
+        "failing events have filled the window, so no new event is delivered; fix their handler, \
+        because `max_in_flight` cannot raise the window beyond 1,024 on LavinMQ"
+    } else {
+        "failing events have filled `max_in_flight`, so no new event is delivered; fix their \
+        handler, or raise the limit under `[delivery]`"
+    }
+}
 
 /// Whether a subscription or a served tool is receiving messages.
 ///
@@ -188,7 +196,7 @@ impl<S: Scope> Broker<S> {
             health.outage = has_retries && dispatcher.runner.is_outage();
             if health.blocked && consumer.full {
                 let error = TransportError::new(ErrorKind::Full, Operation::Consume);
-                consumer.error.get_or_insert(error.with_detail(WINDOW_FULL));
+                consumer.error.get_or_insert(error.with_detail(dispatcher.window_full));
             }
             for handler in dispatcher.registry.handlers() {
                 let state = match (status.state(), delivery_error(&handler, &consumer)) {
@@ -228,4 +236,21 @@ pub(crate) fn delivery_error(
     };
     let error = TransportError::new(ErrorKind::NotFound, Operation::Consume);
     Some(error.with_subject(&handler.name).with_detail(detail))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn larger_window_is_advised_only_where_it_has_an_effect() {
+        for (broker, is_ordered, is_advised) in [
+            ("LavinMQ 2.9.1", false, false),
+            ("LavinMQ 2.9.1", true, true),
+            ("RabbitMQ 4.2.5", false, true),
+        ] {
+            let text = window_full(Some(broker), is_ordered);
+            assert_eq!(text.contains("raise the limit"), is_advised, "{broker}: {text}");
+        }
+    }
 }

@@ -17,6 +17,10 @@
 //! A failure uses an attempt, unless the mesh is its cause: the store is unavailable, or an unordered
 //! handler could not publish because a stream is full. Such a run is *postponed*. Its event waits in
 //! the process, because each return to the broker would count towards the broker's delivery limit.
+//!
+//! A final failure is a verdict on one publish. If the publisher sends the event again with the same
+//! ID, perhaps corrected, it gets a history of its own, as a replay does. To tell such a publish from a
+//! redelivery, a final failure is also written to the history of the publish that has caused it.
 
 use std::collections::HashMap;
 use std::future::ready;
@@ -26,6 +30,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use mesh_core::event::Event;
 use mesh_core::manifest::{EventPattern, PatternError, RetryPolicy};
 use mesh_core::port::{Clock, Delivery, Reason, Transport, timeout};
 use mesh_core::store::{
@@ -36,6 +41,7 @@ use mesh_core::subject::{Filter, Subject};
 use mesh_core::text::Printable;
 use mesh_core::topology::Topology;
 use parking_lot::Mutex;
+use siphasher::sip::SipHasher;
 use tracing::field::Empty;
 
 use crate::broker::Inner;
@@ -233,11 +239,24 @@ impl Runner {
             task.wait(turn.wait()).await?;
         }
 
-        let run = RunKey { key, replay: decoded.replay };
+        let mut run = RunKey { key, replay: decoded.replay };
         let mut history = RunHistory::default();
         let mut postponements = 0;
         loop {
-            let start = self.start(handler, &run, &mut history, postponements > 0, task).await?;
+            let is_postponed = postponements > 0;
+            let mut start = self.start(handler, &run, &mut history, is_postponed, task).await?;
+            if matches!(start, Start::Refused(HandlerState::Failed(_)))
+                && has_given_up(&history)
+                && let Some(own_run) = run_of_publish(&run, &event.event)
+            {
+                run = own_run;
+                let first = std::mem::take(&mut history);
+                let own_start = self.start(handler, &run, &mut history, is_postponed, task).await?;
+                // If this publish has caused the first failure, only that has its number of attempts.
+                if history.last_failure != first.last_failure {
+                    start = own_start;
+                }
+            }
             if let Start::Refused(state) = start {
                 return Ok(state);
             }
@@ -245,8 +264,8 @@ impl Runner {
             let interrupted = history.interruptions > 0 || history.cancelled;
             // A run that fails slowly can outlast the outage that caused its failure.
             let began_in_outage = self.outage_allows_retry(attempt);
-            let event = ReceivedEvent { attempt, interrupted, ..event.clone() };
-            let Err(error) = self.call_handler(handler, event).await else {
+            let received = ReceivedEvent { attempt, interrupted, ..event.clone() };
+            let Err(error) = self.call_handler(handler, received).await else {
                 self.outage.lock().record_success(self.clock.monotonic());
                 self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
                 return Ok(HandlerState::Processed);
@@ -265,7 +284,7 @@ impl Runner {
             }
             let is_outage = began_in_outage || self.outage_allows_retry(attempt);
             let delay = self.retry_delay(&error, attempt, backoff, is_outage);
-            return Ok(self.fail(&run, attempt, &error, delay, task).await);
+            return Ok(self.fail(&run, &event.event, attempt, &error, delay, task).await);
         }
     }
 
@@ -336,6 +355,7 @@ impl Runner {
     async fn fail(
         &self,
         run: &RunKey,
+        event: &Event,
         attempt: u32,
         error: &HandlerError,
         delay: Option<Duration>,
@@ -363,7 +383,14 @@ impl Runner {
             retry_at: delay.map(|delay| self.clock.now().saturating_add(delay)),
             delay_ms: delay.unwrap_or_default().as_millis().try_into().unwrap_or(u32::MAX),
         };
-        self.finish(run, &RunOutcome::Failed(failure), task.slot).await;
+        let outcome = RunOutcome::Failed(failure);
+        // This comes first, or a crash in between would make a redelivery look like another publish.
+        if delay.is_none()
+            && let Some(own_run) = run_of_publish(run, event)
+        {
+            self.finish(&own_run, &outcome, task.slot).await;
+        }
+        self.finish(run, &outcome, task.slot).await;
         match delay {
             Some(delay) => HandlerState::Retry { delay, error: reason.to_string() },
             None => HandlerState::Failed(reason.with_attempts(attempt)),
@@ -642,6 +669,22 @@ impl Runner {
             failures = failures.saturating_add(1);
         }
     }
+}
+
+/// Returns the key of the history that only this publish of the event has, unless `run` already has a
+/// separate one. Every copy of a publish has the same time and data, on either broker.
+fn run_of_publish(run: &RunKey, event: &Event) -> Option<RunKey> {
+    if run.replay.is_some() {
+        return None;
+    }
+    // Unlike the standard library's hasher, this one is the same in every version.
+    let hasher = SipHasher::new_with_keys(event.time().as_millis().cast_unsigned(), 0);
+    Some(RunKey { key: run.key.clone(), replay: Some(hasher.hash(event.data().as_bytes())) })
+}
+
+/// Returns whether the handler has rejected the event, or used all its attempts.
+fn has_given_up(history: &RunHistory) -> bool {
+    history.last_failure.as_ref().is_some_and(|failure| failure.retry_at.is_none())
 }
 
 /// Returns the reason why the handler must not run again, if there is one.

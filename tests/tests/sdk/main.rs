@@ -22,6 +22,7 @@ macro_rules! on_backends {
 mod backend;
 mod cluster;
 mod connect;
+mod corrections;
 mod delivery;
 mod opentelemetry;
 mod order;

@@ -47,12 +47,14 @@ pub struct DedupKey {
 /// Identifies the runs of one handler for one event.
 ///
 /// A success is recorded for the [`DedupKey`]. Failures and interruptions are counted separately for
-/// the original event and for each replay, so a replayed dead letter starts with fresh attempts.
+/// the original event and for each replay, so a replayed dead letter starts with fresh attempts. An
+/// event that is published again after its final failure counts as a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct RunKey {
     /// The handler and the event.
     pub key: DedupKey,
-    /// The `x-replay-id` of a replayed dead letter, or `None` for the original event.
+    /// The `x-replay-id` of a replayed dead letter, a hash that identifies one publish, or `None` for
+    /// the original event.
     pub replay: Option<u64>,
 }
 
@@ -142,8 +144,8 @@ pub trait DedupStore: Send + Sync + fmt::Debug {
     /// Ends a run and updates its history as [`RunHistory::after`] does. In a durable store, the
     /// outcome survives a crash of the process.
     ///
-    /// [`Cancelled`](RunOutcome::Cancelled) has no effect on a run that this process has not
-    /// started.
+    /// The run need not have begun, but [`Cancelled`](RunOutcome::Cancelled) has no effect on one
+    /// that this process has not started.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the outcome was not recorded.

@@ -223,6 +223,9 @@ impl CutoverConnection {
             .with_system(source.system())
             .with_streams(ports.clone())
             .with_requests(ports);
+        if let Some(broker) = source.broker() {
+            connection = connection.with_broker(broker);
+        }
         if let Some(store) = source.dedup_store() {
             connection = connection.with_dedup_store(Arc::clone(store));
         }

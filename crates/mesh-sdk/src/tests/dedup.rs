@@ -198,6 +198,35 @@ async fn event_interrupted_three_times_is_dead_lettered_until_replayed() {
 }
 
 #[tokio::test]
+async fn later_publish_resets_only_a_final_failure() {
+    let (fixture, audit, store, _) = with_store(Contents::default()).await;
+    let handler = |event: ReceivedEvent| match event.attempt {
+        1 => ready(Err(HandlerError::retry_after("not yet", 10 * SECOND))),
+        _ => ready(Err(HandlerError::reject("no"))),
+    };
+    let runs = listen(&audit, "mail.sent", attempt, handler).await;
+    let publish = async |wait: u32| {
+        fixture.append(fixture.event("mail", "e-1")).await;
+        fixture.advance(wait * SECOND).await;
+    };
+    // The second publish finds a pending retry, and gets fresh attempts only once that has failed.
+    publish(1).await;
+    publish(1).await;
+    assert_eq!(runs.read(), ["#1"]);
+    fixture.advance(30 * SECOND).await;
+    assert_eq!(runs.read(), ["#1", "#2", "#1", "#2"]);
+
+    // The third crashes its process during its retry.
+    publish(1).await;
+    for history in store.0.lock().histories.values_mut().flatten().filter(|it| it.failures == 1) {
+        history.interruptions += 3 * u32::from(history.last_failure.as_ref().unwrap().delay_ms > 0);
+    }
+    fixture.advance(30 * SECOND).await;
+    fixture.expect_dead_letter(DeadLetterReason::Crashed, 2, "died three times").await;
+    assert_eq!(runs.read().len(), 5);
+}
+
+#[tokio::test]
 async fn copy_waits_for_the_run_in_another_process() {
     let contents = Contents { running_elsewhere: [run_key("e-1")].into(), ..Contents::default() };
     let (fixture, audit, store, _) = with_store(contents).await;

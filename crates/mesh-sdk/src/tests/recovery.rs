@@ -324,13 +324,24 @@ async fn bad_events_of_one_key_share_their_retry_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn key_that_fails_only_sometimes_clears_a_window_in_six_minutes() {
+    for (kind, windows) in ORDERED.into_iter().zip([1, 2]) {
+        let is_bad = |number| number % (2 * KEYS) == 0;
+        let scenario = Scenario::new(kind, move |number, _| fail_if(is_bad(number))).await;
+        scenario.publish(of_one_key(600).flat_map(|first| first..first + 3)).await;
+        let _audit = scenario.start().await;
+        assert_eq!(scenario.counts_at(windows * 7 * MINUTE).await, (1500, 300), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn retry_time_is_shared_only_behind_an_exhausted_event() {
     let busy = || Err(HandlerError::retry_after("busy", 10 * SECOND));
     // Each row has the results of one key's events, and the dead letters after seven minutes.
     for (results, max_attempts, dead) in [
         (vec![Err(retry()), Err(retry())], None, 2),
         (vec![Err(retry()), Err(retry())], Some(12), 1),
-        (vec![Err(retry()), Ok(()), Err(retry())], None, 1),
+        (vec![Err(retry()), Ok(()), Err(retry())], None, 2),
         (vec![Err(retry()), busy()], None, 1),
         (vec![Err(HandlerError::reject("invalid")), Err(retry())], None, 1),
     ] {
