@@ -369,7 +369,17 @@ impl Cutover {
         let hosts = async {
             if brokers == Brokers::Both { hosts(&deployment, &deadline).await } else { None }
         };
-        let source = mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default());
+        let connect_source =
+            || mesh_transport_amqp::connect(controller(BrokerKind::Amqp), Default::default());
+        let source = async {
+            match connect_source().await {
+                // After a freeze, RabbitMQ closes the connections whose handshakes have timed out.
+                Err(error) if error.kind() == port::ErrorKind::Disconnected => {
+                    connect_source().await
+                }
+                result => result,
+            }
+        };
         let (source, target, hosts) = tokio::join!(
             deadline.limit(CONNECT_SOURCE, source),
             deadline.limit(CONNECT_TARGET, target),

@@ -43,6 +43,10 @@ impl Cutover {
     /// Returns [`Blocked`](CutoverError::Blocked) if a user in `abandon` is unknown or connected, if a
     /// module's credential is missing, or if the messages cannot be stored on the target.
     pub async fn finish(&self, abandon: &BTreeSet<Principal>) -> Result<Status> {
+        self.run(|| self.try_finish(abandon)).await
+    }
+
+    async fn try_finish(&self, abandon: &BTreeSet<Principal>) -> Result<Status> {
         let phases = [Phase::Switching, Phase::Switched, Phase::Finishing, Phase::Finished];
         let mut record = self.begin(Command::Finish, &phases).await?;
         if record.phase != Phase::Finished && record.left_behind.is_none() {
@@ -72,6 +76,10 @@ impl Cutover {
     /// Returns [`Blocked`](CutoverError::Blocked) if the source is reachable, if a consumer is neither
     /// proven nor abandoned, or if a module's credential is missing.
     pub async fn finish_without_source(&self, abandon: &BTreeSet<Principal>) -> Result<Status> {
+        self.run(|| self.try_finish_without_source(abandon)).await
+    }
+
+    async fn try_finish_without_source(&self, abandon: &BTreeSet<Principal>) -> Result<Status> {
         let phases = [
             Phase::Idle,
             Phase::Arming,

@@ -11,7 +11,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::ConsumerRef;
 
-use crate::{Cutover, CutoverError, Result, SOURCE, TARGET, User, blocked, broker};
+use crate::{Cutover, CutoverError, IMPORT, Result, SOURCE, TARGET, User, blocked, broker};
 
 /// Prevents `DeadLetter::to_message` from dropping the body of an oversized event.
 const NO_LIMITS: Limits = Limits { max_payload: usize::MAX, max_header_bytes: usize::MAX };
@@ -144,5 +144,5 @@ fn import_error(error: ScanError) -> CutoverError {
         other => TransportError::new(ErrorKind::Broker, Operation::Consume)
             .with_detail(other.to_string()),
     };
-    broker("moving messages to the target's dead letters")(cause)
+    broker(IMPORT)(cause)
 }

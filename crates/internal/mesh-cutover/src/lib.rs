@@ -55,6 +55,7 @@ const ACCOUNTS: &str = "a request to the source broker's management API";
 const SOURCE: &str = "a request to the source broker";
 const TARGET: &str = "a request to the target broker";
 const DISCONNECT: &str = "a request to close a user's connections to the source broker";
+const IMPORT: &str = "moving messages to the target's dead letters";
 const CONTROLLER: &str = "a request to the controller";
 
 type Result<T, E = CutoverError> = std::result::Result<T, E>;
@@ -233,9 +234,9 @@ impl Cutover {
         Self { observer: Box::new(observer), ..self }
     }
 
-    /// Starts `command`, if it is valid in the journal's phase and for these mesh files.
+    /// Loads the journal, if `command` is valid in its phase and for these mesh files.
     async fn begin(&self, command: Command, phases: &[Phase]) -> Result<Record> {
-        let record = self.start().await?;
+        let record = self.load().await?;
         let phase = record.phase;
         if !phases.contains(&phase) {
             return Err(CutoverError::OutOfOrder { command, phase, next: Some(phase.next()) });
@@ -248,11 +249,19 @@ impl Cutover {
         Ok(record)
     }
 
-    /// Starts the time limit of a command, and loads the journal.
+    /// Starts the time limit of a command that is tried only once, and loads the journal.
     async fn start(&self) -> Result<Record> {
+        self.start_timer();
+        self.load().await
+    }
+
+    fn start_timer(&self) {
         let now = self.ports.clock.monotonic();
         *self.time_limit.lock() = TimeLimit::new(now, self.timeout);
         *self.reported.lock() = Reported::new(now);
+    }
+
+    async fn load(&self) -> Result<Record> {
         Record::load(&*self.ports.journal).await.map_err(storage("reading the journal"))
     }
 

@@ -305,8 +305,10 @@ impl<'a> Observation<'a> {
 }
 
 fn backlog(ready: u64, unacknowledged: u64, side: &str) -> Condition {
-    (
-        WaitingKind::Backlog,
-        format!("has {ready} ready and {unacknowledged} unacknowledged events on the {side}"),
-    )
+    let mut text =
+        format!("has {ready} ready and {unacknowledged} unacknowledged events on the {side}");
+    if unacknowledged > 0 {
+        text += "; if that lasts, they may be failing, so check its log";
+    }
+    (WaitingKind::Backlog, text)
 }

@@ -222,6 +222,10 @@ impl Cutover {
         compare("delivery-limit", "delivery limit", before, after);
         let text = format!("a crashed reader's events return after {:?}", config.ack_wait);
         changes.add("ack-wait", name, text + ", not when its connection closes");
+        if config.ordered {
+            let text = "each ordering key handles at most one event per round trip to the target";
+            changes.add("key-rate", name, text);
+        }
     }
 
     async fn assess_source(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {

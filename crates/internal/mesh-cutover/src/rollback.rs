@@ -69,7 +69,7 @@ impl Cutover {
     /// `switch`, it fails if a broker is down, if the source blocks publishers, or if a restart-only
     /// publisher has to be stopped first. Nothing has changed in these cases.
     pub async fn rollback(&self) -> Result<Status> {
-        self.roll_back(Order::Keep).await
+        self.run(|| self.roll_back(Order::Keep)).await
     }
 
     /// Like [`rollback`](Self::rollback), but also works in the middle of `switch` or `rollback`,
@@ -79,7 +79,7 @@ impl Cutover {
     /// Fails once `finish` has started to replace credentials, and after `switch` if the source is
     /// down or blocks publishers. Nothing has changed in these cases.
     pub async fn rollback_unordered(&self) -> Result<Status> {
-        self.roll_back(Order::Ignore).await
+        self.run(|| self.roll_back(Order::Ignore)).await
     }
 
     async fn roll_back(&self, order: Order) -> Result<Status> {

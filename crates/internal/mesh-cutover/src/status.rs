@@ -1,11 +1,10 @@
 //! Reading the state of a cutover from the brokers.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join};
 use mesh_core::identity::Principal;
-use mesh_core::port::{ConsumerState, ErrorKind, Operation, Restrictions, TransportError, timeout};
+use mesh_core::port::{ConsumerState, ErrorKind, Operation, Restrictions, TransportError};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 
@@ -16,8 +15,6 @@ use crate::{
     broker,
 };
 
-/// RabbitMQ takes more than 30 s to report that a queue's node is down.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 const CLIENTS: &str = "listing the target broker's clients";
 
 pub(crate) const UNORDERED: &str = "order is given up: new events can overtake those that are still on the target. This takes \
@@ -264,7 +261,8 @@ impl Cutover {
         self.request(ACCOUNTS, self.ports.accounts.connections(&user.principal)).await
     }
 
-    /// Returns the state of a queue. A queue that does not exist is empty.
+    /// Returns the state of a queue. A queue that does not exist is empty, and one that does not
+    /// answer is an error.
     async fn source_state(
         &self,
         consumer: &ConsumerRef,
@@ -272,21 +270,28 @@ impl Cutover {
     ) -> Result<ConsumerState> {
         let admin = self.source()?.administration().map_err(broker(SOURCE))?;
         let unavailable = || {
-            let detail = match stopped_nodes {
-                [] => "the queue exists but is unavailable".to_owned(),
-                nodes => format!("the queue is unavailable while {} is down", nodes.join(", ")),
-            };
-            let error = TransportError::new(ErrorKind::NotFound, Operation::Inspect);
-            broker(SOURCE)(error.with_subject(consumer.to_string()).with_detail(detail))
+            let mut detail = format!("queue {} does not answer", consumer.amqp_queues().concat());
+            if !stopped_nodes.is_empty() {
+                detail += &format!(" while {} is down", stopped_nodes.join(", "));
+            }
+            let error = TransportError::new(ErrorKind::Unavailable, Operation::Inspect);
+            broker(SOURCE)(error.with_detail(detail))
         };
         let started = self.ports.clock.monotonic();
-        let read = timeout(&*self.ports.clock, QUEUE_TIMEOUT, admin.inspect_consumer(consumer));
-        let state = self.limit(SOURCE, read).await?;
-        let is_down = |error: &TransportError| error.kind() == ErrorKind::Unavailable;
-        let state = state.filter(|state| !state.as_ref().is_err_and(is_down));
-        if let Some(state) = state.ok_or_else(unavailable)?.map_err(broker(SOURCE))? {
-            *self.source_latency.lock() = self.ports.clock.monotonic().saturating_sub(started);
-            return Ok(state);
+        match self.limit(SOURCE, admin.inspect_consumer(consumer)).await? {
+            Ok(Some(state)) => {
+                // Confirming that an unused queue is empty takes more than the usual round trips.
+                if state.has_subscriber == Some(true) {
+                    let latency = self.ports.clock.monotonic().saturating_sub(started);
+                    *self.source_latency.lock() = latency;
+                }
+                return Ok(state);
+            }
+            Ok(None) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::TimedOut) => {
+                return Err(unavailable());
+            }
+            Err(error) => return Err(broker(SOURCE)(error)),
         }
         // AMQP also reports a queue as missing while its node is down.
         if self.request(ACCOUNTS, self.ports.accounts.queue(consumer)).await?.is_some() {
@@ -318,6 +323,13 @@ fn outage_advice(
 ) -> Option<Finding> {
     let phase = record.phase;
     let message = match (source, target) {
+        // Giving up the whole source would also give up its other queues.
+        (Some(CutoverError::Broker { source, .. }), None)
+            if source.kind() == ErrorKind::Unavailable =>
+        {
+            "start the queue's nodes; if they are permanently lost, `rabbitmqctl delete_queue` \
+             gives up its events"
+        }
         (Some(_), None) if phase == Phase::Switching => {
             "ordered modules that are not handed over wait for the source; if it is permanently \
              lost, use `finish --source-lost`"

@@ -30,6 +30,10 @@ impl Cutover {
     /// # Errors
     /// Returns [`CutoverError::Blocked`] with the blockers of [`plan`](Self::plan).
     pub async fn arm(&self) -> Result<Status> {
+        self.run(|| self.try_arm()).await
+    }
+
+    async fn try_arm(&self) -> Result<Status> {
         let phases = [Phase::Idle, Phase::Arming, Phase::Armed];
         let mut record = self.begin(Command::Arm, &phases).await?;
         let topology = self.topology()?;
@@ -117,6 +121,10 @@ impl Cutover {
     /// Returns [`CutoverError::Blocked`] if `without` names an unknown user, or if the target is no
     /// longer as `arm` left it.
     pub async fn switch(&self, without: &BTreeSet<Principal>) -> Result<Status> {
+        self.run(|| self.try_switch(without)).await
+    }
+
+    async fn try_switch(&self, without: &BTreeSet<Principal>) -> Result<Status> {
         let phases = [Phase::Armed, Phase::Switching, Phase::Switched];
         let mut record = self.begin(Command::Switch, &phases).await?;
         let survey = self.survey(&record).await.checked()?;

@@ -13,8 +13,8 @@ use mesh_core::port::{Clock, ErrorKind, TransportError, timeout};
 
 use crate::status::Survey;
 use crate::{
-    Cutover, CutoverError, DISCONNECT, Progress, Record, Result, TARGET, Waiting, WaitingKind,
-    broker,
+    ACCOUNTS, Cutover, CutoverError, DISCONNECT, IMPORT, Progress, Record, Result, SOURCE, Status,
+    TARGET, Waiting, WaitingKind, blocked, broker,
 };
 
 /// How long a request may take before it is reported.
@@ -124,6 +124,21 @@ impl Cutover {
         }
     }
 
+    /// Runs a command within its time limit, and again after each failure that may pass. Like a
+    /// command that the operator repeats, each try continues from the journal.
+    pub(crate) async fn run<F>(&self, command: impl Fn() -> F + Send) -> Result<Status>
+    where
+        F: Future<Output = Result<Status>> + Send,
+    {
+        self.start_timer();
+        loop {
+            match command().await {
+                Ok(status) => return Ok(status),
+                Err(error) => self.repeats(Err(error)).await?,
+            };
+        }
+    }
+
     /// Returns whether there is another round, and if so waits for it.
     pub(crate) async fn repeats(&self, round: Result<Round>) -> Result<bool> {
         let has_time = self.ports.clock.monotonic() < self.time_limit.lock().deadline;
@@ -136,22 +151,26 @@ impl Cutover {
                 let condition = Waiting { kind: WaitingKind::Broker, user: None, message };
                 self.report_conditions(&[condition]);
             }
+            // The broker is running, so the advice for an outage would not help.
+            Err(CutoverError::Broker { source, .. }) if source.kind() == ErrorKind::Unavailable => {
+                return Err(blocked("queue-unavailable", source.to_string()));
+            }
             other => return other.map(|_| false),
         }
         self.ports.clock.sleep(POLL_INTERVAL).await;
         Ok(true)
     }
 
-    /// Returns whether a failed request is likely to succeed in a later round.
+    /// Returns whether a failed request is likely to succeed in a later round. A broker that the
+    /// command has reached before may be restarting, frozen or electing a leader.
     fn may_recover(&self, step: &str, error: &TransportError) -> bool {
-        match step {
-            // The target may be restarting or electing a leader.
-            TARGET => error.is_retryable() && self.ports.target.is_ok(),
-            // For a minute after a node has crashed, RabbitMQ cannot close a connection that has
-            // looked up one of its queues.
-            DISCONNECT => error.kind() == ErrorKind::TimedOut,
+        let was_reached = match step {
+            TARGET => self.ports.target.is_ok(),
+            SOURCE | ACCOUNTS | DISCONNECT => self.ports.source.is_ok(),
+            IMPORT => self.ports.source.is_ok() && self.ports.target.is_ok(),
             _ => false,
-        }
+        };
+        was_reached && error.is_retryable()
     }
 
     /// Ends a round in which there was nothing to do.

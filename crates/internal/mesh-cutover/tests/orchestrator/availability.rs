@@ -1,6 +1,7 @@
 //! Delivery continues during a cutover, and after the loss of the source.
 
 use mesh_cutover::Command;
+use mesh_sdk::OutgoingEvent;
 
 use super::*;
 
@@ -45,6 +46,18 @@ fn slow_or_retrying_event_delays_only_its_key_in_both_directions() {
             context.assert_mailed(&[OTHER_KEY, held, 1, OTHER_KEY + 1, held, 2]).await;
         });
     }
+}
+
+#[test]
+fn event_that_is_corrected_after_a_switch_is_handled() {
+    scenario(async |context, _| {
+        let _mail = context.mail().await;
+        let event = || OutgoingEvent::try_from("sold").unwrap().id("e1".parse().unwrap());
+        context.shop.publish(event(), &REJECTED).await.unwrap();
+        context.switch().await;
+        context.shop.publish(event(), &1).await.unwrap();
+        context.assert_mailed(&[1]).await;
+    });
 }
 
 #[test]
@@ -107,7 +120,9 @@ fn switch_reports_unacknowledged_events_while_it_waits() {
         let cutover = cutover.with_progress(move |step| sender.send(step.clone()).unwrap());
         cutover.switch(NOBODY).await.unwrap();
         let step = steps.try_iter().find(|step| step.step == "draining").unwrap();
-        assert_eq!(step.message, "has 0 ready and 1 unacknowledged events on the source");
+        let expected = "has 0 ready and 1 unacknowledged events on the source; if that lasts, they \
+            may be failing, so check its log";
+        assert_eq!(step.message, expected);
     });
 }
 

@@ -40,6 +40,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const SLOW: u32 = 99;
 /// The event that fails five times, over about half a minute.
 const RETRYING: u32 = 98;
+const REJECTED: u32 = 97;
 /// The first event with another ordering key.
 const OTHER_KEY: u32 = 100;
 
@@ -103,6 +104,9 @@ impl Context {
             let log = Arc::clone(&log);
             async move {
                 let number = event.decode()?;
+                if number == REJECTED {
+                    return Err(HandlerError::reject("invalid"));
+                }
                 if number == RETRYING && event.attempt <= 5 {
                     return Err(HandlerError::retry("not yet"));
                 }

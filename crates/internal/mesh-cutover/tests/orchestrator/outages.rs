@@ -111,6 +111,29 @@ fn finishing_without_the_source_ends_the_wait_for_it() {
 }
 
 #[test]
+fn commands_outlast_a_short_outage_of_the_source() {
+    scenario(async |context, _| {
+        let _mail = context.mail().await;
+        let link = Faults::new(Plan::default());
+        let ports = context.rehearsal.ports();
+        let source = ports.source.clone().map(|source| link.wrap(source));
+        let cutover = Cutover::new(mesh(""), Ports { source, ..ports });
+        for phase in [Phase::Switched, Phase::Idle, Phase::Switched, Phase::Finished] {
+            if phase == Phase::Switched {
+                context.arm().await;
+            }
+            link.partition(&Filter::new(">").unwrap(), SECOND * 7);
+            let status = match phase {
+                Phase::Switched => cutover.switch(NOBODY).await,
+                Phase::Idle => cutover.rollback().await,
+                _ => cutover.finish(NOBODY).await,
+            };
+            assert_complete(status, phase);
+        }
+    });
+}
+
+#[test]
 fn publisher_returns_to_the_source_only_by_a_rollback() {
     scenario(async |context, _| {
         context.publish_two_events_in(Phase::Switched).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use mesh_simulation::Rng;
 use mesh_tests::cutover::REPLICATED;
 use mesh_tests::schedule::{self, Weight};
+use mesh_tests::servers::rabbit::MemberChange;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -440,6 +441,49 @@ async fn mesh_leaves_a_rabbitmq_cluster_that_lost_its_classic_queues() {
         rig.expect_traffic(Backend::Nats).await;
     }
     assert_nothing_lost(&mut rig, &ORDERED).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn commands_wait_for_a_queue_that_has_lost_its_majority() {
+    let mut rig = Rig::start(Setup { source: SourceKind::Cluster, ..setup(4, 20) }).await;
+    let change_majority = async |rig: &Rig, change| {
+        // The last node has declared the queue, and so leads it at first.
+        for node in &rig.source.nodes[1..] {
+            node.change_member("mesh", "n1.ledger.events", change).await.unwrap();
+        }
+    };
+    let expect_waiting = async |rig: &Rig, lines: &[&str]| {
+        change_majority(rig, MemberChange::Stop).await;
+        for line in lines {
+            let output = rig.expect(1, &format!("{line} --timeout 10s")).await;
+            assert_contains(&output, "n1.ledger.events does not answer");
+        }
+    };
+    rig.complete(ARM).await;
+    rig.stop_module("ledger").await;
+    wait_for_events_of_shop(&mut rig, Backend::RabbitMq, 20).await;
+    let switch = "mesh cutover switch --without n1.ledger";
+    assert_contains(&rig.expect(1, switch).await, "n1.ledger has a backlog");
+    rig.source.nodes[2]
+        .change_member("mesh", "n1.ledger.events", MemberChange::Lead)
+        .await
+        .unwrap();
+    expect_waiting(&rig, &[switch, FINISH]).await;
+
+    // The module starts without its queue, and must not begin with the newer events on NATS.
+    rig.start_module("ledger");
+    let recover = async {
+        rig.expect(1, STATUS).await;
+        change_majority(&rig, MemberChange::Start).await;
+    };
+    tokio::join!(rig.complete(SWITCH), recover);
+
+    expect_waiting(&rig, &[ROLLBACK, FINISH]).await;
+    rig.expect_traffic(Backend::Nats).await;
+    change_majority(&rig, MemberChange::Start).await;
+    rig.complete(FINISH).await;
+    assert_nothing_lost(&mut rig, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
