@@ -29,6 +29,7 @@ pub struct NatsOptions {
     /// pings, or when a flush makes no progress for two intervals. Default: 10 s.
     ///
     /// A member of a cluster is pinged four times as often, and so is left after 7.5 s of silence.
+    /// If this process was suspended for longer than one interval, the server has half of one to answer.
     pub ping_interval: Duration,
     /// Initial reconnect delay. Doubles with each attempt, with jitter. Default: 100 ms.
     pub reconnect_min: Duration,

@@ -39,7 +39,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use async_nats::client::traits::Publisher;
 use async_nats::message::OutboundMessage;
@@ -54,7 +54,7 @@ use mesh_transport_util::{NatsFeature, deadline};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::batch::Batcher;
 use crate::convert::is_ack_subject;
@@ -185,7 +185,7 @@ impl Session {
         let responses = client.subscribe(subject.clone()).await;
         let responses = responses.map_err(|error| subscribe_error(error, operation, &subject))?;
         // The task does not hold the session, so cancelling this call closes the socket.
-        tokio::spawn(events.run(client, responses, errors, options.ping_interval * 2));
+        tokio::spawn(events.run(client, responses, errors, options.ping_interval));
         session.pending.request_barrier(Some(key), session.barrier_permit(operation).await?);
         match with_deadline(operation, &subject, deadline(options.connect_timeout), accepted).await
         {
@@ -651,8 +651,9 @@ impl Events {
         client: Client,
         responses: Subscriber,
         mut errors: Subscriber,
-        probe_timeout: Duration,
+        ping_interval: Duration,
     ) {
+        let probe_timeout = ping_interval * 2;
         let responses = Mutex::new(responses);
         let dispatch = |context: &mut Context<'_>| {
             let mut responses = responses.lock();
@@ -692,9 +693,30 @@ impl Events {
             () = unconstrained(poll_fn(&dispatch)) => None,
             () = unconstrained(rejections) => None,
             reason = barriers => reason,
+            reason = self.lost_in_suspension(ping_interval) => Some(reason),
             _ = self.pending.ended() => return,
         };
         self.disconnect(reason);
+    }
+
+    /// Returns once the server has failed to answer promptly after this process was suspended.
+    ///
+    /// A suspended process sends no pings, so a NAT or a firewall may have forgotten its connection.
+    /// Pings would take longer to show that than a publish waits. A slow link or a frozen server does
+    /// not delay this process's timers, and so still gets the full time.
+    async fn lost_in_suspension(&self, ping_interval: Duration) -> String {
+        let limit = ping_interval / 2;
+        loop {
+            // The monotonic clock stops while the whole machine is suspended.
+            let (monotonic, wall) = (Instant::now(), SystemTime::now());
+            sleep(ping_interval / 4).await;
+            let elapsed = monotonic.elapsed().max(wall.elapsed().unwrap_or_default());
+            if elapsed > ping_interval
+                && timeout(limit, self.pending.barrier(Operation::Flush)).await.is_err()
+            {
+                return format!("no response in {limit:?} after this process was suspended");
+            }
+        }
     }
 
     /// Performs one round trip to the server. Returns `None` if the client has stopped.

@@ -51,6 +51,19 @@ async fn stalled_connection_is_detected_and_replaced() {
 }
 
 #[tokio::test]
+async fn connection_that_was_dropped_during_a_suspension_is_replaced_before_its_pings_fail() {
+    let fixture = Fixture::start().await;
+    let ping_interval = Duration::from_secs(2);
+    let (proxy, client) = fixture.connect_proxied(NatsOptions { ping_interval, ..options() }).await;
+    proxy.stall(Direction::ToServer);
+    // This blocks the runtime's only thread.
+    std::thread::sleep(ping_interval);
+    client.disconnected("suspended").await;
+    client.reconnect_after(async { proxy.resume() }).await;
+    client.append(1).await;
+}
+
+#[tokio::test]
 async fn subscriptions_are_restored_after_every_disconnect_without_leaking_tasks() {
     let fixture = Fixture::start().await;
     let (proxy, client) = fixture.connect_proxied(options()).await;
