@@ -31,9 +31,12 @@ groups:
         annotations:
           summary: "{{ $labels.object }}: {{ $labels.kind }}; `mesh status` gives the cause"
 
-      # RabbitMQ reports no ages, so this is the rule that finds a slow consumer there.
+      # RabbitMQ reports no ages, so this is the rule that finds a slow consumer there. With a URL, it
+      # does not report the whole backlog either.
       - alert: MeshBacklogGrowing
-        expr: mesh_consumer_backlog > 100 and deriv(mesh_consumer_backlog[10m]) > 0
+        expr: |
+          mesh_consumer_backlog > 100 and deriv(mesh_consumer_backlog[10m]) > 0
+          or mesh_consumer_ready > 100 and deriv(mesh_consumer_ready[10m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

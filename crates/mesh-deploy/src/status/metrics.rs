@@ -125,12 +125,15 @@ impl Text {
             });
             self.gauge(name, help, samples);
         };
-        gauge("consumer_backlog", "Undelivered or unacknowledged events", |it| it.pending);
+        gauge("consumer_backlog", "Undelivered or unacknowledged events", whole_backlog);
+        gauge("consumer_ready", "Undelivered events", |it| {
+            Some(it.pending?.saturating_sub(it.in_flight.unwrap_or(0)))
+        });
         gauge("consumer_in_flight", "Delivered but unacknowledged events", |it| it.in_flight);
         gauge(
             "consumer_oldest_event_age_seconds",
             "Age of the oldest event in the backlog",
-            |it| it.oldest_unsettled_seconds.or(it.pending.filter(|backlog| *backlog == 0)),
+            |it| it.oldest_unsettled_seconds.or(whole_backlog(it).filter(|backlog| *backlog == 0)),
         );
         gauge("consumer_subscribed", "1 if there is a subscriber and no pause", |it| {
             it.has_subscriber.map(u64::from)
@@ -162,6 +165,11 @@ fn node_state(node: &NodeStatus) -> (String, f64) {
 fn restarts(node: &NodeStatus) -> (String, f64) {
     let total: u64 = node.modules.iter().map(|module| u64::from(module.restarts)).sum();
     (label("node", &node.name), total as f64)
+}
+
+/// Returns the backlog, unless a subscriber may hold events that the broker has not counted.
+fn whole_backlog(status: &ConsumerStatus) -> Option<u64> {
+    status.pending.filter(|_| status.in_flight.is_some() || status.has_subscriber == Some(false))
 }
 
 fn label(name: &str, value: impl Display) -> String {

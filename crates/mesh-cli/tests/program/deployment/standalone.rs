@@ -11,6 +11,7 @@ use mesh_tests::servers::rabbit::{self, Account, RabbitConfig, RabbitServer, Vir
 use serde::Deserialize;
 
 use super::first_mesh::Terminal;
+use super::up::metrics_of;
 use super::*;
 
 /// Makes the test binary run the service, with its endpoints on this address.
@@ -160,6 +161,10 @@ impl Bus {
         self.place(3);
         block_until(|| self.project.path("started-3").exists());
         self.wait_for_http(0, "/metrics", "messaging_client_consumed_messages");
+        // A backlog of 0 would make an autoscaler stop the replica that has the event.
+        let metrics = metrics_of(self.command("status"));
+        assert_contains!(&metrics, r#"mesh_consumer_ready{consumer="standalone.stock"} 0"#);
+        assert!(!metrics.contains(r#"backlog{consumer="standalone.stock"} 0"#), "{metrics}");
         signal(replica.0.id(), Signal::TERM);
         self.wait_for_http(0, "/readyz", "not ready");
         fs::remove_file(self.project.path("hold")).unwrap();

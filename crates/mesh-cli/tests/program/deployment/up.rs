@@ -67,10 +67,7 @@ impl Project {
 
     /// Returns the metrics of `mesh status --http`, once it has inspected the bus.
     pub(super) fn metrics(&self) -> String {
-        let http = Port::reserve().unwrap();
-        let address = http.address().to_string();
-        let _exporter = Supervisor::spawn(self.command(&["status --http", &address]));
-        scrape_until(&http, "mesh_broker_up 1")
+        metrics_of(self.command(&["status"]))
     }
 
     pub(super) fn up_server_pid(&self) -> u32 {
@@ -82,6 +79,14 @@ impl Project {
         let event = Message::new("mesh.events.shop.order.placed".parse().unwrap(), "1");
         shop.streams().unwrap().append(event, AppendOptions::default()).await.unwrap();
     }
+}
+
+/// Makes a `mesh status` command serve its metrics, and scrapes them.
+pub(super) fn metrics_of(mut status: Command) -> String {
+    let http = Port::reserve().unwrap();
+    status.args(["--http", &http.address().to_string()]);
+    let _exporter = Supervisor::spawn(status);
+    scrape_until(&http, "mesh_broker_up 1")
 }
 
 /// Returns the HTTP response, which is empty if the request fails.
