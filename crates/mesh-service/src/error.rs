@@ -114,12 +114,13 @@ impl Error {
     }
 }
 
-/// The remedy for a denial. The code declares whatever it uses, so the applied manifest is older.
-const OUTDATED_MANIFEST: &str =
-    "; update the module's manifest with MESH_PRINT_MANIFEST=1, and run `mesh apply`";
+/// The remedy for a denial. The code declares whatever it uses, so the permissions are too narrow.
+const DENIAL_HINT: &str = "; with a URL, give its user the permissions in \
+    docs/reference/brokers.md; with a mesh file, update the module's manifest with \
+    MESH_PRINT_MANIFEST=1, and run `mesh apply`";
 
 fn hint_if_denied(error: &TransportError) -> &'static str {
-    if error.kind() == ErrorKind::Denied { OUTDATED_MANIFEST } else { "" }
+    if error.kind() == ErrorKind::Denied { DENIAL_HINT } else { "" }
 }
 
 fn subscribe_hint(error: &SubscribeError) -> &'static str {

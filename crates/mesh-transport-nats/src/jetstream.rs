@@ -103,6 +103,10 @@ fn remedy(error: &ApiError) -> Option<&'static str> {
         10052 if error.to_string().contains("duplicates window") => {
             "raise the server's `jetstream.limits.duplicate_window`"
         }
+        10065 => {
+            "another application's stream has some of these subjects; narrow them to exclude those \
+             in docs/reference/brokers.md, or give mesh its own account"
+        }
         10120 => "give the account JetStream limits for this number of replicas",
         10121 => "raise `max_ack_pending` on the server, or lower the module's `max_in_flight`",
         10122 => "raise the account's `store_max_stream_bytes`",

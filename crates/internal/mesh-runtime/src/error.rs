@@ -76,7 +76,10 @@ impl Error {
     fn from_declared(error: &TransportError) -> Self {
         let mut message = error_chain(error);
         if error.kind() == ErrorKind::Denied {
-            message.push_str("; run `mesh apply` with the module's current manifest");
+            message.push_str(
+                "; with a URL, give its user the permissions in docs/reference/brokers.md; with a \
+                 mesh file, run `mesh apply` with the module's current manifest",
+            );
         }
         Self::new(error.kind(), message)
     }

@@ -47,7 +47,8 @@ impl CallError {
             RequestError::Denied(_) => Self::new(
                 CallErrorKind::Denied,
                 format!("permission to call {tool} was denied"),
-                "ask the operator to add the tool to your `tools` in the mesh file",
+                "ask the operator to add the tool to your `tools` in the mesh file; with --url, for \
+                 the permissions in docs/reference/brokers.md",
             ),
             RequestError::Unavailable(error) if error.kind() == ErrorKind::Unavailable => {
                 Self::new(

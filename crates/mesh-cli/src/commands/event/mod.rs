@@ -137,7 +137,10 @@ fn candidate_names(emitter: &Principal, name: EventName) -> (EventName, Option<E
 fn publish_failure(error: &PublishError) -> Failure {
     let kind = if let PublishError::Transport(error) = error { Some(error.kind()) } else { None };
     let hint = match kind {
-        Some(ErrorKind::Denied) => "use a name from the module's `emits`",
+        Some(ErrorKind::Denied) => {
+            "use a name from the module's `emits`; with --url, give its user the permissions in \
+             docs/reference/brokers.md"
+        }
         Some(ErrorKind::NotFound) => "run `mesh apply` first; with --url, start a service",
         Some(ErrorKind::Full) => "check `mesh status` for a backlog, or raise `[bus.events]`",
         Some(ErrorKind::TooLarge | ErrorKind::Invalid) | None => "check the data and the ID",

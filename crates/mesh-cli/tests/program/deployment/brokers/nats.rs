@@ -1,6 +1,6 @@
 //! The limits, topologies and logins of other people's NATS servers.
 
-use mesh_tests::servers::nats::{Cluster, NatsConfig, NatsServer, Operator};
+use mesh_tests::servers::nats::{Cluster, NatsConfig, NatsServer, Operator, RawNats};
 use serde_json::json;
 
 use super::*;
@@ -13,6 +13,10 @@ enum Setting {
     Limits(&'static str),
     /// Other lines of the configuration.
     Server(&'static str),
+    /// The subjects to which the service's user may publish. It may subscribe to the book's.
+    Publish(&'static str),
+    /// The subject of another application's stream.
+    Stream(&'static str),
     /// Further keys of the `tls` block. The authority is private.
     Tls(&'static str),
     /// JWT accounts, with these JetStream limits.
@@ -26,7 +30,7 @@ enum Outcome {
 }
 
 use Outcome::{Names, Works};
-use Setting::{Account, Jwt, Limits, Server, Tls};
+use Setting::{Account, Jwt, Limits, Publish, Server, Stream, Tls};
 
 type Variables = &'static [(&'static str, &'static str)];
 
@@ -49,6 +53,9 @@ const TABLE: &[(Setting, Variables, Outcome)] = &[
     (Server("max_subscriptions: 3"), &[], Names("subscription limit", 3)),
     (Server("cluster { name: east }"), &[], Works),
     (Server(LEAF), &[], Works),
+    (Publish("'mesh.>', '$JS.API.>', '$JS.ACK.>', '_INBOX.>'"), &[], Works),
+    (Publish("'mesh.>', '$JS.API.>', '_INBOX.>'"), &[], Names("give its user the permissions", 3)),
+    (Stream("$JS.EVENT.ADVISORY.>"), &[], Names("narrow them", 1)),
     (Tls(""), &[CA], Works),
     (Tls("verify: true"), CERTIFICATE, Works),
     (Tls("handshake_first: true"), &[CA, ("NATS_TLS_FIRST", "true")], Works),
@@ -69,7 +76,12 @@ impl Setting {
                 "accounts {{ A {{ jetstream {{ {limits} }}, users: [{{ user: u, password: p }}] }} }}\n\
                  no_auth_user: u"
             ),
-            Limits(_) => String::new(),
+            Limits(_) | Stream(_) => String::new(),
+            Publish(subjects) => format!(
+                "authorization {{ users: [{{ user: u, password: p, permissions: \
+                 {{ publish: [{subjects}], subscribe: ['mesh.>', '_INBOX.>'] }} }}] }}\n\
+                 no_auth_user: u"
+            ),
             Server(lines) => (*lines).to_owned(),
             Tls(keys) => format!(
                 "tls {{ cert_file: {cert:?}, key_file: {key:?}, ca_file: {cert:?}, timeout: 30\n{keys} }}"
@@ -95,6 +107,14 @@ async fn full_tier_service_works_or_names_the_setting() {
         let server = NatsServer::launch(setting.configure(&bus.project)).await.unwrap();
         bus.url = format!("nats://{}", server.address());
         bus.env = variables;
+        if let Stream(subject) = setting {
+            let stream = json!({ "name": "OTHER", "subjects": [subject] }).to_string();
+            let mut client = RawNats::connect(&server).await.unwrap();
+            client.login("", "").await.unwrap();
+            let create = "$JS.API.STREAM.CREATE.OTHER";
+            client.publish(create, Some("_INBOX.1"), &[], stream.as_bytes()).await.unwrap();
+            wait_until(async || server.jsz().await.unwrap()["streams"] == 1).await;
+        }
         match outcome {
             Works => drop(bus.assert_works()),
             Names(text, streams) => {
