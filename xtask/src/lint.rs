@@ -21,6 +21,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "sqlx"]),
     ("mesh-postgres", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "rusqlite"]),
     ("mesh-runtime", &["age", "rcgen", "clap", "mesh-testkit"]),
+    ("mesh-bridge", &["age", "rcgen", "clap", "mesh-testkit"]),
     ("mesh-cutover", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
     ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),
     ("mesh-deploy", &["clap", "anstream", "mesh-simulation"]),

@@ -137,7 +137,7 @@ fn oldest_rabbitmq() -> Result {
     timed(tests("--oldest", broker_tests)?.args(["--skip", "full_tier"]))?;
     // Waiting events take another path through the adapter on an older broker.
     timed(tests("--oldest", "--test sdk")?.args(["waiting_", "--skip", "nats"]))?;
-    timed(tests("--oldest", "--test program")?.arg("cutover::"))
+    timed(tests("--oldest", "--test program")?.args(["cutover::", "rabbitmq_bridge::"]))
 }
 
 fn oldest_nats() -> Result {

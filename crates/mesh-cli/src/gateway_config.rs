@@ -28,9 +28,6 @@ impl fmt::Display for ConfigErrors {
     }
 }
 
-/// Text that marks a line which may contain a secret, even if the line is malformed.
-const SECRET_MARKERS: [&str; 4] = ["@", "password", "token", "nkey"];
-
 /// Parses the contents of a configuration file. Prints its errors and returns `None` if it is invalid.
 pub(crate) fn parse_config(
     path: &Path,
@@ -46,12 +43,8 @@ pub(crate) fn parse_config(
     };
     let diagnostics = errors
         .map(|error| {
-            let start = text.floor_char_boundary(error.span.start);
-            let line = text.split('\n').nth(text[..start].matches('\n').count());
-            let has = |marker: &&str| line.is_some_and(|line| line.contains(*marker));
-            let diagnostic = Diagnostic::new(error.code, error.message, error.hint)
-                .with_source(&file, 1, text, error.span);
-            if SECRET_MARKERS.iter().any(has) { diagnostic.without_source() } else { diagnostic }
+            Diagnostic::new(error.code, error.message, error.hint)
+                .with_config_source(&file, text, error.span)
         })
         .collect();
     shell.print(&ConfigErrors { ok: false, file, diagnostics })?;

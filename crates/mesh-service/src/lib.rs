@@ -36,11 +36,11 @@ pub mod standalone {
     pub use mesh_admin::standalone::{Error, Registration, controller, module};
 }
 
-/// What `mesh runtime` shares with typed services.
+/// What `mesh runtime` and `mesh bridge` share with typed services.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::event_ids::EventIds;
     #[cfg(any(feature = "nats", feature = "amqp"))]
-    pub use crate::process::connect;
+    pub use crate::process::{Connections, connect, connect_without_store};
     pub use crate::start::IfUnavailable;
 }

@@ -103,9 +103,9 @@ impl Service {
 
         let store = if self.options.dedup_store.is_some() { Store::Own } else { Store::Default };
         let target = self.options.target.clone().map_or_else(Target::from_env, Ok)?;
-        let connection =
+        let connections =
             connect_with(target, &manifest, store, IfUnavailable::Wait, &mut tasks).await?;
-        let mut handle = self.register(connection, IfUnavailable::Wait).await?;
+        let mut handle = self.register(connections.module, IfUnavailable::Wait).await?;
         handle.tasks = tasks;
         started.get_or_init(|| handle.client().clone());
         tracing::info!(module = %manifest.name, "started");
@@ -179,7 +179,28 @@ pub async fn connect(
     if_unavailable: IfUnavailable,
     tasks: &mut JoinSet<()>,
 ) -> Result<Connection, Error> {
-    connect_with(Target::from_env()?, manifest, Store::Default, if_unavailable, tasks).await
+    let target = Target::from_env()?;
+    Ok(connect_with(target, manifest, Store::Default, if_unavailable, tasks).await?.module)
+}
+
+/// Like [`connect`], but opens no deduplication store, and always waits for the broker.
+///
+/// # Errors
+/// Fails like [`Service::start`].
+pub async fn connect_without_store(
+    manifest: &ModuleManifest,
+    tasks: &mut JoinSet<()>,
+) -> Result<Connections, Error> {
+    connect_with(Target::from_env()?, manifest, Store::Own, IfUnavailable::Wait, tasks).await
+}
+
+/// The connections of a service.
+#[derive(Debug)]
+pub struct Connections {
+    /// Carries the module's events and calls.
+    pub module: Connection,
+    /// Administers a standalone bus. A service with a credential has none.
+    pub controller: Option<Connection>,
 }
 
 /// How a service finds its broker.
@@ -212,18 +233,21 @@ fn connect_with<'a>(
     store: Store,
     if_unavailable: IfUnavailable,
     tasks: &'a mut JoinSet<()>,
-) -> BoxFuture<'a, Result<Connection, Error>> {
+) -> BoxFuture<'a, Result<Connections, Error>> {
     Box::pin(async move {
-        let endpoint: Endpoint = match (target, &store) {
-            (Target::Url { url, origin }, _) => {
+        let endpoint: Endpoint = match target {
+            Target::Url { url, origin } => {
                 let endpoint = url.expose().parse().and_then(Endpoint::with_env);
                 endpoint.map_err(|cause| Error::Url { origin, cause })?
             }
-            (Target::Credential(path), Store::Default) => {
-                return if_unavailable.run(|| mesh_sdk::connect(&path)).await;
-            }
-            (Target::Credential(path), Store::Own) => {
-                return if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await;
+            Target::Credential(path) => {
+                let module = match store {
+                    Store::Default => if_unavailable.run(|| mesh_sdk::connect(&path)).await,
+                    Store::Own => {
+                        if_unavailable.run(|| mesh_sdk::connect_without_store(&path)).await
+                    }
+                };
+                return Ok(Connections { module: module?, controller: None });
             }
         };
 
@@ -236,12 +260,13 @@ fn connect_with<'a>(
         tasks.spawn(registration.maintain());
 
         let module = endpoint.into_standalone(standalone::module(&manifest.name));
-        match store {
+        let module = match store {
             Store::Default => {
                 if_unavailable.run(|| mesh_sdk::connect_endpoint_with_store(module.clone())).await
             }
             Store::Own => if_unavailable.run(|| mesh_sdk::connect_endpoint(module.clone())).await,
-        }
+        };
+        Ok(Connections { module: module?, controller: Some(controller) })
     })
 }
 

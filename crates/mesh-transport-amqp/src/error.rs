@@ -14,7 +14,9 @@ const NODE_DOWN: [&str; 4] =
 pub(crate) const CLOSED: &str = "the broker closed the connection";
 
 /// Converts an error that lapin or the broker reported during `operation`.
-pub(crate) fn from_lapin(error: &lapin::Error, operation: Operation) -> TransportError {
+#[cfg_attr(not(feature = "raw"), expect(unreachable_pub))]
+#[must_use]
+pub fn from_lapin(error: &lapin::Error, operation: Operation) -> TransportError {
     use AMQPErrorKind::{Hard, Soft};
     let convert = |kind, detail: &str| {
         TransportError::new(kind, operation)

@@ -26,8 +26,9 @@ pub use connect::connect;
 pub use mesh_transport_util::tls::{Tls, Trust};
 pub use mesh_transport_util::{Auth, CredentialProvider, Endpoint};
 pub use options::AmqpOptions;
-#[cfg(feature = "raw")]
-pub use session::connect_lapin;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub use session::frame::fuzzing;
+#[cfg(feature = "raw")]
+#[doc(hidden)]
+pub use {error::from_lapin, session::connect_lapin};

@@ -4,7 +4,6 @@
 mod core_libraries;
 mod dependencies;
 mod embedding;
-mod from_rabbitmq;
 mod output;
 mod postgres;
 mod routing;

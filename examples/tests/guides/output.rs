@@ -17,8 +17,8 @@ const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
 /// These examples need a broker, and have their own tests. Those of `realm_bridge` are in
 /// `mesh-cli`, because they run gateways.
-const BROKER_EXAMPLES: [&str; 6] =
-    ["any_broker", "deploy", "embed_in_axum", "quickstart", "rabbitmq_bridge", "realm_bridge"];
+const BROKER_EXAMPLES: [&str; 5] =
+    ["any_broker", "deploy", "embed_in_axum", "quickstart", "realm_bridge"];
 
 fn file_stems(directory: &str) -> BTreeSet<String> {
     let entries = fs::read_dir(Path::new(PACKAGE).join(directory)).unwrap();

@@ -17,7 +17,7 @@ use futures_util::{StreamExt as _, TryFutureExt as _};
 use mesh_core::identity::Principal;
 use mesh_core::manifest::{EventPattern, ModuleManifest};
 use mesh_core::message::Message;
-use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
+use mesh_core::name::{ConsumerName, EventName, InstanceName, ModuleName, NodeName};
 use mesh_core::port::{
     AckFloor, Capability, Connection, Drift, DriftMode, ErrorKind, PublishOptions, Resource,
     SubscribeOptions, Subscription, TransportError, timeout,
@@ -39,6 +39,11 @@ const CLUSTER_REPLICAS: u8 = 3;
 const MAX_UPDATES: u32 = 10;
 /// The settings of a consumer that follow from `ordered`.
 const ORDERING_FIELDS: [&str; 2] = ["ordered", "ack_wait"];
+
+/// Starts the subjects on which replicas announce their patterns. No module can have this name.
+const BINDINGS: &str = "mesh.needs._events";
+/// Ends the name of the module that runs a bridge's outgoing routes.
+pub const BRIDGE_SUFFIX: &str = "-to-rabbitmq";
 
 const EXPIRY_HINT: &str = "check for a policy with `expires` (docs/reference/brokers.md)";
 
@@ -149,14 +154,57 @@ impl Need<'_> {
         controller: &Connection,
         module: &ModuleName,
     ) -> Result<bool, Error> {
-        let probe = Message::new(self.subject(module)?, "");
-        let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
-        match controller.transport().publish(probe, options).await {
-            Ok(()) => Ok(true),
-            Err(error) if error.kind() == ErrorKind::NoResponders => Ok(false),
-            Err(error) => Err(error.into()),
+        has_receiver(controller, self.subject(module)?).await
+    }
+}
+
+async fn has_receiver(controller: &Connection, subject: Subject) -> Result<bool, Error> {
+    let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
+    match controller.transport().publish(Message::new(subject, ""), options).await {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == ErrorKind::NoResponders => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns whether a module would receive an event. A bridge's outgoing routes do not count, because
+/// they skip what a bridge has emitted.
+///
+/// AMQP cannot list bindings, so there a module counts only while one of its replicas is running.
+///
+/// # Errors
+/// Fails if a request fails.
+pub async fn is_consumed(
+    controller: &Connection,
+    module: &ModuleName,
+    event: &EventName,
+) -> Result<bool, Error> {
+    if !is_nats(controller) {
+        let probe = Subject::new(format!("{BINDINGS}.{module}.{event}"))?;
+        return has_receiver(controller, probe).await;
+    }
+    let subject = Subject::new(Topology::events(format_args!("{module}.{event}")).to_string())?;
+    let floors = controller.administration()?.ack_floors(StreamName::Events).await?;
+    Ok(floors.iter().any(|floor| {
+        let is_module = matches!(&floor.consumer, Resource::Consumer(it)
+            if !it.consumer.as_str().ends_with(BRIDGE_SUFFIX));
+        is_module && floor.filters.iter().any(|filter| filter.matches(&subject))
+    }))
+}
+
+/// Makes a replica count for [`is_consumed`] on AMQP, until the subscriptions are dropped.
+async fn announce_bindings(
+    controller: &Connection,
+    manifest: &ModuleManifest,
+) -> Result<Vec<Subscription>, Error> {
+    let mut subscriptions = Vec::new();
+    if !is_nats(controller) && !manifest.name.as_str().ends_with(BRIDGE_SUFFIX) {
+        for filter in EventPattern::minimal_filters(&manifest.consumes) {
+            let filter = Filter::new(format!("{BINDINGS}.{filter}"))?;
+            subscriptions.push(controller.transport().subscribe(filter, <_>::default()).await?);
         }
     }
+    Ok(subscriptions)
 }
 
 /// Announces the needs of a replica until the subscriptions are dropped.
@@ -217,6 +265,8 @@ impl Registration {
         };
         let fields = [&["max_ack_pending"], registration.ordering_fields().await?].concat();
         let mut kept = registration.assert(&fields).await?;
+        // Only now does the queue receive the events.
+        registration.needs.extend(announce_bindings(controller, manifest).await?);
         // A stream has no limit of its own if the account's is lower.
         kept.retain(|drift| drift.field != "max_consumers");
         for Drift { object, field, expected, found, .. } in kept {

@@ -1,6 +1,7 @@
 //! One module per command, with its arguments and its output. No command imports another.
 
 mod apply;
+mod bridge;
 mod build;
 mod bus;
 mod check;
@@ -37,6 +38,7 @@ use crate::shell::{Exit, Failure, Shell};
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Apply(apply::Apply),
+    Bridge(bridge::BridgeArgs),
     Build(build::BuildArgs),
     Bus(bus::Bus),
     Check(check::Check),
@@ -76,6 +78,7 @@ impl Command {
     ) -> Result<Exit, Failure> {
         match self {
             Self::Apply(args) => apply::run(args, shell),
+            Self::Bridge(args) => bridge::run(args, shell),
             Self::Build(args) => build::run(args, shell),
             Self::Bus(args) => bus::run(args, shell),
             Self::Check(args) => check::run(args, shell),

@@ -9,6 +9,9 @@ use serde::Serialize;
 
 use super::style::{ERROR, HINT, WARNING};
 
+/// Text that marks a line which may contain a secret, even if the line is malformed.
+const SECRET_MARKERS: [&str; 4] = ["@", "password", "token", "nkey"];
+
 /// An error or warning with its source location and a hint.
 #[derive(Debug, Clone)]
 pub(crate) struct Annotation<'a> {
@@ -61,6 +64,14 @@ impl Diagnostic {
         let line = first_line + before.matches('\n').count();
         let column = 1 + before.chars().rev().take_while(|c| *c != '\n').count();
         Self { line, column, file: file.to_owned(), source: Some((text.to_owned(), span)), ..self }
+    }
+
+    /// Like [`with_source`](Self::with_source), for a file into which someone may have put a login.
+    pub(crate) fn with_config_source(self, file: &str, text: &str, span: Range<usize>) -> Self {
+        let located = self.with_source(file, 1, text, span);
+        let line = text.split('\n').nth(located.line - 1).unwrap_or_default();
+        let may_be_secret = SECRET_MARKERS.iter().any(|marker| line.contains(marker));
+        if may_be_secret { located.without_source() } else { located }
     }
 
     /// Shows only the location, for a source line that may contain a secret.

@@ -16,6 +16,7 @@ mod explain;
 mod federation;
 mod graph;
 mod pipes;
+mod rabbitmq_bridge;
 mod real_traffic;
 mod sdks;
 mod shell;

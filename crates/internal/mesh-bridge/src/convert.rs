@@ -1,0 +1,179 @@
+//! Converts between messages and events, without I/O.
+//!
+//! Two marks prevent loops, also between different bridges:
+//!
+//! - An incoming event has its own name in [`FROM_RABBITMQ`], and never goes back.
+//! - An outgoing message has a hash of the event's name and data in [`DIGEST`]. If a route would turn
+//!   the message into that event again, it is an *echo*.
+//!
+//! Neither is a plain flag, because services often copy the headers of one message to the next.
+
+use lapin::BasicProperties;
+use lapin::message::Delivery;
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use mesh_core::event::{EventId, ExtraHeaderError, ExtraHeaders};
+use mesh_core::name::{EventName, ModuleName};
+use mesh_sdk::{OutgoingEvent, PublishError, ReceivedEvent};
+use serde_json::value::RawValue;
+use sha2::{Digest as _, Sha256};
+
+use crate::config::{Incoming, Mode};
+use crate::rabbitmq::text;
+
+const FROM_RABBITMQ: &str = "x-bridge-event";
+const ROUTING_KEY: &str = "x-routing-key";
+const DIGEST: &str = "x-bridge-digest";
+/// The ID of an outgoing event, which can be too long for `message-id`.
+const ID: &str = "x-bridge-id";
+/// Where an unconverted message came from, and why.
+const QUEUE: &str = "x-bridge-queue";
+const EXCHANGE: &str = "x-bridge-exchange";
+const KEY: &str = "x-bridge-key";
+const REASON: &str = "x-bridge-reason";
+
+/// Why no retry can turn a message into an event.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unconvertible {
+    #[error("the route has no event for the routing key {0:?}")]
+    UnknownKey(String),
+    #[error("the body is not JSON: {0}")]
+    NotJson(#[from] serde_json::Error),
+    #[error("the routing key cannot be a header: {0}")]
+    Key(#[from] ExtraHeaderError),
+    #[error(transparent)]
+    Refused(#[from] PublishError),
+}
+
+/// Returns the event for a message with its data, or `None` if every consumer already has it.
+pub(crate) fn to_event<'a>(
+    route: &Incoming,
+    message: &'a Delivery,
+) -> Result<Option<(OutgoingEvent, &'a RawValue)>, Unconvertible> {
+    let (exchange, key) = origin(route, message);
+    let Some(event) = route.events.for_key(&key) else {
+        return Err(Unconvertible::UnknownKey(key));
+    };
+    let data = serde_json::from_slice(&message.data)?;
+    let name = full_name(&route.module, event);
+
+    let is_echo = header(message, DIGEST).is_some_and(|it| it == digest(&name, &message.data));
+    let echoed_id = header(message, ID).filter(|_| is_echo).and_then(|id| EventId::new(id).ok());
+    let message_id = message.properties.message_id().as_ref().map(ShortString::as_str);
+    // A binary ID arrives with some bytes replaced, so it may no longer be unique.
+    let message_id = message_id.filter(|id| !id.is_empty() && !id.contains('\x1f'));
+    let id = match (echoed_id, &route.mode, message_id) {
+        (Some(_), Mode::Copy(_), _) => return Ok(None),
+        // The queue's backlog can be older than its new consumer, which then lacks this event. With
+        // the original ID, the consumers that have handled it skip it.
+        (Some(id), Mode::Take, _) => id,
+        // Producers reuse message IDs, so everything that tells messages apart counts.
+        (None, _, Some(id)) => {
+            let parts = [&name, route.queue.as_str(), &exchange, &key, id].map(str::as_bytes);
+            let hash = hash(parts.into_iter().chain([message.data.as_slice()]));
+            EventId::from_hash(std::array::from_fn(|index| hash[index]))
+        }
+        (None, _, None) => EventId::from_hash(rand::random()),
+    };
+
+    let mut headers = ExtraHeaders::default();
+    headers.insert(FROM_RABBITMQ, &name)?;
+    headers.insert(ROUTING_KEY, &key)?;
+    Ok(Some((OutgoingEvent::new(event.clone()).id(id).extra_headers(headers), data)))
+}
+
+/// Returns the properties of the message for an event, or `None` if the event came from RabbitMQ.
+pub(crate) fn to_message(received: &ReceivedEvent) -> Option<BasicProperties> {
+    let ReceivedEvent { module, name, event, .. } = received;
+    let name = full_name(module, name);
+    if event.extra().text(FROM_RABBITMQ).is_some_and(|marked| marked == name) {
+        return None;
+    }
+    let id = event.id().as_str();
+    let mut headers = FieldTable::default();
+    headers.insert(DIGEST.into(), text(&digest(&name, event.data().as_bytes())));
+    headers.insert(ID.into(), text(id));
+    let message_id = ShortString::try_new(id).unwrap_or_else(|_| digest(id, &[]).into());
+    let properties = BasicProperties::default().with_content_type("application/json".into());
+    Some(properties.with_message_id(message_id).with_headers(headers))
+}
+
+/// Returns the message's properties, with headers that say where it came from and why.
+pub(crate) fn to_unconverted(
+    route: &Incoming,
+    message: &Delivery,
+    reason: &Unconvertible,
+) -> BasicProperties {
+    let original = &message.properties;
+    let (exchange, key) = origin(route, message);
+    let mut headers = original.headers().clone().unwrap_or_default().inner().clone();
+    let added = [
+        (REASON, Some(text(&reason.to_string()))),
+        (QUEUE, Some(text(route.queue.as_str()))),
+        (EXCHANGE, Some(text(&exchange))),
+        (KEY, Some(text(&key))),
+        // RabbitMQ would act on these three: route more copies, expire the message, or refuse it.
+        ("x-bridge-cc", headers.remove("CC")),
+        ("x-bridge-expiration", original.expiration().as_ref().map(|it| text(it.as_str()))),
+        ("x-bridge-user-id", original.user_id().as_ref().map(|it| text(it.as_str()))),
+    ];
+    headers.extend(added.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
+
+    // lapin cannot unset a property, so the others are copied one by one.
+    let mut properties = BasicProperties::default().with_headers(headers.into());
+    macro_rules! copy {
+        ($($get:ident => $set:ident),*) => {$(
+            if let Some(value) = original.$get() {
+                properties = properties.$set(value.to_owned());
+            }
+        )*};
+    }
+    copy! {
+        content_type => with_content_type, content_encoding => with_content_encoding,
+        priority => with_priority, correlation_id => with_correlation_id, reply_to => with_reply_to,
+        message_id => with_message_id, timestamp => with_timestamp, kind => with_type,
+        app_id => with_app_id, cluster_id => with_cluster_id
+    }
+    properties
+}
+
+/// Returns the exchange and the routing key with which the producer sent a message.
+fn origin(route: &Incoming, message: &Delivery) -> (String, String) {
+    // An operator has moved the message back from the unconverted queue.
+    let before_moving = || {
+        header(message, QUEUE).filter(|queue| queue == route.queue.as_str())?;
+        header(message, EXCHANGE).zip(header(message, KEY))
+    };
+    // The last entry of `x-death` is the oldest.
+    let before_dead_lettering = || {
+        let deaths = message.properties.headers().as_ref()?.inner().get("x-death")?.as_array()?;
+        let oldest = deaths.as_slice().last()?.as_field_table()?.inner();
+        let key = oldest.get("routing-keys")?.as_array()?.as_slice().first()?;
+        as_text(oldest.get("exchange")?).zip(as_text(key))
+    };
+    let current = || (message.exchange.to_string(), message.routing_key.to_string());
+    before_moving().or_else(before_dead_lettering).unwrap_or_else(current)
+}
+
+fn header(message: &Delivery, name: &str) -> Option<String> {
+    as_text(message.properties.headers().as_ref()?.inner().get(name)?)
+}
+
+fn as_text(value: &AMQPValue) -> Option<String> {
+    value.as_long_string().map(ToString::to_string)
+}
+
+pub(crate) fn full_name(module: &ModuleName, event: &EventName) -> String {
+    format!("{module}.{event}")
+}
+
+fn digest(name: &str, body: &[u8]) -> String {
+    format!("{:x}", hash([name.as_bytes(), body]))
+}
+
+/// Hashes each part with its length, so that different lists cannot run together into the same bytes.
+fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> sha2::digest::Output<Sha256> {
+    let add = |hasher: Sha256, part: &[u8]| {
+        hasher.chain_update((part.len() as u64).to_be_bytes()).chain_update(part)
+    };
+    parts.into_iter().fold(Sha256::new(), add).finalize()
+}

@@ -1,0 +1,134 @@
+"""Plain pika clients that know nothing about the mesh. The arguments name a function and its own."""
+
+import itertools
+import json
+import os
+import signal
+import sys
+import time
+import uuid
+
+import pika
+
+stopping = False
+
+
+def connect():
+    channel = pika.BlockingConnection(pika.URLParameters(os.environ["RABBITMQ_URL"])).channel()
+    channel.confirm_delivery()
+    channel.basic_qos(prefetch_count=1)
+    return channel
+
+
+def keep_running(work):
+    """Runs `work` with a channel until SIGTERM, and again after each lost connection."""
+    signal.signal(signal.SIGTERM, lambda *_: globals().update(stopping=True))
+    while not stopping:
+        try:
+            channel = connect()
+            work(channel)
+            channel.connection.close()
+        except (pika.exceptions.AMQPError, OSError):
+            time.sleep(0.1)
+
+
+def consume(queue, handle):
+    def work(channel):
+        for method, properties, body in channel.consume(queue, inactivity_timeout=0.1):
+            if method:
+                handle(channel, method, properties, json.loads(body))
+                channel.basic_ack(method.delivery_tag)
+            if stopping:
+                return
+
+    keep_running(work)
+
+
+def consumer(queue):
+    consume(queue, lambda _, method, __, order: print(method.routing_key, order["customer"], order["id"]))
+
+
+def shop():
+    """Places and cancels orders. Only the former have a message ID."""
+    sent = 0
+
+    def work(channel):
+        nonlocal sent
+        while not stopping:
+            key, message_id = ("order.cancelled", None) if sent % 2 else ("order.placed", f"m{sent}")
+            properties = pika.BasicProperties(message_id=message_id, delivery_mode=2)
+            channel.basic_publish("orders", key, json.dumps({"customer": "old", "id": sent}), properties)
+            print(key, "old", sent)
+            sent += 1
+            time.sleep(0.01)
+
+    keep_running(work)
+
+
+def serve(queue, answer):
+    def reply(channel, _, properties, request):
+        channel.basic_publish("", properties.reply_to, json.dumps(answer(request)))
+
+    consume(queue, reply)
+
+
+def call(queue, request):
+    channel = connect()
+    with channel.connection:
+        replies = channel.queue_declare(str(uuid.uuid4()), exclusive=True).method.queue
+        channel.basic_publish("", queue, json.dumps(request), pika.BasicProperties(reply_to=replies))
+        return json.loads(next(channel.consume(replies, auto_ack=True))[2])
+
+
+def prices():
+    serve("q.prices", lambda request: {"server": "old", **request})
+
+
+def checkout():
+    for number in itertools.count():
+        reply = call("q.prices", {"id": number})
+        print(reply["server"] if reply.get("id") == number else "wrong")
+        time.sleep(0.05)
+
+
+def remote():
+    """Reads lines with the name and the arguments of a function below, or of a channel's method."""
+    channel = None
+
+    def publish(exchange, key, body, properties=None):
+        channel.basic_publish(exchange, key, body, pika.BasicProperties(**(properties or {})))
+
+    def publish_with_binary_id(exchange, key, body):
+        publish(exchange, key, body, {"correlation_id": b"\xff\xfe", "message_id": b"\xff"})
+
+    def receive(queue, outcome="ack"):
+        method, properties, body = next(channel.consume(queue))
+        channel.cancel()
+        if outcome == "ack":
+            channel.basic_ack(method.delivery_tag)
+        else:
+            channel.basic_reject(method.delivery_tag, requeue=False)
+        return {"body": body.decode(), "properties": vars(properties)}
+
+    def depth(queue):
+        return channel.queue_declare(queue, passive=True).method.message_count
+
+    def declare(queue, arguments, exchange=None, key=None):
+        channel.queue_declare(queue, durable=True, arguments=arguments)
+        if exchange:
+            channel.exchange_declare(exchange, "topic", durable=True)
+            channel.queue_bind(queue, exchange, key)
+
+    def reconnect():
+        nonlocal channel
+        channel = connect()
+
+    functions = dict(locals())
+    reconnect()
+    for line in sys.stdin:
+        name, *arguments = json.loads(line)
+        print(json.dumps((functions.get(name) or getattr(channel, name))(*arguments), default=str))
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*sys.argv[2:])

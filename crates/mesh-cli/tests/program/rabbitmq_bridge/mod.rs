@@ -1,0 +1,319 @@
+//! Tests of `mesh bridge`, with old services in pika and new ones in Python.
+//!
+//! Routes keep their order, so a test proves that nothing arrived by receiving a later message.
+#![allow(clippy::print_stderr, clippy::future_not_send, reason = "test helpers")]
+
+mod fixture;
+mod guide;
+
+use std::collections::BTreeSet;
+
+use mesh_tests::servers::rabbit::{self, Account};
+use mesh_tests::wait::block_until;
+use serde_json::{Value, json};
+
+use self::fixture::{Fixture, Mesh, Process};
+use crate::{TestDir, text};
+
+const TAKE: &str = "to_mesh = [{ take = 'q', event = 'placed' }]\n";
+const SEND: &str =
+    "to_rabbitmq = [{ event = 'shop.placed', to = { exchange = '', key = 'out' } }]\n";
+const UNCONVERTED: &str = "bridge-unconverted.shop";
+
+impl Fixture {
+    async fn shared(mesh: Mesh) -> Self {
+        Self::new(rabbit::shared().await.unwrap(), mesh).await
+    }
+
+    /// Starts a module that prints the name and the data of each event, in order.
+    fn consumer(&self, name: &str, pattern: &str) -> Process {
+        let source = format!(
+            "import os, meshbus\n\
+             service = meshbus.Service('{name}', endpoints=os.environ['HTTP'])\n\
+             @service.on('{pattern}', ordered_by='/none')\n\
+             def handle(_: object, event: meshbus.Event): print(event.name, event.json)\n\
+             service.run()"
+        );
+        self.module(name, &source)
+    }
+
+    /// Asserts everything that the consumer `new` has handled.
+    #[track_caller]
+    fn expect_events(&self, expected: &[&str]) {
+        block_until(|| self.read("new").matches('\n').count() >= expected.len());
+        assert_eq!(Vec::from_iter(self.read("new").lines()), expected);
+    }
+
+    fn emit(&self, event: &str, data: u32) {
+        self.mesh(&format!("event publish shop.{event} {data}"));
+    }
+}
+
+#[test]
+fn file_is_checked_without_a_broker() {
+    let dir = TestDir::new("bridge-file");
+    dir.write("ok.toml", format!("module = 'shop'\n{TAKE}{SEND}"));
+    let valid = "shop emits shop.placed\nshop-to-rabbitmq consumes shop.placed\nvalid\n";
+    assert_eq!(dir.run("bridge ok.toml --check"), (0, valid.into(), String::new()));
+
+    for (line, expected) in [
+        ("event = 'shop.placed'", "4 | event = 'shop.placed'"),
+        ("copy = 'amqp://app:hunter2@localhost'", "bad.toml:4:8"),
+    ] {
+        dir.write("bad.toml", format!("module = 'shop'\n[[to_mesh]]\ntake = 'q'\n{line}"));
+        let (code, output, _) = dir.run("bridge bad.toml");
+        assert!(code == 1 && output.contains(expected) && !output.contains("hunter2"), "{output}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn nothing_is_taken_until_a_module_consumes_every_event() {
+    for mesh in [Mesh::Nats, Mesh::RabbitMq] {
+        let mut fixture = Fixture::shared(mesh).await;
+        fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
+        fixture.pika(&json!(["declare", "out", {}]));
+        fixture.pika(&json!(["publish", "orders", "a", "1"]));
+        fixture.pika(&json!(["publish", "orders", "b", "2"]));
+
+        // The ported producer consumes one of the events, and only the bridge itself the other.
+        let _shop = fixture.consumer("shop", "shop.paid");
+        let take = "to_mesh = [{ take = 'q', event = { a = 'paid', b = 'placed' } }]";
+        let bridge = fixture.bridge(&format!("{take}\n{SEND}"));
+        let bridge = bridge.waiting_for("no module consumes shop.placed");
+        assert_eq!(fixture.pika(&json!(["depth", "q"])), 2, "{mesh:?}");
+        let _new = fixture.consumer("new", "*.>");
+        let _bridge = bridge.ready();
+        fixture.expect_events(&["paid 1", "placed 2"]);
+
+        // The producer does not share the bridge's consumer, and what came in does not go back.
+        fixture.emit("placed", 3);
+        fixture.expect("out", &["3"]);
+        block_until(|| fixture.read("shop") == "paid 1\n");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn every_type_of_queue_is_left_to_another_consumer() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    let _new = fixture.consumer("new", "shop.>");
+    let mut expected = Vec::new();
+    for (kind, is_single) in [("classic", false), ("classic", true), ("quorum", false)] {
+        let arguments = json!({ "x-queue-type": kind, "x-single-active-consumer": is_single });
+        let bridge = fixture.bridge(TAKE).waiting_for("no queue 'q'");
+        fixture.pika(&json!(["declare", "q", arguments]));
+        let bridge = bridge.ready();
+        let old = fixture.python("old", "legacy.py consumer q");
+        let bridge = bridge.waiting_for("another consumer");
+        drop(bridge);
+
+        let bridge = fixture.bridge(TAKE).waiting_for("another consumer");
+        old.stop();
+        fixture.pika(&json!(["publish", "", "q", "1"]));
+        expected.push("placed 1");
+        fixture.expect_events(&expected);
+        bridge.stop();
+        fixture.pika(&json!(["queue_delete", "q"]));
+    }
+    fixture.pika(&json!(["declare", "q", { "x-queue-type": "stream" }]));
+    fixture.bridge(TAKE).waiting_for("stream");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn full_tier_outage_of_the_mesh_uses_one_delivery() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum", "x-delivery-limit": 1 }]));
+    let _new = fixture.consumer("new", "shop.>");
+    let bridge = fixture.bridge(TAKE).ready();
+    fixture.nats.stop().await.unwrap();
+    fixture.pika(&json!(["publish", "", "q", "1", { "message_id": "a" }]));
+    fixture.pika(&json!(["publish", "", "q", "2"]));
+    let bridge = bridge.waiting_for("the mesh has not answered");
+    fixture.proxy.cut().await;
+    let bridge = bridge.waiting_for("the mesh failed");
+    fixture.proxy.cut().await;
+    drop(bridge);
+    drop(fixture.bridge(TAKE).waiting_for("waiting for the broker"));
+
+    let _bridge = fixture.bridge(TAKE);
+    fixture.nats.start().await.unwrap();
+    fixture.expect_events(&["placed 1", "placed 2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn only_repeats_of_a_message_share_an_event_id() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
+    fixture.pika(&json!(["declare", "work", {}, "orders", "c"]));
+    let _new = fixture.consumer("new", "shop.>");
+    let routes = "to_mesh = [{ take = 'q', event = 'e' }, { take = 'work', event = 'e' }]";
+    let _bridge = fixture.bridge(routes).ready();
+    let id = json!({ "message_id": "7" });
+    for message in [
+        json!(["publish", "orders", "a", "1", id]),
+        json!(["publish", "orders", "a", "1", id]), // The only repeat.
+        json!(["publish", "orders", "a", "2", id]),
+        json!(["publish", "orders", "b", "2", id]),
+        json!(["publish", "orders", "a", "3"]),
+        json!(["publish", "orders", "a", "3"]),
+        // lapin alone cannot parse these.
+        json!(["publish_with_binary_id", "orders", "a", "4"]),
+        json!(["publish_with_binary_id", "orders", "a", "4"]),
+        json!(["publish", "orders", "c", "5", id]),
+    ] {
+        fixture.pika(&message);
+    }
+    block_until(|| fixture.read("new").matches("e 5").count() == 2);
+    let mut events = Vec::from_iter(fixture.read("new").lines().map(str::to_owned));
+    events.sort();
+    assert_eq!(events.join(","), "e 1,e 2,e 2,e 3,e 3,e 4,e 4,e 5,e 5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn concurrent_route_forwards_a_backlog_and_a_clean_restart_repeats_nothing() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", {}]));
+    for number in 0..400 {
+        fixture.pika(&json!(["publish", "", "q", number.to_string()]));
+    }
+    let _new = fixture.consumer("new", "shop.>");
+    // The link is so slow that the first bridge stops in the middle of the backlog.
+    fixture.proxy.delay(std::time::Duration::from_millis(100));
+    let routes = "to_mesh = [{ take = 'q', event = 'placed', concurrency = 8 }]";
+    fixture.bridge(routes).ready().stop();
+    fixture.proxy.delay(std::time::Duration::ZERO);
+    let _bridge = fixture.bridge(TAKE);
+    block_until(|| fixture.read("new").contains("placed 399\n"));
+    let events = fixture.read("new");
+    assert_eq!((events.lines().count(), BTreeSet::from_iter(events.lines()).len()), (400, 400));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
+    fixture.pika(&json!(["declare", "other", {}]));
+    // These are the documented permissions, but at first without `write`.
+    let account = |write| {
+        Account::new("bridge", "secret").resource_permissions(
+            "^bridge-unconverted\\.",
+            write,
+            "^q$",
+        )
+    };
+    fixture.hosts[0].account(&account("^$")).await.unwrap();
+    fixture.bridge_url = fixture.hosts[0].url_for("bridge", "secret");
+    let _new = fixture.consumer("new", "shop.>");
+    let bridge = fixture.bridge("to_mesh = [{ take = 'q', event = { a = 'placed' } }]").ready();
+
+    let properties = json!({
+        "content_type": "text/plain", "reply_to": "me", "expiration": "600000",
+        "headers": { "tenant": 4, "CC": ["other"] },
+    });
+    let messages = [
+        ("a", "^XA^XZ".to_owned(), "not JSON"),
+        ("a", json!("x".repeat(1 << 20)).to_string(), "the limit is"),
+        ("a", "[".repeat(200) + &"]".repeat(200), "cannot serialize"),
+        ("b", "2".to_owned(), "no event for the routing key \"b\""),
+    ];
+    for (key, body, _) in &messages {
+        fixture.pika(&json!(["publish", "orders", key, body, properties]));
+    }
+    fixture.pika(&json!(["publish", "orders", "a", r#"{"b": 1.0, "a": 2}"#]));
+    fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#]);
+    let bridge = bridge.waiting_for("ACCESS_REFUSED");
+    fixture.pika(&json!(["queue_delete", UNCONVERTED]));
+    fixture.hosts[0].account(&account("^amq\\.default$")).await.unwrap();
+    bridge.wait_for_count("q", "unconverted", messages.len());
+    assert_eq!(bridge.log().matches("never replies").count(), 1);
+    bridge.ready().stop();
+
+    let _bridge = fixture.bridge("to_mesh = [{ take = 'q', event = { b = 'paid' } }]");
+    let kept = messages.each_ref().map(|_| fixture.receive(UNCONVERTED, "ack"));
+    for (key, body, reason) in &messages {
+        let properties = &kept.iter().find(|it| it["body"] == *body).unwrap()["properties"];
+        assert_eq!(properties["content_type"], "text/plain");
+        assert_eq!(properties["reply_to"], "me");
+        assert_eq!(properties["expiration"], Value::Null);
+        let headers = &properties["headers"];
+        assert_eq!(headers["tenant"], 4);
+        assert_eq!(headers["x-bridge-expiration"], "600000");
+        assert!(headers["x-bridge-reason"].as_str().unwrap().contains(reason), "{headers}");
+        if *key == "b" {
+            fixture.pika(&json!(["publish", "", headers["x-bridge-queue"], body, properties]));
+        }
+    }
+    fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#, "paid 2"]);
+    assert_eq!(fixture.pika(&json!(["depth", "other"])), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn nothing_loops_or_doubles_through_copies_and_retry_queues() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    let dead_letters_to =
+        |queue| json!({ "x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue });
+    fixture.pika(&json!(["declare", "old", dead_letters_to("failed"), "jobs", "job"]));
+    fixture.pika(&json!(["declare", "failed", {}]));
+    let _new = fixture.consumer("new", "shop.>");
+    let routes = "to_mesh = [
+        { copy = { exchange = 'jobs', key = '*' }, event = { job = 'job' } },
+        { take = 'failed', event = { job = 'failed' } },
+    ]
+    to_rabbitmq = [{ event = 'shop.>', to = { exchange = 'jobs', key = 'job' } }]";
+    let bridge = fixture.bridge(routes).ready();
+
+    // The copy is an echo. The dead letter has its original key, and becomes another event.
+    fixture.emit("job", 1);
+    let job = fixture.receive("old", "reject");
+    fixture.expect_events(&["job 1", "failed 1"]);
+    // A service copies the bridge's properties to a new message.
+    fixture.pika(&json!(["publish", "jobs", "job", "2", job["properties"]]));
+    fixture.expect_events(&["job 1", "failed 1", "job 2"]);
+    fixture.emit("job", 3);
+    fixture.expect("old", &["2", "3"]);
+    bridge.wait_for_count("bridge.shop.jobs.*", "skipped", 2);
+    bridge.wait_for_count("all", "skipped", 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn outgoing_events_wait_in_one_order_unless_no_queue_can_receive_them() {
+    for mesh in [Mesh::Nats, Mesh::RabbitMq] {
+        let mut fixture = Fixture::shared(mesh).await;
+        let limit = json!({ "x-max-length": 2, "x-overflow": "reject-publish" });
+        fixture.pika(&json!(["declare", "out", limit, "orders", "order.*"]));
+        let routes = "to_rabbitmq = [
+            { event = 'shop.placed', to = { exchange = 'orders', key = 'order.placed' } },
+            { event = 'shop.cancelled', to = { exchange = 'orders', key = 'order.cancelled' } },
+            { event = 'shop.odd', to = { exchange = 'orders', key = 'unbound' } },
+            { event = 'shop.odd', to = { exchange = 'missing', key = '' } },
+        ]";
+        let bridge = fixture.bridge(routes).waiting_for("no exchange 'missing'");
+        fixture.emit("odd", 0);
+        bridge.wait_for_count("all", "unroutable", 2);
+        block_until(|| text(&fixture.command("dlq list").output().unwrap().stdout).contains("odd"));
+        fixture.pika(&json!(["exchange_declare", "missing"]));
+        bridge.ready().stop();
+
+        for (event, data) in [("placed", 1), ("placed", 2), ("placed", 3), ("cancelled", 4)] {
+            fixture.emit(event, data);
+        }
+        // Three kills of a service would make a dead letter of the event that it is handling.
+        for _ in 0..3 {
+            drop(fixture.bridge(routes).waiting_for("may be full"));
+        }
+        let bridge = fixture.bridge(routes).waiting_for("may be full");
+        fixture.proxy.refuse(true).await.unwrap();
+        fixture.proxy.cut().await;
+        let bridge = bridge.waiting_for("RabbitMQ failed");
+        fixture.proxy.refuse(false).await.unwrap();
+        fixture.expect("out", &["1", "2", "3", "4"]);
+        bridge.ready();
+    }
+}
