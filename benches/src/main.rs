@@ -4,6 +4,7 @@
 //! runs only on Linux.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
+mod bridge;
 mod capacity;
 mod clients;
 mod endurance;
@@ -43,6 +44,8 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Compare `mesh bridge` with a hand-written forwarder.
+    Bridge,
     /// Measure meshes with these numbers of modules.
     Capacity {
         #[arg(default_values_t = [10, 100, 1000], value_parser = clap::value_parser!(u16).range(1..))]
@@ -94,6 +97,7 @@ fn run(Arguments { filters, rounds, plot, command }: Arguments) -> Result {
     let runtime = tokio::runtime::Runtime::new()?;
     match command {
         None => runtime.block_on(table::run(&filters, rounds, plot.as_deref())),
+        Some(Command::Bridge) => runtime.block_on(bridge::run()),
         Some(Command::Capacity { modules, bus }) => runtime.block_on(capacity::run(&bus, &modules)),
         Some(Command::Endurance { events, interval_ms, plot }) => {
             endurance::run(&runtime, events, interval_ms, plot.as_deref())
