@@ -155,7 +155,7 @@ impl System {
         let old = |name, queue| self.fixture.python(name, &format!("legacy.py consumer {queue}"));
         let (old_stock, old_mail) = (old("old-stock", "q.stock"), old("old-mail", "q.mail"));
         let _ledger = old("ledger", "q.ledger");
-        let old_shop = self.fixture.python("old-shop", "legacy.py shop");
+        let old_shop = self.fixture.python("old-shop", "legacy.py shop old");
         self.wait_for_traffic("old", &["old-stock", "old-mail", "ledger"]);
 
         // Step 1.
@@ -163,11 +163,11 @@ impl System {
         self.fixture.write("bridge.toml", incoming);
         let bridge = self.fixture.start_bridge();
         old_stock.stop();
-        let _stock = self.fixture.module("stock", &consumer_source("stock"));
+        let stock = self.fixture.module("stock", &consumer_source("stock"));
         let bridge = bridge.ready();
 
         // Step 2.
-        let _mail = self.fixture.module("mail", &consumer_source("mail"));
+        let mail = self.fixture.module("mail", &consumer_source("mail"));
         self.unbind("q.mail");
         self.wait_until_empty("q.mail");
         old_mail.stop();
@@ -199,22 +199,62 @@ impl System {
         block_until(|| self.numbers("stock", "old").pop() >= last);
         self.fixture.write("bridge.toml", &format!("module = 'shop'\n{outgoing}"));
         bridge.stop();
-        let _bridge = self.fixture.start_bridge();
+        let bridge = self.fixture.start_bridge();
         self.wait_for_traffic("new", &["stock", "ledger"]);
-        new_shop.stop();
 
-        for producer in ["old", "new"] {
+        // The way back. The old consumers print to other files this time.
+        self.fixture.pika(&json!(["queue_bind", "q.stock", "orders", "order.*"]));
+        new_shop.stop();
+        let last_shop = self.fixture.python("last-shop", "legacy.py shop last");
+        self.retire("shop-to-rabbitmq", bridge, || self.fixture.start_bridge().ready());
+        self.fixture.write("bridge.toml", incoming);
+        let bridge = self.fixture.start_bridge();
+        self.wait_for_traffic("last", &["stock"]);
+
+        self.fixture.pika(&json!(["queue_bind", "q.mail", "orders", "order.*"]));
+        let _mail = self.fixture.python("last-mail", "legacy.py consumer q.mail");
+        self.wait_until_empty("q.stock");
+        bridge.stop();
+        self.retire("mail", mail, || self.fixture.module("mail", &consumer_source("mail")));
+        let bridge = self.fixture.start_bridge();
+        self.wait_for_traffic("last", &["stock"]);
+
+        bridge.stop();
+        self.retire("stock", stock, || self.fixture.module("stock", &consumer_source("stock")));
+        let _stock = self.fixture.python("last-stock", "legacy.py consumer q.stock");
+        self.wait_for_traffic("last", &["last-stock", "last-mail"]);
+        last_shop.stop();
+
+        self.assert_nothing_lost();
+        assert_eq!(self.repeats(), after_kills, "nothing loops");
+    }
+
+    fn retire(&self, module: &str, mut process: Process, restart: impl Fn() -> Process) {
+        let run = |arguments: &str| self.fixture.command(arguments).output().unwrap();
+        let is_empty =
+            |line: &str| line.split_whitespace().take(2).eq([&format!("standalone.{module}"), "0"]);
+        loop {
+            block_until(|| text(&run("status").stdout).lines().any(is_empty));
+            process.stop();
+            if run(&format!("consumer remove {module}")).status.success() {
+                return;
+            }
+            process = restart();
+        }
+    }
+
+    fn assert_nothing_lost(&self) {
+        for producer in ["old", "new", "last"] {
             let sent = self.numbers(&format!("{producer}-shop"), producer);
             for consumer in ["stock", "mail", "ledger"] {
-                block_until(|| self.numbers(consumer, producer).last() >= sent.last());
-                let versions = [&format!("old-{consumer}"), consumer];
-                let handled = versions.map(|version| self.numbers(version, producer));
-                let handled = BTreeSet::from_iter(handled.concat());
+                let versions = ["old-", "", "last-"].map(|version| format!("{version}{consumer}"));
+                let handled = || versions.iter().flat_map(|it| self.numbers(it, producer));
+                block_until(|| handled().max().as_ref() >= sent.last());
+                let handled = BTreeSet::from_iter(handled());
                 let lost = Vec::from_iter(sent.iter().filter(|it| !handled.contains(it)));
                 assert!(lost.is_empty(), "{consumer} lacks the {producer} shop's {lost:?}");
             }
         }
-        assert_eq!(self.repeats(), after_kills, "nothing loops");
     }
 
     fn move_call(&self) {

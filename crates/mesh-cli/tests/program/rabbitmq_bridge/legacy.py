@@ -48,7 +48,7 @@ def consumer(queue):
     consume(queue, lambda _, method, __, order: print(method.routing_key, order["customer"], order["id"]))
 
 
-def shop():
+def shop(customer):
     """Places and cancels orders. Only the former have a message ID."""
     sent = 0
 
@@ -57,8 +57,8 @@ def shop():
         while not stopping:
             key, message_id = ("order.cancelled", None) if sent % 2 else ("order.placed", f"m{sent}")
             properties = pika.BasicProperties(message_id=message_id, delivery_mode=2)
-            channel.basic_publish("orders", key, json.dumps({"customer": "old", "id": sent}), properties)
-            print(key, "old", sent)
+            channel.basic_publish("orders", key, json.dumps({"customer": customer, "id": sent}), properties)
+            print(key, customer, sent)
             sent += 1
             time.sleep(0.01)
 
