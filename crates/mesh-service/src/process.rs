@@ -195,7 +195,7 @@ pub async fn connect_without_store(
 }
 
 /// The connections of a service.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Connections {
     /// Carries the module's events and calls.
     pub module: Connection,

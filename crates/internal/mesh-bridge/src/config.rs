@@ -235,10 +235,12 @@ impl ToRabbitMq {
             return Err(error(to.span(), "no queue has this address", hint));
         }
         let pattern = event.into_inner();
+        let overlaps = |other: &EventPattern| other.contains(&pattern) || pattern.contains(other);
+        if routes.iter().any(|it| overlaps(&it.pattern) && it.addresses.contains(to.get_ref())) {
+            let message = "an earlier route sends some of these events to the same address";
+            return Err(error(to.span(), message, "remove the narrower route"));
+        }
         match routes.iter_mut().find(|other| other.pattern.filters() == pattern.filters()) {
-            Some(other) if other.addresses.contains(to.get_ref()) => {
-                return Err(error(to.span(), "an earlier route is the same", "remove one of them"));
-            }
             Some(other) => other.addresses.push(to.into_inner()),
             None => routes.push(Outgoing { pattern, addresses: vec![to.into_inner()] }),
         }
@@ -359,7 +361,11 @@ mod tests {
             ("[[to_mesh]]\nevent = 'a'".to_owned(), "either `take` or `copy`"),
             (outgoing(to_e, "event = 'placed'"), "matches no event"),
             (outgoing(to_e, "event = 'order.placed'"), "lacks the name"),
-            (to("{ exchange = 'e', key = 'k' }"), "is the same"),
+            (to("{ exchange = 'e', key = 'k' }"), "the same address"),
+            (
+                outgoing("event = 'shop.a'", "to = { exchange = 'e', key = 'k' }"),
+                "the same address",
+            ),
             (to("{ exchange = '', key = '' }"), "no queue"),
             (to(&format!("{{ exchange = 'e', key = '{long}' }}")), "255"),
         ] {

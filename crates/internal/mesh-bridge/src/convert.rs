@@ -17,7 +17,7 @@ use mesh_sdk::{OutgoingEvent, PublishError, ReceivedEvent};
 use serde_json::value::RawValue;
 use sha2::{Digest as _, Sha256};
 
-use crate::config::{Incoming, Mode};
+use crate::config::{Events, Incoming, Mode};
 use crate::rabbitmq::text;
 
 const FROM_RABBITMQ: &str = "x-bridge-event";
@@ -30,6 +30,9 @@ const QUEUE: &str = "x-bridge-queue";
 const EXCHANGE: &str = "x-bridge-exchange";
 const KEY: &str = "x-bridge-key";
 const REASON: &str = "x-bridge-reason";
+
+/// The properties of a message must fit into one frame, which has 128 KiB by default.
+const MAX_HEADER_BYTES: usize = 120 * 1024;
 
 /// Why no retry can turn a message into an event.
 #[derive(Debug, thiserror::Error)]
@@ -106,7 +109,14 @@ pub(crate) fn to_unconverted(
     let original = &message.properties;
     let (exchange, key) = origin(route, message);
     let mut headers = original.headers().clone().unwrap_or_default().inner().clone();
+    let count = headers.len();
+    let mut room = MAX_HEADER_BYTES;
+    headers.retain(|name, value| {
+        room.checked_sub(encoded_len(name.as_str(), value)).inspect(|left| room = *left).is_some()
+    });
+    let dropped = (headers.len() < count).then(|| text(&(count - headers.len()).to_string()));
     let added = [
+        ("x-bridge-dropped-headers", dropped),
         (REASON, Some(text(&reason.to_string()))),
         (QUEUE, Some(text(route.queue.as_str()))),
         (EXCHANGE, Some(text(&exchange))),
@@ -136,22 +146,48 @@ pub(crate) fn to_unconverted(
     properties
 }
 
-/// Returns the exchange and the routing key with which the producer sent a message.
+/// Returns the exchange and the routing key that say what a message means.
+///
+/// A retry loop or an operator can return a message under a key that only addresses the queue, and its
+/// headers then have the original. They prove nothing otherwise: dead-lettering can also give a message
+/// a new meaning, as when an unpaid order expires, and services copy headers.
 fn origin(route: &Incoming, message: &Delivery) -> (String, String) {
-    // An operator has moved the message back from the unconverted queue.
+    let queue = route.queue.as_str();
+    let key = message.routing_key.as_str();
     let before_moving = || {
-        header(message, QUEUE).filter(|queue| queue == route.queue.as_str())?;
+        header(message, QUEUE).filter(|it| it == queue)?;
         header(message, EXCHANGE).zip(header(message, KEY))
     };
-    // The last entry of `x-death` is the oldest.
-    let before_dead_lettering = || {
+    let before_retrying = || {
         let deaths = message.properties.headers().as_ref()?.inner().get("x-death")?.as_array()?;
-        let oldest = deaths.as_slice().last()?.as_field_table()?.inner();
+        let deaths = Vec::from_iter(deaths.as_slice().iter().filter_map(|it| it.as_field_table()));
+        let is_here =
+            |it: &&FieldTable| it.inner().get("queue").and_then(as_text).as_deref() == Some(queue);
+        let is_returned = key == queue || deaths.iter().any(is_here);
+        // The last entry is the oldest.
+        let oldest = deaths.last().filter(|_| is_returned)?.inner();
         let key = oldest.get("routing-keys")?.as_array()?.as_slice().first()?;
         as_text(oldest.get("exchange")?).zip(as_text(key))
     };
-    let current = || (message.exchange.to_string(), message.routing_key.to_string());
-    before_moving().or_else(before_dead_lettering).unwrap_or_else(current)
+    let is_listed = matches!(&route.events, Events::ByKey(table) if table.contains_key(key));
+    let original = if is_listed { None } else { before_moving().or_else(before_retrying) };
+    original
+        .filter(|(exchange, key)| exchange.len().max(key.len()) <= u8::MAX.into())
+        .unwrap_or_else(|| (message.exchange.to_string(), key.to_owned()))
+}
+
+/// Returns at least the number of bytes that a header takes in a frame.
+fn encoded_len(name: &str, value: &AMQPValue) -> usize {
+    let content = if let Some(table) = value.as_field_table() {
+        table.inner().iter().map(|(name, value)| encoded_len(name.as_str(), value)).sum()
+    } else if let Some(array) = value.as_array() {
+        array.as_slice().iter().map(|value| encoded_len("", value)).sum()
+    } else {
+        let bytes = value.as_byte_array().map(|it| it.as_slice());
+        bytes.or(value.as_long_string().map(|it| it.as_bytes())).map_or(0, <[u8]>::len)
+    };
+    // The name's length, the type, and the longest number.
+    name.len() + 10 + content
 }
 
 fn header(message: &Delivery, name: &str) -> Option<String> {
@@ -166,7 +202,7 @@ pub(crate) fn full_name(module: &ModuleName, event: &EventName) -> String {
     format!("{module}.{event}")
 }
 
-fn digest(name: &str, body: &[u8]) -> String {
+pub(crate) fn digest(name: &str, body: &[u8]) -> String {
     format!("{:x}", hash([name.as_bytes(), body]))
 }
 

@@ -2,8 +2,10 @@
 
 mod config;
 mod convert;
+mod emitter;
 mod rabbitmq;
 mod status;
+mod store;
 mod to_mesh;
 mod to_rabbitmq;
 
@@ -13,15 +15,16 @@ use std::time::Duration;
 pub use config::{Config, ConfigError};
 use futures_util::future::join_all;
 use mesh_core::manifest::ModuleManifest;
-use mesh_core::port::{Connection, TransportError};
+use mesh_core::port::TransportError;
 use mesh_sdk::{Broker, Endpoint};
-use mesh_service::internal::{IfUnavailable, connect_without_store};
+use mesh_service::internal::{Connections, IfUnavailable, connect_without_store};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::rabbitmq::Client;
-use crate::status::Status;
+use crate::status::{Obstacle, Status};
+use crate::store::Store;
 
 /// The limit for each of the two steps of a shutdown, which together fit Docker's 10 s.
 const SHUTDOWN_STEP: Duration = Duration::from_secs(4);
@@ -73,12 +76,12 @@ impl Bridge {
         }
         check_login(&rabbitmq).await?;
 
-        if let Some((routes, Module { broker, .. })) = consumer {
+        if let Some((routes, module)) = consumer {
             let (status, waiting) = Status::new("to_rabbitmq", "all");
             let sink = Arc::new(to_rabbitmq::Sink::new(routes, &rabbitmq, &status));
-            let subscribe = || async { broker.subscribe_all(sink.handlers()?).await };
+            let subscribe = || async { module.broker.subscribe_all(sink.handlers()?).await };
             IfUnavailable::Wait.run(subscribe).await?;
-            bridge.background.spawn(sink.monitor(waiting));
+            bridge.background.spawn(sink.monitor(module, waiting));
             bridge.statuses.push(status);
         }
         if let Some((routes, module)) = emitter {
@@ -94,12 +97,11 @@ impl Bridge {
     }
 
     /// Connects as one of the bridge's modules.
-    ///
-    /// Its record of handled events is in memory. A store on disk would blame an event for each kill of
-    /// the process while the event waits for RabbitMQ, and dead-letter it after the third.
     async fn join(&mut self, manifest: &ModuleManifest) -> Result<Module, mesh_service::Error> {
         let connections = connect_without_store(manifest, &mut self.background).await?;
-        let broker = Broker::builder(connections.module).manifest(manifest).build()?;
+        let store = Arc::new(Store::new(connections.module.clock()));
+        let builder = Broker::builder(connections.module.clone());
+        let broker = builder.manifest(manifest).dedup_store(store).build()?;
         if connections.controller.is_none() && !manifest.emits.is_empty() {
             tracing::warn!(
                 "with a credential, the bridge cannot see whether a module consumes its events; \
@@ -107,7 +109,7 @@ impl Bridge {
             );
         }
         self.modules.push(broker.clone());
-        Ok(Module { broker, controller: connections.controller })
+        Ok(Module { broker, connections })
     }
 
     /// Returns whether every route is forwarding. The log says what the others wait for.
@@ -130,8 +132,13 @@ impl Bridge {
 #[derive(Clone)]
 struct Module {
     broker: Broker,
-    /// Can see the consumers. A credential does not permit that.
-    controller: Option<Connection>,
+    connections: Connections,
+}
+
+impl Module {
+    fn check_connection(&self) -> Result<(), Obstacle> {
+        if self.broker.health().is_connected() { Ok(()) } else { Err(Obstacle::MeshUnreachable) }
+    }
 }
 
 /// Reports a wrong URL or password at once. Later refusals are retried, like any other failure.

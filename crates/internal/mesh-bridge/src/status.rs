@@ -27,6 +27,8 @@ const SLOW_ANSWER: Duration = Duration::from_secs(5);
 pub(crate) enum Obstacle {
     #[error("the mesh is unreachable")]
     MeshUnreachable,
+    #[error("the connection to the mesh was interrupted")]
+    MeshReconnected,
     #[error("the mesh failed: {0}")]
     Mesh(#[from] mesh_service::Error),
     #[error("no module consumes {0}; start one, or correct the route's `event`")]
@@ -35,6 +37,8 @@ pub(crate) enum Obstacle {
     RabbitMq(#[from] TransportError),
     #[error("the queue has another consumer; stop that, or use `copy`")]
     OtherConsumer,
+    #[error("another copy of the bridge may have the queue: {0}")]
+    OtherCopy(TransportError),
     #[error("RabbitMQ stopped delivering")]
     Cancelled,
     #[error("no queue is bound to {0}")]

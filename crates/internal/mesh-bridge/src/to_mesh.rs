@@ -8,44 +8,50 @@
 //! | | Guard | Invariant |
 //! |---|---|---|
 //! | 1 | The mesh is reachable, a module consumes each event, and the queue has no other consumer | Nothing is taken that would reach nobody, or that belongs to an old service |
-//! | 2 | The channel is lost, another consumer appears, or the bridge stops | Prefetched messages return to the queue in their order |
+//! | 2 | The channel is lost, another consumer appears, or the bridge stops | Prefetched messages are finished if the channel lives, because a quorum queue would put them behind others that were returned |
 //! | 3 | Each message in progress is stored, in the mesh or as unconverted | A message is acknowledged only once it is stored |
 //!
 //! Every return to the queue counts towards its delivery limit, after which RabbitMQ discards the
 //! message. So a route never rejects a message, and keeps trying to store one even if it can no longer
 //! acknowledge it. An outage of any length then costs one delivery.
 
+use std::convert::Infallible;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::{Arc, Once};
+use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::future::{FusedFuture as _, join};
+use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
+use lapin::options::QueueDeclareOptions;
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Consumer};
-use mesh_admin::standalone;
 use mesh_core::port::{ErrorKind, Operation};
 use mesh_core::text::Printable;
-use mesh_sdk::{Endpoint, PublishError};
+use mesh_sdk::Endpoint;
 use metrics::Counter;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::Module;
 use crate::config::{Incoming, Mode};
-use crate::convert::{Unconvertible, full_name, to_event, to_unconverted};
+use crate::convert::{Unconvertible, to_event, to_unconverted};
+use crate::emitter::Emitter;
 use crate::rabbitmq::{Address, Client, failed, inspect};
 use crate::status::{CHECK_INTERVAL, Obstacle, Peer, Status, Wait};
 
 /// The prefetch of an ordered route. It must stay the same, because a quorum queue keeps the order of
 /// returned messages only if the next consumer takes all of them.
 const PREFETCH: u16 = 16;
+/// How long a detaching route keeps its prefetched messages from the next consumer.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
 const REPLY_SUCCESS: u16 = 200;
 
 /// A running incoming route.
 pub(crate) struct Source {
     route: Incoming,
-    mesh: Module,
+    emitter: Emitter,
     /// Each route has a connection, because RabbitMQ can close one for the failure of a single queue.
     consuming: Client,
     /// A resource alarm blocks a connection that publishes, and consuming must go on to relieve it.
@@ -66,8 +72,8 @@ impl Source {
         status: &Arc<Status>,
     ) -> Self {
         Self {
+            emitter: Emitter::new(mesh, &route),
             route,
-            mesh: mesh.clone(),
             consuming: Client::new(rabbitmq.clone()),
             publishing: Arc::clone(publishing),
             status: Arc::clone(status),
@@ -87,45 +93,33 @@ impl Source {
                 attached = self.status.retry(|| self.attach()) => attached,
             };
             drop(waiting);
-            let obstacle = self.forward_all(&channel, deliveries, &mut stop).await;
-            let wait = obstacle.map(|obstacle| self.status.wait_for(&obstacle));
-            close(&channel).await;
-            let Some(wait) = wait else { return };
-            waiting = wait;
+            match self.run_attached(&channel, deliveries, &mut stop).await {
+                Some(wait) => waiting = wait,
+                None => return,
+            }
         }
     }
 
     async fn attach(&self) -> Result<(Channel, Consumer), Obstacle> {
         // The binding of a copy comes first, so that it collects messages while the route waits.
         self.status.answer_of(Peer::RabbitMq, self.create_queues()).await?;
-        self.status.answer_of(Peer::Mesh, self.check_mesh()).await?;
+        self.status.answer_of(Peer::Mesh, self.emitter.check()).await?;
         self.status.answer_of(Peer::Queue(self.route.queue.clone()), self.consume()).await
     }
 
     async fn create_queues(&self) -> Result<(), Obstacle> {
-        let Incoming { queue, mode, unconverted, .. } = &self.route;
-        self.consuming.ensure_queue(unconverted).await?;
-        if let Mode::Copy(Address { exchange, key }) = mode {
-            self.consuming.ensure_queue(queue).await?;
-            let [queue, exchange, key] = [queue, exchange, key].map(Clone::clone);
-            let channel = self.consuming.channel().await?;
-            let bound = channel.queue_bind(queue, exchange, key, <_>::default(), <_>::default());
-            bound.await.map_err(failed(Operation::Assert))?;
+        self.consuming.ensure_queue(&self.route.unconverted).await?;
+        if let Mode::Copy(_) = self.route.mode {
+            self.consuming.ensure_queue(&self.route.queue).await?;
         }
-        Ok(())
+        self.bind_copy(&self.consuming.channel().await?).await
     }
 
-    async fn check_mesh(&self) -> Result<(), Obstacle> {
-        if !self.mesh.broker.health().is_connected() {
-            return Err(Obstacle::MeshUnreachable);
-        }
-        let Some(controller) = &self.mesh.controller else { return Ok(()) };
-        let module = &self.route.module;
-        for event in self.route.events.names() {
-            let is_consumed = standalone::is_consumed(controller, module, event).await;
-            if !is_consumed.map_err(mesh_service::Error::from)? {
-                return Err(Obstacle::Unconsumed(full_name(module, event)));
-            }
+    async fn bind_copy(&self, channel: &Channel) -> Result<(), Obstacle> {
+        if let Mode::Copy(Address { exchange, key }) = &self.route.mode {
+            let [queue, exchange, key] = [&self.route.queue, exchange, key].map(Clone::clone);
+            let bound = channel.queue_bind(queue, exchange, key, <_>::default(), <_>::default());
+            bound.await.map_err(failed(Operation::Assert))?;
         }
         Ok(())
     }
@@ -134,10 +128,11 @@ impl Source {
     /// `exclusive`, and queues with a single active consumer refuse it.
     async fn consume(&self) -> Result<(Channel, Consumer), Obstacle> {
         let queue = &self.route.queue;
-        let channel = self.consuming.channel().await?;
-        if inspect(&channel, queue).await?.consumer_count() > 0 {
+        if inspect(&self.consuming.channel().await?, queue).await?.consumer_count() > 0 {
             return Err(Obstacle::OtherConsumer);
         }
+        self.lock().await?;
+        let channel = self.consuming.channel().await?;
         let prefetch = PREFETCH.max(2 * self.route.concurrency);
         channel.basic_qos(prefetch, <_>::default()).await.map_err(failed(Operation::Consume))?;
         // This is the default priority, but a stream refuses the argument. It must not be taken,
@@ -154,51 +149,91 @@ impl Source {
         Ok((channel, deliveries))
     }
 
+    /// Declares an exclusive queue, which lasts as long as the connection. Without it, two copies that
+    /// start together would both count no consumer. A user without the permission must run only one.
+    async fn lock(&self) -> Result<(), Obstacle> {
+        let mut name = format!("bridge-lock.{}", self.route.queue);
+        name.truncate(name.floor_char_boundary(u8::MAX.into()));
+        let exclusive = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
+        let channel = self.consuming.channel().await?;
+        let declared = channel.queue_declare(name.into(), exclusive, FieldTable::default()).await;
+        match declared.map_err(failed(Operation::Assert)) {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Broker => Err(Obstacle::OtherCopy(error)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Forwards messages until the route must detach. Returns `None` if the bridge is stopping.
-    async fn forward_all(
+    async fn run_attached(
         &self,
         channel: &Channel,
         deliveries: Consumer,
         stop: &mut watch::Receiver<()>,
-    ) -> Option<Obstacle> {
-        let end = pin!(async {
-            tokio::select! {
-                _ = stop.changed() => None,
-                obstacle = self.watch_queue(channel) => Some(obstacle),
-            }
-        });
+    ) -> Option<Wait> {
+        let tag = deliveries.tag();
+        let mut forwarding = pin!(self.forward_all(channel, deliveries).fuse());
+        let wait = tokio::select! {
+            () = &mut forwarding => Some(self.status.wait_for(&Obstacle::Cancelled)),
+            obstacle = self.watch_queue(channel) => Some(self.status.wait_for(&obstacle)),
+            never = self.watch_mesh() => match never {},
+            _ = stop.changed() => None,
+        };
+        if !forwarding.is_terminated() {
+            let cancel = channel.basic_cancel(tag, <_>::default());
+            let _ = timeout(FINISH_TIMEOUT, join(cancel, &mut forwarding)).await;
+        }
+        close(channel).await;
+        if !forwarding.is_terminated() {
+            forwarding.await;
+        }
+        wait
+    }
+
+    /// Returns once the deliveries have ended, and each message in progress is stored.
+    async fn forward_all(&self, channel: &Channel, deliveries: Consumer) {
         // RabbitMQ delivers the prefetched messages of a lost channel again.
         let is_open = || channel.status().connected();
-        let deliveries = deliveries.scan((), |(), next| ready(next.ok().filter(|_| is_open())));
-        let mut messages = deliveries.take_until(end);
-        (messages.by_ref().map(|message| self.forward(message)))
+        deliveries
+            .scan((), |(), next| ready(next.ok().filter(|_| is_open())))
+            .map(|message| self.forward(message))
             .buffer_unordered(self.route.concurrency.into())
             .filter_map(ready)
             // Later messages do not wait for an unconverted one. The prefetch limits their number.
             .for_each_concurrent(None, |(message, reason)| self.set_aside(message, reason))
             .await;
-        messages.take_result().unwrap_or(Some(Obstacle::Cancelled))
     }
 
     /// Returns when the channel has failed, or the queue has a second consumer.
     async fn watch_queue(&self, channel: &Channel) -> Obstacle {
         let queue = &self.route.queue;
-        // The route itself is a consumer, so a count of zero means that the queue has not answered.
-        let count = || async {
+        let check = || async {
             loop {
                 sleep(CHECK_INTERVAL).await;
-                match inspect(channel, queue).await.map(|queue| queue.consumer_count()) {
-                    Ok(0) => {}
-                    answer => return answer,
+                // Deleting an exchange also deletes its bindings.
+                self.bind_copy(channel).await?;
+                match inspect(channel, queue).await?.consumer_count() {
+                    // The route itself is a consumer, so the queue has not answered.
+                    0 => {}
+                    1 => return Ok(()),
+                    _ => return Err(Obstacle::OtherConsumer),
                 }
             }
         };
         loop {
-            match self.status.answer_of(Peer::Queue(queue.clone()), count()).await {
-                Ok(1) => {}
-                Ok(_) => return Obstacle::OtherConsumer,
-                Err(error) => return error.into(),
+            if let Err(obstacle) = self.status.answer_of(Peer::Queue(queue.clone()), check()).await
+            {
+                return obstacle;
             }
+        }
+    }
+
+    /// Keeps the status true while no message arrives.
+    async fn watch_mesh(&self) -> Infallible {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            self.status.retry(|| self.emitter.check_if_changed()).await;
         }
     }
 
@@ -225,15 +260,7 @@ impl Source {
     /// Returns the counter of the outcome once the mesh has the event.
     async fn publish(&self, message: &Delivery) -> Result<&Counter, Unconvertible> {
         let Some((event, data)) = to_event(&self.route, message)? else { return Ok(&self.skipped) };
-        let attempt = || async {
-            let publish = self.mesh.broker.publish(event.clone(), data);
-            match self.status.answer_of(Peer::Mesh, publish).await {
-                Err(PublishError::Transport(error)) if error.kind() != ErrorKind::TooLarge => {
-                    Err(mesh_service::Error::from(PublishError::Transport(error)).into())
-                }
-                result => Ok(result),
-            }
-        };
+        let attempt = || self.status.answer_of(Peer::Mesh, self.emitter.publish(&event, data));
         self.status.retry(attempt).await?;
         Ok(&self.forwarded)
     }

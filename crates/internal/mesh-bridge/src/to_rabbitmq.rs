@@ -14,6 +14,7 @@ use mesh_sdk::{Endpoint, HandlerError, Handlers, ReceivedEvent, SubscribeError, 
 use metrics::Counter;
 use tokio::time::sleep;
 
+use crate::Module;
 use crate::config::Outgoing;
 use crate::convert::to_message;
 use crate::rabbitmq::{Address, Client, failed};
@@ -85,8 +86,11 @@ impl Sink {
     }
 
     /// Keeps the status true while no event arrives. Runs until the future is dropped.
-    pub(crate) async fn monitor(self: Arc<Self>, starting: Wait) {
-        let check = || self.status.answer_of(Peer::RabbitMq, self.check_exchanges());
+    pub(crate) async fn monitor(self: Arc<Self>, mesh: Module, starting: Wait) {
+        let check = || async {
+            mesh.check_connection()?;
+            self.status.answer_of(Peer::RabbitMq, self.check_exchanges()).await
+        };
         self.status.retry(check).await;
         drop(starting);
         loop {

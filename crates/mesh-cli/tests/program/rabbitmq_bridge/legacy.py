@@ -102,7 +102,7 @@ def remote():
         publish(exchange, key, body, {"correlation_id": b"\xff\xfe", "message_id": b"\xff"})
 
     def receive(queue, outcome="ack"):
-        method, properties, body = next(channel.consume(queue))
+        method, properties, body = next(channel.consume(queue, inactivity_timeout=120))
         channel.cancel()
         if outcome == "ack":
             channel.basic_ack(method.delivery_tag)
@@ -118,6 +118,13 @@ def remote():
         if exchange:
             channel.exchange_declare(exchange, "topic", durable=True)
             channel.queue_bind(queue, exchange, key)
+
+    def return_all(queue):
+        """Does what a consumer with a large prefetch does when it stops."""
+        other = connect()
+        other.basic_qos(prefetch_count=1000)
+        list(itertools.islice(other.consume(queue), depth(queue)))
+        other.connection.close()
 
     def reconnect():
         nonlocal channel

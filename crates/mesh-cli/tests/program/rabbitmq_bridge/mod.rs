@@ -7,6 +7,7 @@ mod fixture;
 mod guide;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use mesh_tests::servers::rabbit::{self, Account};
 use mesh_tests::wait::block_until;
@@ -116,8 +117,13 @@ async fn every_type_of_queue_is_left_to_another_consumer() {
         bridge.stop();
         fixture.pika(&json!(["queue_delete", "q"]));
     }
+
+    // A copy that has started at the same moment is not a consumer yet.
+    fixture.pika(&json!(["queue_declare", "bridge-lock.q", false, false, true]));
     fixture.pika(&json!(["declare", "q", { "x-queue-type": "stream" }]));
-    fixture.bridge(TAKE).waiting_for("stream");
+    let bridge = fixture.bridge(TAKE).waiting_for("another copy");
+    fixture.pika(&json!(["queue_delete", "bridge-lock.q"]));
+    bridge.waiting_for("stream");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,16 +136,23 @@ async fn full_tier_outage_of_the_mesh_uses_one_delivery() {
     fixture.nats.stop().await.unwrap();
     fixture.pika(&json!(["publish", "", "q", "1", { "message_id": "a" }]));
     fixture.pika(&json!(["publish", "", "q", "2"]));
-    let bridge = bridge.waiting_for("the mesh has not answered");
+    block_until(|| fixture.pika(&json!(["depth", "q"])) == 0);
+    let bridge = bridge.waiting_for("the mesh is unreachable");
     fixture.proxy.cut().await;
-    let bridge = bridge.waiting_for("the mesh failed");
-    fixture.proxy.cut().await;
-    drop(bridge);
+    drop(bridge.waiting_for("RabbitMQ failed"));
     drop(fixture.bridge(TAKE).waiting_for("waiting for the broker"));
 
-    let _bridge = fixture.bridge(TAKE);
+    let bridge = fixture.bridge(TAKE);
     fixture.nats.start().await.unwrap();
     fixture.expect_events(&["placed 1", "placed 2"]);
+
+    // An idle route shows the outage, and a busy one still gives way to another consumer.
+    let bridge = bridge.ready();
+    fixture.nats.stop().await.unwrap();
+    bridge.wait_for_http("/metrics", "route=\"q\"} 0\n");
+    fixture.pika(&json!(["publish", "", "q", "3"]));
+    block_until(|| fixture.pika(&json!(["depth", "q"])) == 0);
+    assert_eq!(fixture.pika(&json!(["receive", "q"]))["body"], "3");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,22 +187,72 @@ async fn only_repeats_of_a_message_share_an_event_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn concurrent_route_forwards_a_backlog_and_a_clean_restart_repeats_nothing() {
+async fn clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum", "x-delivery-limit": 20 }]));
+    let _new = fixture.consumer("new", "shop.>");
+    for concurrency in [1, 8] {
+        let expected = Vec::from_iter((0..200).map(|number| format!("placed {number}")));
+        for number in 0..expected.len() {
+            fixture.pika(&json!(["publish", "", "q", number.to_string()]));
+        }
+        fixture.pika(&json!(["return_all", "q"]));
+        // The link is so slow that the first bridge stops in the middle of the backlog.
+        fixture.proxy.delay(Duration::from_millis(100));
+        let routes = TAKE.replace(" }", &format!(", concurrency = {concurrency} }}"));
+        fixture.bridge(&routes).ready().stop();
+        fixture.proxy.delay(Duration::ZERO);
+        let bridge = fixture.bridge(&routes);
+        block_until(|| BTreeSet::from_iter(fixture.read("new").lines()).len() == expected.len());
+        bridge.stop();
+        let events = fixture.read("new");
+        assert_eq!(events.lines().count(), expected.len());
+        assert!(concurrency > 1 || events.lines().eq(&expected), "{events}");
+        fixture.write("new", "");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn route_notices_a_mesh_that_has_lost_its_consumers() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     fixture.pika(&json!(["declare", "q", {}]));
-    for number in 0..400 {
-        fixture.pika(&json!(["publish", "", "q", number.to_string()]));
-    }
+    let new = fixture.consumer("new", "shop.>");
+    let bridge = fixture.bridge(TAKE).ready();
+    new.stop();
+    // The SDK repeats the publish that is in progress, which then succeeds in a new stream.
+    fixture.nats.pause().unwrap();
+    fixture.pika(&json!(["publish", "", "q", "1"]));
+    block_until(|| fixture.pika(&json!(["depth", "q"])) == 0);
+    fixture.nats.kill().unwrap();
+    std::fs::remove_dir_all(fixture.nats.store_dir()).unwrap();
+    fixture.nats.start().await.unwrap();
+    let _bridge = bridge.waiting_for("no module consumes");
     let _new = fixture.consumer("new", "shop.>");
-    // The link is so slow that the first bridge stops in the middle of the backlog.
-    fixture.proxy.delay(std::time::Duration::from_millis(100));
-    let routes = "to_mesh = [{ take = 'q', event = 'placed', concurrency = 8 }]";
-    fixture.bridge(routes).ready().stop();
-    fixture.proxy.delay(std::time::Duration::ZERO);
-    let _bridge = fixture.bridge(TAKE);
-    block_until(|| fixture.read("new").contains("placed 399\n"));
-    let events = fixture.read("new");
-    assert_eq!((events.lines().count(), BTreeSet::from_iter(events.lines()).len()), (400, 400));
+    fixture.expect_events(&["placed 1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn original_key_counts_only_for_a_message_that_has_returned() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
+    let _new = fixture.consumer("new", "shop.>");
+    let routes = "to_mesh = [{ take = 'q', event = { a = 'placed', b = 'cancelled' } }]";
+    let bridge = fixture.bridge(routes).ready();
+    for (data, exchange, key, died_in) in [
+        ("1", "", "q", "delay"),
+        ("2", "orders", "retry", "q"),
+        ("3", "orders", "b", "unpaid"),
+        ("4", "orders", "b", "q"),
+        ("5", "orders", "expired", "unpaid"),
+    ] {
+        let death = json!({ "queue": died_in, "exchange": "orders", "routing-keys": ["a"] });
+        fixture
+            .pika(&json!(["publish", exchange, key, data, { "headers": { "x-death": [death] } }]));
+    }
+    bridge.wait_for_count("q", "unconverted", 1);
+    fixture.expect_events(&["placed 1", "placed 2", "cancelled 3", "cancelled 4"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -221,6 +284,7 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
         ("a", "[".repeat(200) + &"]".repeat(200), "cannot serialize"),
         ("b", "2".to_owned(), "no event for the routing key \"b\""),
     ];
+    let full_frame = json!({ "headers": { "large": "x".repeat(130_950), "small": 1 } });
     for (key, body, _) in &messages {
         fixture.pika(&json!(["publish", "orders", key, body, properties]));
     }
@@ -231,6 +295,8 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     fixture.hosts[0].account(&account("^amq\\.default$")).await.unwrap();
     bridge.wait_for_count("q", "unconverted", messages.len());
     assert_eq!(bridge.log().matches("never replies").count(), 1);
+    fixture.pika(&json!(["publish", "orders", "a", "?", full_frame]));
+    bridge.wait_for_count("q", "unconverted", messages.len() + 1);
     bridge.ready().stop();
 
     let _bridge = fixture.bridge("to_mesh = [{ take = 'q', event = { b = 'paid' } }]");
@@ -250,6 +316,8 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     }
     fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#, "paid 2"]);
     assert_eq!(fixture.pika(&json!(["depth", "other"])), 0);
+    let headers = &fixture.receive(UNCONVERTED, "ack")["properties"]["headers"];
+    assert_eq!((&headers["small"], &headers["x-bridge-dropped-headers"]), (&json!(1), &json!("1")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -279,6 +347,30 @@ async fn nothing_loops_or_doubles_through_copies_and_retry_queues() {
     fixture.expect("old", &["2", "3"]);
     bridge.wait_for_count("bridge.shop.jobs.*", "skipped", 2);
     bridge.wait_for_count("all", "skipped", 2);
+
+    // The copy binds its queue again.
+    fixture.pika(&json!(["exchange_delete", "jobs"]));
+    let bridge = bridge.waiting_for("route=\"bridge.shop.jobs.*\"");
+    fixture.pika(&json!(["exchange_declare", "jobs", "topic"]));
+    let _bridge = bridge.ready();
+    fixture.pika(&json!(["publish", "jobs", "job", "4"]));
+    fixture.expect_events(&["job 1", "failed 1", "job 2", "job 3", "job 4"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn dead_letter_is_replayed_although_its_echo_was_skipped() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", {}]));
+    let _new = fixture.consumer("new", "shop.>");
+    let echo = "[{ event = 'shop.placed', to = { exchange = '', key = 'q' } }, ";
+    let bridge = fixture.bridge(&format!("{TAKE}{}", SEND.replace('[', echo))).ready();
+    fixture.emit("placed", 1);
+    bridge.wait_for_count("all", "skipped", 1);
+    fixture.pika(&json!(["declare", "out", {}]));
+    block_until(|| fixture.mesh("dlq list").contains("shop.placed"));
+    fixture.mesh("dlq replay --event shop.placed");
+    fixture.expect("out", &["1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
