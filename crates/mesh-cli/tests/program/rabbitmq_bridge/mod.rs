@@ -1,7 +1,12 @@
 //! Tests of `mesh bridge`, with old services in pika and new ones in Python.
 //!
 //! Routes keep their order, so a test proves that nothing arrived by receiving a later message.
-#![allow(clippy::print_stderr, clippy::future_not_send, reason = "test helpers")]
+#![allow(
+    clippy::print_stderr,
+    clippy::future_not_send,
+    clippy::expect_used,
+    reason = "test helpers"
+)]
 
 mod fixture;
 mod guide;
