@@ -198,7 +198,7 @@ async fn announce_bindings(
     manifest: &ModuleManifest,
 ) -> Result<Vec<Subscription>, Error> {
     let mut subscriptions = Vec::new();
-    if !is_nats(controller) && !manifest.name.as_str().ends_with(BRIDGE_SUFFIX) {
+    if !is_nats(controller) && !manifest.is_bridge() {
         for filter in EventPattern::minimal_filters(&manifest.consumes) {
             let filter = Filter::new(format!("{BINDINGS}.{filter}"))?;
             subscriptions.push(controller.transport().subscribe(filter, <_>::default()).await?);
@@ -278,7 +278,9 @@ impl Registration {
                 "keeping a setting that is not the default"
             );
         }
-        if let Some(floor) = find_floor(controller, &spec.reference).await? {
+        // A bridge emits under the name of a producer, whose consumer it does not use.
+        let is_only_emitter = manifest.is_bridge() && manifest.consumes.is_empty();
+        if !is_only_emitter && let Some(floor) = find_floor(controller, &spec.reference).await? {
             warn_about_unhandled(manifest, &spec.filters, &floor.filters);
         }
         Ok(registration)
@@ -644,7 +646,9 @@ fn streams(controller: &Connection) -> Topology {
     }
 }
 
-fn is_nats(controller: &Connection) -> bool {
+/// Returns whether the broker is NATS, which unlike AMQP can list what each consumer receives.
+#[must_use]
+pub fn is_nats(controller: &Connection) -> bool {
     controller.transport().capabilities().has(Capability::Sequences)
 }
 

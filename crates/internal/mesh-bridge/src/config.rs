@@ -7,13 +7,15 @@ use std::ops::Range;
 use lapin::types::ShortString;
 use mesh_admin::standalone::BRIDGE_SUFFIX;
 use mesh_core::credential::redact_url;
-use mesh_core::manifest::{EventPattern, ModuleManifest, from_toml};
+use mesh_core::manifest::{BRIDGE_SDK, EventPattern, ModuleManifest, from_toml};
 use mesh_core::name::{EventName, ModuleName};
+use mesh_core::text::Printable;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use toml::Spanned;
 
+use crate::convert::full_name;
 use crate::rabbitmq::Address;
 
 const MAX_CONCURRENCY: u16 = 256;
@@ -24,6 +26,7 @@ const REFERENCE: &str = "docs/reference/bridge.md describes every key";
 pub struct Config {
     pub(crate) to_mesh: Option<Side<Incoming>>,
     pub(crate) to_rabbitmq: Option<Side<Outgoing>>,
+    warnings: Vec<Warning>,
 }
 
 /// The routes of one direction, and the module that runs them.
@@ -81,6 +84,25 @@ pub struct ConfigError {
     pub hint: &'static str,
 }
 
+/// Routes that are valid, but often a mistake.
+#[derive(Debug, thiserror::Error)]
+enum Warning {
+    /// This is right for a queue that is split by priority or into shards.
+    #[error(
+        "the queues {} and {} both become {event}, so a message that reaches both is handled \
+         twice; one route serves any number of modules",
+        Printable(queues[0].as_str()),
+        Printable(queues[1].as_str())
+    )]
+    SharedEvent { queues: [ShortString; 2], event: String },
+    /// This is right if the events of several modules must share one order.
+    #[error(
+        "{pattern} matches events of the module {emitter}; for those of {module}, write \
+         {module}.{pattern}"
+    )]
+    OtherEmitter { pattern: EventPattern, emitter: ModuleName, module: ModuleName },
+}
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
@@ -130,17 +152,24 @@ impl Config {
         }
 
         let emits = Vec::from_iter(emits.iter().map(|event| event.as_str()));
-        let emitter = format!("name = \"{module}\"\nversion = \"0.1.0\"\nemits = {emits:?}\n");
+        let common = format!("version = \"0.1.0\"\nsdk = \"{BRIDGE_SDK}\"");
+        let emitter = format!("name = \"{module}\"\n{common}\nemits = {emits:?}\n");
         let consumes = Vec::from_iter(outgoing.iter().map(|route| route.pattern.as_str()));
         // A handler waits for RabbitMQ, so it gets the longest timeout.
         let consumer = format!(
-            "name = \"{module}{BRIDGE_SUFFIX}\"\nversion = \"0.1.0\"\nconsumes = {consumes:?}\n\n\
+            "name = \"{module}{BRIDGE_SUFFIX}\"\n{common}\nconsumes = {consumes:?}\n\n\
              [delivery]\nordered = true\nhandler_timeout = \"24h\"\n"
         );
         Ok(Self {
+            warnings: find_warnings(module.get_ref(), &incoming, &outgoing),
             to_mesh: Side::new(incoming, emitter, &module)?,
             to_rabbitmq: Side::new(outgoing, consumer, &module)?,
         })
+    }
+
+    /// Describes the routes that are valid, but often a mistake.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.warnings.iter().map(ToString::to_string)
     }
 
     /// Returns the manifest of each direction that has routes, with the text of its file.
@@ -234,11 +263,21 @@ impl ToRabbitMq {
             let hint = "with the exchange \"\", the key is the name of a queue";
             return Err(error(to.span(), "no queue has this address", hint));
         }
+        if has_wildcard(to.get_ref().key.as_str()) {
+            let hint = "write a route for each event, with the key that the old producer uses";
+            return Err(error(
+                to.span(),
+                "the key has a wildcard, which would be sent as is",
+                hint,
+            ));
+        }
         let pattern = event.into_inner();
-        let overlaps = |other: &EventPattern| other.contains(&pattern) || pattern.contains(other);
+        let overlaps = |other: &EventPattern| {
+            other.filters().iter().any(|it| pattern.filters().iter().any(|own| own.overlaps(it)))
+        };
         if routes.iter().any(|it| overlaps(&it.pattern) && it.addresses.contains(to.get_ref())) {
             let message = "an earlier route sends some of these events to the same address";
-            return Err(error(to.span(), message, "remove the narrower route"));
+            return Err(error(to.span(), message, "give each event one route to this address"));
         }
         match routes.iter_mut().find(|other| other.pattern.filters() == pattern.filters()) {
             Some(other) => other.addresses.push(to.into_inner()),
@@ -258,8 +297,7 @@ impl Events {
             return Err(error(span, message, "omit the module's name, which the bridge adds"));
         }
         if let Self::ByKey(table) = &events {
-            let has_wildcard = |key: &String| key.split('.').any(|word| matches!(word, "*" | "#"));
-            if table.is_empty() || table.keys().any(has_wildcard) {
+            if table.is_empty() || table.keys().any(|key| has_wildcard(key)) {
                 let hint = "list each key, or give one event for the whole queue";
                 return Err(error(span, "expected routing keys without wildcards", hint));
             }
@@ -314,6 +352,37 @@ impl<'de> Deserialize<'de> for Events {
     }
 }
 
+fn find_warnings(
+    module: &ModuleName,
+    incoming: &[Incoming],
+    outgoing: &[Outgoing],
+) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    let mut first_queues = BTreeMap::new();
+    for Incoming { queue, events, .. } in incoming {
+        for event in BTreeSet::from_iter(events.names()) {
+            let first = *first_queues.entry(event).or_insert(queue);
+            if first != queue {
+                let queues = [first.clone(), queue.clone()];
+                warnings.push(Warning::SharedEvent { queues, event: full_name(module, event) });
+            }
+        }
+    }
+    for Outgoing { pattern, .. } in outgoing {
+        // A wildcard is not a valid name.
+        let emitter = pattern.as_str().split('.').next().and_then(|it| ModuleName::new(it).ok());
+        if let Some(emitter) = emitter.filter(|emitter| emitter != module) {
+            let (pattern, module) = (pattern.clone(), module.clone());
+            warnings.push(Warning::OtherEmitter { pattern, emitter, module });
+        }
+    }
+    warnings
+}
+
+fn has_wildcard(key: &str) -> bool {
+    key.split('.').any(|word| matches!(word, "*" | "#"))
+}
+
 fn queue_name(name: String, span: Range<usize>) -> Result<ShortString, ConfigError> {
     let message = format!("the queue's name has {} bytes, expected 1 to 255", name.len());
     let name = ShortString::try_new(name).ok().filter(|name| !name.as_str().is_empty());
@@ -362,10 +431,8 @@ mod tests {
             (outgoing(to_e, "event = 'placed'"), "matches no event"),
             (outgoing(to_e, "event = 'order.placed'"), "lacks the name"),
             (to("{ exchange = 'e', key = 'k' }"), "the same address"),
-            (
-                outgoing("event = 'shop.a'", "to = { exchange = 'e', key = 'k' }"),
-                "the same address",
-            ),
+            (outgoing("event = '*.a'", "to = { exchange = 'e', key = 'k' }"), "the same address"),
+            (to("{ exchange = 'e', key = 'order.*' }"), "has a wildcard"),
             (to("{ exchange = '', key = '' }"), "no queue"),
             (to(&format!("{{ exchange = 'e', key = '{long}' }}")), "255"),
         ] {

@@ -61,7 +61,8 @@ pub(crate) fn to_event<'a>(
 
     let is_echo = header(message, DIGEST).is_some_and(|it| it == digest(&name, &message.data));
     let echoed_id = header(message, ID).filter(|_| is_echo).and_then(|id| EventId::new(id).ok());
-    let message_id = message.properties.message_id().as_ref().map(ShortString::as_str);
+    let properties = &message.properties;
+    let message_id = properties.message_id().as_ref().map(ShortString::as_str);
     // A binary ID arrives with some bytes replaced, so it may no longer be unique.
     let message_id = message_id.filter(|id| !id.is_empty() && !id.contains('\x1f'));
     let id = match (echoed_id, &route.mode, message_id) {
@@ -71,8 +72,10 @@ pub(crate) fn to_event<'a>(
         (Some(id), Mode::Take, _) => id,
         // Producers reuse message IDs, so everything that tells messages apart counts.
         (None, _, Some(id)) => {
-            let parts = [&name, route.queue.as_str(), &exchange, &key, id].map(str::as_bytes);
-            let hash = hash(parts.into_iter().chain([message.data.as_slice()]));
+            let correlation = properties.correlation_id().as_ref().map_or("", ShortString::as_str);
+            let texts = [&name, route.queue.as_str(), &exchange, &key, id, correlation];
+            let time = properties.timestamp().unwrap_or_default().to_be_bytes();
+            let hash = hash(texts.map(str::as_bytes).into_iter().chain([&time, &message.data[..]]));
             EventId::from_hash(std::array::from_fn(|index| hash[index]))
         }
         (None, _, None) => EventId::from_hash(rand::random()),

@@ -3,6 +3,9 @@
 //! Both brokers confirm an event that has no consumer, and a broker can come back without its storage.
 //! So the consumers are checked again after each reconnect, before anything more is acknowledged.
 
+use std::convert::Infallible;
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
 use mesh_admin::standalone;
 use mesh_core::name::{EventName, ModuleName};
@@ -11,11 +14,15 @@ use mesh_sdk::{OutgoingEvent, PublishError};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::task::unconstrained;
+use tokio::time::sleep;
 
 use crate::Module;
 use crate::config::Incoming;
 use crate::convert::full_name;
 use crate::status::Obstacle;
+
+/// Listing the consumers is too expensive for every second.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Emitter {
     mesh: Module,
@@ -60,6 +67,18 @@ impl Emitter {
             *checked = Some(current);
         }
         Ok(current)
+    }
+
+    /// Withdraws the latest check when an operator has removed a consumer. On AMQP that looks like a
+    /// stopped module, which must not hold up the route's other events.
+    pub(crate) async fn watch_consumers(&self) -> Infallible {
+        let can_list = self.mesh.connections.controller.as_ref().is_some_and(standalone::is_nats);
+        loop {
+            sleep(LIST_INTERVAL).await;
+            if can_list && matches!(self.check().await, Err(Obstacle::Unconsumed(_))) {
+                *self.checked.lock().await = None;
+            }
+        }
     }
 
     /// Publishes once. The inner error means that the mesh can never accept the event.

@@ -64,6 +64,7 @@ impl Bridge {
     /// Fails if a broker refuses the login, or if the credential is another module's.
     pub async fn start(config: Config, rabbitmq: Endpoint) -> Result<Self, Error> {
         status::describe_metrics();
+        config.warnings().for_each(|warning| tracing::warn!("{warning}"));
         let mut bridge = Self::default();
         // Joining comes first, so that outgoing events are kept while RabbitMQ is unreachable.
         let mut emitter = None;

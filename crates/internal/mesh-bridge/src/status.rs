@@ -39,6 +39,8 @@ pub(crate) enum Obstacle {
     OtherConsumer,
     #[error("another copy of the bridge may have the queue: {0}")]
     OtherCopy(TransportError),
+    #[error("the routes are on standby; another bridge with this `module` may be running")]
+    Standby,
     #[error("RabbitMQ stopped delivering")]
     Cancelled,
     #[error("no queue is bound to {0}")]

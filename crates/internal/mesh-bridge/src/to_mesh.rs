@@ -101,16 +101,18 @@ impl Source {
     }
 
     async fn attach(&self) -> Result<(Channel, Consumer), Obstacle> {
-        // The binding of a copy comes first, so that it collects messages while the route waits.
-        self.status.answer_of(Peer::RabbitMq, self.create_queues()).await?;
+        // This comes first, so that the queue exists and collects messages while the route waits.
+        self.status.answer_of(Peer::RabbitMq, self.declare_queues()).await?;
         self.status.answer_of(Peer::Mesh, self.emitter.check()).await?;
         self.status.answer_of(Peer::Queue(self.route.queue.clone()), self.consume()).await
     }
 
-    async fn create_queues(&self) -> Result<(), Obstacle> {
+    async fn declare_queues(&self) -> Result<(), Obstacle> {
         self.consuming.ensure_queue(&self.route.unconverted).await?;
-        if let Mode::Copy(_) = self.route.mode {
-            self.consuming.ensure_queue(&self.route.queue).await?;
+        match self.route.mode {
+            // Declaring a queue that has `x-expires` renews its lease.
+            Mode::Take => drop(inspect(&self.consuming.channel().await?, &self.route.queue).await?),
+            Mode::Copy(_) => self.consuming.ensure_queue(&self.route.queue).await?,
         }
         self.bind_copy(&self.consuming.channel().await?).await
     }
@@ -178,6 +180,7 @@ impl Source {
             () = &mut forwarding => Some(self.status.wait_for(&Obstacle::Cancelled)),
             obstacle = self.watch_queue(channel) => Some(self.status.wait_for(&obstacle)),
             never = self.watch_mesh() => match never {},
+            never = self.emitter.watch_consumers() => match never {},
             _ = stop.changed() => None,
         };
         if !forwarding.is_terminated() {

@@ -89,6 +89,10 @@ impl Sink {
     pub(crate) async fn monitor(self: Arc<Self>, mesh: Module, starting: Wait) {
         let check = || async {
             mesh.check_connection()?;
+            // A service on standby is healthy, but the active bridge may have other routes.
+            if mesh.broker.health().standby {
+                return Err(Obstacle::Standby);
+            }
             self.status.answer_of(Peer::RabbitMq, self.check_exchanges()).await
         };
         self.status.retry(check).await;

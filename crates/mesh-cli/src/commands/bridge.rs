@@ -15,7 +15,7 @@ use crate::runtime;
 use crate::service::{Service, ServiceArgs};
 use crate::shell::signals::Signals;
 use crate::shell::snippet::Diagnostic;
-use crate::shell::style::GOOD;
+use crate::shell::style::{GOOD, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, input};
 
 /// How often `/readyz` is updated.
@@ -71,7 +71,7 @@ pub(crate) fn run(args: &BridgeArgs, shell: &mut Shell) -> Result<Exit, Failure>
     };
     if args.check {
         let modules = config.manifests().map(|(manifest, _)| Module::new(manifest)).collect();
-        shell.print(&BridgeEvent::Valid { modules })?;
+        shell.print(&BridgeEvent::Valid { modules, warnings: config.warnings().collect() })?;
     } else if env::var_os("MESH_PRINT_MANIFEST").is_some_and(|value| value == "1") {
         let [(_, toml)] = Vec::from_iter(config.manifests())[..] else {
             let failure = Failure::new("the file has routes in both directions", TWO_MODULES_HINT);
@@ -137,7 +137,7 @@ impl From<Error> for Failure {
 #[serde(tag = "kind", rename_all = "lowercase")]
 enum BridgeEvent {
     Invalid { file: String, diagnostic: Diagnostic },
-    Valid { modules: Vec<Module> },
+    Valid { modules: Vec<Module>, warnings: Vec<String> },
     Manifest { toml: String },
     Ready,
 }
@@ -168,10 +168,13 @@ impl fmt::Display for BridgeEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Invalid { diagnostic, .. } => writeln!(f, "{diagnostic}"),
-            Self::Valid { modules } => {
+            Self::Valid { modules, warnings } => {
                 for Module { name, emits, consumes } in modules {
                     emits.iter().try_for_each(|event| writeln!(f, "{name} emits {event}"))?;
                     consumes.iter().try_for_each(|event| writeln!(f, "{name} consumes {event}"))?;
+                }
+                for warning in warnings {
+                    writeln!(f, "{WARNING}warning{WARNING:#}: {warning}")?;
                 }
                 writeln!(f, "{GOOD}valid{GOOD:#}")
             }

@@ -68,7 +68,7 @@ pub use module::{
 pub use pattern::{EventPattern, PatternError};
 pub use realms::{Component, Realm};
 pub use run::{Artefact, ArtefactError, Readiness, Run, SecretSource};
-pub use sdk::{BUILT_IN_SDK, BrokerKind, Sdk, SdkCapability};
+pub use sdk::{BRIDGE_SDK, BUILT_IN_SDK, BrokerKind, Sdk, SdkCapability};
 pub use servers::ClusterMember;
 
 /// The maximum size of a manifest or mesh file, in bytes.

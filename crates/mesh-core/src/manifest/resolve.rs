@@ -308,6 +308,8 @@ pub(super) fn warning(manifest: &ModuleManifest, field: &str, kind: DiagnosticKi
 #[derive(Default)]
 struct FilterUsage {
     matched: bool,
+    /// Whether one of the consumers is not a bridge.
+    has_service: bool,
     /// The length of the longest consumer name, if there is a consumer.
     max_consumer_len: Option<usize>,
 }
@@ -332,6 +334,7 @@ impl<'a> ConsumedFilters<'a> {
                 if id == usage.len() {
                     usage.push(FilterUsage::default());
                 }
+                usage[id].has_service |= !module.manifest.is_bridge();
                 usage[id].max_consumer_len = usage[id].max_consumer_len.max(consumer_len);
             }
         }
@@ -350,6 +353,7 @@ impl<'a> ConsumedFilters<'a> {
             let usage = &mut self.usage[id];
             usage.matched = true;
             combined.matched = true;
+            combined.has_service |= usage.has_service;
             combined.max_consumer_len = combined.max_consumer_len.max(usage.max_consumer_len);
         });
         combined
@@ -398,7 +402,8 @@ fn check_emits(
                 diagnostics.push(error(manifest, &field(), DiagnosticKind::SubjectTooLong(length)));
             }
         }
-        if !usage.matched {
+        let is_consumed = if manifest.is_bridge() { usage.has_service } else { usage.matched };
+        if !is_consumed {
             let kind = DiagnosticKind::UnconsumedEvent(event.clone());
             diagnostics.push(warning(manifest, &field(), kind));
         }

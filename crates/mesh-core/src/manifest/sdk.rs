@@ -13,13 +13,17 @@ use crate::name::SdkName;
 /// The name of the Rust SDK, which has passed every capability and needs no entry in `sdks`.
 pub const BUILT_IN_SDK: &str = "mesh-sdk";
 
+/// The `sdk` in the manifests of `mesh bridge`.
+pub const BRIDGE_SDK: &str = "mesh-bridge";
+
 /// The SDKs that need no entry in `sdks`, and the capabilities that they have passed on both brokers.
-const BUILT_IN_SDKS: [(&str, &[SdkCapability]); 3] = {
+const BUILT_IN_SDKS: [(&str, &[SdkCapability]); 4] = {
     use SdkCapability::{Connection, Events, Tools};
     [
         (BUILT_IN_SDK, &SdkCapability::ALL),
         ("mesh-python", &[Connection, Events, Tools]),
         ("mesh-typescript", &[Connection, Events, Tools]),
+        (BRIDGE_SDK, &[Connection, Events]),
     ]
 };
 
@@ -120,6 +124,13 @@ impl MeshFile {
 }
 
 impl ModuleManifest {
+    /// Returns whether this is one direction of `mesh bridge`. A bridge skips the events that a bridge
+    /// has emitted.
+    #[must_use]
+    pub fn is_bridge(&self) -> bool {
+        self.sdk.as_ref().is_some_and(|sdk| sdk.as_str() == BRIDGE_SDK)
+    }
+
     /// Returns the capabilities that the module needs from its SDK.
     ///
     /// ```

@@ -160,6 +160,8 @@ impl Fixture {
     pub(super) fn spawn(&self, name: &str, command: &mut Command) -> Process {
         let path = self.dir.path().join(name);
         command.stdout(File::options().create(true).append(true).open(&path).unwrap());
+        // An earlier process of this name may still be writing to its log.
+        let _ = fs::remove_file(path.with_extension("log"));
         command.stderr(File::create(path.with_extension("log")).unwrap());
         self.process(command.spawn().unwrap(), name)
     }

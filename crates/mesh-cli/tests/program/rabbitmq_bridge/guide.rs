@@ -262,6 +262,9 @@ impl System {
         let replies = |server: &str| fixture.read("checkout").matches(server).count();
         let old_prices = fixture.python("old-prices", "legacy.py prices");
         let _checkout = fixture.python("checkout", "legacy.py checkout");
+        let mut print = fixture.python_command("prices_shell.py");
+        let manifest = print.env("MESH_PRINT_MANIFEST", "1").output().unwrap().stdout;
+        assert!(text(&manifest).contains("prices.quote"));
         let adapter = fixture.python("adapter", "prices_adapter.py");
         let call = || fixture.command(r#"tool call prices.quote {"id":7}"#).output().unwrap();
         block_until(|| text(&call().stdout).contains("old") && replies("old") > 0);
@@ -344,6 +347,11 @@ async fn full_tier_bridge_shares_the_credential_of_its_producer() {
         .replace("127.0.0.1:8222", &ports[1].address().to_string());
     fixture.write("mesh.toml", &mesh_file);
     fixture.mesh("check --deny-warnings");
+    // The outgoing routes would skip the bridge's events, so they do not count as a consumer.
+    let stock = fixture.read("modules/stock.toml");
+    fixture.write("modules/stock.toml", &stock.replace("order.*", "order.placed"));
+    assert!(fixture.mesh("check").contains("no module consumes order.cancelled"));
+    fixture.write("modules/stock.toml", &stock);
     let up =
         fixture.spawn("up", fixture.command("up").env("MESH_NATS_SERVER", find_program().unwrap()));
     block_until(|| fixture.command("status").output().unwrap().status.success());

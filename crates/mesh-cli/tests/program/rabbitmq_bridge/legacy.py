@@ -113,6 +113,14 @@ def remote():
     def depth(queue):
         return channel.queue_declare(queue, passive=True).method.message_count
 
+    def is_routed(queue):
+        """Tells whether a queue exists. Unlike a declaration, this does not keep it from expiring."""
+        try:
+            channel.basic_publish("", queue, "", mandatory=True)
+        except pika.exceptions.UnroutableError:
+            return False
+        return True
+
     def declare(queue, arguments, exchange=None, key=None):
         channel.queue_declare(queue, durable=True, arguments=arguments)
         if exchange:

@@ -62,6 +62,16 @@ fn file_is_checked_without_a_broker() {
     let valid = "shop emits shop.placed\nshop-to-rabbitmq consumes shop.placed\nvalid\n";
     assert_eq!(dir.run("bridge ok.toml --check"), (0, valid.into(), String::new()));
 
+    let routes = "to_mesh = [{ take = 'q', event = 'e' }, { take = 'r', event = { k = 'e' } }]";
+    dir.write("odd.toml", format!("module = 'shop'\n{routes}\n{}", SEND.replace("shop", "order")));
+    let (code, output, _) = dir.run("bridge odd.toml --check");
+    assert_eq!(code, 0);
+    assert!(output.contains("warning: the queues q and r both become shop.e"), "{output}");
+    assert!(
+        output.contains("warning: order.placed matches events of the module order"),
+        "{output}"
+    );
+
     for (line, expected) in [
         ("event = 'shop.placed'", "4 | event = 'shop.placed'"),
         ("copy = 'amqp://app:hunter2@localhost'", "bad.toml:4:8"),
@@ -88,6 +98,7 @@ async fn nothing_is_taken_until_a_module_consumes_every_event() {
         let bridge = fixture.bridge(&format!("{take}\n{SEND}"));
         let bridge = bridge.waiting_for("no module consumes shop.placed");
         assert_eq!(fixture.pika(&json!(["depth", "q"])), 2, "{mesh:?}");
+        assert!(!bridge.log().contains("consumer remove"), "the producer needs its pattern");
         let _new = fixture.consumer("new", "*.>");
         let _bridge = bridge.ready();
         fixture.expect_events(&["paid 1", "placed 2"]);
@@ -175,6 +186,8 @@ async fn only_repeats_of_a_message_share_an_event_id() {
         json!(["publish", "orders", "a", "1", id]), // The only repeat.
         json!(["publish", "orders", "a", "2", id]),
         json!(["publish", "orders", "b", "2", id]),
+        json!(["publish", "orders", "b", "2", { "message_id": "7", "timestamp": 1 }]),
+        json!(["publish", "orders", "b", "2", { "message_id": "7", "correlation_id": "1" }]),
         json!(["publish", "orders", "a", "3"]),
         json!(["publish", "orders", "a", "3"]),
         // lapin alone cannot parse these.
@@ -187,7 +200,7 @@ async fn only_repeats_of_a_message_share_an_event_id() {
     block_until(|| fixture.read("new").matches("e 5").count() == 2);
     let mut events = Vec::from_iter(fixture.read("new").lines().map(str::to_owned));
     events.sort();
-    assert_eq!(events.join(","), "e 1,e 2,e 2,e 3,e 3,e 4,e 4,e 5,e 5");
+    assert_eq!(events.join(","), "e 1,e 2,e 2,e 2,e 2,e 3,e 3,e 4,e 4,e 5,e 5");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,9 +245,48 @@ async fn route_notices_a_mesh_that_has_lost_its_consumers() {
     fixture.nats.kill().unwrap();
     std::fs::remove_dir_all(fixture.nats.store_dir()).unwrap();
     fixture.nats.start().await.unwrap();
-    let _bridge = bridge.waiting_for("no module consumes");
+    let bridge = bridge.waiting_for("no module consumes");
+    let new = fixture.consumer("new", "shop.>");
+    fixture.expect_events(&["placed 1"]);
+
+    // Removing a consumer causes no reconnect.
+    let bridge = bridge.ready();
+    new.stop();
+    fixture.mesh("consumer remove new");
+    bridge.wait_for_http("/readyz", "503");
+    fixture.pika(&json!(["publish", "", "q", "2"]));
+    let _new = fixture.consumer("new", "shop.>");
+    fixture.expect_events(&["placed 1", "placed 2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_waiting_route_keeps_its_queue_from_expiring() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    let _bridge = fixture.bridge(TAKE).waiting_for("waiting:");
+    for queue in ["q", "unused"] {
+        fixture.pika(&json!(["declare", queue, { "x-expires": 5000 }]));
+    }
+    fixture.pika(&json!(["publish", "", "q", "1"]));
+    block_until(|| fixture.pika(&json!(["is_routed", "unused"])) == false);
     let _new = fixture.consumer("new", "shop.>");
     fixture.expect_events(&["placed 1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn second_copy_of_the_outgoing_routes_is_not_ready() {
+    for mesh in [Mesh::Nats, Mesh::RabbitMq] {
+        let mut fixture = Fixture::shared(mesh).await;
+        fixture.pika(&json!(["declare", "out", {}]));
+        let first = fixture.bridge(SEND).ready();
+        // NATS chooses the active subscriber at the first delivery.
+        fixture.emit("placed", 1);
+        fixture.expect("out", &["1"]);
+        let second = fixture.start_bridge().waiting_for("on standby");
+        first.stop();
+        second.ready();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
