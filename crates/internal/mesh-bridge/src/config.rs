@@ -296,11 +296,11 @@ impl Events {
             let message = format!("the event would be emitted as `{module}.{name}`");
             return Err(error(span, message, "omit the module's name, which the bridge adds"));
         }
-        if let Self::ByKey(table) = &events {
-            if table.is_empty() || table.keys().any(|key| has_wildcard(key)) {
-                let hint = "list each key, or give one event for the whole queue";
-                return Err(error(span, "expected routing keys without wildcards", hint));
-            }
+        if let Self::ByKey(table) = &events
+            && (table.is_empty() || table.keys().any(|key| has_wildcard(key)))
+        {
+            let hint = "list each key, or give one event for the whole queue";
+            return Err(error(span, "expected routing keys without wildcards", hint));
         }
         Ok(events)
     }
