@@ -14,7 +14,7 @@ use crate::name::SdkName;
 pub const BUILT_IN_SDK: &str = "mesh-sdk";
 
 /// The `sdk` in the manifests of `mesh bridge`.
-pub const BRIDGE_SDK: &str = "mesh-bridge";
+pub const BRIDGE_SDK: &str = "bridge";
 
 /// The SDKs that need no entry in `sdks`, and the capabilities that they have passed on both brokers.
 const BUILT_IN_SDKS: [(&str, &[SdkCapability]); 4] = {
